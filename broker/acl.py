@@ -33,7 +33,7 @@ class Access(IntFlag):
     READWRITE = 3
 
 
-_WORDS: Final[dict[str, Access]] = {
+_ACCESS_BY_KEYWORD: Final[dict[str, Access]] = {
     "read": Access.READ,
     "write": Access.WRITE,
     "readwrite": Access.READWRITE,
@@ -111,30 +111,30 @@ def parse_acl(text: str, name: str = "acl") -> Acl:
         line = raw.strip()
         if not line or line.startswith("#"):
             continue
-        word, _, rest = line.partition(" ")
-        rest = rest.strip()
-        if not rest:
-            raise ConfigError(f"{name}:{number}: {word!r} needs a value")
-        match word:
+        keyword, _, value = line.partition(" ")
+        value = value.strip()
+        if not value:
+            raise ConfigError(f"{name}:{number}: {keyword!r} needs a value")
+        match keyword:
             case "user":
-                user = rest
+                user = value
             case "topic":
-                users.setdefault(user, []).append(_parse_rule(rest, f"{name}:{number}"))
+                users.setdefault(user, []).append(_parse_rule(value, f"{name}:{number}"))
             case "pattern":
-                patterns.append(_parse_rule(rest, f"{name}:{number}"))
+                patterns.append(_parse_rule(value, f"{name}:{number}"))
             case _:
-                raise ConfigError(f"{name}:{number}: unknown keyword {word!r}; expected user, topic or pattern")
+                raise ConfigError(f"{name}:{number}: unknown keyword {keyword!r}; expected user, topic or pattern")
     return Acl({key: _denials_first(rules) for key, rules in users.items()}, _denials_first(patterns))
 
 
-def _parse_rule(text: str, where: str) -> AclRule:
-    word, _, rest = text.partition(" ")
-    rest = rest.strip()
-    if not rest:
+def _parse_rule(text: str, location: str) -> AclRule:
+    word, _, topic_filter = text.partition(" ")
+    topic_filter = topic_filter.strip()
+    if not topic_filter:
         return AclRule(Access.READWRITE, word)
-    if word not in _WORDS:
-        raise ConfigError(f"{where}: unknown access type {word!r}; valid types are {', '.join(_WORDS)}")
-    return AclRule(_WORDS[word], rest)
+    if word not in _ACCESS_BY_KEYWORD:
+        raise ConfigError(f"{location}: unknown access type {word!r}; valid types are {', '.join(_ACCESS_BY_KEYWORD)}")
+    return AclRule(_ACCESS_BY_KEYWORD[word], topic_filter)
 
 
 def _denials_first(rules: Iterable[AclRule]) -> tuple[AclRule, ...]:

@@ -13,18 +13,18 @@ from typing import Final
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import write_atomic
 
-PROFILES: Final = Path("/etc/apparmor.d")
+PROFILES_DIRECTORY: Final = Path("/etc/apparmor.d")
 # The package's postrm repeats the next three values, because it runs after this code is gone.
-_NAMES: Final = ("mosquitto", "usr.sbin.mosquitto")
-_MARK: Final = "# FleetFed added the next line."
-_RELOAD: Final = ("--replace", "--skip-read-cache", "--write-cache")
+_PROFILE_NAMES: Final = ("mosquitto", "usr.sbin.mosquitto")
+_MARKER_COMMENT: Final = "# FleetFed added the next line."
+_RELOAD_OPTIONS: Final = ("--replace", "--skip-read-cache", "--write-cache")
 
 
 def rule_for(directory: Path) -> str:
     """Return the rule that allows reading a directory's files, and nothing else."""
     # AppArmor sees a path after its symlinks are resolved.
     path = os.fsencode(directory.resolve())
-    escaped = re.sub(rb"[^\w./-]", lambda found: b"\\x%02x" % ord(found[0]), path)
+    escaped = re.sub(rb"[^\w./-]", lambda match: b"\\x%02x" % ord(match[0]), path)
     return f"{escaped.decode()}/** r,"
 
 
@@ -35,7 +35,7 @@ def advice(directory: Path) -> str:
         return ""
     profile = profiles[0]
     return (
-        f"If AppArmor denies access, add the line `{rule_for(directory)}` to {_additions_of(profile)}, "
+        f"If AppArmor denies access, add the line `{rule_for(directory)}` to {_local_additions_path(profile)}, "
         f"and run `sudo apparmor_parser --replace {profile}`"
     )
 
@@ -51,15 +51,15 @@ def allow(directory: Path) -> None:
         additions = f"<local/{profile.name}>"
         if additions.encode() not in profile.read_bytes():
             raise ConfigError(f"{profile} lacks the line `include if exists {additions}`")
-        if _add_rule(_additions_of(profile).resolve(), rule_for(directory)):
+        if _add_rule(_local_additions_path(profile).resolve(), rule_for(directory)):
             _reload(profile)
 
 
 def _profiles() -> list[Path]:
-    return [PROFILES / name for name in _NAMES if os.path.isfile(PROFILES / name)]
+    return [PROFILES_DIRECTORY / name for name in _PROFILE_NAMES if os.path.isfile(PROFILES_DIRECTORY / name)]
 
 
-def _additions_of(profile: Path) -> Path:
+def _local_additions_path(profile: Path) -> Path:
     return profile.parent / "local" / profile.name
 
 
@@ -74,7 +74,7 @@ def _add_rule(path: Path, rule: str) -> bool:
         return False
     if text and not text.endswith(b"\n"):
         text += b"\n"
-    write_atomic(path, text, f"{_MARK}\n{rule}\n".encode(), mode=mode)
+    write_atomic(path, text, f"{_MARKER_COMMENT}\n{rule}\n".encode(), mode=mode)
     return True
 
 
@@ -84,6 +84,8 @@ def _reload(profile: Path) -> None:
     if parser is None or is_disabled:
         # Nothing has loaded the profile.
         return
-    done = subprocess.run([parser, *_RELOAD, profile], capture_output=True, text=True, errors="replace", check=False)
-    if done.returncode:
-        raise ConfigError(f"apparmor_parser did not reload {profile}: {' '.join(done.stderr.split()).rstrip('.')}")
+    process = subprocess.run(
+        [parser, *_RELOAD_OPTIONS, profile], capture_output=True, text=True, errors="replace", check=False
+    )
+    if process.returncode:
+        raise ConfigError(f"apparmor_parser did not reload {profile}: {' '.join(process.stderr.split()).rstrip('.')}")

@@ -27,7 +27,7 @@ from fleetfed.shared import config
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import is_loopback
 from fleetfed.shared.mqtt.tls import TlsFiles
-from fleetfed.shared.schema import INTERNAL
+from fleetfed.shared.schema import INTERNAL_METADATA
 from fleetfed.shared.wire.limits import KIB, MIB
 
 
@@ -46,9 +46,9 @@ class BrokerLimits:
 
     max_packet: int = 128 * KIB
     max_connections: int = 8192
-    max_inflight: int = field(default=64, metadata=INTERNAL)
-    max_queued_messages: int = field(default=20_000, metadata=INTERNAL)
-    max_queued_bytes: int = field(default=64 * MIB, metadata=INTERNAL)
+    max_inflight: int = field(default=64, metadata=INTERNAL_METADATA)
+    max_queued_messages: int = field(default=20_000, metadata=INTERNAL_METADATA)
+    max_queued_bytes: int = field(default=64 * MIB, metadata=INTERNAL_METADATA)
 
     def __post_init__(self) -> None:
         if self.max_connections <= 0:

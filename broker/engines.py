@@ -9,12 +9,12 @@ from typing import Final
 from fleetfed.broker.aws import render_policies
 from fleetfed.broker.inventory import Inventory
 from fleetfed.broker.nats import render_users
-from fleetfed.broker.rabbitmq import DIRECTORY, render_definitions
+from fleetfed.broker.rabbitmq import DEFINITIONS_DIRECTORY, render_definitions
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import write_atomic
 
 _FILE_MODE: Final = 0o644
-"""Readable for all: the broker runs as another user, and the files have no secrets."""
+"""The files are world-readable, because the broker runs as another user and they have no secrets."""
 
 
 class Engine(StrEnum):
@@ -35,7 +35,7 @@ def render_permissions(engine: Engine, inventory: Inventory, directory: Path, *,
         ConfigError: the directory cannot be written, or the broker cannot express the inventory's permissions.
     """
     if engine is Engine.RABBITMQ:
-        files = {directory / DIRECTORY / name: text for name, text in render_definitions(inventory).items()}
+        files = {directory / DEFINITIONS_DIRECTORY / name: text for name, text in render_definitions(inventory).items()}
     elif engine is Engine.AWS_IOT:
         files = {directory / name: text for name, text in render_policies(inventory, arn).items()}
     else:

@@ -11,29 +11,29 @@ from typing import Final
 from fleetfed.broker.config import BrokerConfig
 from fleetfed.shared.errors import ConfigError
 
-_VERSION: Final = re.compile(r"mosquitto version (\d+)\.(\d+)\.(\d+)")
+_VERSION_PATTERN: Final = re.compile(r"mosquitto version (\d+)\.(\d+)\.(\d+)")
 _PLUGIN_DIRECTORIES: Final = ("lib", "lib/*", "lib/*/mosquitto")
-_EXTRA_PATH: Final = "/usr/local/sbin:/usr/sbin:/sbin"
-"""Where distributions put the daemon, outside of a user's PATH."""
+_DAEMON_SEARCH_PATH: Final = "/usr/local/sbin:/usr/sbin:/sbin"
+"""Distributions put the daemon in these directories, which are not in a user's PATH."""
 
 
 def find_mosquitto() -> str | None:
     """Return the path of the mosquitto program, or ``None`` if it is not installed."""
-    return shutil.which("mosquitto") or shutil.which("mosquitto", path=_EXTRA_PATH)
+    return shutil.which("mosquitto") or shutil.which("mosquitto", path=_DAEMON_SEARCH_PATH)
 
 
 def find_acl_plugin() -> Path | None:
     """Return the path of the ACL plugin of Mosquitto 2.1 and newer, or ``None``."""
     program = find_mosquitto()
-    beside = [] if program is None else [Path(program).absolute().parents[1]]
-    for prefix in (*beside, Path("/usr"), Path("/usr/local")):
+    install_prefixes = [] if program is None else [Path(program).absolute().parents[1]]
+    for prefix in (*install_prefixes, Path("/usr"), Path("/usr/local")):
         for directory in _PLUGIN_DIRECTORIES:
             for path in sorted(prefix.glob(f"{directory}/mosquitto_acl_file.so")):
                 return path
     return None
 
 
-def probe(program: str | None = None) -> tuple[int, int, int]:
+def probe_version(program: str | None = None) -> tuple[int, int, int]:
     """Return the version of the installed Mosquitto.
 
     Raises:
@@ -46,7 +46,7 @@ def probe(program: str | None = None) -> tuple[int, int, int]:
         )
     # `mosquitto -h` exits with 3 in some versions and 0 in others, so only its text counts.
     result = subprocess.run([program, "-h"], capture_output=True, text=True, timeout=10, check=False)
-    match = _VERSION.search(result.stdout + result.stderr)
+    match = _VERSION_PATTERN.search(result.stdout + result.stderr)
     if match is None:
         raise ConfigError(f"`{program} -h` did not print a version; check that this program is Mosquitto")
     return int(match[1]), int(match[2]), int(match[3])
@@ -68,8 +68,8 @@ def render_config(
         version: the Mosquitto that will read it.
         acl_file: replaces the one in ``config``.
         port: replaces the one in ``config``, because Mosquitto does not accept 0.
-        user: account to run as when it is started by root; without it Mosquitto changes to ``mosquitto``.
-        log_file: where to log; without it to standard error.
+        user: the account to run as when root starts it. With None, Mosquitto changes to ``mosquitto``.
+        log_file: where to log. With None, it logs to standard error.
     """
     limits = config.limits
     acl_file = acl_file or config.acl_file

@@ -1,4 +1,4 @@
-"""Forward Mosquitto's log, and remember how it ends."""
+"""Forward Mosquitto's log, and remember its last lines."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import IO, Final
 
 from fleetfed.shared.system.logs import make_thread
 
-_LINES: Final = 5
+_KEPT_LOG_LINES: Final = 5
 """Mosquitto follows an error with a few lines of details from OpenSSL."""
-_LONGEST_LINE: Final = 1000
-_TIMESTAMP: Final = re.compile(r"^\d+: ")
-_END_SECONDS: Final = 5.0
+_MAX_LINE_BYTES: Final = 1000
+_TIMESTAMP_PATTERN: Final = re.compile(r"^\d+: ")
+_DRAIN_TIMEOUT_SECONDS: Final = 5.0
 
 
 class MosquittoLog:
@@ -22,23 +22,23 @@ class MosquittoLog:
 
     def __init__(self, pipe: IO[bytes]) -> None:
         self._pipe = pipe
-        self._last: deque[str] = deque(maxlen=_LINES)
+        self._last_lines: deque[str] = deque(maxlen=_KEPT_LOG_LINES)
         self._thread = make_thread(self._forward, name="mosquitto-log")
         self._thread.start()
 
     def last_error(self) -> str:
         """Return the last errors of a Mosquitto that has exited, or else its last line."""
-        self._thread.join(_END_SECONDS)
-        lines = list(self._last)
+        self._thread.join(_DRAIN_TIMEOUT_SECONDS)
+        lines = list(self._last_lines)
         errors = [line for line in lines if "error" in line.lower()]
         return "; ".join(errors or lines[-1:]) or "it printed nothing"
 
     def _forward(self) -> None:
         with self._pipe:
-            while data := self._pipe.readline(_LONGEST_LINE):
+            while data := self._pipe.readline(_MAX_LINE_BYTES):
                 line = data.decode(errors="replace")
                 if line.strip():
-                    self._last.append(_TIMESTAMP.sub("", line).strip().rstrip("."))
+                    self._last_lines.append(_TIMESTAMP_PATTERN.sub("", line).strip().rstrip("."))
                 # Mosquitto would block if a full disk ended this thread.
                 with suppress(OSError):
                     sys.stderr.write(line)

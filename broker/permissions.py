@@ -28,9 +28,15 @@ from fleetfed.shared.wire.topics import (
     verbs,
 )
 
-_PER_TASK: Final = (Broadcast.STATUS, Broadcast.MODEL, Broadcast.MICRO, f"{Broadcast.MICRO}/#")
-_VIEWER_BROADCASTS: Final = (*CONTROL_BROADCASTS, *_PER_TASK, *(f"+/{each}" for each in _PER_TASK), "blob/#")
-"""Plans are not among them, because the range of a histogram reveals the mean and the variance of the devices' data."""
+_PER_TASK_BROADCASTS: Final = (Broadcast.STATUS, Broadcast.MODEL, Broadcast.MICRO, f"{Broadcast.MICRO}/#")
+_VIEWER_BROADCASTS: Final = (
+    *CONTROL_BROADCASTS,
+    *_PER_TASK_BROADCASTS,
+    *(f"+/{broadcast}" for broadcast in _PER_TASK_BROADCASTS),
+    "blob/#",
+)
+"""Viewers cannot read plans, because the range of a histogram reveals the mean and the variance of the devices' data.
+"""
 
 
 def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
@@ -45,7 +51,7 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
         users[node] += [AclRule(Access.WRITE, f"{root}/{kind}/+/{Direction.DOWN}/+") for kind in kinds]
         users[node].append(AclRule(Access.READWRITE, f"{root}/b/#"))
         if site == CLOUD_SITE:
-            users[node] += [AclRule(Access.WRITE, f"{root}/json/+/{what}") for what in JsonTopic]
+            users[node] += [AclRule(Access.WRITE, f"{root}/json/+/{topic}") for topic in JsonTopic]
     for rules in users.values():
         rules.append(AclRule(Access.READ, "$SYS/broker/#"))
     for name, member in inventory.members.items():
@@ -56,7 +62,7 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
         root = inventory.root(CLOUD_SITE)
         rules = member_rules(root, MemberKind.OPERATOR, name, limited.get(name, ("#",)))
         if name in inventory.key_publishers:
-            # The coordinator tells the status to every login that can send a JSON request.
+            # The coordinator reports the status to every login that can send a JSON request.
             rules = [rule for rule in rules if not rule.topic_filter.endswith(f"/{Verb.JSON_REQUEST}")]
         else:
             rules.append(AclRule(Access.READ, f"{root}/json/#"))
@@ -67,8 +73,8 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
 
 def member_rules(root: str, kind: MemberKind, name: str, broadcasts: Iterable[str] = ("#",)) -> list[AclRule]:
     """Return the rules of one member of the site at ``root``; ``name`` is its id, or a broker's variable for it."""
-    own = f"{root}/{kind}/{name}"
-    rules = [AclRule(Access.WRITE, f"{own}/{Direction.UP}/{verb}") for verb in verbs(kind, Direction.UP)]
-    rules.append(AclRule(Access.READ, f"{own}/{Direction.DOWN}/+"))
-    rules += [AclRule(Access.READ, f"{root}/b/{each}") for each in broadcasts]
+    member_root = f"{root}/{kind}/{name}"
+    rules = [AclRule(Access.WRITE, f"{member_root}/{Direction.UP}/{verb}") for verb in verbs(kind, Direction.UP)]
+    rules.append(AclRule(Access.READ, f"{member_root}/{Direction.DOWN}/+"))
+    rules += [AclRule(Access.READ, f"{root}/b/{broadcast}") for broadcast in broadcasts]
     return rules

@@ -24,8 +24,8 @@ from fleetfed.broker.inventory import Inventory
 from fleetfed.broker.permissions import permissions
 from fleetfed.shared.errors import ConfigError
 
-EXCHANGE: Final = "amq.topic"
-DIRECTORY: Final = "definitions"
+MQTT_EXCHANGE: Final = "amq.topic"
+DEFINITIONS_DIRECTORY: Final = "definitions"
 
 
 def render_definitions(inventory: Inventory, *, vhost: str = "/") -> dict[str, str]:
@@ -43,21 +43,29 @@ def render_definitions(inventory: Inventory, *, vhost: str = "/") -> dict[str, s
     topics = []
     for name, rules in sorted(permissions(inventory).items()):
         queue = rf"mqtt-subscription-{re.escape(inventory.client_id_prefix + name)}qos[01]"
-        both = rf"^({queue}|{re.escape(EXCHANGE)})$"
+        queue_or_exchange = rf"^({queue}|{re.escape(MQTT_EXCHANGE)})$"
         users.append({"name": name, "password_hash": "", "hashing_algorithm": "rabbit_password_hashing_sha256"})
         users[-1]["tags"] = ""
-        grants.append({"user": name, "vhost": vhost, "configure": f"^{queue}$", "write": both, "read": both})
+        grants.append(
+            {
+                "user": name,
+                "vhost": vhost,
+                "configure": f"^{queue}$",
+                "write": queue_or_exchange,
+                "read": queue_or_exchange,
+            }
+        )
         topics.append(
             {
                 "user": name,
                 "vhost": vhost,
-                "exchange": EXCHANGE,
+                "exchange": MQTT_EXCHANGE,
                 "write": _expression(rules, Access.WRITE),
                 "read": _expression(rules, Access.READ),
             }
         )
-    known: dict[str, Any] = {"users": users, "vhosts": [{"name": vhost}], "topic_permissions": topics}
-    files = {"1-topics.json": known, "2-access.json": {"permissions": grants}}
+    first_file: dict[str, Any] = {"users": users, "vhosts": [{"name": vhost}], "topic_permissions": topics}
+    files = {"1-topics.json": first_file, "2-access.json": {"permissions": grants}}
     return {name: json.dumps(tables, indent=1) + "\n" for name, tables in files.items()}
 
 
@@ -65,12 +73,12 @@ def _expression(rules: Iterable[AclRule], access: Access) -> str:
     """Return one regular expression that matches everything that ``rules`` grant."""
     granted = [rule.topic_filter for rule in rules if rule.access & access and not rule.topic_filter.startswith("$SYS")]
     # An empty expression would match everything.
-    return f"^({'|'.join(_translate(each) for each in dict.fromkeys(granted))})$" if granted else "^$"
+    return f"^({'|'.join(_translate(topic_filter) for topic_filter in dict.fromkeys(granted))})$" if granted else "^$"
 
 
 def _translate(topic_filter: str) -> str:
     levels = topic_filter.split("/")
-    rest = levels.pop() if levels[-1] == "#" else None
+    wildcard = levels.pop() if levels[-1] == "#" else None
     # A subscription is checked as written, with `*` for `+`: a level may be `*`, but never `#`.
     text = r"\.".join("[^.#]+" if level == "+" else re.escape(level) for level in levels)
-    return text if rest is None else rf"{text}(\..+)?"
+    return text if wildcard is None else rf"{text}(\..+)?"

@@ -27,14 +27,15 @@ from fleetfed.shared.mqtt.config import prefixed
 from fleetfed.shared.mqtt.tls import TlsFiles
 from fleetfed.shared.wire.topics import (
     CLOUD_SITE,
-    PREFIX,
+    ROOT_TOPIC_LEVEL,
     MemberKind,
 )
 
 MAX_EXACT_DEVICES: Final = 1000
-"""Devices of one site that keep their ``user`` blocks. These load at once, and admit no unknown certificate."""
-_SLOW_BLOCKS: Final = 5000
-"""``user`` blocks from which Mosquitto 2.0 needs about a second to load the list."""
+"""Up to this many devices of one site keep their ``user`` blocks. These load at once, and admit no unknown certificate.
+"""
+_SLOW_LOAD_USER_BLOCKS: Final = 5000
+"""With this many ``user`` blocks, Mosquitto 2.0 needs about a second to load the list."""
 _FILE_MODE: Final = 0o644
 
 
@@ -57,8 +58,8 @@ def render_acl(inventory: Inventory, *, exact: bool = False) -> str:
     """
     sites = [] if exact else pattern_sites(inventory)
     blocks = [f"# Access list of fleet {inventory.fleet}; generated, do not edit.\n"]
-    blocks += [f"user {name}\n{_lines('topic', rules)}" for name, rules in _users(inventory, sites).items()]
-    blocks += [_lines("pattern", member_rules(inventory.root(site), MemberKind.DEVICE, "%u")) for site in sites]
+    blocks += [f"user {name}\n{_render_lines('topic', rules)}" for name, rules in _users(inventory, sites).items()]
+    blocks += [_render_lines("pattern", member_rules(inventory.root(site), MemberKind.DEVICE, "%u")) for site in sites]
     return "\n".join(blocks)
 
 
@@ -67,12 +68,12 @@ def acl_warnings(inventory: Inventory, *, exact: bool = False) -> list[str]:
     sites = [] if exact else pattern_sites(inventory)
     warnings = []
     if sites:
-        where = f"site {sites[0]}" if len(sites) == 1 else f"all {len(sites)} sites"
+        scope = f"site {sites[0]}" if len(sites) == 1 else f"all {len(sites)} sites"
         warnings.append(
             "The access list uses patterns, so any unlisted certificate of the fleet has device permissions at "
-            f"{where}. Render the list again whenever you revoke a certificate or issue one for another site or role."
+            f"{scope}. Render the list again whenever you revoke a certificate or issue one for another site or role."
         )
-    if (blocks := len(_users(inventory, sites))) > _SLOW_BLOCKS:
+    if (blocks := len(_users(inventory, sites))) > _SLOW_LOAD_USER_BLOCKS:
         warnings.append(
             f"The access list contains {blocks:,} identities, so Mosquitto 2.0 will take seconds to minutes to start "
             "or reload. Give each site its own broker (--site), or see 'Large access lists' in docs/how-to/brokers.md."
@@ -84,17 +85,17 @@ def _users(inventory: Inventory, sites: list[str]) -> dict[str, list[AclRule]]:
     """Return the ``user`` blocks that go with patterns for the devices of ``sites``."""
     covered = {BrokerMember(MemberKind.DEVICE, site) for site in sites}
     roots = [inventory.root(site) for site in sites]
-    others = {*inventory.sites.values(), *inventory.operators}
+    nodes_and_operators = {*inventory.sites.values(), *inventory.operators}
     users = {}
     for name, rules in sorted(permissions(inventory).items()):
         is_device = inventory.members.get(name) in covered
         if not is_device:
             users[name] = [*rules, *_denials(name, rules, roots)]
-        elif name in others:
+        elif name in nodes_and_operators:
             users[name] = rules
     if sites:
         # These come last, because each line of a block costs Mosquitto a search through all blocks before it.
-        everything = AclRule(Access.DENY, prefixed(inventory.topic_prefix, f"{PREFIX}/{inventory.fleet}/#"))
+        everything = AclRule(Access.DENY, prefixed(inventory.topic_prefix, f"{ROOT_TOPIC_LEVEL}/{inventory.fleet}/#"))
         for name in sorted(inventory.denied):
             users[name] = [everything]
     return users
@@ -105,7 +106,8 @@ def _denials(name: str, rules: list[AclRule], roots: list[str]) -> list[AclRule]
     granted = {rule.topic_filter for rule in rules}
     denials = []
     for root in roots:
-        # An identity that belongs to the site reads its broadcasts anyway, and must only not act as a device there.
+        # An identity that belongs to the site reads its broadcasts anyway. It is only kept from acting as a device
+        # there.
         if f"{root}/b/#" in granted:
             denials.append(AclRule(Access.DENY, f"{root}/{MemberKind.DEVICE}/{name}/#"))
         else:
@@ -113,8 +115,8 @@ def _denials(name: str, rules: list[AclRule], roots: list[str]) -> list[AclRule]
     return denials
 
 
-def _lines(word: str, rules: list[AclRule]) -> str:
-    return "".join(f"{word} {str(rule.access.name).lower()} {rule.topic_filter}\n" for rule in rules)
+def _render_lines(keyword: str, rules: list[AclRule]) -> str:
+    return "".join(f"{keyword} {str(rule.access.name).lower()} {rule.topic_filter}\n" for rule in rules)
 
 
 def render(
@@ -123,7 +125,7 @@ def render(
     directory: Path,
     *,
     version: tuple[int, ...] = (2, 0, 11),
-    at: Path | None = None,
+    broker_directory: Path | None = None,
     exact: bool = False,
 ) -> list[Path]:
     """Write ``acl`` and ``mosquitto.conf`` into ``directory``.
@@ -134,8 +136,9 @@ def render(
             are named by absolute paths, so that the broker may be started in any directory. With None, only ``acl`` is
             written.
         directory: made if it is missing.
-        version: the Mosquitto that will read the configuration (`fleetfed.broker.mosquitto.probe`).
-        at: where the broker finds ``directory``, if that is elsewhere: on another machine, or in a container.
+        version: the Mosquitto that will read the configuration (`fleetfed.broker.mosquitto.probe_version`).
+        broker_directory: where the broker finds ``directory``, if that is elsewhere: on another machine, or in a
+            container.
         exact: as for `render_acl`.
 
     Returns:
@@ -148,9 +151,9 @@ def render(
     if config is not None:
         if config.port == 0:
             raise ConfigError("`port` must not be 0, because a rendered configuration requires a fixed port")
-        at = at or directory.absolute()
-        config = _relocated(config, directory.absolute(), at)
-        texts["mosquitto.conf"] = render_config(config, version=version, acl_file=at / "acl")
+        broker_directory = broker_directory or directory.absolute()
+        config = _relocate_paths(config, directory.absolute(), broker_directory)
+        texts["mosquitto.conf"] = render_config(config, version=version, acl_file=broker_directory / "acl")
     try:
         directory.mkdir(parents=True, exist_ok=True)
         for name, text in texts.items():
@@ -161,14 +164,14 @@ def render(
     return [directory / name for name in texts]
 
 
-def _relocated(config: BrokerConfig, directory: Path, at: Path) -> BrokerConfig:
-    """Return the configuration with absolute paths, where paths below ``directory`` are moved below ``at``."""
+def _relocate_paths(config: BrokerConfig, directory: Path, broker_directory: Path) -> BrokerConfig:
+    """Return the configuration with absolute paths, and with ``broker_directory`` in place of ``directory``."""
 
-    def moved(path: Path) -> Path:
+    def relocate(path: Path) -> Path:
         path = path.absolute()
-        return at / path.relative_to(directory) if path.is_relative_to(directory) else path
+        return broker_directory / path.relative_to(directory) if path.is_relative_to(directory) else path
 
-    def files(tls: TlsFiles) -> TlsFiles:
-        return TlsFiles(moved(tls.ca), moved(tls.cert), moved(tls.key), moved(tls.crl) if tls.crl else None)
+    def relocate_tls(tls: TlsFiles) -> TlsFiles:
+        return TlsFiles(relocate(tls.ca), relocate(tls.cert), relocate(tls.key), relocate(tls.crl) if tls.crl else None)
 
-    return dataclasses.replace(config, tls=files(config.tls) if config.tls else None)
+    return dataclasses.replace(config, tls=relocate_tls(config.tls) if config.tls else None)

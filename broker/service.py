@@ -22,7 +22,7 @@ from typing import Annotated, Final
 
 from fleetfed.broker import apparmor
 from fleetfed.broker.config import BrokerConfig, BrokerLimits
-from fleetfed.broker.mosquitto import find_mosquitto, probe, render_config
+from fleetfed.broker.mosquitto import find_mosquitto, probe_version, render_config
 from fleetfed.broker.mosquitto_log import MosquittoLog
 from fleetfed.shared import config
 from fleetfed.shared.clock import unix_ms
@@ -40,10 +40,10 @@ from fleetfed.shared.wire.hub import FetchBrokerFiles
 
 _log = logging.getLogger("fleetfed.broker.service")
 
-_FILES: Final = ("ca.pem", "crl.pem", "acl")
-_TICK: Final = 0.5
-_STOP_PATIENCE: Final = 10.0
-"""Seconds after which a Mosquitto that does not stop is killed. A huge access list can keep it busy for hours."""
+_HUB_FILES: Final = ("ca.pem", "crl.pem", "acl")
+_POLL_INTERVAL_SECONDS: Final = 0.5
+_STOP_TIMEOUT_SECONDS: Final = 10.0
+"""A Mosquitto that has not stopped by then is killed. A huge access list can keep it busy for hours."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,7 +108,7 @@ class BrokerService:
                 self._install_latest()
                 self._keep_running()
                 self._report()
-                time.sleep(_TICK)
+                time.sleep(_POLL_INTERVAL_SECONDS)
         except ConfigError as error:
             self._failure = str(error)
             self._report()
@@ -119,20 +119,20 @@ class BrokerService:
 
     def _follow_hub(self) -> None:
         settings = self._settings
-        known = b""
-        pause = 0.0
-        while not self._stopped.wait(pause):
+        known_version = b""
+        delay = 0.0
+        while not self._stopped.wait(delay):
             try:
                 hub = HubClient(settings.hub, client_context(self._tls, client_certificate=False), settings)
-                if (version := hub.request("/v1/version")) != known:
-                    self._fetched.append(_complete(hub.ask(FetchBrokerFiles(), self._key).files))
-                known = version
+                if (version := hub.request("/v1/version")) != known_version:
+                    self._fetched.append(_require_all_files(hub.ask(FetchBrokerFiles(), self._key).files))
+                known_version = version
                 self._hub_problem = ""
             except FleetFedError as error:
                 if str(error) != self._hub_problem:
                     _log.warning("cannot update the access list and the revocations; retrying: %s", error)
                 self._hub_problem = str(error)
-            pause = min(settings.every, pause + 1) if not known else settings.every
+            delay = min(settings.every, delay + 1) if not known_version else settings.every
 
     def _install_latest(self) -> None:
         count = len(self._fetched)
@@ -146,7 +146,7 @@ class BrokerService:
         if self._mosquitto is not None and not self._is_listening:
             return
         del self._fetched[:count]
-        for name in _FILES:
+        for name in _HUB_FILES:
             write_atomic(self._state / name, files[name])
         if self._mosquitto is not None:
             self._mosquitto.send_signal(signal.SIGHUP)
@@ -162,7 +162,7 @@ class BrokerService:
             self._is_listening = self._is_listening or self._port_is_open()
             if self._is_listening:
                 self._failure = ""
-        elif all((self._state / name).exists() for name in _FILES):
+        elif all((self._state / name).exists() for name in _HUB_FILES):
             self._start_mosquitto()
 
     def _describe_exit(self, code: int) -> str:
@@ -185,7 +185,7 @@ class BrokerService:
             raise ConfigError(f"another program listens on port {settings.port}. Stop it, or choose another port")
         tls = TlsFiles(state / "ca.pem", self._tls.cert, self._tls.key, state / "crl.pem")
         listener = BrokerConfig(settings.host, settings.port, tls, state / "acl", settings.limits)
-        text = render_config(listener, version=probe(), user=None if os.geteuid() else "root")
+        text = render_config(listener, version=probe_version(), user=None if os.geteuid() else "root")
         write_atomic(state / "mosquitto.conf", text.encode())
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         command = [str(find_mosquitto()), "-c", str(state / "mosquitto.conf")]
@@ -197,7 +197,7 @@ class BrokerService:
         if self._mosquitto is not None:
             self._mosquitto.terminate()
             try:
-                self._mosquitto.wait(_STOP_PATIENCE)
+                self._mosquitto.wait(_STOP_TIMEOUT_SECONDS)
             except subprocess.TimeoutExpired:
                 self._mosquitto.kill()
                 self._mosquitto.wait()
@@ -211,13 +211,13 @@ class BrokerService:
             if self._hub_problem:
                 problem += f". {self._hub_problem}"
         status = {"role": "broker", "pid": os.getpid(), "not_ready_reason": problem, "hub_problem": self._hub_problem}
-        path, (before, at) = self._state / "status.json", self._reported
-        if status == before and time.monotonic() - at < health.EVERY:
+        path, (previous, reported_at) = self._state / "status.json", self._reported
+        if status == previous and time.monotonic() - reported_at < health.HEARTBEAT_SECONDS:
             return
         self._reported = status, time.monotonic()
         # A full disk must not stop the broker.
         try:
-            if status == before and path.exists():
+            if status == previous and path.exists():
                 os.utime(path)
             else:
                 write_unsynced(path, json.dumps(status | {"updated": unix_ms()}).encode())
@@ -228,13 +228,13 @@ class BrokerService:
         self._systemd.alive()
 
 
-def _complete(files: dict[str, bytes]) -> dict[str, bytes]:
+def _require_all_files(files: dict[str, bytes]) -> dict[str, bytes]:
     """Return the hub's files, if none is missing.
 
     Raises:
         RemoteProtocolError: `MALFORMED`.
     """
-    missing = [name for name in _FILES if name not in files]
+    missing = [name for name in _HUB_FILES if name not in files]
     if missing:
         raise RemoteProtocolError(
             RejectReason.MALFORMED, f"the hub's response lacks {', '.join(missing)}. See the enrollment service's log"

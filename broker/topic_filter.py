@@ -11,11 +11,11 @@ def topic_matches(topic_filter: str, topic: str) -> bool:
         return False
     if "+" not in topic_filter and topic_filter[-1:] != "#":
         return False
-    wanted = topic_filter.split("/")
+    filter_levels = topic_filter.split("/")
     levels = topic.split("/")
-    for index, level in enumerate(wanted):
+    for index, level in enumerate(filter_levels):
         if level == "#":
             return True
         if index >= len(levels) or (level != "+" and level != levels[index]):
             return False
-    return len(wanted) == len(levels)
+    return len(filter_levels) == len(levels)

@@ -33,7 +33,7 @@ def main() -> None:
     with extras.run_program("fleetfed", _needed_extra()):
         from fleetfed.cli.app import main as run
 
-        # A user of the command has no use for the line of source code that Python adds.
+        # Python would add a line of source code, which is of no use to the command's user.
         warnings.formatwarning = lambda message, *_, **__: f"Warning: {message}\n"
         run()
 

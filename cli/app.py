@@ -16,7 +16,7 @@ from fleetfed.shared.system import console
 from fleetfed.shared.system.logs import TextFormatter
 from fleetfed.shared.version import VERSION
 
-_SECTIONS: Final = {
+_HELP_SECTIONS: Final = {
     "Try": {
         "demo": (".demo:demo", "Run a complete fleet on this machine and watch it learn."),
         "backtest": (".backtest:backtest", "Show which alarms your old sensor logs would have raised."),
@@ -53,10 +53,10 @@ _SECTIONS: Final = {
     },
 }
 """Each command's module and description, so that `fleetfed --help` imports none of them."""
-_COMMANDS: Final = {name: command for section in _SECTIONS.values() for name, command in section.items()}
+_COMMANDS: Final = {name: command for section in _HELP_SECTIONS.values() for name, command in section.items()}
 
 
-class _Groups(click.Group):
+class _LazyGroup(click.Group):
     """Command group that imports a subcommand on use, so that each starts without the others' libraries."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -75,7 +75,7 @@ class _Groups(click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         del ctx
         width = max(map(len, _COMMANDS))
-        for title, commands in _SECTIONS.items():
+        for title, commands in _HELP_SECTIONS.items():
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(width), text) for name, (_, text) in commands.items()])
 
@@ -94,7 +94,7 @@ def join(arguments: tuple[str, ...]) -> int:
 
 
 @click.command(
-    cls=_Groups,
+    cls=_LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     epilog=output.example("fleetfed demo --devices 10 --gateways 2")
     + "\n\nTo add a device, run `fleetfed invite device` here, and the line that it prints on the device."

@@ -14,23 +14,23 @@ import click
 from fleetfed.cli import output
 from fleetfed.cli.options import operator_is_named, operator_option
 from fleetfed.shared.audit.check import check_anchor, read_logs
-from fleetfed.shared.audit.log import LOG, AuditEntry, AuditReport
+from fleetfed.shared.audit.log import LOG_FILE_NAME, AuditEntry, AuditReport
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
 from fleetfed.shared.system.files import other_owner
 from fleetfed.shared.trust.identity import Identity
 
-_DEFAULTS: Final = (Path("coordinator.toml"), Path("enroll.toml"))
-_UNITS: Final = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
-_DAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
+_DEFAULT_CONFIG_FILES: Final = (Path("coordinator.toml"), Path("enroll.toml"))
+_TIMEDELTA_UNITS: Final = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+_WEEKDAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 
 
-class _Time(click.ParamType):  # type: ignore[type-arg]  # click's stubs differ from its classes
+class _TimeParam(click.ParamType):  # type: ignore[type-arg]  # click's stubs differ from its classes
     name = "time"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         try:
-            # Without a zone, times are the machine's own, in summer and winter.
+            # A time without a zone is local time, with or without daylight saving.
             now = datetime.now(UTC).astimezone().replace(tzinfo=None)
             return round(parse_time(value, now=now).timestamp() * 1000)
         except (ValueError, OverflowError):
@@ -51,12 +51,12 @@ def parse_time(text: str, *, now: datetime) -> datetime:
     """
     word = text.lower()
     if duration := re.fullmatch(r"([0-9]{1,4})([mhdw])", word):
-        return now - timedelta(**{_UNITS[duration[2]]: int(duration[1])})
+        return now - timedelta(**{_TIMEDELTA_UNITS[duration[2]]: int(duration[1])})
     midnight = now.replace(hour=0, minute=0, second=0, microsecond=0)
     if word in ("today", "yesterday"):
         return midnight - timedelta(days=word == "yesterday")
-    if word in _DAYS:
-        return midnight - timedelta(days=(now.weekday() - _DAYS.index(word)) % 7)
+    if word in _WEEKDAYS:
+        return midnight - timedelta(days=(now.weekday() - _WEEKDAYS.index(word)) % 7)
     return datetime.fromisoformat(text)
 
 
@@ -70,9 +70,11 @@ def parse_time(text: str, *, now: datetime) -> datetime:
 )
 @click.argument("logs", nargs=-1, metavar="[LOG]...", type=click.Path(path_type=Path, dir_okay=False, exists=True))
 @click.option(
-    "--since", type=_Time(), help="Start of the period: a day (monday, yesterday), a date, or a duration such as 12h."
+    "--since",
+    type=_TimeParam(),
+    help="Start of the period: a day (monday, yesterday), a date, or a duration such as 12h.",
 )
-@click.option("--until", type=_Time(), help="End of the period, in the same format as --since.")
+@click.option("--until", type=_TimeParam(), help="End of the period, in the same format as --since.")
 @click.option("--who", help="Show only actions by this operator, device or user.")
 @click.option(
     "--match", "text", default="", help="Show only entries that contain this text, such as a command or a device ID."
@@ -105,7 +107,7 @@ def audit(
     The exit code is 1 if a log was tampered with. Breaks that the service recorded before --since are ignored.
     """
 
-    def wanted(entry: AuditEntry) -> bool:
+    def matches(entry: AuditEntry) -> bool:
         return (
             not verify
             and (since is None or entry.at >= since)
@@ -115,26 +117,26 @@ def audit(
         )
 
     if not logs and not operator_is_named():
-        logs = tuple(path for path in _DEFAULTS if path.exists())
+        logs = tuple(path for path in _DEFAULT_CONFIG_FILES if path.exists())
     reports: dict[Path, AuditReport] = {}
-    with tempfile.TemporaryDirectory() as copy:
+    with tempfile.TemporaryDirectory() as download_dir:
         if operator and not logs:
-            identities = _download(operator, Path(copy))
+            identities = _download(operator, Path(download_dir))
         else:
-            identities = _find(logs)
+            identities = _find_logs(logs)
         for path, identity in identities.items():
-            reports |= read_logs(path, identity, since=since or 0, wanted=wanted)
+            reports |= read_logs(path, identity, since=since or 0, entry_filter=matches)
         if anchors is not None:
             reports = {path: check_anchor(path, report, anchors) for path, report in reports.items()}
-    reports = {_shown_path(path, copy): report for path, report in reports.items()}
+    reports = {_shown_path(path, download_dir): report for path, report in reports.items()}
     entries: list[AuditEntry] = []
     for report in reports.values():
         entries.extend(report.entries)
     entries.sort(key=lambda entry: entry.at)
     tampered = any(report.problem for report in reports.values())
     if as_json:
-        checked = [_summary(path, report) for path, report in reports.items()]
-        output.print_json({"entries": entries, "logs": checked})
+        summaries = [_summary(path, report) for path, report in reports.items()]
+        output.print_json({"entries": entries, "logs": summaries})
         return int(tampered)
     if not verify:
         columns = ("when", "who", "what", "result", "about")
@@ -189,21 +191,21 @@ def _download(operator: Path, directory: Path) -> dict[Path, Identity | None]:
     from fleetfed.sdk.client.control import OperatorConfig
 
     connected(operator, lambda client: download_audit_log(client, directory))
-    return {directory / LOG: Identity.load(OperatorConfig.load(operator).identity)}
+    return {directory / LOG_FILE_NAME: Identity.load(OperatorConfig.load(operator).identity)}
 
 
-def _find(paths: tuple[Path, ...]) -> dict[Path, Identity | None]:
+def _find_logs(paths: tuple[Path, ...]) -> dict[Path, Identity | None]:
     """Return the current logs, each with the identity of its service, if that is known."""
-    found: dict[Path, Identity | None] = {}
+    identities: dict[Path, Identity | None] = {}
     if not paths:
         raise ConfigError(
             "this directory contains neither coordinator.toml nor enroll.toml. Specify a configuration file or a log."
         )
     for path in paths:
         if path.suffix != ".toml":
-            found[path] = None
+            identities[path] = None
             continue
-        # The settings name a key, which can name a library.
+        # The settings name a key, and the key can name a library to load.
         if owner := other_owner(path.absolute().parent):
             raise ConfigError(
                 f"another account controls {path}, so root must not load it. Use `sudo -u '#{owner.st_uid}'`"
@@ -214,5 +216,5 @@ def _find(paths: tuple[Path, ...]) -> dict[Path, Identity | None]:
             identity = path.parent / settings["identity"]
         except (OSError, KeyError, TypeError, ValueError) as error:
             raise ConfigError(f"{path} does not configure a coordinator or an enrollment service: {error}") from error
-        found[state / LOG] = Identity.load(identity)
-    return found
+        identities[state / LOG_FILE_NAME] = Identity.load(identity)
+    return identities

@@ -17,7 +17,7 @@ from fleetfed.cli import durations, output
 from fleetfed.shared import config
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.series import ANOMALY_MARGIN
+from fleetfed.shared.model.series import DEFAULT_ANOMALY_MARGIN_FACTOR
 from fleetfed.shared.system import extras
 from fleetfed.shared.system.console import printable
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from fleetfed.sdk.backtest.replay import Backtest
     from fleetfed.sdk.backtest.summary import Summary
 
-_FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
-_DESCRIPTION: Final = "detector.toml"
+_EXISTING_FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
+_DESCRIPTION_FILE: Final = "detector.toml"
 
 
 @click.command(
@@ -39,8 +39,12 @@ _DESCRIPTION: Final = "detector.toml"
     )
 )
 @click.argument("logs", metavar="LOG...", nargs=-1, required=True, type=click.Path(path_type=Path, exists=True))
-@click.option("--model", type=_FILE, help="Description of the model.  [default: write a detector from the logs]")
-@click.option("--settings", type=_FILE, help="A device's settings, whose [data] table says how to read the logs.")
+@click.option(
+    "--model", type=_EXISTING_FILE, help="Description of the model.  [default: write a detector from the logs]"
+)
+@click.option(
+    "--settings", type=_EXISTING_FILE, help="A device's settings, whose [data] table says how to read the logs."
+)
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
@@ -63,7 +67,10 @@ _DESCRIPTION: Final = "detector.toml"
 @click.option(
     "--margin",
     type=click.FloatRange(1, 1000),
-    help=f"The setting release.anomaly_margin. A higher one misses more faults.  [default: {ANOMALY_MARGIN}]",
+    help=(
+        "The setting release.anomaly_margin. A higher one misses more faults.  [default: "
+        f"{DEFAULT_ANOMALY_MARGIN_FACTOR}]"
+    ),
 )
 @click.option(
     "--channel", "channels", multiple=True, help="Column or tag to use. Repeatable.  [default: all that vary]"
@@ -108,28 +115,28 @@ def backtest(
 
     learn = learn or 0.0
     directory = _new_directory(out)
-    data, configured_margin = _read_settings(settings) if settings else (None, ANOMALY_MARGIN)
+    data, configured_margin = _read_settings(settings) if settings else (None, DEFAULT_ANOMALY_MARGIN_FACTOR)
     start = as_run(model, seed=seed) if model else None
     series = replay.series_of(start.card) if start else None
     if margin and start and not start.card.is_detector:
         raise ConfigError(f"--margin is only for a detector, but {model} describes another model. Omit it")
-    given = exports.Hints(learn=learn, **{name: value for name, value in hints.items() if value})
+    export_hints = exports.Hints(learn=learn, **{name: value for name, value in hints.items() if value})
     with _progress("Reading", is_shown=not as_json) as progress:
-        read = exports.read_exports(logs, given, series=series, config=data, progress=progress)
+        parsed = exports.read_exports(logs, export_hints, series=series, config=data, progress=progress)
     if not as_json:
-        _say(*read.assumptions)
+        _print_lines(*parsed.assumptions)
     # These are written first, because the remedy for a failed replay may be to edit them.
-    files = _write(directory, {_DESCRIPTION: read.description, "settings.toml": read.settings})
-    start = start or as_run(directory / _DESCRIPTION, seed=seed)
+    files = _write(directory, {_DESCRIPTION_FILE: parsed.description, "settings.toml": parsed.settings})
+    start = start or as_run(directory / _DESCRIPTION_FILE, seed=seed)
     margin = margin or configured_margin
     options = replay.Options(
         learn=learn, renew=renew, margin=margin, data=data or DataConfig(), seed=seed, alone=not fleet_only
     )
     with _progress("Replaying", is_shown=not as_json) as progress:
-        result = replay.replay(start, read.machines, options, progress)
+        result = replay.replay(start, parsed.machines, options, progress)
 
-    summary, alarms = _judge(result)
-    assumptions = [*read.assumptions, *result.times.describe()]
+    summary, alarms = _summarize(result)
+    assumptions = [*parsed.assumptions, *result.times.describe()]
     warnings = result.warnings + summary.warnings
     if start.card.is_detector:
         files += _write(directory, {"alarms.csv": report.alarm_table(alarms)})
@@ -145,18 +152,18 @@ def backtest(
             {
                 "assumptions": assumptions,
                 "warnings": warnings,
-                "figures": {kind: asdict(each) for kind, each in summary.figures.items()},
+                "figures": {kind: asdict(figure) for kind, figure in summary.figures.items()},
                 "alarms": list(map(report.alarm_record, alarms)),
                 "files": files,
             }
         )
         return
-    _say(*result.times.describe(), *(f"Warning: {each}" for each in warnings))
+    _print_lines(*result.times.describe(), *(f"Warning: {warning}" for warning in warnings))
     _show(summary, alarms)
-    _say("", f"Wrote {', '.join(files)}.")
+    _print_lines("", f"Wrote {', '.join(files)}.")
 
 
-def _judge(result: Backtest) -> tuple[Summary, list[Alarm]]:
+def _summarize(result: Backtest) -> tuple[Summary, list[Alarm]]:
     """Return the summary, and a detector's alarms and outages."""
     from fleetfed.sdk.backtest import alarms, classes, forecasts, replay
 
@@ -172,32 +179,32 @@ def _show(summary: Summary, alarms: list[Alarm]) -> None:
     from fleetfed.sdk.backtest import report
 
     for table in summary.tables:
-        _say("")
-        output.table(("", *(f"{each}>" for each in table.columns)), table.rows, title=table.title)
-    _say(*summary.remarks)
+        _print_lines("")
+        output.table(("", *(f"{column}>" for column in table.columns)), table.rows, title=table.title)
+    _print_lines(*summary.remarks)
     sections = {
         "The strongest alarms:": report.strongest(alarms),
         "The longest outages:": report.longest_outages(alarms),
     }
     for title, events in sections.items():
         if events:
-            _say("")
+            _print_lines("")
             output.table(report.ALARM_COLUMNS, map(report.alarm_row, events), title=title)
 
 
-def _say(*lines: str) -> None:
+def _print_lines(*lines: str) -> None:
     for line in lines:
         click.echo(printable(line))
 
 
-def _new_directory(given: Path | None) -> Path:
+def _new_directory(requested: Path | None) -> Path:
     """Return the directory for the results, without creating it."""
-    if given is None:
+    if requested is None:
         names = itertools.chain(["backtest"], (f"backtest-{number}" for number in itertools.count(2)))
         return next(Path(name) for name in names if not Path(name).exists())
-    if given.exists() and any(given.iterdir()):
-        raise ConfigError(f"{given} is not empty, and a backtest overwrites nothing. Choose a different --out")
-    return given
+    if requested.exists() and any(requested.iterdir()):
+        raise ConfigError(f"{requested} is not empty, and a backtest overwrites nothing. Choose a different --out")
+    return requested
 
 
 def _write(directory: Path, texts: Mapping[str, str | Iterable[str]]) -> list[str]:
@@ -235,7 +242,7 @@ def _read_settings(path: Path) -> tuple[DataConfig, float]:
 
 @contextmanager
 def _progress(label: str, *, is_shown: bool) -> Iterator[Callable[[float], object]]:
-    """Show a bar on a terminal, and yield the function that takes the finished share."""
+    """Show a progress bar on a terminal, and yield a function that takes the completed fraction."""
     if not (is_shown and sys.stderr.isatty()):
         yield lambda _: None
         return

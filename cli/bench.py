@@ -69,26 +69,26 @@ def bench(
     extras.require("demo", "fleetfed.device", "matplotlib", purpose="a benchmark")
     from fleetfed.sdk.simulation.papers import measure, report, tables
 
-    chosen = tables.PAPERS[paper]
+    paper_spec = tables.PAPERS[paper]
     out = out or Path("runs") / "bench" / paper
-    if unknown := set(names) - chosen.tables.keys():
-        raise click.UsageError(f"{paper} has no table {min(unknown)}. Available tables: {', '.join(chosen.tables)}")
+    if unknown := set(names) - paper_spec.tables.keys():
+        raise click.UsageError(f"{paper} has no table {min(unknown)}. Available tables: {', '.join(paper_spec.tables)}")
     changes = with_assignments({}, settings)
     if "seed" in changes:
         raise click.UsageError("set the seed with --seed so that it also applies to the data and the baselines")
     plugins.search_in(Path())
-    data = data or Path(chosen.file)
+    data = data or Path(paper_spec.file)
     if not data.exists():
-        raise ConfigError(f"{data} does not exist. Specify the dataset with --data. {chosen.download}")
-    measuring = measure.Bench(
-        chosen.load(data, seed), out / "rows", seed=seed, show=lambda line: click.echo(line, err=True)
+        raise ConfigError(f"{data} does not exist. Specify the dataset with --data. {paper_spec.download}")
+    runner = measure.Bench(
+        paper_spec.load(data, seed), out / "rows", seed=seed, show=lambda line: click.echo(line, err=True)
     )
     results = {}
-    for name in names or chosen.tables:
-        table = replace(chosen.tables[name], model=model or chosen.tables[name].model)
+    for name in names or paper_spec.tables:
+        table = replace(paper_spec.tables[name], model=model or paper_spec.tables[name].model)
         if changes or model:
             table = replace(table, title=f"{table.title}; changed by --set or --model")
-        results[name] = rows = measuring.measure(table, changes)
+        results[name] = rows = runner.measure(table, changes)
         text = report.markdown(table, rows)
         write_atomic(out / f"{name}.md", text.encode())
         report.plot(table, rows, out / f"{name}.png")

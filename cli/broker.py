@@ -12,13 +12,13 @@ import click
 from fleetfed.broker.config import BrokerConfig, broker_tls, load_config
 from fleetfed.broker.engines import Engine, render_permissions
 from fleetfed.broker.inventory import Inventory, load_inventory
-from fleetfed.broker.mosquitto import find_mosquitto, probe
+from fleetfed.broker.mosquitto import find_mosquitto, probe_version
 from fleetfed.broker.render import acl_warnings, render
 from fleetfed.cli import exits, output
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.shared.control.operator_file import SEARCH_ORDER, operator_file
-from fleetfed.shared.system.logs import FORMATS, configure_logging
+from fleetfed.shared.system.logs import LOG_FORMATS, configure_logging
 from fleetfed.shared.wire.topics import MemberKind
 
 
@@ -37,7 +37,9 @@ def broker() -> None:
     show_default=True,
     help="Configuration file of the broker.",
 )
-@click.option("--log-format", type=click.Choice(FORMATS), default=FORMATS[0], show_default=True, help="Log format.")
+@click.option(
+    "--log-format", type=click.Choice(LOG_FORMATS), default=LOG_FORMATS[0], show_default=True, help="Log format."
+)
 def run(config_path: Path, log_format: str) -> int:
     """Run the embedded broker.
 
@@ -73,7 +75,7 @@ def run(config_path: Path, log_format: str) -> int:
 @click.option(
     "--for",
     "engine",
-    type=click.Choice([str(each) for each in Engine]),
+    type=click.Choice([str(engine) for engine in Engine]),
     default=str(Engine.MOSQUITTO),
     show_default=True,
     help="Target broker. For brokers other than Mosquitto, only users and permissions are written.",
@@ -188,8 +190,8 @@ def render_(
     config = None if config_path is None else load_config(config_path)
     if identity is not None:
         config = BrokerConfig(host=host, port=port, tls=broker_tls(identity))
-    version = probe() if find_mosquitto() is not None else None
-    files = render(members, config, out, at=at, exact=exact, **({"version": version} if version else {}))
+    version = probe_version() if find_mosquitto() is not None else None
+    files = render(members, config, out, broker_directory=at, exact=exact, **({"version": version} if version else {}))
     warnings = acl_warnings(members, exact=exact)
     if as_json:
         output.print_json({"files": files, "mosquitto": version, "members": len(members.members), "warnings": warnings})
@@ -211,7 +213,7 @@ def render_(
     "-c",
     "config_path",
     type=click.Path(path_type=Path, dir_okay=False),
-    callback=lambda _context, _option, given: operator_file(given),
+    callback=lambda _context, _option, path: operator_file(path),
     help=f"Configuration file of a device, gateway, coordinator or operator.  [default: {SEARCH_ORDER}]",
 )
 @click.option(

@@ -10,13 +10,13 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from fleetfed.sdk.client.control import DEFAULT_TIMEOUT, ControlClient, OperatorConfig
+from fleetfed.sdk.client.control import DEFAULT_TIMEOUT_SECONDS, ControlClient, OperatorConfig
 from fleetfed.shared.control.commands import Operation
 from fleetfed.shared.control.operator_file import SEARCH_ORDER, operator_file
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
-_TASK: Final = "fleetfed.task"
+_TASK_META_KEY: Final = "fleetfed.task"
 
 
 def control_options(function: F) -> F:
@@ -25,13 +25,13 @@ def control_options(function: F) -> F:
         "--task",
         metavar="NAME",
         expose_value=False,
-        callback=lambda context, _, name: context.meta.update({_TASK: name}),
+        callback=lambda context, _, name: context.meta.update({_TASK_META_KEY: name}),
         help="Task to use, in a fleet that trains several models.",
     )(function)
     function = click.option(
         "--timeout",
         type=click.FloatRange(0.1, 3600),
-        default=DEFAULT_TIMEOUT,
+        default=DEFAULT_TIMEOUT_SECONDS,
         show_default=True,
         help="Seconds to wait for the broker, and then for the coordinator.",
     )(function)
@@ -44,7 +44,7 @@ def config_option(function: F) -> F:
         "--config",
         "-c",
         type=click.Path(path_type=Path, dir_okay=False),
-        callback=lambda _context, _option, given: operator_file(given),
+        callback=lambda _context, _option, path: operator_file(path),
         help=f"Path of operator.toml, which specifies your identity and the broker.  [default: {SEARCH_ORDER}]",
     )(function)
 
@@ -57,10 +57,12 @@ def operator_config(path: Path) -> OperatorConfig:
     """
     config = OperatorConfig.load(path)
     context = click.get_current_context(silent=True)
-    return replace(config, task=name) if context and (name := context.meta.get(_TASK)) else config
+    return replace(config, task=name) if context and (name := context.meta.get(_TASK_META_KEY)) else config
 
 
-def connected(path: Path, use: Callable[[ControlClient], Awaitable[R]], *, timeout: float = DEFAULT_TIMEOUT) -> R:
+def connected(
+    path: Path, use: Callable[[ControlClient], Awaitable[R]], *, timeout: float = DEFAULT_TIMEOUT_SECONDS
+) -> R:
     """Connect with the configuration in ``path``, and return the result of ``use``.
 
     Raises:
@@ -76,6 +78,6 @@ def connected(path: Path, use: Callable[[ControlClient], Awaitable[R]], *, timeo
     return asyncio.run(run())
 
 
-def ask(path: Path, operation: Operation[R], *, timeout: float = DEFAULT_TIMEOUT) -> R:
+def ask(path: Path, operation: Operation[R], *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> R:
     """Connect as `connected` does, send one command, and return the coordinator's reply."""
     return connected(path, lambda client: client.ask(operation), timeout=timeout)

@@ -12,14 +12,14 @@ import click
 from fleetfed.cli import output
 from fleetfed.cli.recovery import backup, catch_up, claim_store, config_option, restore
 from fleetfed.shared.control.errors import CommandFailedError
-from fleetfed.shared.system.logs import FORMATS, LEVELS
-from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
+from fleetfed.shared.system.logs import LOG_FORMATS, LOG_LEVELS
+from fleetfed.shared.system.on_demand import DEFAULT_WAIT_SECONDS, WAIT_HELP
 
-_SECURE = """\
+_SECURE_MODE_TOML = """\
 mode = "secure"                # secure aggregation; "plain" needs a policy that allows it, and no key below
 minimum_cohort = {cohort:<13} # minimum devices per site in a secure sum; not below the policy"""
-_PLAIN = 'mode = "plain"                 # updates are not masked, until the policy requires it'
-TEMPLATE = """\
+_PLAIN_MODE_TOML = 'mode = "plain"                 # updates are not masked, until the policy requires it'
+CONFIG_TEMPLATE = """\
 # Configuration of the FleetFed coordinator. Relative paths are resolved against this file's directory.
 # Commented-out lines show the default or an example.
 
@@ -127,14 +127,14 @@ def init(
     operator = config_path.with_name("operator.toml")
     if config_path.exists():
         raise CommandFailedError(f"{config_path} already exists and will not be overwritten")
-    aggregation = _aggregation(config_path.parent / identity)
+    aggregation = _aggregation_toml(config_path.parent / identity)
     prefixes = ""
     for setting, prefix in (("topic_prefix", topic_prefix), ("client_id_prefix", client_id_prefix)):
         check_prefix(prefix, setting)
         prefixes += f'{setting} = "{prefix}"\n' if prefix else ""
     # JSON strings are valid TOML strings.
     quoted = partial(json.dumps, ensure_ascii=False)
-    text = TEMPLATE.format(
+    text = CONFIG_TEMPLATE.format(
         identity=quoted(identity),
         host=quoted(host),
         port=port,
@@ -161,31 +161,39 @@ def init(
     print(f"\nNext: edit {config_path}, then: fleetfed coordinator run --config {config_path}")
 
 
-def _aggregation(identity: Path) -> str:
+def _aggregation_toml(identity: Path) -> str:
     """Return the settings that meet the policy in an identity directory; the defaults if there is none yet."""
     from fleetfed.shared.trust import files, policy
     from fleetfed.shared.trust.identity import Identity
     from fleetfed.shared.wire import codec
     from fleetfed.shared.wire.messages import Mode
-    from fleetfed.shared.wire.trust import MAX_BUNDLE, TrustBundle
+    from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, TrustBundle
 
     if not identity.is_dir():
-        return _SECURE.format(cohort=policy.MINIMUM_COHORT)
-    text = codec.decode(TrustBundle, Identity.load(identity).bundle, limit=MAX_BUNDLE).files[files.POLICY].decode()
+        return _SECURE_MODE_TOML.format(cohort=policy.DEFAULT_MINIMUM_COHORT)
+    text = (
+        codec.decode(TrustBundle, Identity.load(identity).bundle, limit=MAX_BUNDLE_BYTES)
+        .files[files.POLICY_FILE]
+        .decode()
+    )
     signed = files.parse_policy(text)
     if Mode.SECURE not in signed.modes:
-        return _PLAIN
-    return _SECURE.format(cohort=max(2, signed.minimum_cohort))
+        return _PLAIN_MODE_TOML
+    return _SECURE_MODE_TOML.format(cohort=max(2, signed.minimum_cohort))
 
 
 @coordinator.command(epilog=output.example("fleetfed coordinator run --config coordinator.toml"))
 @config_option
-@click.option("--log-level", type=click.Choice(LEVELS), help="Log level.  [default: from the configuration file]")
-@click.option("--log-format", type=click.Choice(FORMATS), help="Log format.  [default: from the configuration file]")
+@click.option("--log-level", type=click.Choice(LOG_LEVELS), help="Log level.  [default: from the configuration file]")
+@click.option(
+    "--log-format", type=click.Choice(LOG_FORMATS), help="Log format.  [default: from the configuration file]"
+)
 @click.option(
     "--once", is_flag=True, help="Run the rounds that are due, then exit. Intended for timers and batch jobs."
 )
-@click.option("--wait", default=WAIT, show_default=True, metavar="SECONDS", help=f"With --once: {WAIT_HELP}.")
+@click.option(
+    "--wait", default=DEFAULT_WAIT_SECONDS, show_default=True, metavar="SECONDS", help=f"With --once: {WAIT_HELP}."
+)
 @click.option("--standby", is_flag=True, help="Wait until no other coordinator uses the PostgreSQL database.")
 def run(
     config_path: Path, log_level: str | None, log_format: str | None, once: bool, wait: float, standby: bool
@@ -210,14 +218,14 @@ def run(
     configure_logging("coordinator", log_level or config.log_level, log_format=log_format or config.log_format)
     identity = cache(lambda: Identity.load(config.identity, role=Role.COORDINATOR))
 
-    def make() -> Runtime:
+    def make_runtime() -> Runtime:
         return Runtime(config, identity=identity()).once(wait if once else None)
 
     def make_waiting(error: UnreadableStateError) -> WaitingService:
         # It holds neither the database nor a connection, so that a newer standby can take over.
         return WaitingService(error, identity(), config.state, config.monitoring)
 
-    serve = partial(run_coordinator, config, make, None if once else make_waiting)
+    serve = partial(run_coordinator, config, make_runtime, None if once else make_waiting)
     if standby:
         stand_by(config, serve)
     else:

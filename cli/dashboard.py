@@ -56,7 +56,7 @@ async def _run(
 ) -> None:
     from fleetfed.sdk.client.dashboard import page
     from fleetfed.sdk.client.dashboard.feed import Feed
-    from fleetfed.sdk.client.dashboard.server import HOST, Dashboard
+    from fleetfed.sdk.client.dashboard.server import DEFAULT_HOST, Dashboard
 
     async with ControlClient(operator_config(config), timeout=timeout) as client:
         if save is not None:
@@ -64,10 +64,10 @@ async def _run(
             write_atomic(save, page.saved_copy(view, now=unix_ms()).encode())
             print(f"Saved a snapshot of the dashboard to {save}. It contains device IDs and site names.", flush=True)
             return
-        named = "" if config == find_operator_file() else str(config)
-        host = "0.0.0.0" if all_interfaces else HOST  # noqa: S104 - on request
-        async with Dashboard(client, host=host, port=port, read_only=read_only, config=named) as served:
-            print(f"The dashboard is at {served.address}\nPress Ctrl-C to stop it. The rounds continue.", flush=True)
+        config_argument = "" if config == find_operator_file() else str(config)
+        host = "0.0.0.0" if all_interfaces else DEFAULT_HOST  # noqa: S104 - on request
+        async with Dashboard(client, host=host, port=port, read_only=read_only, config=config_argument) as server:
+            print(f"The dashboard is at {server.address}\nPress Ctrl-C to stop it. The rounds continue.", flush=True)
             if open_:
-                await served.open_in_browser()
-            await served.wait()
+                await server.open_in_browser()
+            await server.wait()

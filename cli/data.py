@@ -19,7 +19,7 @@ from fleetfed.shared.system import console
 if TYPE_CHECKING:
     from fleetfed.shared.aggregate.statistics import Counts, Statistics
 
-_BARS: Final = " ▁▂▃▄▅▆▇█"
+_BAR_CHARACTERS: Final = " ▁▂▃▄▅▆▇█"
 
 
 @click.group(epilog=output.example("fleetfed data describe"))
@@ -68,31 +68,31 @@ def describe(
             raise click.UsageError("--label-column and --ignore need a DIRECTORY. Devices set them under [data].")
         selected = parse_labels(labels)
         fleet = Fleet(operator_config(config), timeout=timeout)
-        found = fleet.statistics(bins=bins, class_names=class_names, labels=selected, progress=not as_json)
+        stats = fleet.statistics(bins=bins, class_names=class_names, labels=selected, progress=not as_json)
     elif labels:
         raise click.UsageError("--label selects devices of a running fleet. Omit it, or omit DIRECTORY.")
     else:
         columns = {"ignore": list(ignore)} | ({"label": list(label_columns)} if label_columns else {})
         tables = {name: {"path": path, **columns} for name, path in by_device(directory).items()}
         try:
-            found = statistics(tables, bins=bins, class_names=class_names)
+            stats = statistics(tables, bins=bins, class_names=class_names)
         except ConfigError as error:
             raise ConfigError(re.sub(r"set ignore = \[(.+)\]", r"pass --ignore \1", str(error))) from error
     if as_json:
-        facts = asdict(found) | {"class_shares": found.class_shares}
-        output.print_json({name: each if isinstance(each, int) else each.tolist() for name, each in facts.items()})
+        fields = asdict(stats) | {"class_shares": stats.class_shares}
+        output.print_json({name: value if isinstance(value, int) else value.tolist() for name, value in fields.items()})
     else:
-        _show(found, class_names)
+        _show(stats, class_names)
 
 
-def _show(found: Statistics, class_names: tuple[str, ...]) -> None:
-    print(f"{found.examples:,} examples on {found.devices:,} devices")
-    if found.left_out:
+def _show(stats: Statistics, class_names: tuple[str, ...]) -> None:
+    print(f"{stats.examples:,} examples on {stats.devices:,} devices")
+    if stats.left_out:
         print(
-            f"Devices that were left out, usually for not having these {len(found.mean)} features: {found.left_out:,}"
+            f"Devices that were left out, usually for not having these {len(stats.mean)} features: {stats.left_out:,}"
         )
     print()
-    columns = zip(found.count, found.missing, found.mean, found.std, found.edges, found.histogram, strict=True)
+    columns = zip(stats.count, stats.missing, stats.mean, stats.std, stats.edges, stats.histogram, strict=True)
     output.table(
         ("feature>", "values>", "missing>", "mean>", "std>", "histogram"),
         (
@@ -100,19 +100,19 @@ def _show(found: Statistics, class_names: tuple[str, ...]) -> None:
             for number, (count, missing, mean, std, edges, bins) in enumerate(columns)
         ),
     )
-    if found.class_counts.size:
+    if stats.class_counts.size:
         print()
         names = dict(enumerate(map(console.printable, class_names)))
-        classes = enumerate(zip(found.class_counts, found.class_shares, strict=True))
+        classes = enumerate(zip(stats.class_counts, stats.class_shares, strict=True))
         rows = ((names.get(number, number), int(count), f"{share:.1%}") for number, (count, share) in classes)
         output.table(("class", "labels>", "share>"), rows)
-    if found.other_labels:
-        print(f"\n{found.other_labels:,} targets are not counted by class.")
+    if stats.other_labels:
+        print(f"\n{stats.other_labels:,} targets are not counted by class.")
         print("That is normal for regression and for several outputs. To count class names, pass --class-name.")
 
 
 def _bars(counts: Counts, low: float, high: float) -> str:
     if not counts.any():
         return ""
-    heights = -(-counts * (len(_BARS) - 1) // counts.max())
-    return f"{low:>10.4g} {''.join(_BARS[height] for height in heights)} {high:.4g}"
+    heights = -(-counts * (len(_BAR_CHARACTERS) - 1) // counts.max())
+    return f"{low:>10.4g} {''.join(_BAR_CHARACTERS[height] for height in heights)} {high:.4g}"

@@ -1,4 +1,4 @@
-"""The options that say how to read a user's data, and how to partition one file among devices."""
+"""The options that specify how to read a user's data, and how to partition one file among devices."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def reading_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add `column_options`. The command gets them as ``reading``, a `DataConfig` without a path."""
 
     @wraps(command)
-    def with_reading(*, label_columns: tuple[str, ...], ignore: tuple[str, ...], **others: Any) -> Any:
+    def with_reading(*, label_columns: tuple[str, ...], ignore: tuple[str, ...], **kwargs: Any) -> Any:
         from fleetfed.shared.data.config import DataConfig
 
         columns = label_columns or ("label",)
         label = columns[0] if len(columns) == 1 else columns
-        return command(reading=DataConfig(label=label, ignore=ignore), **others)
+        return command(reading=DataConfig(label=label, ignore=ignore), **kwargs)
 
     return column_options(with_reading)
 
@@ -85,8 +85,8 @@ def reject_partitioning(data: str) -> None:
         return
     context = click.get_current_context()
     for option in context.command.params:
-        given = context.get_parameter_source(option.name or "") is click.core.ParameterSource.COMMANDLINE
-        if given and option.opts[0] in ("--devices", "--partition", "--alpha", "--per-device"):
+        is_explicit = context.get_parameter_source(option.name or "") is click.core.ParameterSource.COMMANDLINE
+        if is_explicit and option.opts[0] in ("--devices", "--partition", "--alpha", "--per-device"):
             raise click.UsageError(
                 f"{option.opts[0]} applies only to a single data file, but {data} is a directory with one file per "
                 "device. Omit the option."

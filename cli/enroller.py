@@ -9,14 +9,14 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.options import directory_option
-from fleetfed.cloud_coordinator.authority.enrollment.config import SETTINGS, BrokerFiles, load
+from fleetfed.cloud_coordinator.authority.enrollment.config import ENROLL_CONFIG_FILE, BrokerFiles, load
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.system.logs import FORMATS
+from fleetfed.shared.system.logs import LOG_FORMATS
 from fleetfed.shared.trust import certificates
-from fleetfed.shared.wire.enrollment import MAX_REQUEST
+from fleetfed.shared.wire.enrollment import MAX_REQUEST_BYTES
 
 
 @click.group(name="enroller", epilog=output.example("fleetfed enroller sign d-07.request --out d-07.answer"))
@@ -36,7 +36,9 @@ def _open(directory: Path) -> closing[Enroller]:
 
 
 @enroller_.command(epilog=output.example("fleetfed enroller run"))
-@click.option("--log-format", type=click.Choice(FORMATS), help="Log format.  [default: from the configuration file]")
+@click.option(
+    "--log-format", type=click.Choice(LOG_FORMATS), help="Log format.  [default: from the configuration file]"
+)
 @_dir_option
 def run(directory: Path, log_format: str | None) -> None:
     """Run the enrollment service over HTTPS.
@@ -62,16 +64,16 @@ def run(directory: Path, log_format: str | None) -> None:
 @output.json_option
 def sign(request: Path, out: Path, directory: Path, as_json: bool) -> None:
     """Process a request file from a device that cannot reach the service."""
-    from fleetfed.shared.trust.enrollment import ANSWER
+    from fleetfed.shared.trust.enrollment import ANSWER_SEAL
 
     with request.open("rb") as file:
-        data = file.read(MAX_REQUEST + 1)
+        data = file.read(MAX_REQUEST_BYTES + 1)
     with _open(directory) as enroller:
         try:
             answer = enroller.answer(data, now=unix_ms())
         except RemoteProtocolError as error:
             raise click.ClickException(f"rejected: {error}") from error
-        body = ANSWER.open(answer).body
+        body = ANSWER_SEAL.open(answer).body
         device = certificates.verify(body.certificate, enroller.identity.key.public)
     write_atomic(out, answer)
     if as_json:
@@ -99,14 +101,16 @@ def files(out: Path | None, listed: bool, directory: Path, as_json: bool) -> Non
     from fleetfed.cloud_coordinator.authority.enrollment.broker_files import write_broker_files
 
     with _open(directory) as enroller:
-        wanted = enroller.settings.broker
+        broker_files = enroller.settings.broker
         if out is not None:
-            wanted = BrokerFiles(out=out, listed=listed, topic_prefix=wanted.topic_prefix if wanted else "")
-        if wanted is None:
-            raise ConfigError(f"{directory / SETTINGS} has no [broker] table. Add one, or specify --out DIR.")
-        found = write_broker_files(enroller, wanted, now=unix_ms())
+            broker_files = BrokerFiles(
+                out=out, listed=listed, topic_prefix=broker_files.topic_prefix if broker_files else ""
+            )
+        if broker_files is None:
+            raise ConfigError(f"{directory / ENROLL_CONFIG_FILE} has no [broker] table. Add one, or specify --out DIR.")
+        out_dir = write_broker_files(enroller, broker_files, now=unix_ms())
     if as_json:
-        output.print_json({"files": sorted(found.iterdir())})
+        output.print_json({"files": sorted(out_dir.iterdir())})
         return
-    for path in sorted(found.iterdir()):
+    for path in sorted(out_dir.iterdir()):
         print(path)

@@ -46,10 +46,10 @@ def evaluate(
 
     Ctrl-C only stops this command. To cancel the evaluation, run `fleetfed round abort`.
     """
-    wanted = parse_labels(labels)
-    command = commands.Evaluate(fraction=fraction, labels=wanted, metrics=tuple(map(Metric, metrics)))
-    tell = partial(click.echo, err=True)
-    row = connected(config, lambda client: run_evaluation(client, command, tell), timeout=timeout)
+    selected_labels = parse_labels(labels)
+    command = commands.Evaluate(fraction=fraction, labels=selected_labels, metrics=tuple(map(Metric, metrics)))
+    notify = partial(click.echo, err=True)
+    row = connected(config, lambda client: run_evaluation(client, command, notify), timeout=timeout)
     if as_json:
         output.print_json(row)
     else:
@@ -59,15 +59,15 @@ def evaluate(
 
 def describe(row: RoundRow) -> list[str]:
     """Describe the result of an evaluation round in a few lines."""
-    what = f"version {row.evaluates} on {row.contributors} devices"
+    subject = f"version {row.evaluates} on {row.contributors} devices"
     score = row.score
     if score is None:
-        lines = [f"{what}: no device has held-out examples. Set holdout under [data] in device.toml."]
+        lines = [f"{subject}: no device has held-out examples. Set holdout under [data] in device.toml."]
     else:
         examples = f"{row.holdout_examples} held-out examples"
-        found = (Score.of(row.metrics, each) for each in Metric if each is not Metric.LOSS)
-        values = "".join(f"{each.metric} {each}, " for each in found if each)
-        lines = [f"{what}: {values}loss {row.holdout_loss:.4g}, {examples}"]
+        metric_scores = (Score.of(row.metrics, metric) for metric in Metric if metric is not Metric.LOSS)
+        values = "".join(f"{entry.metric} {entry}, " for entry in metric_scores if entry)
+        lines = [f"{subject}: {values}loss {row.holdout_loss:.4g}, {examples}"]
     if scores := row.comparison:
         lines.append(
             f"{scores.metric} on the same examples: {scores.candidate:.4g} for version {row.evaluates}, "
@@ -76,4 +76,4 @@ def describe(row: RoundRow) -> list[str]:
     if drift := row.drift:
         distances = f"labels {drift.labels:.2f}, inputs {drift.inputs:.2f}"
         lines.append("; ".join([f"drift since release {drift.release}: {distances}", *drift.changes]))
-    return [*lines, *missed_baselines(row.metrics), *aborts.absences(row)]
+    return [*lines, *missed_baselines(row.metrics), *aborts.describe_absences(row)]

@@ -1,4 +1,4 @@
-"""Exit codes, and how a command reports a failure. `fleetfed join` uses them too, so they need no library."""
+"""Exit codes, and how a command reports a failure. `fleetfed join` uses them, so they import no library."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from fleetfed.shared.model.card import ModelCard
 
 
-class _Compared(TypedDict):
+class _ComparisonRow(TypedDict):
     weights: str
     bytes: int
     metric: str
@@ -29,7 +29,7 @@ class _Compared(TypedDict):
     others: NotRequired[dict[str, float]]
 
 
-class _Facts(TypedDict, total=False):
+class _ExportInfo(TypedDict, total=False):
     file: Path
     version: int
     name: str
@@ -44,7 +44,7 @@ class _Facts(TypedDict, total=False):
     std: tuple[float, ...]
     target_mean: tuple[float, ...]
     target_std: tuple[float, ...]
-    compared: list[_Compared]
+    compared: list[_ComparisonRow]
 
 
 @click.command(
@@ -127,13 +127,13 @@ def export(
             raise CommandFailedError(f"{path} already exists. Choose a different name.")
     if source and out.suffix != ".keras":
         raise click.UsageError(f"with --keras, --out must end in .keras (got {out.name})")
-    trained, encoded, facts = _read(file) if file else asyncio.run(_fetch(config, timeout, version, latest))
+    trained, encoded, facts = _read_local(file) if file else asyncio.run(_fetch(config, timeout, version, latest))
     out.parent.mkdir(parents=True, exist_ok=True)
     card = ModelCard.decode(encoded)
     if into or (card.origin and not (int8 or source or trainable or after)):
         written = _write_into(into, trained, encoded, out, data)
     else:
-        written = _write(trained, encoded, out, after=after, int8=int8, data=data, source=source, whole=trainable)
+        written = _write(trained, encoded, out, after=after, int8=int8, data=data, source=source, trainable=trainable)
     if trainable and card.rehearsal:
         written["warning"] = "This is the fleet's exact file, so it holds the rehearsal examples."
     facts = {"file": out, **facts, **written}
@@ -158,16 +158,16 @@ def _read_examples(data: Path, card: ModelCard) -> Comparison:
     return comparison
 
 
-def _print_comparison(compared: list[_Compared], *, title: str) -> None:
+def _print_comparison(compared: list[_ComparisonRow], *, title: str) -> None:
     rows = []
     for row in compared:
         values = row["value"], *row.get("others", {}).values()
-        rows.append((row["weights"], format_size(row["bytes"]), *(f"{each:.4g}" for each in values)))
+        rows.append((row["weights"], format_size(row["bytes"]), *(f"{value:.4g}" for value in values)))
     names = compared[0]["metric"], *compared[0].get("others", {})
-    output.table(("weights", "size>", *(f"{each}>" for each in names)), rows, title=title)
+    output.table(("weights", "size>", *(f"{name}>" for name in names)), rows, title=title)
 
 
-def _read(file: Path) -> tuple[bytes, bytes, _Facts]:
+def _read_local(file: Path) -> tuple[bytes, bytes, _ExportInfo]:
     from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 
     # In a device's release, the card belongs to the fleet's file.
@@ -179,24 +179,24 @@ def _read(file: Path) -> tuple[bytes, bytes, _Facts]:
     return model.file, model.encoded_card, {"name": model.card.name}
 
 
-async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) -> tuple[bytes, bytes, _Facts]:
+async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) -> tuple[bytes, bytes, _ExportInfo]:
     from fleetfed.sdk.client.control import ControlClient
     from fleetfed.sdk.client.models import download_version, fetch_model
     from fleetfed.shared.model.card import ModelCard
 
     config = operator_config(path)
     if version is None:
-        got = await fetch_model(config, timeout=timeout, released=not latest)
+        download = await fetch_model(config, timeout=timeout, released=not latest)
     else:
         async with ControlClient(config, timeout=timeout) as client:
-            got = await download_version(client, version)
-    facts: _Facts = {"version": got.version, "name": ModelCard.decode(got.card).name}
-    if got.latest:
-        facts["note"] = f"This is the current release. Use --latest to export version {got.latest}."
-    return got.data, got.card, facts
+            download = await download_version(client, version)
+    facts: _ExportInfo = {"version": download.version, "name": ModelCard.decode(download.card).name}
+    if download.latest:
+        facts["note"] = f"This is the current release. Use --latest to export version {download.latest}."
+    return download.data, download.card, facts
 
 
-def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, data: Path | None) -> _Facts:
+def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, data: Path | None) -> _ExportInfo:
     """Write the original file with the trained weights; return the facts to print."""
     from fleetfed.models import tflite_source
     from fleetfed.models.importer.original import predict_batches
@@ -210,7 +210,7 @@ def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, da
         tflite_source.check_original(path, trained, card)
     original = original_of(trained, card)
     written = write_back(trained, card)
-    facts: _Facts = {"bytes": len(written.data)}
+    facts: _ExportInfo = {"bytes": len(written.data)}
     if written.warning:
         facts["warning"] = written.warning
     if data is not None:
@@ -224,7 +224,7 @@ def _write_into(path: Path | None, trained: bytes, encoded: bytes, out: Path, da
         facts["compared"] = []
         for name, file, scores in rows:
             (metric, value), *others = scores.items()
-            row: _Compared = {"weights": name, "bytes": len(file), "metric": metric, "value": value}
+            row: _ComparisonRow = {"weights": name, "bytes": len(file), "metric": metric, "value": value}
             if others:
                 row["others"] = dict(others)
             facts["compared"].append(row)
@@ -241,14 +241,14 @@ def _write(
     int8: bool,
     data: Path | None,
     source: str,
-    whole: bool,
-) -> _Facts:
+    trainable: bool,
+) -> _ExportInfo:
     """Write the requested format; return the facts to print."""
     from fleetfed.shared.model.card import ModelCard
     from fleetfed.shared.system.files import write_atomic
 
     card = ModelCard.decode(encoded)
-    if card.objects and not whole:
+    if card.objects and not trainable:
         remedy = "Omit --int8, --keras and --after" if card.origin else "It cannot be written back, so pass --trainable"
         raise ConfigError(
             f"model {card.name} is an object detector, which is exported in its original format. {remedy}"
@@ -258,7 +258,7 @@ def _write(
 
         save_keras(source, trained, card, out)
         return {"bytes": out.stat().st_size}
-    if whole:
+    if trainable:
         write_atomic(out, trained)
         write_atomic(out.with_suffix(".card"), encoded)
         return {"card": out.with_suffix(".card"), "bytes": len(trained)}
@@ -275,28 +275,28 @@ def _write(
         assert comparison is not None
         files["int8"] = make_integer_file(trained, card, comparison.x)
         write_atomic(out, files["int8"])
-        facts: _Facts = {"bytes": len(files["int8"])}
+        facts: _ExportInfo = {"bytes": len(files["int8"])}
         if card.inputs[0].std:
             mean = "the window's last row" if card.output.forecasts else card.inputs[0].mean
             facts |= {"mean": mean, "std": card.inputs[0].std}
         if card.output.std:
             facts |= {"target_mean": card.output.mean, "target_std": card.output.std}
     else:
-        small = inference_card(plain, card)
+        inference_model_card = inference_card(plain, card)
         facts = {"card": out.with_suffix(".card"), "bytes": len(plain)}
         if after is not None:
             from fleetfed.models.export.rounding import round_to_patch
 
-            made = round_to_patch(after.read_bytes(), plain, small.table)
-            plain = files["rounded"] = made.file
-            write_atomic(out.with_suffix(".patch"), made.patch)
-            facts |= {"patch": out.with_suffix(".patch"), "patch_bytes": len(made.patch)}
+            rounded = round_to_patch(after.read_bytes(), plain, inference_model_card.table)
+            plain = files["rounded"] = rounded.file
+            write_atomic(out.with_suffix(".patch"), rounded.patch)
+            facts |= {"patch": out.with_suffix(".patch"), "patch_bytes": len(rounded.patch)}
         write_atomic(out, plain)
-        write_atomic(out.with_suffix(".card"), small.encode())
+        write_atomic(out.with_suffix(".card"), inference_model_card.encode())
     if comparison is not None:
         facts["compared"] = [
-            {"weights": name, "bytes": len(each), "metric": score.metric, "value": score.value}
-            for name, each in files.items()
-            for score in [comparison.score(each, standardized=name == "int8")]
+            {"weights": name, "bytes": len(content), "metric": score.metric, "value": score.value}
+            for name, content in files.items()
+            for score in [comparison.score(content, standardized=name == "int8")]
         ]
     return facts

@@ -31,7 +31,7 @@ from fleetfed.shared.wire.messages import MemberState
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 
-_FIRST = ("id", "name", "kind", "state", "since")
+_LEADING_FIELDS = ("id", "name", "kind", "state", "since")
 
 
 @click.group(
@@ -84,14 +84,14 @@ def list_(config: Path, timeout: float, as_json: bool) -> None:
 )
 @click.option("--site", default="", help="Show only devices at this site.")
 @click.option(
-    "--state", type=click.Choice([each.value for each in MemberState]), help="Show only devices in this state."
+    "--state", type=click.Choice([state.value for state in MemberState]), help="Show only devices in this state."
 )
 @click.option(
     "--label", "labels", multiple=True, metavar="NAME=VALUE", help="Show only devices with this label. Repeatable."
 )
 @click.option(
     "--outcome",
-    type=click.Choice([each.value for each in DeviceOutcome]),
+    type=click.Choice([outcome.value for outcome in DeviceOutcome]),
     help="Show only devices whose last round had this outcome.",
 )
 @click.option(
@@ -135,13 +135,13 @@ def devices(
 
     The list can lag by seconds at small sites and by minutes at large ones.
     """
-    wanted = parse_labels(labels)
+    selected_labels = parse_labels(labels)
     query = commands.ListDevices(
         site=site,
         state=state or "",
         outcome=outcome or "",
         reason=reason,
-        labels=wanted,
+        labels=selected_labels,
         search=search,
         software=software,
         behind=behind,
@@ -151,11 +151,13 @@ def devices(
     query, warning = search_names(query, names)
     if warning:
         console.print_lines(warning, file=sys.stderr)
-    found = connected(config, lambda client: ask_devices(client, query), timeout=timeout)
+    listing = connected(config, lambda client: ask_devices(client, query), timeout=timeout)
     if as_json:
-        output.print_json(to_table(found) | {"devices": [_named(row, row.id, names) for row in found.devices]})
+        output.print_json(
+            to_table(listing) | {"devices": [_table_with_name(row, row.id, names) for row in listing.devices]}
+        )
         return
-    rows = found.devices
+    rows = listing.devices
     output.table(
         (
             "device",
@@ -179,7 +181,7 @@ def devices(
                 row.round or "-",
                 _outcome(row),
                 ", ".join(row.notes),
-                _work_time(row.work_time),
+                _format_work_time(row.work_time),
                 row.release or "-",
                 " ".join(f"{name}={value}" for name, value in row.labels.items()),
                 row.version or "-",
@@ -191,19 +193,19 @@ def devices(
         empty="no device matches",
         spare=("software", "heard", "version", "labels", "training", "release"),
     )
-    if found.matched > len(rows):
+    if listing.matched > len(rows):
         console.print_lines(
-            f"Showing {len(rows)} of {found.matched} devices. Raise --limit to see more, or filter with options "
+            f"Showing {len(rows)} of {listing.matched} devices. Raise --limit to see more, or filter with options "
             "such as --site."
         )
-    if found.counts.software:
-        versions = [f"{name} ({count:,})" for name, count in found.counts.software.items()]
+    if listing.counts.software:
+        versions = [f"{name} ({count:,})" for name, count in listing.counts.software.items()]
         console.print_lines(f"software: {', '.join(versions)}")
-    if found.counts.reason:
-        console.print_lines(f"reasons: {aborts.tally(found.counts.reason)}")
+    if listing.counts.reason:
+        console.print_lines(f"reasons: {aborts.format_counts(listing.counts.reason)}")
 
 
-def _named(row: object, device: str, names: Mapping[str, str]) -> Table:
+def _table_with_name(row: object, device: str, names: Mapping[str, str]) -> Table:
     """Return a reply about a device as a table, with its name if it has one."""
     table = to_table(row)
     if device in names:
@@ -211,7 +213,7 @@ def _named(row: object, device: str, names: Mapping[str, str]) -> Table:
     return table
 
 
-def _work_time(milliseconds: int) -> str:
+def _format_work_time(milliseconds: int) -> str:
     if not milliseconds:
         return "-"
     return format_duration(milliseconds) if milliseconds >= 1000 else "< 1 s"
@@ -233,26 +235,26 @@ def show(member: str, config: Path, timeout: float, as_json: bool) -> None:
     member = to_member_id(member, config, timeout=timeout)
     result = ask(config, commands.ShowMember(id=member), timeout=timeout)
     names = names_to_show(config)
-    shown = _named(result, result.id, names)
+    shown = _table_with_name(result, result.id, names)
     if as_json:
         output.print_json(shown)
         return
     if isinstance(result, GatewayDetails):
         del shown["members"]
         shown.pop("notes", None)
-        output.pairs(shown | ({"notes": ", ".join(result.notes)} if result.notes else {}), first=_FIRST)
+        output.pairs(shown | ({"notes": ", ".join(result.notes)} if result.notes else {}), first=_LEADING_FIELDS)
         if result.members:
             output.table(
                 ("id", "site", "state", "since", "software"),
                 (
-                    (with_name(each.id, names), each.site, each.state, output.when(each.since), each.software)
-                    for each in result.members
+                    (with_name(row.id, names), row.site, row.state, output.when(row.since), row.software)
+                    for row in result.members
                 ),
             )
         return
     if offset := result.clock_offset:
         shown["clock_offset"] = f"{format_duration(offset)} {'ahead' if offset > 0 else 'behind'}"
-    output.pairs(shown, first=_FIRST)
+    output.pairs(shown, first=_LEADING_FIELDS)
 
 
 @fleet.command(
@@ -291,7 +293,7 @@ def quarantine(device: str | None, reason: str, config: Path, timeout: float, as
     rows = ask(config, commands.ListGateways(), timeout=timeout).quarantined
     names = names_to_show(config) if rows else {}
     if as_json:
-        output.print_json({"quarantined": [_named(row, row.device, names) for row in rows]})
+        output.print_json({"quarantined": [_table_with_name(row, row.device, names) for row in rows]})
         return
     output.table(
         ("device", "since", "round>", "by", "reason"),
@@ -335,7 +337,7 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
     from fleetfed.cli.members import revoke_members
 
     device = to_member_id(device, config, timeout=timeout)
-    keyring = _issuer(device, directory, config) if revoke else None
+    keyring = _issuing_keyring(device, directory, config) if revoke else None
     try:
         result = ask(config, commands.WithdrawDevice(id=device), timeout=timeout)
     except RejectedError as error:
@@ -348,7 +350,7 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
         _show_withdrawals(result, operator_config(config).task)
         if revoke is None and sys.stdin.isatty():
             with suppress(ConfigError):
-                keyring = _issuer(device, directory, config)
+                keyring = _issuing_keyring(device, directory, config)
                 revoke = click.confirm(f"Revoke {device} now? This cannot be undone.")
     revocation = revoke_members(keyring, [device], config) if keyring and revoke else None
     code = revocation.exit_code if revocation else 0
@@ -360,7 +362,7 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
         if not code:
             print(f"To delete its last entry, run: {unquarantine}")
     else:
-        if not any(each.contributions for each in (result, *result.other_tasks.values())):
+        if not any(withdrawal.contributions for withdrawal in (result, *result.other_tasks.values())):
             print(f"Check the id. If it is wrong, run `fleetfed fleet unquarantine {device}`, and do not revoke it.")
         console.print_lines(
             f"{device} is quarantined, but not revoked. To revoke it, run:",
@@ -370,7 +372,7 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
     return code if is_name_deleted else exits.FAILED
 
 
-def _issuer(device: str, directory: Path, config: Path) -> Keyring:
+def _issuing_keyring(device: str, directory: Path, config: Path) -> Keyring:
     """Return the key directory that can revoke a device. Raise `ConfigError` if there is none."""
     from fleetfed.cli.members import find_keyring
 
@@ -379,16 +381,22 @@ def _issuer(device: str, directory: Path, config: Path) -> Keyring:
         raise ConfigError(
             f"revoking needs the key directory, but {directory} does not exist. Check --keys, or omit --revoke."
         )
-    is_issued = any(each.id == device and each.role == "device" and not each.revoked for each in keyring.members)
+    is_issued = any(
+        member.id == device and member.role == "device" and not member.revoked for member in keyring.members
+    )
     if not is_issued and not operator_config(config).hub:
         raise ConfigError(f"{directory} has no valid identity of a device {device}. Check --keys, or omit --revoke.")
     return keyring
 
 
-def _show_withdrawals(result: Withdrawals, own_task: str) -> None:
+def _show_withdrawals(result: Withdrawals, current_task: str) -> None:
     console.print_lines(
-        *_withdrawal_lines(result, own_task if result.other_tasks else ""),
-        *(f"[{task}] {line}" for task, each in result.other_tasks.items() for line in _withdrawal_lines(each, task)),
+        *_withdrawal_lines(result, current_task if result.other_tasks else ""),
+        *(
+            f"[{task}] {line}"
+            for task, withdrawal in result.other_tasks.items()
+            for line in _withdrawal_lines(withdrawal, task)
+        ),
     )
 
 

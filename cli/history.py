@@ -10,8 +10,8 @@ from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.metric import Metric
 
-SPARE: Final = ("mode", "patch", "lost", "up", "seconds")
-"""Columns that a narrow terminal can do without, the least important first."""
+OPTIONAL_COLUMNS: Final = ("mode", "patch", "lost", "up", "seconds")
+"""A narrow terminal omits these, the least important first."""
 
 
 def round_rows(rounds: Sequence[RoundRow]) -> tuple[Sequence[str], Iterable[Sequence[object]]]:
@@ -35,14 +35,14 @@ def _cells(row: RoundRow, metric: Metric) -> Sequence[object]:
         row.version or "-",
         output.score(row.scores, metric),
         f"{row.contributors} of {max(row.contributors, row.expected)}",
-        _lost(row),
+        _lost_cell(row),
         format_size(row.update_bytes) if row.update_bytes else "-",
         format_size(row.patch_bytes) if row.patch_bytes else "-",
         f"{row.seconds:.2f}",
     )
 
 
-def _lost(row: RoundRow) -> str:
+def _lost_cell(row: RoundRow) -> str:
     """Return the number of committed devices that the version lacks."""
     lost = (row.committed or 0) - row.contributors
     return str(lost) if lost > 0 else "-"

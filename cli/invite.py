@@ -14,11 +14,11 @@ from fleetfed.cli import durations, exits, output
 from fleetfed.cli.control import config_option
 from fleetfed.cli.keys_policy import warn_of_plain_rounds
 from fleetfed.cli.keys_trust import print_missing
-from fleetfed.cli.members import needs_keys, require_keyring, revoke_members
+from fleetfed.cli.members import missing_keys_error, require_keyring, revoke_members
 from fleetfed.cli.options import combined, key_directory_option, operator_of_fleet
 from fleetfed.cli.server_options import (
     BROKER_PORT,
-    FILE,
+    EXISTING_FILE,
     broker_address,
     coordinator_options,
     host_name,
@@ -34,19 +34,19 @@ from fleetfed.cloud_coordinator.authority.keys.network import Network
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of, update_trust
 from fleetfed.sdk.client.hub import Hub
-from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.clock import DAY_MS, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.node.hub_client import hub_address, hub_url
 from fleetfed.shared.trust.admission import label_of
-from fleetfed.shared.wire.enrollment import SPENT_ALL
-from fleetfed.shared.wire.hub import MAX_LIFETIME, MAX_USES, ListEnrollments
+from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS
+from fleetfed.shared.wire.hub import MAX_INVITATION_USES, MAX_LIFETIME_MS, ListEnrollments
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 
-def _spent(text: str) -> int:
+def _parse_spent(text: str) -> int:
     if text != "all" and not text.isdecimal():
         raise click.BadParameter(f"{text!r}: expected a number of rounds or 'all'")
-    return SPENT_ALL if text == "all" else min(int(text), SPENT_ALL)
+    return EXHAUSTED_PARTICIPATIONS if text == "all" else min(int(text), EXHAUSTED_PARTICIPATIONS)
 
 
 _file_options = combined(
@@ -72,11 +72,13 @@ def invite() -> None:
 )
 @click.option("--site", default="", help="The device's site.  [default: the only one]")
 @click.option("--owner", default="", help="Person or organization responsible for the device.  [default: the site]")
-@click.option("--count", type=click.IntRange(1, MAX_USES), default=1, help="Number of devices that may use the line.")
+@click.option(
+    "--count", type=click.IntRange(1, MAX_INVITATION_USES), default=1, help="Number of devices that may use the line."
+)
 @click.option(
     "--valid-for",
     "expires",
-    type=durations.milliseconds(max_days=MAX_LIFETIME // DAY),
+    type=durations.milliseconds(max_days=MAX_LIFETIME_MS // DAY_MS),
     default="7d",
     show_default=True,
     metavar="DURATION",
@@ -94,14 +96,19 @@ def invite() -> None:
 )
 @click.option(
     "--spent",
-    type=_spent,
+    type=_parse_spent,
     metavar="ROUNDS|all",
     help="Participations that the privacy ledger starts with.  [default: all on known hardware, otherwise 0]",
 )
 @click.option(
-    "--tpm-identity", "tpm", type=FILE, help="Encrypt the token for one TPM: the output of `fleetfed-device tpm`."
+    "--tpm-identity",
+    "tpm",
+    type=EXISTING_FILE,
+    help="Encrypt the token for one TPM: the output of `fleetfed-device tpm`.",
 )
-@click.option("--tpm-ca", type=FILE, help="The manufacturers' CA certificates, one of which must endorse the TPM.")
+@click.option(
+    "--tpm-ca", type=EXISTING_FILE, help="The manufacturers' CA certificates, one of which must endorse the TPM."
+)
 @config_option
 @key_directory_option
 @output.json_option
@@ -185,17 +192,17 @@ def gateway(
     site: str, upstream: str, broker: str, replace: bool, out: Path | None, config: Path, directory: Path, as_json: bool
 ) -> int:
     """Add a site, and write the invitation of its gateway."""
-    keyring = _open(directory, config)
+    keyring = _open_keyring(directory, config)
     now = unix_ms()
-    live = {each.site: each for each in _live(keyring, MemberRole.GATEWAY)}
-    upstream = upstream or (live[site].upstream if site in live else CLOUD_SITE)
+    gateways = {member.site: member for member in _active_members(keyring, MemberRole.GATEWAY)}
+    upstream = upstream or (gateways[site].upstream if site in gateways else CLOUD_SITE)
     NewMember(id=f"g-{site}", role=MemberRole.GATEWAY, site=site, upstream=upstream).check()
-    if upstream not in (CLOUD_SITE, *live):
+    if upstream not in (CLOUD_SITE, *gateways):
         raise ConfigError(f"the upstream site {upstream} has no gateway. Invite that one first")
     out = require_new(out or Path(f"{site}.invitation"), "--out")
     old = Network.load(directory).brokers.get(site)
     host, port = (old.host, old.port) if old and not broker else broker_address(broker, BROKER_PORT)
-    replaced = _replaced([live[site]] if site in live else [], replace) + ([old.id] if old else [])
+    replaced = _ids_to_replace([gateways[site]] if site in gateways else [], replace) + ([old.id] if old else [])
     problem = _revoke(keyring, replaced, config)
     members = [invitations.issue_broker(keyring, site, [host], port, now=now)] if host else []
     members.append(invitations.issue(keyring, f"g-{site}", MemberRole.GATEWAY, site=site, upstream=upstream, now=now))
@@ -209,13 +216,13 @@ def gateway(
 @_file_options
 def operator(name: str, viewer: bool, site: str, out: Path | None, config: Path, directory: Path, as_json: bool) -> int:
     """Write the invitation of a person who operates or watches the fleet."""
-    keyring = _open(directory, config)
+    keyring = _open_keyring(directory, config)
     role = MemberRole.VIEWER if viewer else MemberRole.OPERATOR
     if name.startswith("d-"):
         raise ConfigError(f"{name}: IDs that start with d- are reserved for devices. Choose another ID")
-    wanted = NewMember(id=name, role=role, site=site).check()
+    new_member = NewMember(id=name, role=role, site=site).check()
     out = require_new(out or Path(f"{name}.invitation"), "--out")
-    return _finish(keyring, keyring.issue([wanted], now=unix_ms()), out, config, as_json)
+    return _finish(keyring, keyring.issue([new_member], now=unix_ms()), out, config, as_json)
 
 
 @invite.command(epilog=output.example("fleetfed invite coordinator --replace --model digits"))
@@ -229,10 +236,10 @@ def coordinator(
 
     On the same host, the coordinator keeps its models and history. On another one, restore a backup.
     """
-    keyring = _open(directory, config)
+    keyring = _open_keyring(directory, config)
     inputs = read_inputs(model, validation)
     out = require_new(out or Path("coordinator.invitation"), "--out")
-    replaced = _replaced(_live(keyring, MemberRole.COORDINATOR), replace)
+    replaced = _ids_to_replace(_active_members(keyring, MemberRole.COORDINATOR), replace)
     member = invitations.issue(keyring, "coordinator", MemberRole.COORDINATOR, now=unix_ms())
     return _finish(keyring, [member], out, config, as_json, _revoke(keyring, replaced, config), inputs)
 
@@ -268,7 +275,7 @@ def hub(
     address = broker_address(broker, broker_port)
     if broker_entry is not None and not broker_entry.id and _is_default("broker"):
         address = broker_entry.host, broker_port
-    former = [each.id for each in _live(keyring, MemberRole.ENROLLER)]
+    former = [member.id for member in _active_members(keyring, MemberRole.ENROLLER)]
     if broker_entry is not None and broker_entry.id:
         former.append(broker_entry.id)
     members = invitations.issue_hub(keyring, hosts, port, address, now=unix_ms())
@@ -284,9 +291,9 @@ def _is_default(option: str) -> bool:
     return click.get_current_context().get_parameter_source(option) is ParameterSource.DEFAULT
 
 
-def _open(directory: Path, config: Path) -> Keyring:
+def _open_keyring(directory: Path, config: Path) -> Keyring:
     if not directory.exists():
-        raise needs_keys("an invitation", directory)
+        raise missing_keys_error("an invitation", directory)
     keyring = Keyring.load(directory)
     operator_of_fleet(config, keyring.fleet)
     if not Network.load(directory).hub:
@@ -294,18 +301,18 @@ def _open(directory: Path, config: Path) -> Keyring:
     return keyring
 
 
-def _live(keyring: Keyring, role: MemberRole) -> list[IssuedIdentity]:
-    return [each for each in keyring.members if each.role is role and not each.revoked]
+def _active_members(keyring: Keyring, role: MemberRole) -> list[IssuedIdentity]:
+    return [member for member in keyring.members if member.role is role and not member.revoked]
 
 
-def _replaced(current: Sequence[IssuedIdentity], replace: bool) -> list[str]:
+def _ids_to_replace(current: Sequence[IssuedIdentity], replace: bool) -> list[str]:
     if current and not replace:
         raise ConfigError(f"{current[0].id} already has this role. Pass --replace to revoke it")
-    return [each.id for each in current]
+    return [member.id for member in current]
 
 
 def _revoke(keyring: Keyring, names: Sequence[str], config: Path) -> str:
-    """Revoke the identities that an invitation replaces; return what is left to do."""
+    """Revoke the identities that an invitation replaces. Return what the operator still has to do."""
     result = revoke_members(keyring, names, config) if names else None
     return "" if result is None or result.delivered else result.detail
 
@@ -327,7 +334,7 @@ def _finish(
             Hub(config).update(keyring)
     except FleetFedError as error:
         problem += f" The broker does not admit the member yet: {error}. To try again, run: fleetfed keys publish"
-    ids = [each.id for each in members]
+    ids = [member.id for member in members]
     problem = problem.strip()
     if as_json:
         output.print_json({"file": out, "ids": ids, "detail": problem, "missing": missing})

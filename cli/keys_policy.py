@@ -22,7 +22,7 @@ from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.policy import MINIMUM_COHORT, OtherCards, Policy, masking_warning
+from fleetfed.shared.trust.policy import DEFAULT_MINIMUM_COHORT, OtherCards, Policy, masking_warning
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Mode
 
@@ -74,20 +74,22 @@ def set_(changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None,
     keyring, owners = open_owners(directory)
     if len(changes) == 1 and "=" not in changes[0]:
         try:
-            wanted = files.parse_policy(Path(changes[0]).read_text("utf-8-sig"), where=changes[0])
+            new_policy = files.parse_policy(Path(changes[0]).read_text("utf-8-sig"), where=changes[0])
         except (OSError, UnicodeDecodeError) as error:
             raise ConfigError(f"cannot read {changes[0]}: {error}. Specify a policy file or NAME=VALUE.") from error
     else:
-        wanted = with_settings(owners.next_policy, changes)
-    warn_of_plain_rounds(wanted)
-    return _sign(keyring, owners, wanted, keys, operator, as_json)
+        new_policy = with_settings(owners.next_policy, changes)
+    warn_of_plain_rounds(new_policy)
+    return _sign(keyring, owners, new_policy, keys, operator, as_json)
 
 
 @policy.command(epilog=output.example("fleetfed keys policy require-masks"))
 @click.option(
     "--minimum-cohort",
-    type=click.IntRange(2, limits.MAX_COHORT),
-    help=f"Minimum number of devices in a secure sum.  [default: the policy's, or {MINIMUM_COHORT} if that is 1]",
+    type=click.IntRange(2, limits.MAX_COHORT_DEVICES),
+    help=(
+        f"Minimum number of devices in a secure sum.  [default: the policy's, or {DEFAULT_MINIMUM_COHORT} if that is 1]"
+    ),
 )
 @key_option
 @_publish_option
@@ -104,7 +106,7 @@ def require_masks(
     keyring, owners = open_owners(directory)
     before = owners.next_policy
     if minimum_cohort is None:
-        minimum_cohort = MINIMUM_COHORT if before.minimum_cohort == 1 else before.minimum_cohort
+        minimum_cohort = DEFAULT_MINIMUM_COHORT if before.minimum_cohort == 1 else before.minimum_cohort
     if minimum_cohort < before.minimum_cohort:
         raise ConfigError(
             f"--minimum-cohort is {minimum_cohort}, but the policy already requires {before.minimum_cohort}. To lower "
@@ -114,8 +116,8 @@ def require_masks(
     if operator is None:
         raise ConfigError("cannot count the fleet's devices without its operator.toml. Specify it with --config")
     _require_devices(operator, minimum_cohort)
-    wanted = dataclasses.replace(before, modes=(Mode.SECURE,), minimum_cohort=minimum_cohort)
-    code = _sign(keyring, owners, wanted, keys, operator, as_json, must_publish=True)
+    new_policy = dataclasses.replace(before, modes=(Mode.SECURE,), minimum_cohort=minimum_cohort)
+    code = _sign(keyring, owners, new_policy, keys, operator, as_json, must_publish=True)
     if not code and not as_json:
         print(f"From the next round, updates are masked, and each sum has at least {minimum_cohort} devices.")
     return code
@@ -125,7 +127,7 @@ def _require_devices(operator: Path, cohort: int) -> None:
     from fleetfed.sdk.client.site_sizes import count_sites
 
     sites = count_sites(operator)
-    problems = [str(each) for each in sites if each.devices < cohort]
+    problems = [str(site) for site in sites if site.devices < cohort]
     if not sites:
         problems.append("the fleet has none")
     if problems:
@@ -161,8 +163,8 @@ def allow_model(
     keyring, owners = open_owners(directory)
     before = owners.next_policy
     after = before
-    for each in models:
-        with imported(each) as source:
+    for path in models:
+        with imported(path) as source:
             after = with_model(after, source)
     code = _sign(keyring, owners, after, keys, operator, as_json)
     if before.other_cards is OtherCards.FIRST and not before.cards and len(models) == 1:
@@ -177,7 +179,7 @@ def allow_model(
 def _sign(
     keyring: Keyring,
     owners: Owners,
-    wanted: Policy,
+    new_policy: Policy,
     keys: Sequence[str],
     operator: Path | None,
     as_json: bool,
@@ -192,15 +194,16 @@ def _sign(
     published = False
     signers = [SigningKey.open(name) for name in keys]
     staged = owners.next_policy
-    rightful = tuf.keys_of(owners.root.signed, tuf.Targets.type)
+    targets_keys = tuf.keys_of(owners.root.signed, tuf.Targets.type)
     before = owners.policy
     for path, key in zip(keys, signers, strict=True):
-        if key.id not in rightful and owners.staged(tuf.Root) is None:
+        if key.id not in targets_keys and owners.staged(tuf.Root) is None:
             raise ConfigError(
-                f"{path} is not a `targets` key; sign with one of: {', '.join(each.name for each in rightful.values())}"
+                f"{path} is not a `targets` key; sign with one of: "
+                f"{', '.join(targets_key.name for targets_key in targets_keys.values())}"
             )
-    if is_new := dataclasses.replace(wanted, version=staged.version) != staged:
-        owners.stage_targets(now=unix_ms(), policy=wanted)
+    if is_new := dataclasses.replace(new_policy, version=staged.version) != staged:
+        owners.stage_targets(now=unix_ms(), policy=new_policy)
     missing = owners.sign(signers)
     if operator is not None and not missing:
         # If the coordinator cannot be reached, it finds the policy in its identity directory.

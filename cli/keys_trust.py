@@ -19,8 +19,8 @@ from fleetfed.cli.options import (
 from fleetfed.cloud_coordinator.authority.keys import signing
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import (
-    OFFLINE,
-    ROLES,
+    OFFLINE_ROLES,
+    TUF_ROLES,
     MissingSignatures,
     Owners,
 )
@@ -29,16 +29,16 @@ from fleetfed.cloud_coordinator.authority.keys.trust_status import RoleStatus, l
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import TrustStatus
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.keystore.passphrase import VARIABLE, choose
+from fleetfed.shared.keystore.passphrase import FILE_ENV_VARIABLE, choose
 from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.expiry import MAX_EXPIRIES, METADATA_DAYS
+from fleetfed.shared.trust.expiry import MAX_EXPIRIES, METADATA_LIFETIME_DAYS
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 
-_COLUMNS = ("role", "version", "keys", "signatures", "expires", "days>", "what to do")
+_STATUS_COLUMNS = ("role", "version", "keys", "signatures", "expires", "days>", "what to do")
 
 key_option = click.option(
     "--key",
@@ -50,13 +50,13 @@ key_option = click.option(
 passphrase_option = click.option(
     "--passphrase",
     is_flag=True,
-    help=f"Encrypt the new offline keys. Asks for a passphrase, or reads it from the file in ${VARIABLE}.",
+    help=f"Encrypt the new offline keys. Asks for a passphrase, or reads it from the file in ${FILE_ENV_VARIABLE}.",
 )
 
 
-def new_passphrase(wanted: bool) -> str:
-    """Return the passphrase for new offline keys; empty if none is wanted."""
-    return choose(os.environ.get(VARIABLE)) if wanted else ""
+def new_passphrase(encrypt: bool) -> str:
+    """Return the passphrase for new offline keys, or an empty string unless ``encrypt`` is set."""
+    return choose(os.environ.get(FILE_ENV_VARIABLE)) if encrypt else ""
 
 
 def open_owners(directory: Path) -> tuple[Keyring, Owners]:
@@ -71,30 +71,33 @@ def open_owners(directory: Path) -> tuple[Keyring, Owners]:
 
 def print_missing(missing: Sequence[MissingSignatures]) -> None:
     """Print which signatures are missing before the fleet learns of a change."""
-    for each in missing:
+    for shortfall in missing:
         print(
-            f"Not active yet: {each.role} needs {each.needs} more of these keys to sign: {', '.join(each.by)}. Run "
+            f"Not active yet: {shortfall.role} needs {shortfall.needs} more of these keys to sign: "
+            f"{', '.join(shortfall.by)}. Run "
             "`fleetfed keys sign`."
         )
 
 
-def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures], as_json: bool, **more: Any) -> int:
+def finish(
+    keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures], as_json: bool, **details: Any
+) -> int:
     """Print the result of signing, and provision the identity directories if it is complete; return the exit code."""
     code = exits.FAILED if missing else 0
     if not missing:
         provision_identities(keyring, owners, keyring.members)
     if as_json:
-        output.print_json({"active": not missing, "missing": list(missing), **more})
+        output.print_json({"active": not missing, "missing": list(missing), **details})
         return code
-    for name, value in more.items():
+    for name, value in details.items():
         print(f"{name.replace('_', ' ')}: {('no', 'yes')[value] if isinstance(value, bool) else value}")
     if missing:
-        for each in missing:
-            print(f"{each.role} needs {each.needs} more of these keys to sign: {', '.join(each.by)}")
+        for shortfall in missing:
+            print(f"{shortfall.role} needs {shortfall.needs} more of these keys to sign: {', '.join(shortfall.by)}")
         print(
             "Signatures are missing. Next: fleetfed keys sign --key FILE (or --export FILE to sign on another machine)"
         )
-    elif not more.get("published"):
+    elif not details.get("published"):
         print("Fully signed, but not published yet. Next: fleetfed keys publish")
     return code
 
@@ -145,15 +148,15 @@ def sign(
     """
     if sum((out is not None, request is not None, back is not None, discard)) > 1:
         raise click.UsageError("--export, --file, --import and --discard are mutually exclusive")
-    held = [SigningKey.open(name) for name in keys]
+    signers = [SigningKey.open(name) for name in keys]
     if request is not None:
-        if not held:
+        if not signers:
             raise click.UsageError("--file needs --key FILE")
-        signed = signing.sign_file(request, held)
+        signed = signing.sign_file(request, signers)
         if as_json:
             output.print_json({"signed": signed, "policy": signing.policy_in(request)})
             return
-        print(*(f"Signed: {each}" for each in signed), sep="\n")
+        print(*(f"Signed: {name}" for name in signed), sep="\n")
         # The author of the request wrote these lines, so they cannot be trusted.
         print(f"With this policy:\n  {console.printable_block(signing.policy_in(request))}")
         return
@@ -170,13 +173,13 @@ def sign(
             f"Wrote {out}. Send it to the key holders and ask them to run: fleetfed keys sign --file {out.name} --key "
             "KEY"
         )
-        for each in missing:
-            print(f"{each.role} needs {each.needs} more of these keys to sign: {', '.join(each.by)}")
+        for shortfall in missing:
+            print(f"{shortfall.role} needs {shortfall.needs} more of these keys to sign: {', '.join(shortfall.by)}")
     else:
         before = owners.missing()
-        missing = owners.sign(held) if back is None else signing.take_back(owners, back)
+        missing = owners.sign(signers) if back is None else signing.import_signatures(owners, back)
         code = finish(keyring, owners, missing, as_json)
-        # A key holder's job is one signature.
+        # A key holder only needs to add one signature, so any progress is a success.
         if missing == before:
             raise click.exceptions.Exit(code)
 
@@ -184,13 +187,13 @@ def sign(
 @click.command(
     epilog=output.example("fleetfed keys renew-metadata", "fleetfed keys renew-metadata targets --valid-for 90d")
 )
-@click.argument("role", type=click.Choice(OFFLINE), required=False)
+@click.argument("role", type=click.Choice(OFFLINE_ROLES), required=False)
 @click.option(
     "--valid-for",
     "days",
     type=durations.days(max_days=3650),
     metavar="DURATION",
-    help=f"Validity in days, such as 90d.  [default: {METADATA_DAYS}d]",
+    help=f"Validity in days, such as 90d.  [default: {METADATA_LIFETIME_DAYS}d]",
 )
 @key_option
 @key_directory_option
@@ -202,14 +205,14 @@ def renew_metadata(role: str | None, days: int | None, keys: tuple[str, ...], di
     """
     keyring, owners = open_owners(directory)
     signers = [SigningKey.open(name) for name in keys]
-    expires = min(owners.stage_renewal(each, now=unix_ms(), days=days) for each in ([role] if role else OFFLINE))
+    expires = min(owners.stage_renewal(name, now=unix_ms(), days=days) for name in ([role] if role else OFFLINE_ROLES))
     return finish(keyring, owners, owners.sign(signers), as_json, expires=expires if as_json else output.when(expires))
 
 
 @click.command(
     epilog=output.example("fleetfed keys rotate timestamp", "fleetfed keys rotate targets --old-key targets-2")
 )
-@click.argument("role", type=click.Choice(ROLES))
+@click.argument("role", type=click.Choice(TUF_ROLES))
 @click.option(
     "--old-key", "names", multiple=True, help="Replace only this key. Repeatable.  [default: all keys of the role]"
 )
@@ -238,16 +241,16 @@ def rotate(
     keyring, owners = open_owners(directory)
     signers = [SigningKey.open(name) for name in keys]
     successor = SigningKey.open(new_key) if new_key else None
-    made = owners.stage_root(
+    new_names = owners.stage_root(
         now=unix_ms(), rotate=role, remove=names, successor=successor, passphrase=new_passphrase(passphrase)
     )
     if role == tuf.Targets.type:
         owners.stage_renewal(role, now=unix_ms())
     missing = owners.sign(signers)
-    place = owners.directory / ("offline" if role in OFFLINE else "online")
-    paths = made if new_key else [str(place / f"{name}.key") for name in made]
+    key_directory = owners.directory / ("offline" if role in OFFLINE_ROLES else "online")
+    paths = new_names if new_key else [str(key_directory / f"{name}.key") for name in new_names]
     code = finish(keyring, owners, missing, as_json, new_keys=", ".join(paths))
-    if not as_json and role not in OFFLINE:
+    if not as_json and role not in OFFLINE_ROLES:
         print("Before you publish, copy the new key to trust/ in the coordinator's identity directory.")
         print("If you replace the coordinator, its invitation contains the key instead.")
     return code
@@ -304,11 +307,11 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
         if hub := Hub.find(operator):
             hub.update(keyring)
     finally:
-        status = _ask(operator, bundle, keyring)
+        status = _publish_trust(operator, bundle, keyring)
     if as_json:
         output.print_json(status)
     else:
-        output.pairs(_plain(status))
+        output.pairs(_status_fields(status))
     if missing := owners.missing():
         click.echo(f"The staged {missing[0].role} metadata lacks signatures. Next: fleetfed keys sign", err=True)
     return exits.FAILED if missing else 0
@@ -326,25 +329,28 @@ def status(operator: Path | None, directory: Path, as_json: bool) -> int:
     """
     keyring, owners = open_owners(directory)
     now = unix_ms()
-    live = None
+    live_status = None
     if operator := operator_of_fleet(operator, keyring.fleet):
         with coordinator_optional():
-            live = _trust_of(operator)
-    found = list_status(owners, keyring, live, now=now)
-    bad = any(row.warning for row in found)
+            live_status = _fetch_trust_status(operator)
+    roles = list_status(owners, keyring, live_status, now=now)
+    needs_action = any(row.warning for row in roles)
     if as_json:
-        output.print_json({"fleet": keyring.fleet, "now": now, "roles": found, "soon": bad})
+        output.print_json({"fleet": keyring.fleet, "now": now, "roles": roles, "soon": needs_action})
     else:
-        _show(found)
-        left = owners.offline_keys
-        if left:
-            print(f"{len(left)} offline keys are still in {owners.directory / 'offline'}. Give each key to its owner.")
-    return exits.FAILED if bad else 0
+        _show(roles)
+        offline_keys = owners.offline_keys
+        if offline_keys:
+            print(
+                f"{len(offline_keys)} offline keys are still in {owners.directory / 'offline'}. "
+                "Give each key to its owner."
+            )
+    return exits.FAILED if needs_action else 0
 
 
-def _show(found: Sequence[RoleStatus]) -> None:
+def _show(roles: Sequence[RoleStatus]) -> None:
     output.table(
-        _COLUMNS,
+        _STATUS_COLUMNS,
         (
             (
                 row.role,
@@ -355,13 +361,13 @@ def _show(found: Sequence[RoleStatus]) -> None:
                 f"{row.days:.1f}",
                 row.warning,
             )
-            for row in found
+            for row in roles
         ),
         spare=("signatures", "version"),
     )
 
 
-def _plain(status: TrustStatus) -> dict[str, object]:
+def _status_fields(status: TrustStatus) -> dict[str, object]:
     return {
         "policy": status.policy,
         "stale": status.stale,
@@ -371,7 +377,7 @@ def _plain(status: TrustStatus) -> dict[str, object]:
     }
 
 
-def _ask(operator: Path, bundle: bytes, keyring: Keyring) -> TrustStatus:
+def _publish_trust(operator: Path, bundle: bytes, keyring: Keyring) -> TrustStatus:
     from fleetfed.cli.control import ask
     from fleetfed.sdk.client.control import OperatorConfig
     from fleetfed.shared.control.commands import PublishTrust
@@ -381,7 +387,7 @@ def _ask(operator: Path, bundle: bytes, keyring: Keyring) -> TrustStatus:
     return ask(operator, PublishTrust(bundle=bundle, expiries=expiries), timeout=30.0)
 
 
-def _trust_of(operator: Path) -> TrustStatus:
+def _fetch_trust_status(operator: Path) -> TrustStatus:
     from fleetfed.cli.control import ask
     from fleetfed.shared.control.commands import GetStatus
 

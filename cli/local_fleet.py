@@ -54,24 +54,24 @@ def fleet_options(*, gateways: int) -> Callable[[output.F], output.F]:
     )
 
 
-def train(next_steps: Sequence[Step], *, keep: bool, as_json: bool, **given: Any) -> int:
+def train(next_steps: Sequence[Step], *, keep: bool, as_json: bool, **fields: Any) -> int:
     """Create a fleet, train it, and print its report; return the exit code.
 
     Args:
         next_steps: printed after the summary.
         keep: leave the fleet running after the report.
         as_json: print the report as JSON.
-        given: the fields of `fleetfed.sdk.local.run.Options`. None selects a field's default.
+        fields: the fields of `fleetfed.sdk.local.run.Options`. None selects a field's default.
     """
     from fleetfed.sdk.data import datasets
     from fleetfed.sdk.local.run import Options, run_fleet
 
-    data = given["data"]
+    data = fields["data"]
     reject_partitioning(data)
     if data and datasets.is_per_device(Path(data)):
-        names = tuple(datasets.files(Path(data)))
-        given |= {"devices": len(names), "names": names}
-    options = Options(**{name: value for name, value in given.items() if value is not None})
+        names = tuple(datasets.device_files(Path(data)))
+        fields |= {"devices": len(names), "names": names}
+    options = Options(**{name: value for name, value in fields.items() if value is not None})
 
     def show(report: Report) -> None:
         if as_json:
@@ -99,7 +99,7 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
         score = Score(report.metric, report.final_score, baseline=report.baseline_score, in_percent=report.in_percent)
     has_class_baseline = report.baseline_score is not None and report.metric is Metric.ACCURACY
     float32 = 4 * report.parameters
-    released = directory / min(report.device_model_sha256) / "state" / "release"
+    release_directory = directory / min(report.device_model_sha256) / "state" / "release"
     width = max((len(step) for step, _ in next_steps), default=0)
     lines = [
         "",
@@ -111,17 +111,20 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
         report.who_learned_what,
         "",
         f"  {'':<28}{'FleetFed':>12}{'float32':>12}{'ratio':>8}",
-        _compared("one update", report.update_bytes_mean, float32),
-        _compared("one model patch", report.patch_bytes_mean, float32),
-        _compared("total upload, on the wire", report.wire_bytes_up, report.float32_bytes_up),
-        _compared("total download", report.wire_bytes_down, report.float32_bytes_down),
+        _comparison_line("one update", report.update_bytes_mean, float32),
+        _comparison_line("one model patch", report.patch_bytes_mean, float32),
+        _comparison_line("total upload, on the wire", report.wire_bytes_up, report.float32_bytes_up),
+        _comparison_line("total download", report.wire_bytes_down, report.float32_bytes_down),
         "",
         *([str(report.comparison), f"Plot: {directory / 'comparison.png'}", ""] if report.comparison else []),
         f"Largest device process: {report.device_rss_mb_max:.0f} MB.",
         f"Report: {directory / 'report.html'} (see also report.json, {report.metric}.png and logs/ next to it)",
-        *_release_lines(released),
+        *_release_lines(release_directory),
         "",
-        *(f"{'' if at else 'Next:':<6}{step:<{width}}  {purpose}" for at, (step, purpose) in enumerate(next_steps)),
+        *(
+            f"{'' if index else 'Next:':<6}{step:<{width}}  {purpose}"
+            for index, (step, purpose) in enumerate(next_steps)
+        ),
     ]
     if report.rejected:
         counts = ", ".join(f"{reason} {count}" for reason, count in sorted(report.rejected.items()))
@@ -129,9 +132,9 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
     return lines
 
 
-def _compared(name: str, ours: float, theirs: float) -> str:
-    ratio = f"{theirs / ours:.1f}x" if ours else "-"
-    return f"  {name:<28}{format_size(ours):>12}{format_size(theirs):>12}{ratio:>8}"
+def _comparison_line(name: str, size: float, float32_size: float) -> str:
+    ratio = f"{float32_size / size:.1f}x" if size else "-"
+    return f"  {name:<28}{format_size(size):>12}{format_size(float32_size):>12}{ratio:>8}"
 
 
 def _release_lines(released: Path) -> list[str]:

@@ -1,4 +1,4 @@
-"""`fleetfed members`, `move` and `revoke`, for the members of the key directory and the hub's devices alike."""
+"""`fleetfed members`, `move` and `revoke`, for both the key directory's members and the hub's devices."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from fleetfed.shared.control.commands import QuarantineDevice, UnquarantineDevic
 from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError, RejectedError
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
-from fleetfed.shared.trust.admission import DEVICE_PREFIX, granted_id, label_of, number_of
-from fleetfed.shared.trust.certificates import SERIALS
+from fleetfed.shared.trust.admission import DEVICE_ID_PREFIX, granted_id, label_of, number_of
+from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION
 from fleetfed.shared.wire.admission import AdmittedDevice
 from fleetfed.shared.wire.hub import ListEnrollments, LockOut, Unlock
-from fleetfed.shared.wire.limits import MAX_ID
+from fleetfed.shared.wire.limits import MAX_ID_CHARACTERS
 
 
 @click.command(epilog=output.example("fleetfed members --site north"))
@@ -46,14 +46,16 @@ def members(site: str | None, owner: str | None, operator: Path | None, director
     devices are connected.
     """
     keyring = find_keyring(directory, operator)
-    rows: list[dict[str, Any]] = [asdict(each) for each in keyring.members] if keyring else []
+    rows: list[dict[str, Any]] = [asdict(member) for member in keyring.members] if keyring else []
     if hub := Hub.find(operator_of_fleet(operator, keyring.fleet) if keyring else operator):
         enrolled = hub.ask(ListEnrollments()).devices
         names = names_to_show(operator) if operator and enrolled else {}
-        for each in enrolled:
-            rows.append(asdict(each) | {"role": "device", "invitation": label_of(each.serial // SERIALS)})
-            if each.id in names:
-                rows[-1]["name"] = names[each.id]
+        for device in enrolled:
+            rows.append(
+                asdict(device) | {"role": "device", "invitation": label_of(device.serial // SERIALS_PER_INVITATION)}
+            )
+            if device.id in names:
+                rows[-1]["name"] = names[device.id]
     rows = [row for row in rows if site in (None, row["site"]) and owner in (None, row["owner"])]
     if as_json:
         output.print_json({"members": rows})
@@ -152,7 +154,7 @@ def revoke(
     if keyring is not None:
         result = revoke_members(keyring, names, operator, with_devices=with_devices, unlisted=unlisted)
     elif with_devices or unlisted or operator is None or not _are_enrolled(names):
-        raise needs_keys("signing a revocation list", directory)
+        raise missing_keys_error("signing a revocation list", directory)
     elif undo:
         result = _unlock(names, operator)
     else:
@@ -165,18 +167,18 @@ def revoke(
 
 
 def _to_ids(names: Sequence[str], operator: Path | None, keyring: Keyring | None) -> tuple[str, ...]:
-    """Replace the names of devices by their IDs. The IDs in the key directory win."""
+    """Replace the names of devices by their IDs. IDs in the key directory take precedence."""
     if keyring is None:
         return to_ids(names, operator)
-    return to_ids(names, operator, known={each.id for each in keyring.members})
+    return to_ids(names, operator, known_ids={member.id for member in keyring.members})
 
 
 def _are_enrolled(names: Sequence[str]) -> bool:
-    return bool(names) and all(name.startswith(DEVICE_PREFIX) or number_of(name) for name in names)
+    return bool(names) and all(name.startswith(DEVICE_ID_PREFIX) or number_of(name) for name in names)
 
 
 def find_keyring(directory: Path, operator: Path | None) -> Keyring | None:
-    """Open the key directory; None if there is none, and a hub can serve instead. Errors are as `Keyring.load`."""
+    """Open the key directory, or return None if it is missing and a hub exists. Raises like `Keyring.load`."""
     return None if not directory.exists() and Hub.find(operator) else Keyring.load(directory)
 
 
@@ -187,14 +189,14 @@ def require_keyring(directory: Path, hub: Hub, purpose: str) -> Keyring:
         ConfigError: It is missing, or belongs to another fleet.
     """
     if not directory.exists():
-        raise needs_keys(purpose, directory)
+        raise missing_keys_error(purpose, directory)
     keyring = Keyring.load(directory)
     if keyring.authority_key != hub.identity.authority_key:
         raise ConfigError(f"the keys in {directory} are not those of the fleet at {hub.url}. Check --keys and --config")
     return keyring
 
 
-def needs_keys(purpose: str, directory: Path) -> ConfigError:
+def missing_keys_error(purpose: str, directory: Path) -> ConfigError:
     """Return the error for a command that has found no key directory."""
     return ConfigError(
         f"{purpose} needs the key directory, but {directory} does not exist. Specify it with --keys, or ask the person "
@@ -222,7 +224,7 @@ class Revocation:
 
     @property
     def exit_code(self) -> int:
-        """0 only if the fleet has the change, and no change of the trust metadata waits for signatures."""
+        """0 only if the fleet has the change and no change to the trust metadata is waiting for signatures."""
         return 0 if self.delivered and not self.missing else exits.FAILED
 
     def show(self) -> None:
@@ -256,15 +258,15 @@ def revoke_members(
     hub = Hub.find(operator)
     if hub and hub.identity.certificate.id in names:
         raise ConfigError("an operator cannot revoke itself. Run this command with another operator's --config")
-    known = {each.id for each in keyring.members}
+    member_ids = {member.id for member in keyring.members}
     entries = []
     enrolled = []
     canceled = []
     for name in names:
-        number = None if name in known else number_of(name)
+        number = None if name in member_ids else number_of(name)
         if number and with_devices:
-            entries.append(str(number * SERIALS))
-        elif hub is None or name in known or name.isdecimal():
+            entries.append(str(number * SERIALS_PER_INVITATION))
+        elif hub is None or name in member_ids or name.isdecimal():
             entries.append(name)
         elif number:
             canceled.append(name)
@@ -276,9 +278,9 @@ def revoke_members(
         devices = _find_at_hub(hub, keyring, enrolled)
         entries += map(str, admissions.serials_of(keyring, devices))
         # Several invitations can name the same ID, and the hub may report only one. Other IDs have one admission.
-        by_id = [each.id for each in devices if granted_id(each)]
+        by_id = [device.id for device in devices if granted_id(device)]
     for name in by_id:
-        if not re.fullmatch(f"{DEVICE_PREFIX}[a-z0-9_-]{{1,{MAX_ID - len(DEVICE_PREFIX)}}}", name):
+        if not re.fullmatch(f"{DEVICE_ID_PREFIX}[a-z0-9_-]{{1,{MAX_ID_CHARACTERS - len(DEVICE_ID_PREFIX)}}}", name):
             raise ConfigError(f"{name} is neither a member of the key directory nor the ID of an enrolled device")
     if hub and canceled:
         hub.ask(LockOut(names=tuple(canceled)))
@@ -286,8 +288,10 @@ def revoke_members(
         detail = "Devices that have joined stay members. To revoke them too, add --with-devices."
         return Revocation(revoked=names, delivered=True, detail=detail)
 
-    live = {each.id for each in keyring.members if not each.revoked}
-    notes = [f"{name} was already revoked; see `fleetfed members`." for name in names if name in known - live]
+    active_ids = {member.id for member in keyring.members if not member.revoked}
+    notes = [
+        f"{name} was already revoked; see `fleetfed members`." for name in names if name in member_ids - active_ids
+    ]
     keyring.revoke(entries, now=unix_ms(), active=fetch_list(operator) if operator else None, devices=by_id)
     missing = update_trust(keyring, (), now=unix_ms())
     problems = []
@@ -317,7 +321,7 @@ def _find_at_hub(hub: Hub, keyring: Keyring, names: Sequence[str]) -> Sequence[A
 
 
 def _update_hub(hub: Hub, keyring: Keyring) -> str:
-    """Give the hub the authority's files. Return what went wrong."""
+    """Send the authority's files to the hub. Return an error message, or an empty string."""
     try:
         hub.update(keyring)
     except (NoAnswerError, CommandFailedError, ConfigError) as error:
@@ -326,7 +330,7 @@ def _update_hub(hub: Hub, keyring: Keyring) -> str:
 
 
 def _lock_out(names: Sequence[str], operator: Path) -> Revocation:
-    """Shut devices out as far as an operator can without the key directory, and cancel invitations."""
+    """Exclude devices as far as an operator can without the key directory, and cancel invitations."""
     canceled = [name for name in names if number_of(name)]
     devices = [name for name in names if name not in canceled]
     hub = Hub(operator)
@@ -342,7 +346,7 @@ def _lock_out(names: Sequence[str], operator: Path) -> Revocation:
     except (NoAnswerError, CommandFailedError, ConfigError) as error:
         problems.append(f"The brokers were not updated: {error}.")
     reason = "locked out, until the authority revokes it"
-    if problem := _send(operator, [QuarantineDevice(id=name, reason=reason) for name in devices]):
+    if problem := _send_quarantine_changes(operator, [QuarantineDevice(id=name, reason=reason) for name in devices]):
         problems.append(problem)
     elif problems:
         problems.append("The devices are quarantined. If an ID is mistyped, run `fleetfed fleet unquarantine ID`.")
@@ -353,12 +357,12 @@ def _lock_out(names: Sequence[str], operator: Path) -> Revocation:
 
 def _unlock(names: Sequence[str], operator: Path) -> Revocation:
     Hub(operator).ask(Unlock(names=tuple(names)))
-    problem = _send(operator, [UnquarantineDevice(id=name) for name in names])
+    problem = _send_quarantine_changes(operator, [UnquarantineDevice(id=name) for name in names])
     return Revocation(unlocked=names, delivered=not problem, detail=problem or "The devices can take part again.")
 
 
-def _send(operator: Path, changes: Sequence[QuarantineDevice | UnquarantineDevice]) -> str:
-    """Change the quarantine at the coordinator. Return what went wrong."""
+def _send_quarantine_changes(operator: Path, changes: Sequence[QuarantineDevice | UnquarantineDevice]) -> str:
+    """Change the quarantine at the coordinator. Return an error message, or an empty string."""
     try:
         deliver_changes(operator, changes)
     except (NoAnswerError, RejectedError) as error:

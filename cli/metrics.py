@@ -14,9 +14,9 @@ from fleetfed.cli.control import connected, control_options
 from fleetfed.sdk.client.pages import ask_metrics
 from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.system import console
-from fleetfed.shared.wire.metric import IN_PERCENT, Metric
+from fleetfed.shared.wire.metric import IN_PERCENT_KEY, Metric
 
-metric_option = partial(click.option, type=click.Choice([each.value for each in Metric]))
+metric_option = partial(click.option, type=click.Choice([metric.value for metric in Metric]))
 """Add an option whose value is the name of a metric."""
 
 
@@ -40,7 +40,13 @@ def metrics(site: str, matrix: bool, config: Path, timeout: float, as_json: bool
     if (holdout := report.holdout) is not None:
         _show(holdout, f"the held-out examples of {holdout.devices} devices", report.class_names, matrix=matrix)
     if report.sites:
-        _table("site", {name: {"devices": each.devices, **each.values} for name, each in report.sites.items()})
+        _print_table(
+            "site",
+            {
+                name: {"devices": measurement.devices, **measurement.values}
+                for name, measurement in report.sites.items()
+            },
+        )
     if report.main is None:
         console.print_lines(
             "no metrics per class yet, or your role may not read them. For a classifier, an operator of the whole "
@@ -48,17 +54,19 @@ def metrics(site: str, matrix: bool, config: Path, timeout: float, as_json: bool
         )
 
 
-def _show(found: Measurement, source: str, names: Sequence[str], *, matrix: bool) -> None:
-    values = ", ".join(f"{name} {value:.4g}" for name, value in found.values.items() if name != IN_PERCENT)
-    if IN_PERCENT in found.values:
+def _show(measurement: Measurement, source: str, names: Sequence[str], *, matrix: bool) -> None:
+    values = ", ".join(f"{name} {value:.4g}" for name, value in measurement.values.items() if name != IN_PERCENT_KEY)
+    if IN_PERCENT_KEY in measurement.values:
         values += " (errors in % of range)"
-    noise = f" (DP noise: {found.noise:.1%} of all counts)" if found.noise else ""
-    console.print_lines(f"version {found.version} on {source}: {values}{noise}")
-    if classes := found.by_class(names):
-        _table("class", classes)
-    if matrix and found.matrix:
-        rows = zip(classes, found.matrix, strict=True)
-        _table("true \\ predicted", {name: dict(zip(classes, row, strict=True)) for name, row in rows}, counts=True)
+    noise = f" (DP noise: {measurement.noise:.1%} of all counts)" if measurement.noise else ""
+    console.print_lines(f"version {measurement.version} on {source}: {values}{noise}")
+    if classes := measurement.by_class(names):
+        _print_table("class", classes)
+    if matrix and measurement.matrix:
+        rows = zip(classes, measurement.matrix, strict=True)
+        _print_table(
+            "true \\ predicted", {name: dict(zip(classes, row, strict=True)) for name, row in rows}, counts=True
+        )
     elif matrix and classes:
         console.print_lines(
             "there is no confusion matrix, because the model is multi-label, detects objects or has too many classes"
@@ -66,7 +74,7 @@ def _show(found: Measurement, source: str, names: Sequence[str], *, matrix: bool
     print()
 
 
-def _table(kind: str, rows: Mapping[str, Mapping[str, float | None]], *, counts: bool = False) -> None:
+def _print_table(kind: str, rows: Mapping[str, Mapping[str, float | None]], *, counts: bool = False) -> None:
     def cell(column: str, value: float | None) -> str:
         if value is None:
             return "-"

@@ -23,14 +23,14 @@ from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.system import console, extras
 from fleetfed.shared.system.output import format_size
-from fleetfed.shared.wire.metric import AGREEMENT, Score
+from fleetfed.shared.wire.metric import AGREEMENT_KEY, Score
 
 if TYPE_CHECKING:
     from fleetfed.models.builder import BuiltModel, Findings
     from fleetfed.sdk.preview import Preview
 
-_PUBLISH_TIMEOUT = 120.0
-_WEIGHTS: Final = (".npz", ".safetensors")
+_PUBLISH_TIMEOUT_SECONDS = 120.0
+_WEIGHTS_SUFFIXES: Final = (".npz", ".safetensors")
 
 
 @click.group(epilog=output.example("fleetfed model build cnn.keras --out models", "fleetfed model list"))
@@ -44,7 +44,10 @@ def _target_options(function: output.F) -> output.F:
     # Other commands pass targets that they have already read.
     function = click.option("--targets", type=file, hidden=True)(function)
     function = click.option(
-        "--target-shape", metavar="A,B,…", callback=_shape, help="Shape of one example's target, for a custom loss."
+        "--target-shape",
+        metavar="A,B,…",
+        callback=_parse_shape,
+        help="Shape of one example's target, for a custom loss.",
     )(function)
     return click.option(
         "--data",
@@ -105,7 +108,7 @@ _import_options = combined(
 )
 
 
-def _shape(_context: click.Context, _option: click.Parameter, text: str | None) -> tuple[int, ...] | None:
+def _parse_shape(_context: click.Context, _option: click.Parameter, text: str | None) -> tuple[int, ...] | None:
     if text is not None and not re.fullmatch(r"[1-9]\d*(,[1-9]\d*){0,4}", text):
         raise click.BadParameter("expected up to five sizes separated by commas, such as 5,4")
     return None if text is None else tuple(map(int, text.split(",")))
@@ -198,45 +201,50 @@ def build(
     To find out quickly whether a model can be built, run `fleetfed model check`.
     """
     from fleetfed.models import tflite_source
-    from fleetfed.models.assembly.built import ON_DEVICE, ORIGIN_DROPPED, scaled_on_device, scaling_advice
+    from fleetfed.models.assembly.built import (
+        ORIGIN_DROPPED_NOTE,
+        STANDARDIZE_ON_DEVICE,
+        scaled_on_device,
+        scaling_advice,
+    )
     from fleetfed.models.loader import SourceKind, load_model, source_kind
 
-    def tell(line: str) -> None:
+    def notify(line: str) -> None:
         if not as_json:
             click.echo(line, err=True)
 
     options["clip"] = options.pop("gradient_clipping")
-    options["columns"] = [each.strip() for each in options["columns"].split(",") if options["columns"]]
-    given = {name: value for name, value in options.items() if value}
-    is_on_device = given.get("standardize") == Path(ON_DEVICE)
+    options["columns"] = [column.strip() for column in options["columns"].split(",") if options["columns"]]
+    build_options = {name: value for name, value in options.items() if value}
+    is_on_device = build_options.get("standardize") == Path(STANDARDIZE_ON_DEVICE)
     if is_on_device:
-        del given["standardize"]
-    if source.endswith(_WEIGHTS):
-        built = _build_weights(Path(source), given | ({"data": data} if data else {}))
+        del build_options["standardize"]
+    if source.endswith(_WEIGHTS_SUFFIXES):
+        built = _build_weights(Path(source), build_options | ({"data": data} if data else {}))
         _protect_original(Path(source), out, built)
     elif (kind := source_kind(source)) is not SourceKind.KERAS:
         if data and kind is SourceKind.BUILT_IN:
             raise click.UsageError(f"{source} is a built-in model, which takes no --data. Omit it")
-        built = load_model(source, seed=seed, targets=lambda: _read_targets(data, targets), **given)
+        built = load_model(source, seed=seed, targets=lambda: _read_targets(data, targets), **build_options)
         if tflite_source.is_tflite(source):
             _protect_original(Path(source), out, built)
         elif kind is SourceKind.DESCRIPTION and tflite_source.is_ordinary(out / f"{built.card.name}.tflite"):
             raise ConfigError(f"the result would overwrite {out / built.card.name}.tflite. Choose a different --out")
         for note in built.notes:
-            tell(f"Note: {note}")
+            notify(f"Note: {note}")
     else:
-        _require_keras(given, purpose="building a model")
+        _require_keras(build_options, purpose="building a model")
         from fleetfed.models import builder
 
-        tell(f"Building {source}; TensorFlow takes a while to start …")
-        built = builder.build_from_source(source, y=_read_targets(data, targets), tell=tell, **given)
+        notify(f"Building {source}; TensorFlow takes a while to start …")
+        built = builder.build_from_source(source, y=_read_targets(data, targets), on_progress=notify, **build_options)
     if is_on_device:
         if built.card.origin is not None:
-            tell(f"Note: {ORIGIN_DROPPED}")
+            notify(f"Note: {ORIGIN_DROPPED_NOTE}")
         built = scaled_on_device(built)
     advice = scaling_advice(built.card)
     if advice:
-        tell(f"Note: {advice}")
+        notify(f"Note: {advice}")
     _show_built(built, built.save(out), as_json)
 
 
@@ -268,17 +276,17 @@ def _show_built(built: BuiltModel, model_file: Path, as_json: bool) -> None:
             )
 
 
-def _build_weights(file: Path, given: dict[str, Any]) -> BuiltModel:
+def _build_weights(file: Path, build_options: dict[str, Any]) -> BuiltModel:
     from fleetfed.models.assembly.built import BuiltModel
     from fleetfed.models.builder.tensors import build_from_tensors, read_arrays
 
-    if given.keys() - {"name", "classes", "class_names"}:
+    if build_options.keys() - {"name", "classes", "class_names"}:
         raise click.UsageError(f"{file} has only weights. Describe it only with --name, --classes and class names")
-    names = given.get("class_names", ())
+    names = build_options.get("class_names", ())
     data, card = build_from_tensors(
         read_arrays(file),
-        name=given.get("name", file.stem.lower()),
-        classes=given.get("classes", len(names)),
+        name=build_options.get("name", file.stem.lower()),
+        classes=build_options.get("classes", len(names)),
         class_names=names,
     )
     return BuiltModel(data=data, card=card)
@@ -291,10 +299,10 @@ def _protect_original(source: Path, out: Path, built: BuiltModel) -> None:
         raise ConfigError(f"the result would overwrite {source}. Choose a different --out or --name")
 
 
-def _require_keras(given: dict[str, Any], *, purpose: str) -> None:
+def _require_keras(build_options: dict[str, Any], *, purpose: str) -> None:
     from fleetfed.models.tflite_source import IMPORT_OPTIONS
 
-    if given.keys() & IMPORT_OPTIONS:
+    if build_options.keys() & IMPORT_OPTIONS:
         raise click.UsageError(
             "--examples, --rehearse, --last-layers, --train-class, --threshold, --classes, --add-classes and "
             "--output-tensor apply only to a .tflite file"
@@ -328,75 +336,77 @@ def check(
     For an object detector, it draws labels and detections into a new file in the current directory.
     """
     _reject_logs(source, data)
-    given = {name: value for name, value in options.items() if value}
-    found, built = _diagnose(source, given, _read_targets(data, targets), has_data=data is not None)
-    seen = _preview(found, built, data)
+    build_options = {name: value for name, value in options.items() if value}
+    findings, built = _diagnose(source, build_options, _read_targets(data, targets), has_data=data is not None)
+    preview = _preview(findings, built, data)
     if as_json:
-        seen.check(allow_low_score=allow_low_score)
-        shown = {"preview": seen.lines, "warnings": seen.warnings, "accuracy": seen.accuracy}
-        output.print_json({"problems": found.problems, "notes": found.notes, **found.facts, **shown})
-    elif found.problems:
+        preview.check(allow_low_score=allow_low_score)
+        preview_fields = {"preview": preview.lines, "warnings": preview.warnings, "accuracy": preview.accuracy}
+        output.print_json({"problems": findings.problems, "notes": findings.notes, **findings.facts, **preview_fields})
+    elif findings.problems:
         click.echo(f"{source} cannot be built:")
-        for problem in found.problems:
+        for problem in findings.problems:
             click.echo(f"- {problem.what}\n  {problem.instead}")
     else:
-        output.pairs(found.facts | {"weights_bytes": format_size(found.facts["weights_bytes"])})
-        for note in found.notes:
+        output.pairs(findings.facts | {"weights_bytes": format_size(findings.facts["weights_bytes"])})
+        for note in findings.notes:
             click.echo(f"Note: {note}")
-        for line in (*seen.lines, *(f"Warning: {each}" for each in seen.warnings)):
+        for line in (*preview.lines, *(f"Warning: {warning}" for warning in preview.warnings)):
             click.echo(line)
-        seen.check(allow_low_score=allow_low_score)
+        preview.check(allow_low_score=allow_low_score)
         click.echo("The model can be built. A new device downloads the weights once and then receives small patches.")
-    return exits.CONFIG if found.problems else 0
+    return exits.CONFIG if findings.problems else 0
 
 
-def _diagnose(source: str, given: dict[str, Any], y: object, *, has_data: bool) -> tuple[Findings, BuiltModel | None]:
+def _diagnose(
+    source: str, build_options: dict[str, Any], y: object, *, has_data: bool
+) -> tuple[Findings, BuiltModel | None]:
     """Return the findings on a model, and the model if it had to be built."""
     from fleetfed.models import builder
     from fleetfed.models.loader import SourceKind, load_model, source_kind
 
-    if source.endswith(_WEIGHTS):
+    if source.endswith(_WEIGHTS_SUFFIXES):
         raise ConfigError(f"{source} has only weights, so there is nothing to check. Run `fleetfed model build`")
     try:
         if source_kind(source) is SourceKind.KERAS:
-            return _diagnose_keras(source, given, y, has_data=has_data)
-        built = load_model(source, targets=lambda: y, **given)
+            return _diagnose_keras(source, build_options, y, has_data=has_data)
+        built = load_model(source, targets=lambda: y, **build_options)
     except builder.CannotBuildError as error:
         return builder.Findings(problems=error.problems), None
     return builder.findings_of(built), built
 
 
 def _diagnose_keras(
-    source: str, given: dict[str, Any], y: object, *, has_data: bool
+    source: str, build_options: dict[str, Any], y: object, *, has_data: bool
 ) -> tuple[Findings, BuiltModel | None]:
     from fleetfed.models import builder
     from fleetfed.models.assembly.built import describe_input
 
-    _require_keras(given, purpose="checking a model")
-    hints = {name: value for name, value in given.items() if name not in ("input_range", "class_names")}
-    found = builder.diagnose(source, y=y, **hints)
-    if found.problems:
-        return found, None
-    found = replace(found, inputs=describe_input(found.inputs, given.get("input_range"), "", ()))
-    if has_data and any(each.pixel_rule for each in found.inputs):
-        return found, builder.build_from_source(source, y=y, **given)
-    return found, None
+    _require_keras(build_options, purpose="checking a model")
+    hints = {name: value for name, value in build_options.items() if name not in ("input_range", "class_names")}
+    findings = builder.diagnose(source, y=y, **hints)
+    if findings.problems:
+        return findings, None
+    findings = replace(findings, inputs=describe_input(findings.inputs, build_options.get("input_range"), "", ()))
+    if has_data and any(model_input.pixel_rule for model_input in findings.inputs):
+        return findings, builder.build_from_source(source, y=y, **build_options)
+    return findings, None
 
 
-def _preview(found: Findings, built: BuiltModel | None, data: Path | None) -> Preview:
+def _preview(findings: Findings, built: BuiltModel | None, data: Path | None) -> Preview:
     from fleetfed.sdk import box_drawing, preview
 
     if built is None or data is None:
-        return preview.without_data(found.inputs, built.card if built else None)
-    seen = preview.of_path(built.data, built.card, data)
-    if not seen.samples:
-        return seen
+        return preview.without_data(findings.inputs, built.card if built else None)
+    result = preview.of_path(built.data, built.card, data)
+    if not result.samples:
+        return result
     try:
-        path = box_drawing.save_drawing(seen.samples, built.card, Path())
+        path = box_drawing.save_drawing(result.samples, built.card, Path())
     except (ConfigError, OSError) as error:
-        return replace(seen, warnings=[*seen.warnings, f"the boxes were not drawn: {error}"])
-    line = f"{path} shows {len(seen.samples)} of your pictures, with labels in green and detections in red."
-    return replace(seen, lines=[*seen.lines, line])
+        return replace(result, warnings=[*result.warnings, f"the boxes were not drawn: {error}"])
+    line = f"{path} shows {len(result.samples)} of your pictures, with labels in green and detections in red."
+    return replace(result, lines=[*result.lines, line])
 
 
 @model.command(epilog=output.example("fleetfed model publish models/cnn.tflite"))
@@ -419,7 +429,7 @@ def publish(file: Path, card: Path | None, config: Path, timeout: float, as_json
     with nullcontext(file) if card else imported(file) as path:
         source = read_model(path, card or path.with_suffix(".card"))
     files = (source.file, source.encoded_card, source.patch)
-    seconds = max(timeout, _PUBLISH_TIMEOUT)
+    seconds = max(timeout, _PUBLISH_TIMEOUT_SECONDS)
     _show(connected(config, lambda client: upload_model(client, *files, timeout=seconds), timeout=timeout), as_json)
     with suppress(FleetFedError):  # The model is published, so the command must not fail.
         for warning in ask(config, commands.GetStatus(), timeout=timeout).warnings:
@@ -443,14 +453,14 @@ def list_(limit: int, config: Path, timeout: float, as_json: bool) -> None:
         output.print_json({"versions": versions})
         return
     metric = output.metric(row.metrics for row in versions)
-    agreement = [f"{AGREEMENT}>"] if any(AGREEMENT in row.metrics for row in versions) else []
+    agreement = [f"{AGREEMENT_KEY}>"] if any(AGREEMENT_KEY in row.metrics for row in versions) else []
     output.table(
         ("version>", f"{metric}>", *agreement, "loss>", "devices>", "created", "name", "sha256", "parent>"),
         (
             (
                 row.version,
                 output.score(row.metrics, metric),
-                *([row.metrics.get(AGREEMENT)] if agreement else []),
+                *([row.metrics.get(AGREEMENT_KEY)] if agreement else []),
                 row.metrics.get("loss", row.metrics.get("holdout_loss")),
                 row.contributors,
                 output.when(row.created),
@@ -485,7 +495,7 @@ def rollback(version: int, config: Path, timeout: float, as_json: bool) -> None:
 
     Applications keep their release. To roll them back too, pass the new version to `fleetfed release promote`.
     """
-    _show(ask(config, commands.RollBackModel(version=version), timeout=max(timeout, _PUBLISH_TIMEOUT)), as_json)
+    _show(ask(config, commands.RollBackModel(version=version), timeout=max(timeout, _PUBLISH_TIMEOUT_SECONDS)), as_json)
 
 
 model.add_command(export)

@@ -21,17 +21,17 @@ if TYPE_CHECKING:
 _Source = TypeVar("_Source", bound=str | Path | None)
 
 
-def _ends(_context: click.Context, _option: click.Parameter, texts: tuple[str, str] | None) -> Any:
+def _parse_input_range(_context: click.Context, _option: click.Parameter, texts: tuple[str, str] | None) -> Any:
     try:
         return texts and tuple(tuple(map(float, text.split(","))) for text in texts)
     except ValueError:
         raise click.BadParameter("expected two numbers such as -1 1, or two lists such as -2,-2,-1.8 2,2,2.6") from None
 
 
-_describing = combined(
+_description_options = combined(
     click.option(
         "--input-range",
-        callback=_ends,
+        callback=_parse_input_range,
         nargs=2,
         metavar="LOW HIGH",
         help="Range of the inputs. For pictures: the values of black and white, such as -1 1, or R,G,B R,G,B. "
@@ -65,15 +65,15 @@ low_score_option = click.option(
 
 
 def describing_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options for what a model may not give itself. The command gets ``input_range`` and ``class_names``."""
+    """Add the options for what a model file may not specify. The command gets ``input_range`` and ``class_names``."""
 
     @wraps(command)
-    def with_names(*, class_names: tuple[str, ...], label_file: Path | None, **others: Any) -> Any:
-        from fleetfed.models.labels import given_names
+    def with_names(*, class_names: tuple[str, ...], label_file: Path | None, **kwargs: Any) -> Any:
+        from fleetfed.models.labels import resolve_class_names
 
-        return command(class_names=given_names(class_names, label_file), **others)
+        return command(class_names=resolve_class_names(class_names, label_file), **kwargs)
 
-    return _describing(with_names)
+    return _description_options(with_names)
 
 
 def reject_if_built(source: str, loss: str | None, objective: str | None) -> None:

@@ -14,12 +14,12 @@ from fleetfed.cli.control import ask, operator_config
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.hub import Hub
 from fleetfed.sdk.client.names import ask_names, resolve
-from fleetfed.shared.control.awaited import BY_ID
+from fleetfed.shared.control.awaited import NAMING_BY_ID
 from fleetfed.shared.control.commands import ListGateways, ShowMember
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system import console
-from fleetfed.shared.trust.admission import DEVICE_PREFIX
+from fleetfed.shared.trust.admission import DEVICE_ID_PREFIX
 from fleetfed.shared.trust.device_names import display_names, looks_like_id
 from fleetfed.shared.wire.hub import DeleteName
 
@@ -28,12 +28,12 @@ _FIRST_LOOKUP_SECONDS: Final = 5.0
 
 
 class LiveNames:
-    """Keeps ``naming`` current for a command that keeps running. Without an answer, it keeps what it has."""
+    """Keeps ``naming`` up to date for a long-running command. If a lookup fails, the old names stay."""
 
     def __init__(self, client: ControlClient) -> None:
-        self.naming = BY_ID
+        self.naming = NAMING_BY_ID
         self._client = client
-        self._has_looked = asyncio.Event()
+        self._first_lookup_done = asyncio.Event()
         self._has_warned = False
 
     @asynccontextmanager
@@ -42,7 +42,7 @@ class LiveNames:
         task = asyncio.create_task(self._follow())
         try:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_looked.wait(), _FIRST_LOOKUP_SECONDS)
+                await asyncio.wait_for(self._first_lookup_done.wait(), _FIRST_LOOKUP_SECONDS)
             yield
         finally:
             task.cancel()
@@ -53,8 +53,8 @@ class LiveNames:
             # The command itself reports a coordinator that does not answer.
             with suppress(FleetFedError):
                 gateways = (await self._client.ask(ListGateways())).gateways
-                self.naming = replace(self.naming, sites=frozenset(each.site or each.id for each in gateways))
-            self._has_looked.set()
+                self.naming = replace(self.naming, sites=frozenset(gateway.site or gateway.id for gateway in gateways))
+            self._first_lookup_done.set()
             await asyncio.sleep(_REFRESH_SECONDS)
 
     async def _look_up_names(self) -> None:
@@ -69,7 +69,7 @@ class LiveNames:
 
 
 def names_to_show(config: Path) -> dict[str, str]:
-    """Return the devices' names by ID. If the hub fails, print a warning and return none."""
+    """Return the devices' names by ID. If the hub fails, print a warning and return an empty dict."""
     try:
         return ask_names(operator_config(config))
     except FleetFedError as error:
@@ -81,19 +81,19 @@ def _warn_no_names(error: FleetFedError) -> None:
     console.print_lines(f"warning: the names of devices are not available: {error}", file=sys.stderr)
 
 
-def to_ids(texts: Sequence[str], config: Path | None, *, known: Container[str] = ()) -> tuple[str, ...]:
+def to_ids(texts: Sequence[str], config: Path | None, *, known_ids: Container[str] = ()) -> tuple[str, ...]:
     """Replace the names of devices by their IDs. The hub is not asked about IDs, so it cannot redirect them.
 
     Args:
         texts: A command's arguments.
         config: ``operator.toml``; None if there is none.
-        known: The IDs of other members.
+        known_ids: The IDs of other members.
 
     Raises:
         ConfigError: A name is ambiguous.
         NoAnswerError: The hub did not answer.
     """
-    unknown = [text for text in texts if text not in known and not looks_like_id(text)]
+    unknown = [text for text in texts if text not in known_ids and not looks_like_id(text)]
     if config is None or not unknown:
         return tuple(texts)
     try:
@@ -110,7 +110,7 @@ def to_ids(texts: Sequence[str], config: Path | None, *, known: Container[str] =
 
 
 def to_member_id(text: str, config: Path, *, timeout: float) -> str:
-    """Return the ID for an ID or a name. The IDs that the coordinator knows win. Errors are as `to_ids` and `ask`."""
+    """Resolve an ID or a name to an ID, preferring IDs that the coordinator knows. Raises like `to_ids` and `ask`."""
     if looks_like_id(text) or not operator_config(config).hub:
         return text
     try:
@@ -132,7 +132,7 @@ def delete_name(device: str, config: Path) -> bool:
     """Delete a device's name at the hub, if there is one. If that fails, print a warning and return False."""
     try:
         hub = Hub.find(config)
-        if hub is not None and device.startswith(DEVICE_PREFIX):
+        if hub is not None and device.startswith(DEVICE_ID_PREFIX):
             hub.ask(DeleteName(id=device))
     except FleetFedError as error:
         console.print_lines(

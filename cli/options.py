@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import click
 
 from fleetfed.shared.control.errors import NoAnswerError
-from fleetfed.shared.control.operator_file import SEARCH_ORDER, VARIABLE, find_operator_file
+from fleetfed.shared.control.operator_file import CONFIG_ENV_VARIABLE, SEARCH_ORDER, find_operator_file
 from fleetfed.shared.errors import ConfigError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -35,8 +35,8 @@ def key_directory_option(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def run(*, directory: Path | None, **options: Any) -> Any:
         operator = find_operator_file(options.get("operator") or options.get("config"))
-        places = [Path("keys"), *([operator.with_name("keys")] if operator else [])]
-        return function(directory=directory or next(filter(Path.exists, places), places[0]), **options)
+        candidates = [Path("keys"), *([operator.with_name("keys")] if operator else [])]
+        return function(directory=directory or next(filter(Path.exists, candidates), candidates[0]), **options)
 
     text = "Key directory, with the fleet's authority.  [default: ./keys, or keys beside operator.toml]"
     return click.option("--keys", "directory", type=click.Path(path_type=Path, file_okay=False), help=text)(run)
@@ -58,8 +58,8 @@ def operator_option(purpose: str) -> Callable[[F], F]:
         "-c",
         "operator",
         type=click.Path(path_type=Path, dir_okay=False),
-        envvar=VARIABLE,
-        callback=lambda _context, _option, given: find_operator_file(given),
+        envvar=CONFIG_ENV_VARIABLE,
+        callback=lambda _context, _option, path: find_operator_file(path),
         help=f"Path of operator.toml. If there is one, {purpose}.  [default: {SEARCH_ORDER}]",
     )
 
@@ -71,7 +71,7 @@ def operator_is_named() -> bool:
 
 
 def operator_of_fleet(operator: Path | None, fleet: str) -> Path | None:
-    """Return ``operator``, or None if the search found the file of another fleet than that of the command's keys.
+    """Return ``operator``, or None if the search found a file that belongs to a different fleet than the keys.
 
     Raises:
         ConfigError: The file or its identity is invalid, or the user named the file of another fleet.
@@ -80,10 +80,10 @@ def operator_of_fleet(operator: Path | None, fleet: str) -> Path | None:
         return None
     from fleetfed.sdk.client.control import OperatorConfig
 
-    found = OperatorConfig.load(operator).load_identity().certificate.fleet
-    if found == fleet:
+    operator_fleet = OperatorConfig.load(operator).load_identity().certificate.fleet
+    if operator_fleet == fleet:
         return operator
-    problem = f"{operator} is for the fleet {found}, but the keys are for {fleet}"
+    problem = f"{operator} is for the fleet {operator_fleet}, but the keys are for {fleet}"
     if operator_is_named():
         raise ConfigError(f"{problem}. Check --config and --keys.")
     click.echo(f"{problem}, so the coordinator is not contacted.", err=True)

@@ -40,10 +40,10 @@ def json_wanted(arguments: Sequence[str] | None) -> bool:
 
 def print_json(value: Any, *, indent: int | None = 2) -> None:
     """Print ``value`` as JSON on stdout: bytes as hex, dataclasses as objects."""
-    print(console.to_json(value, indent=indent, default=_plain), flush=True)
+    print(console.to_json(value, indent=indent, default=_to_jsonable), flush=True)
 
 
-def _plain(value: Any) -> Any:
+def _to_jsonable(value: Any) -> Any:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value).hex()
     if isinstance(value, Enum):
@@ -90,18 +90,16 @@ def table(
         return
     if title:
         console.print_lines(title)
-    screen = Console(highlight=False, width=None if sys.stdout.isatty() else _UNBOUNDED)
+    screen = Console(highlight=False, width=None if sys.stdout.isatty() else _NON_TERMINAL_WIDTH_CHARS)
     screen.print(grid(columns, body, width=screen.width, spare=spare))
 
 
-_UNBOUNDED: Final = 100_000
-"""Columns of output that is no terminal: to fold it or to cut it would only hinder whatever reads it."""
-_GAP: Final = 2
-"""Blanks between two columns."""
-_FOLDED: Final = 24
-"""Characters of a text that are kept at the cost of a spare column."""
-_NARROWEST: Final = 12
-"""Smallest width in characters to which a text is folded."""
+_NON_TERMINAL_WIDTH_CHARS: Final = 100_000
+"""Output that is not a terminal is neither wrapped nor truncated, because that would hinder its reader."""
+_COLUMN_GAP_CHARS: Final = 2
+_PREFERRED_TEXT_WIDTH_CHARS: Final = 24
+"""A spare column is omitted before a text column is wrapped to less than this."""
+_MIN_TEXT_WIDTH_CHARS: Final = 12
 
 
 def grid(columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int, spare: Sequence[str] = ()) -> Any:
@@ -112,51 +110,53 @@ def grid(columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int
 
     body = [[_cell(value) for value in row] for row in rows]
     names = [name.rstrip(">") for name in columns]
-    wide = [max(map(cell_len, column)) for column in zip(names, *body, strict=True)]
-    shown = _shown_columns(columns, wide, width, spare)
+    widths = [max(map(cell_len, column)) for column in zip(names, *body, strict=True)]
+    shown = _shown_columns(columns, widths, width, spare)
     # Only the widest cells are wrapped: narrowing all columns would break every id.
-    texts = [index for index in shown if not columns[index].endswith(">")]
-    while texts and _total_width(wide, shown) > width:
-        widest = max(texts, key=lambda index: wide[index])
-        if wide[widest] <= _NARROWEST:
+    text_columns = [index for index in shown if not columns[index].endswith(">")]
+    while text_columns and _total_width(widths, shown) > width:
+        widest = max(text_columns, key=lambda index: widths[index])
+        if widths[widest] <= _MIN_TEXT_WIDTH_CHARS:
             break
-        wide[widest] -= 1
+        widths[widest] -= 1
     missing = [name for index, name in enumerate(names) if index not in shown]
-    found = Table(box=None, padding=(0, _GAP, 0, 0), pad_edge=False, caption_justify="left")
+    rich_table = Table(box=None, padding=(0, _COLUMN_GAP_CHARS, 0, 0), pad_edge=False, caption_justify="left")
     if missing:
-        found.caption = Text(f"Widen the terminal to also see: {', '.join(missing)}")
+        rich_table.caption = Text(f"Widen the terminal to also see: {', '.join(missing)}")
     for index in shown:
-        right = columns[index].endswith(">")
-        justify: Literal["right", "left"] = "right" if right else "left"
-        found.add_column(names[index], justify=justify, no_wrap=right, overflow="fold", min_width=wide[index])
+        is_right_aligned = columns[index].endswith(">")
+        justify: Literal["right", "left"] = "right" if is_right_aligned else "left"
+        rich_table.add_column(
+            names[index], justify=justify, no_wrap=is_right_aligned, overflow="fold", min_width=widths[index]
+        )
     for row in body:
-        found.add_row(*(Text(row[index]) for index in shown))
-    return found
+        rich_table.add_row(*(Text(row[index]) for index in shown))
+    return rich_table
 
 
 def _shown_columns(columns: Sequence[str], sizes: list[int], width: int, spare: Sequence[str]) -> list[int]:
     """Return the indices of the columns that remain once enough spare ones are omitted."""
     names = []
-    needed = []
+    min_widths = []
     for column, size in zip(columns, sizes, strict=True):
         names.append(column.rstrip(">"))
-        # A long cell is wrapped before a column is omitted: one device's label must not hide those of all others.
+        # A long cell is wrapped before a column is omitted, so that one device's long label does not hide all labels.
         if not column.endswith(">"):
-            size = min(size, _FOLDED)
-        needed.append(size)
+            size = min(size, _PREFERRED_TEXT_WIDTH_CHARS)
+        min_widths.append(size)
     shown = list(range(len(columns)))
     for name in spare:
-        if _total_width(needed, shown) <= width:
+        if _total_width(min_widths, shown) <= width:
             break
         shown.remove(names.index(name))
     return shown
 
 
 def _total_width(sizes: list[int], shown: list[int]) -> int:
-    return sum(sizes[index] + _GAP for index in shown)
+    return sum(sizes[index] + _COLUMN_GAP_CHARS for index in shown)
 
 
-_TIMES: Final = frozenset(
+_TIMESTAMP_FIELDS: Final = frozenset(
     {"created", "since", "deadline", "opened", "closed", "not_before", "not_after", "heard", "contested"}
 )
 
@@ -165,7 +165,7 @@ def pairs(values: Mapping[str, object], *, title: str = "", first: Sequence[str]
     """Print names and values, one pair per line.
 
     Args:
-        values: a table among them is printed on one line; names of times are known.
+        values: the values by name. A nested table is printed on one line, and known timestamps as local time.
         title: line above the table.
         first: names to begin with, in this order.
     """
@@ -175,7 +175,7 @@ def pairs(values: Mapping[str, object], *, title: str = "", first: Sequence[str]
     names = [name for name in first if name in values]
     for name in (*names, *(name for name in values if name not in names)):
         value = values[name]
-        shown = when(value) if name in _TIMES and isinstance(value, int) else _cell(value)
+        shown = when(value) if name in _TIMESTAMP_FIELDS and isinstance(value, int) else _cell(value)
         console.print_lines(f"  {name.replace('_', ' '):<{width}}  {shown}")
 
 
@@ -187,13 +187,13 @@ def _cell(value: object) -> str:
     if isinstance(value, bytes):
         return value.hex()
     if isinstance(value, Mapping):
-        return ", ".join(f"{console.printable(name)} {_cell(each)}" for name, each in value.items()) or "-"
+        return ", ".join(f"{console.printable(name)} {_cell(item)}" for name, item in value.items()) or "-"
     return console.printable(value)
 
 
 def metric(rows: Iterable[Mapping[str, Any]]) -> Metric:
     """Return the title for the column of scores: the metric of the first row that has one."""
-    return next((found.metric for found in map(Score.of, rows) if found), Metric.ACCURACY)
+    return next((row_score.metric for row_score in map(Score.of, rows) if row_score), Metric.ACCURACY)
 
 
 def score(metrics: Mapping[str, Any], column: Metric) -> str:
@@ -201,13 +201,13 @@ def score(metrics: Mapping[str, Any], column: Metric) -> str:
 
     The score includes its metric if the column has another one: an earlier model may have had another task.
     """
-    found = Score.of(metrics)
-    if found is None:
+    value = Score.of(metrics)
+    if value is None:
         return "-"
-    return f"{'' if found.metric is column else f'{found.metric} '}{found}{'*' if found.held_out else ''}"
+    return f"{'' if value.metric is column else f'{value.metric} '}{value}{'*' if value.held_out else ''}"
 
 
-HELD_OUT: Final = "* measured on the devices' held-out examples, using the version that the round started from"
+HELD_OUT_FOOTNOTE: Final = "* measured on the devices' held-out examples, using the version that the round started from"
 
 
 def when(unix_ms: int) -> str:

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.privacy.planner import BudgetRow, Prediction
     from fleetfed.cloud_coordinator.coordinator.training.noise import NoiseTolerance
 
-_FIRST = ("mechanism", "epsilon", "delta", "noise_multiplier")
-_APART = frozenset({"adversaries", "warnings"})
-_PARAMETERS = 6_090
+_LEADING_FIELDS = ("mechanism", "epsilon", "delta", "noise_multiplier")
+_SEPARATELY_PRINTED_FIELDS = frozenset({"adversaries", "warnings"})
+_DEFAULT_PARAMETER_COUNT = 6_090
 
 
 @click.group(
@@ -48,7 +48,7 @@ def privacy() -> None:
 @click.option("--rounds", type=click.IntRange(1, 1_000_000), default=200, show_default=True, help="Number of rounds.")
 @click.option(
     "--mechanism",
-    type=click.Choice([each.value for each in Mechanism]),
+    type=click.Choice([mechanism.value for mechanism in Mechanism]),
     default=Mechanism.COORDINATOR.value,
     show_default=True,
     help="Who adds the noise.",
@@ -90,7 +90,10 @@ def privacy() -> None:
 @click.option(
     "--parameters",
     type=click.IntRange(1),
-    help=f"Number of model parameters, if there is no card.  [default: {_PARAMETERS}, as in the digits model]",
+    help=(
+        f"Number of model parameters, if there is no card.  [default: {_DEFAULT_PARAMETER_COUNT}, "
+        "as in the digits model]"
+    ),
 )
 @click.option(
     "--clip",
@@ -146,28 +149,28 @@ def plan(
         Mechanism.GATEWAYS: GatewayNoise(sums=sites),
         Mechanism.DEVICES: DeviceNoise(honest=honest or max(cohort // sites * 4 // 5, 2)),
     }
-    most = participations or min(fleet.usual_participations(), -(-rounds // separation))
+    max_participations = participations or min(fleet.usual_participations(), -(-rounds // separation))
     config = replace(
         kinds[mechanism],
         epsilon=epsilon,
         delta=delta,
-        participations=most,
+        participations=max_participations,
         separation=separation,
         clip=clip,
         resolution=resolution,
     )
-    found = planner.plan(config, fleet, tolerance)
+    prediction = planner.plan(config, fleet, tolerance)
     budgets = planner.compare(config, fleet)
     if as_json:
-        output.print_json({**found, "budgets": budgets})
+        output.print_json({**prediction, "budgets": budgets})
     else:
-        _show(found, budgets)
+        _show(prediction, budgets)
 
 
 def _read_model(model: Path | None, parameters: int | None) -> tuple[int, int, NoiseTolerance | None]:
     """Return the numbers of parameters and tensors, and the noise that the model tolerates if there is a file."""
     if model is None:
-        return parameters or _PARAMETERS, 6, None
+        return parameters or _DEFAULT_PARAMETER_COUNT, 6, None
     from fleetfed.cloud_coordinator.coordinator.training.noise import NoiseTolerance
     from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 
@@ -175,12 +178,15 @@ def _read_model(model: Path | None, parameters: int | None) -> tuple[int, int, N
     return source.card.parameters, len(source.card.tensors), NoiseTolerance.of(source.file, source.card)
 
 
-def _show(found: Prediction, budgets: list[BudgetRow]) -> None:
-    output.pairs({name: value for name, value in found.items() if name not in _APART}, first=_FIRST)
+def _show(prediction: Prediction, budgets: list[BudgetRow]) -> None:
+    output.pairs(
+        {name: value for name, value in prediction.items() if name not in _SEPARATELY_PRINTED_FIELDS},
+        first=_LEADING_FIELDS,
+    )
     print()
-    output.table(("who", "learns"), [(row["who"], row["learns"]) for row in found["adversaries"]])
+    output.table(("who", "learns"), [(row["who"], row["learns"]) for row in prediction["adversaries"]])
     output.table([f"{name}>" for name in budgets[0]], [list(row.values()) for row in budgets])
-    for text in found["warnings"]:
+    for text in prediction["warnings"]:
         print(f"warning: {text}")
 
 
@@ -195,7 +201,7 @@ def explain(config: Path, timeout: float, as_json: bool) -> None:
     elif isinstance(result, Empty):
         print("The rounds are not differentially private. See `fleetfed privacy plan` and [rounds.privacy].")
     else:
-        output.pairs(to_table(result), first=_FIRST)
+        output.pairs(to_table(result), first=_LEADING_FIELDS)
         if result.epsilon is None:
             total = result.rounds + result.rounds_without_privacy
             print(

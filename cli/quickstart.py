@@ -13,7 +13,7 @@ from fleetfed.cli.model_files import describing_options, low_score_option, rejec
 from fleetfed.cli.options import directory_option
 from fleetfed.shared.system.output import command_name
 
-_DIRECTORY: Final = Path("fleet")
+_DEFAULT_DIRECTORY: Final = Path("fleet")
 
 
 @click.command(
@@ -37,7 +37,7 @@ _DIRECTORY: Final = Path("fleet")
     "model on their own held-out examples.",
 )
 @compare_option
-@directory_option(str(_DIRECTORY), "Directory of the fleet. Existing files are not replaced.")
+@directory_option(str(_DEFAULT_DIRECTORY), "Directory of the fleet. Existing files are not replaced.")
 @local_fleet.fleet_options(gateways=1)
 def quickstart(
     model: str,
@@ -76,9 +76,11 @@ def quickstart(
         raise click.UsageError("--no-pooling requires DATA to be a directory with one file per device")
     reject_if_built(model, loss, objective)
     build = {"loss": loss, "objective": objective, "class_names": class_names}
-    again = f"{command_name()} quickstart --keep{'' if directory == _DIRECTORY else f' --dir {directory}'}"
+    resume_command = (
+        f"{command_name()} quickstart --keep{'' if directory == _DEFAULT_DIRECTORY else f' --dir {directory}'}"
+    )
     next_steps = (
-        (again, "resume training and keep the fleet running"),
+        (resume_command, "resume training and keep the fleet running"),
         ("docs/tutorials/your-model.md", "export the model, publish a new one, add real devices"),
     )
     return local_fleet.train(
@@ -91,7 +93,7 @@ def _resume(directory: Path, rounds: int, *, keep: bool, as_json: bool) -> int:
 
     context = click.get_current_context()
     for option in context.command.params:
-        given = context.get_parameter_source(option.name or "") is click.core.ParameterSource.COMMANDLINE
-        if given and option.name not in ("directory", "rounds", "keep", "as_json"):
+        is_explicit = context.get_parameter_source(option.name or "") is click.core.ParameterSource.COMMANDLINE
+        if is_explicit and option.name not in ("directory", "rounds", "keep", "as_json"):
             raise click.UsageError(f"{option.opts[0]} applies only to a new fleet. Omit it, or specify MODEL and DATA.")
     return local_fleet.run(lambda screen: resume_run(directory, rounds, screen, keep=keep), directory, as_json=as_json)

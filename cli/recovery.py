@@ -14,7 +14,7 @@ from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import DirectoryInUseError
 from fleetfed.shared.system import console, health
-from fleetfed.shared.wire.tasks import DEFAULT
+from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
@@ -50,15 +50,15 @@ def backup(file: Path, config_path: Path, as_json: bool) -> None:
     only after the new backup is complete.
     """
     from fleetfed.cloud_coordinator.coordinator.recovery.backup import write_backup
-    from fleetfed.cloud_coordinator.coordinator.runtime import naming_remedy
+    from fleetfed.cloud_coordinator.coordinator.runtime import explain_corrupt_state
 
     config = _load(config_path)
-    with naming_remedy(config):
-        about = write_backup(config, file, now=unix_ms())
+    with explain_corrupt_state(config):
+        info = write_backup(config, file, now=unix_ms())
     if as_json:
-        output.print_json({"file": file, **asdict(about)})
+        output.print_json({"file": file, **asdict(info)})
     else:
-        console.print_lines(f"{file}: version {about.version}, round {about.round}, {file.stat().st_size:,} bytes")
+        console.print_lines(f"{file}: version {info.version}, round {info.round}, {file.stat().st_size:,} bytes")
 
 
 @click.command(epilog=output.example("fleetfed coordinator restore fleet.tar"))
@@ -73,12 +73,12 @@ def restore(file: Path, config_path: Path, as_json: bool) -> None:
     """
     from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup
 
-    about, replaced = restore_backup(_load(config_path), file, now=unix_ms())
+    info, replaced = restore_backup(_load(config_path), file, now=unix_ms())
     if as_json:
-        output.print_json({"replaced": replaced, **asdict(about)})
+        output.print_json({"replaced": replaced, **asdict(info)})
         return
     console.print_lines(
-        f"Restored the backup of {format_time(about.created)}: version {about.version}, round {about.round}.",
+        f"Restored the backup of {format_time(info.created)}: version {info.version}, round {info.round}.",
         *([f"The previous database is in {replaced}. It may hold versions that the backup lacks."] if replaced else []),
         f"Next: fleetfed coordinator run --config {config_path}",
     )
@@ -125,15 +125,17 @@ def catch_up(
     The model is fetched from the broker or a gateway. If neither has it, get the version and round from
     `fleetfed-device status`, and the model file from a device's state/models directory.
     """
-    from fleetfed.cloud_coordinator.coordinator.catch_up_command import CatchUpOnce, Given
+    from fleetfed.cloud_coordinator.coordinator.catch_up_command import CatchUpOnce, CatchUpOverrides
     from fleetfed.cloud_coordinator.coordinator.runtime import run_coordinator
 
     if model and not version:
         raise click.UsageError("--model needs --version. Specify the fleet's latest version.")
     config = _load(config_path)
-    task = "" if task == DEFAULT else task
+    task = "" if task == DEFAULT_TASK_NAME else task
     try:
-        run_coordinator(config, lambda: CatchUpOnce(config, given={task: Given(version, last, model)}, wait=wait))
+        run_coordinator(
+            config, lambda: CatchUpOnce(config, overrides={task: CatchUpOverrides(version, last, model)}, wait=wait)
+        )
         wait = 0
     except DirectoryInUseError:
         if version or last:
@@ -146,18 +148,18 @@ def catch_up(
     if as_json:
         output.print_json({**result, "version": version, "round": last})
         return
-    done = [f"{step[0].upper()}{step[1:]}." for step in result["steps"]]
+    step_lines = [f"{step[0].upper()}{step[1:]}." for step in result["steps"]]
     console.print_lines(
-        *(done or ["Neither the broker nor a connected gateway has anything newer than the database."]),
+        *(step_lines or ["Neither the broker nor a connected gateway has anything newer than the database."]),
         f"The coordinator is at version {version}, round {last}.",
         *([f"Rounds are paused: {result['paused']}."] if result["paused"] else []),
     )
 
 
 def _await_status(path: Path, wait: float) -> tuple[CatchUpStatus, int, int]:
-    """Return the coordinator's progress, version and round once it waits for nothing, or after ``wait`` seconds."""
-    end = time.monotonic() + wait
-    while time.monotonic() < end and (not path.exists() or health.read(path)["catch_up"]["waiting_for"]):
+    """Return the coordinator's progress, version and round once it has caught up, or after ``wait`` seconds."""
+    deadline = time.monotonic() + wait
+    while time.monotonic() < deadline and (not path.exists() or health.read(path)["catch_up"]["waiting_for"]):
         time.sleep(0.2)
     status = health.read(path)
     return status["catch_up"], status["model_version"], status["round"]

@@ -70,8 +70,8 @@ def promote(
     Use --percent, --label or --site to make a canary release. The remaining devices receive it after the time set by
     `seconds` in [release], unless the canary devices hold it back.
     """
-    wanted = parse_labels(labels)
-    command = commands.PromoteRelease(version=version, percent=percent, labels=wanted, site=site)
+    selected_labels = parse_labels(labels)
+    command = commands.PromoteRelease(version=version, percent=percent, labels=selected_labels, site=site)
     _show(result := ask(config, command, timeout=timeout), as_json)
     if any(row.state == "canary" and row.devices == 0 for row in result.releases):
         click.secho("Warning: the canary release selects no connected device.", fg="yellow", err=True)
@@ -120,7 +120,7 @@ def _show(result: ReleaseList, as_json: bool) -> None:
             output.when(row.decided),
             *_scores(row.comparison, row.score),
             _devices(row),
-            aborts.tally(row.held_back or {}) or "-",
+            aborts.format_counts(row.held_back or {}) or "-",
             row.reason or ("passed the gate" if row.comparison else "not compared"),
         )
         for row in result.releases
@@ -158,7 +158,7 @@ def _show_behind(result: ReleaseList, config: Path) -> None:
 
 
 def _scores(comparison: ComparisonRow | None, score: float | None = None) -> tuple[str, str]:
-    """Return the score of a version, and that of the release that it was compared with."""
+    """Return the scores of a version and of the release that it was compared with."""
     if comparison is None:
         return "-" if score is None else f"{score:.4g}", "-"
     return f"{comparison.candidate:.4g}", f"{comparison.release:.4g} (version {comparison.release_version})"

@@ -21,14 +21,14 @@ from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
-_GROUPS: Final = tuple(group.value for group in CostGroup)
+_COST_GROUPS: Final = tuple(group.value for group in CostGroup)
 
 
 @click.command(epilog=output.example("fleetfed report", "fleetfed report --by owner --first 100 --last 199 --json"))
 @click.option(
     "--by",
     "groups",
-    type=click.Choice(_GROUPS),
+    type=click.Choice(_COST_GROUPS),
     multiple=True,
     help="Group the report by round, site or owner.  [default: all three]",
 )
@@ -42,7 +42,7 @@ def report(groups: tuple[str, ...], first: int, last: int | None, config: Path, 
     Energy and cost are estimated from the [costs] table in coordinator.toml.
     """
     query = ListCosts(first=first, last=last or ListCosts.last)
-    pages = connected(config, lambda client: _fetch(client, query, groups or _GROUPS), timeout=timeout)
+    pages = connected(config, lambda client: _fetch(client, query, groups or _COST_GROUPS), timeout=timeout)
     result = [*pages.values()][-1]
     if as_json:
         common = {name: value for name, value in to_table(result).items() if name not in ("rows", "more")}

@@ -15,12 +15,12 @@ from fleetfed.cli.model_files import load_for_fleet
 from fleetfed.cli.options import F, combined
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import split_address
-from fleetfed.shared.node.hub_client import PORT
+from fleetfed.shared.node.hub_client import DEFAULT_PORT
 from fleetfed.shared.trust.invitation_content import DATA_SUFFIXES
 
 BROKER_PORT: Final = 8883
-FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
-_PORT: Final = click.IntRange(1, 65535)
+EXISTING_FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
+_PORT_RANGE: Final = click.IntRange(1, 65535)
 
 
 def host_name(text: str) -> str:
@@ -45,8 +45,12 @@ def hub_options(*, required: bool) -> Callable[[F], F]:
             metavar="HOST",
             help="Name or address by which members reach the hub. Repeat it to add names to its certificates.",
         ),
-        click.option("--port", type=_PORT, default=PORT, show_default=True, help="Port of the enrollment service."),
-        click.option("--broker-port", type=_PORT, default=BROKER_PORT, show_default=True, help="Port of the broker."),
+        click.option(
+            "--port", type=_PORT_RANGE, default=DEFAULT_PORT, show_default=True, help="Port of the enrollment service."
+        ),
+        click.option(
+            "--broker-port", type=_PORT_RANGE, default=BROKER_PORT, show_default=True, help="Port of the broker."
+        ),
         click.option(
             "--existing-broker",
             "broker",
@@ -63,7 +67,7 @@ coordinator_options = combined(
         required=True,
         help="First model: a .keras or .tflite file, a .toml file with channels, or a built-in one like digits.",
     ),
-    click.option("--validation", type=FILE, help="Examples on which the coordinator evaluates every version."),
+    click.option("--validation", type=EXISTING_FILE, help="Examples on which the coordinator evaluates every version."),
 )
 
 
@@ -91,7 +95,7 @@ def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
         click.echo(f"Note: {advice}", err=True)
     files = {f"model{built.card.suffix}": built.data, "model.card": built.card.encode()}
     if validation is not None:
-        suffixes = [each.lower() for each in validation.suffixes if each.lower() in DATA_SUFFIXES]
+        suffixes = [suffix.lower() for suffix in validation.suffixes if suffix.lower() in DATA_SUFFIXES]
         files[f"validation{''.join(suffixes)}"] = validation.read_bytes()
     return files
 
@@ -100,7 +104,7 @@ def require_new(path: Path, option: str) -> Path:
     """Return ``path``; raise `ConfigError` if it exists or cannot be created."""
     if path.exists():
         raise ConfigError(f"{path} already exists, and is never overwritten. Choose a different {option}")
-    parent = next(each for each in path.absolute().parents if each.exists())
+    parent = next(ancestor for ancestor in path.absolute().parents if ancestor.exists())
     if not parent.is_dir() or not os.access(parent, os.W_OK):
         raise ConfigError(f"cannot write to {parent}. Choose a different {option}")
     return path

@@ -104,7 +104,7 @@ def simulate(
         say(f"Note: {model} itself lacks these statistics. Pass the file from --out to `fleetfed init --model`")
     for note in examples.notes:
         say(f"Warning: {note}")
-    validation, *parts = (each.arrays for each in (examples.validation, *examples.devices))
+    validation, *parts = (split.arrays for split in (examples.validation, *examples.devices))
     arguments: dict[str, Any] = {
         "rounds": rounds,
         "validation": validation if len(examples.validation) else None,
@@ -114,8 +114,8 @@ def simulate(
         "progress": not as_json,
     } | settings
     path = Path(data)
-    named = dict(zip(datasets.files(path), parts, strict=True)) if datasets.is_per_device(path) else parts
-    _finish(simulation.simulate(start, named, **arguments), out, compare=compare, as_json=as_json)
+    device_data = dict(zip(datasets.device_files(path), parts, strict=True)) if datasets.is_per_device(path) else parts
+    _finish(simulation.simulate(start, device_data, **arguments), out, compare=compare, as_json=as_json)
 
 
 def _finish(run: Run, out: Path | None, *, compare: bool, as_json: bool) -> None:

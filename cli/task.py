@@ -26,13 +26,13 @@ def task() -> None:
 @output.json_option
 def list_(config: Path, timeout: float, as_json: bool) -> None:
     """List the tasks with their state, round and model version."""
-    found = ask(config, commands.ListTasks(), timeout=timeout)
+    listing = ask(config, commands.ListTasks(), timeout=timeout)
     if as_json:
-        output.print_json(found)
+        output.print_json(listing)
         return
     output.table(
         ("task", "state", "round>", "version>", "released>", "devices>"),
-        [(row.name, row.state, row.round, row.version, row.released, row.devices) for row in found.tasks],
+        [(row.name, row.state, row.round, row.version, row.released, row.devices) for row in listing.tasks],
     )
 
 

@@ -10,7 +10,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import connected, control_options
-from fleetfed.sdk.mlflow_tracking import Mirrored, MLflowMirror
+from fleetfed.sdk.mlflow_tracking import MirrorResult, MLflowMirror
 from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError
 from fleetfed.shared.system import console
 
@@ -47,20 +47,20 @@ def mlflow(
     while not once:
         sleep(interval)
         try:
-            done = mirror.update()
+            mirrored = mirror.update()
         except (NoAnswerError, CommandFailedError) as error:
             console.print_error("fleetfed", f"{error}. Retrying in {interval:g} s")
         else:
-            if done.rounds or done.releases:
-                _show(done, as_json)
+            if mirrored.rounds or mirrored.releases:
+                _show(mirrored, as_json)
 
 
-def _show(done: Mirrored, as_json: bool) -> None:
+def _show(mirrored: MirrorResult, as_json: bool) -> None:
     if as_json:
-        output.print_json(done, indent=None)
+        output.print_json(mirrored, indent=None)
         return
-    releases, lost = (", ".join(map(str, each)) for each in (done.releases, done.not_kept))
+    releases, lost = (", ".join(map(str, versions)) for versions in (mirrored.releases, mirrored.not_kept))
     skipped = f". Skipped, because their files are no longer kept: {lost}" if lost else ""
     console.print_lines(
-        f"MLflow run {done.run_id}: new rounds: {done.rounds}, new releases: {releases or 'none'}{skipped}"
+        f"MLflow run {mirrored.run_id}: new rounds: {mirrored.rounds}, new releases: {releases or 'none'}{skipped}"
     )

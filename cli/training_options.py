@@ -1,4 +1,4 @@
-"""The options that every command which trains has in common."""
+"""The options that all training commands share."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from fleetfed.shared.assignments import add_assignment
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.messages import Optimizer
 
-_NAMED: Final = ("epochs", "learning_rate", "optimizer", "fraction", "mode", "target")
+_SETTING_OPTION_NAMES: Final = ("epochs", "learning_rate", "optimizer", "fraction", "mode", "target")
 
 _options = combined(
     click.option("--epochs", type=click.IntRange(1, 1000), help="Local epochs per round."),
     click.option("--lr", "learning_rate", type=click.FloatRange(0, min_open=True), help="The devices' learning rate."),
-    click.option("--optimizer", type=click.Choice([each.value for each in Optimizer]), help="The devices' optimizer."),
+    click.option(
+        "--optimizer", type=click.Choice([optimizer.value for optimizer in Optimizer]), help="The devices' optimizer."
+    ),
     click.option(
         "--fraction",
         type=click.FloatRange(0, 1, min_open=True),
@@ -40,11 +42,11 @@ _options = combined(
 )
 
 
-def training_options(*further: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def training_options(*extra_names: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return a decorator that adds the options. The command gets them as ``settings``, a ``[rounds]`` table.
 
     Args:
-        further: the command's own options that are settings too. Like the others, they are omitted unless given.
+        extra_names: the command's own options that are settings too. Like the others, they are omitted unless given.
     """
 
     def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -52,9 +54,9 @@ def training_options(*further: str) -> Callable[[Callable[..., Any]], Callable[.
         def with_settings(*, assignments: tuple[str, ...], **options: Any) -> Any:
             from fleetfed.sdk.settings import as_toml, nest
 
-            named = {name: options.pop(name) for name in (*_NAMED, *further)}
-            given = as_toml({name: value for name, value in named.items() if value != ()})
-            return command(settings=nest(with_assignments(nest(given), assignments)), **options)
+            named = {name: options.pop(name) for name in (*_SETTING_OPTION_NAMES, *extra_names)}
+            explicit = as_toml({name: value for name, value in named.items() if value != ()})
+            return command(settings=nest(with_assignments(nest(explicit), assignments)), **options)
 
         return _options(with_settings)
 

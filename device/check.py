@@ -14,7 +14,7 @@ import numpy as np
 from fleetfed.device import trial
 from fleetfed.device.config import DeviceConfig, ReadyConfig
 from fleetfed.device.participation.readiness import Conditions
-from fleetfed.device.reporting.status import privacy, privacy_line
+from fleetfed.device.reporting.status import privacy_line, privacy_status
 from fleetfed.device.sensors.listen import listen_to_sensors
 from fleetfed.device.sensors.supervisor import Setup
 from fleetfed.device.serving.directory import ReleaseDirectory
@@ -73,15 +73,15 @@ def check(
     else:
         with closing(store):
             yield from _describe_state(config, store, certificate.fleet)
-    with trial.scratch_settings(config) as own, trial.latest_model(config) as latest:
+    with trial.scratch_settings(config) as scratch_config, trial.latest_model(config) as latest:
         results = ""
         if config.data.listens:
-            topics = Setup.of(config.data, config.state, device=certificate.id, task=identity.task).topics
+            topics = Setup.for_task(config.data, config.state, device=certificate.id, task=identity.task).topics
             results = topics.prefix
             yield f"results    {results}/#"
             yield from _describe_levels(config)
         yield from _listen(config, latest[1] if latest else None, listen, results)
-        trainer = make_trainer(own)
+        trainer = make_trainer(scratch_config)
         if latest is None:
             if isinstance(trainer, TfliteTrainer):
                 trainer.check_runtime(None)
@@ -95,13 +95,13 @@ def check(
 def _describe_levels(config: DeviceConfig) -> Iterator[str]:
     """Yield which level of each channel raises an alarm in the current release."""
     try:
-        about = json.loads((config.state / "release" / "model.json").read_bytes())
+        release_info = json.loads((config.state / "release" / "model.json").read_bytes())
     except (OSError, ValueError):
         # There is no release yet, or the device will replace it.
         return
-    for machine, entry in about.get("machines", {}).items():
+    for machine, entry in release_info.get("machines", {}).items():
         levels = describe_levels(entry.get("anomaly") or {})
-        for channel, text in zip(about["series"]["channels"], levels, strict=False):
+        for channel, text in zip(release_info["series"]["channels"], levels, strict=False):
             yield f"level      {channel['name']}{f' of {machine}' if machine else ''}: {text}"
 
 
@@ -112,12 +112,12 @@ def _listen(config: DeviceConfig, card: ModelCard | None, seconds: float, result
 
 
 def _describe_state(config: DeviceConfig, store: DeviceStore, fleet: str) -> Iterator[str]:
-    own = store.spending(fleet)
+    own_spending = store.spending(fleet)
     others = store.ledger.in_other_tasks(fleet, store.task)
-    yield f"privacy    {privacy_line(privacy(own, own.plus(others)))}"
+    yield f"privacy    {privacy_line(privacy_status(own_spending, own_spending.plus(others)))}"
     released = ReleaseDirectory(config.state / "release", group=config.release.group).current()
-    which = f"version {released.version}" if released else "no model yet"
-    yield f"release    {which} for applications in {config.state / 'release'}"
+    description = f"version {released.version}" if released else "no model yet"
+    yield f"release    {description} for applications in {config.state / 'release'}"
 
 
 def check_model(config: DeviceConfig, path: Path, *, listen: float = 0.0) -> Iterator[str]:
@@ -143,8 +143,8 @@ def check_model(config: DeviceConfig, path: Path, *, listen: float = 0.0) -> Ite
         raise ConfigError(f"{card_file} is not a valid model card: {error}") from error
     yield from _listen(config, card, listen)
     model_file = path.with_suffix(card.suffix)
-    with trial.scratch_settings(config) as own:
-        trainer = make_trainer(own)
+    with trial.scratch_settings(config) as scratch_config:
+        trainer = make_trainer(scratch_config)
         if path == card_file and not model_file.exists():
             yield f"model      {card.name}, {card.parameters} parameters"
             yield from _describe_runtime(trainer, card)
@@ -153,9 +153,9 @@ def check_model(config: DeviceConfig, path: Path, *, listen: float = 0.0) -> Ite
             yield from _test_training(config, trainer, card, model_file if path == card_file else path, f"of {path}")
 
 
-def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file: Path, which: str) -> Iterator[str]:
+def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file: Path, origin: str) -> Iterator[str]:
     """Read the data, train one step and describe the update; yield a line for each."""
-    yield f"model      {card.name} {which}, {card.parameters} parameters, {card.file_bytes} bytes"
+    yield f"model      {card.name} {origin}, {card.parameters} parameters, {card.file_bytes} bytes"
     yield from _describe_runtime(trainer, card)
     try:
         yield f"data       {trainer.prepare(card)}"
@@ -185,10 +185,12 @@ def _describe_runtime(trainer: Trainer, card: ModelCard | None) -> Iterator[str]
 
 
 def _without_model(config: DeviceConfig) -> str:
-    none = "model      none yet; the device downloads it when it connects (use --model FILE to check the data now)"
+    no_model_line = (
+        "model      none yet; the device downloads it when it connects (use --model FILE to check the data now)"
+    )
     if not config.reads_data or config.data.sensors is not None:
-        return none
-    return f"data       {TrainingData(config.data).describe(None)}\n{none}"
+        return no_model_line
+    return f"data       {TrainingData(config.data).describe(None)}\n{no_model_line}"
 
 
 def _describe_update(trained: Trained, card: ModelCard) -> str:
@@ -196,7 +198,8 @@ def _describe_update(trained: Trained, card: ModelCard) -> str:
     prepared = trial.make_update(trained, card)
     norm = math.sqrt(float(np.dot(trained.delta, trained.delta)))
     return (
-        f"update     {len(prepared.body)} bytes in plain mode at {trial.BITS} bits ({4 * card.parameters} as float32), "
+        f"update     {len(prepared.body)} bytes in plain mode at {trial.BITS_PER_VALUE} bits "
+        f"({4 * card.parameters} as float32), "
         f"weight {prepared.weight}, norm {norm:.4g}\n"
         "masked     a fixed size with secure aggregation, at most the coordinator's aggregation.update_bytes"
     )

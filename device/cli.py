@@ -21,8 +21,15 @@ from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
 from fleetfed.shared.system import console, layout, memory
 from fleetfed.shared.system.files import DISK, reject_root
-from fleetfed.shared.system.logs import FORMATS, LEVELS, LogFormat, LogLevel, configure_logging, set_log_identity
-from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
+from fleetfed.shared.system.logs import (
+    LOG_FORMATS,
+    LOG_LEVELS,
+    LogFormat,
+    LogLevel,
+    configure_logging,
+    set_log_identity,
+)
+from fleetfed.shared.system.on_demand import DEFAULT_WAIT_SECONDS, WAIT_HELP
 
 if TYPE_CHECKING:
     from fleetfed.device.config import DeviceConfig
@@ -31,7 +38,7 @@ if TYPE_CHECKING:
 Command = Callable[[argparse.Namespace], int]
 """Runs a command and returns the exit code."""
 
-_EXAMPLE: Final = """example:
+_MAIN_HELP_EPILOG: Final = """example:
   sudo fleetfed join INVITATION --data /srv/data.npz    # sets up a new device
   fleetfed-device check --config device.toml
   fleetfed-device run --config device.toml
@@ -46,7 +53,7 @@ device.toml:
   path = "data.npz"                # arrays x and y; also accepts CSV and IDX files
 """
 
-_RENEW: Final = """examples:
+_RENEW_HELP_EPILOG: Final = """examples:
   fleetfed-device renew --identity identity                   # for a timer; renews only when it is due
   fleetfed-device renew --identity identity --request d.request
   fleetfed-device renew --identity identity --response d.answer
@@ -65,7 +72,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         if "config" in options and options.config is None:
             options.config = _joined_settings()
-            if command in (_check, _status) and not os.geteuid() and (layout.CONFIG / "device").is_dir():
+            if command in (_check, _status) and not os.geteuid() and (layout.CONFIG_DIRECTORY / "device").is_dir():
                 _continue_in_sandbox(options, arguments)
         return command(options)
     except ConfigError as error:
@@ -83,10 +90,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _joined_settings() -> Path:
     """Return the ``device.toml`` that `fleetfed join` has written."""
-    path = layout.DEVICE_SETTINGS
+    path = layout.DEVICE_SETTINGS_FILE
     if not os.path.isdir(path.parent):
         layout.reject_prepared_image()
-        raise ConfigError(f"no device has joined in {layout.STATE}. Run `fleetfed join`, or pass --config FILE")
+        raise ConfigError(
+            f"no device has joined in {layout.STATE_DIRECTORY}. Run `fleetfed join`, or pass --config FILE"
+        )
     if not os.access(path.parent, os.R_OK):
         raise ConfigError(f"cannot read {path.parent}: permission denied. Run this command with sudo")
     return path
@@ -105,7 +114,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="fleetfed-device",
         description="Train the fleet's model on this device's data. The examples never leave the device.",
-        epilog=_EXAMPLE,
+        epilog=_MAIN_HELP_EPILOG,
         formatter_class=raw,
     )
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
@@ -131,10 +140,14 @@ def make_parser() -> argparse.ArgumentParser:
         help="take part in the open round, if any, and exit (exit code 1 if the broker is unreachable)",
     )
     run.add_argument(
-        "--wait", type=float, default=WAIT, metavar="SECONDS", help=f"with --once: {WAIT_HELP} (default: {WAIT:g})"
+        "--wait",
+        type=float,
+        default=DEFAULT_WAIT_SECONDS,
+        metavar="SECONDS",
+        help=f"with --once: {WAIT_HELP} (default: {DEFAULT_WAIT_SECONDS:g})",
     )
-    run.add_argument("--log-level", choices=LEVELS, help="override run.log_level")
-    run.add_argument("--log-format", choices=FORMATS, help="override run.log_format")
+    run.add_argument("--log-level", choices=LOG_LEVELS, help="override run.log_level")
+    run.add_argument("--log-format", choices=LOG_FORMATS, help="override run.log_format")
     check = add(
         "check",
         _check,
@@ -144,13 +157,13 @@ def make_parser() -> argparse.ArgumentParser:
     check.add_argument(
         "--listen", type=float, default=10.0, metavar="SECONDS", help="time to listen to sensor topics (default: 10)"
     )
-    only = check.add_mutually_exclusive_group()
-    only.add_argument(
+    exclusive = check.add_mutually_exclusive_group()
+    exclusive.add_argument(
         "--trial",
         action="store_true",
         help="run an upgrade's trial of each job instead, and print the problems as JSON (exit code 0)",
     )
-    only.add_argument(
+    exclusive.add_argument(
         "--model",
         type=Path,
         metavar="FILE",
@@ -204,7 +217,7 @@ def make_parser() -> argparse.ArgumentParser:
     for command in (check, status):
         command.add_argument("--task", metavar="NAME", help="only this task, on a device that trains several models")
     add("tpm", _tpm, "print the TPM's public identity, for an invitation", "example: fleetfed-device tpm > d-7.tpm")
-    renew = add("renew", _renew, "renew the device certificate", _RENEW)
+    renew = add("renew", _renew, "renew the device certificate", _RENEW_HELP_EPILOG)
     renew.add_argument("--force", action="store_true", help="renew even if the renewal is not due yet")
     renew.add_argument("--identity", type=Path, required=True, metavar="DIR", help="the identity directory")
     renew.add_argument(
@@ -291,7 +304,7 @@ def _check(options: argparse.Namespace) -> int:
     from fleetfed.device.check import check, check_model
     from fleetfed.device.storage.ledger import Ledger
 
-    for name, task in _each_task(config, options, only_one=options.model is not None):
+    for name, task in _iterate_tasks(config, options, only_one=options.model is not None):
         if options.model:
             lines = check_model(task, options.model, listen=options.listen)
         else:
@@ -302,39 +315,42 @@ def _check(options: argparse.Namespace) -> int:
     return 0
 
 
-def _print_trial(config: DeviceConfig, only: str | None) -> int:
+def _print_trial(config: DeviceConfig, only_task: str | None) -> int:
     from fleetfed.device.trial import run_trial
 
-    # The device of a dry run must not speak for the unit that runs this command.
+    # The device of a dry run must not notify systemd on behalf of the unit that runs this command.
     os.environ.pop("NOTIFY_SOCKET", None)
     # What the user's code and the runtimes print must not mix with the JSON.
     with open(os.dup(1), "w") as output:
         os.dup2(2, 1)
         try:
-            found = {shown: run_trial(task, name) for shown, (name, task) in _select_tasks(config, only).items()}
+            problems = {
+                display_name: run_trial(task, name)
+                for display_name, (name, task) in _select_tasks(config, only_task).items()
+            }
         finally:
             sys.stdout.flush()
             os.dup2(output.fileno(), 1)
-        print(console.to_json(found), file=output)
+        print(console.to_json(problems), file=output)
     return 0
 
 
 def _future_time(text: str) -> int:
     try:
-        at = round(datetime.fromisoformat(text).timestamp() * 1000)
+        time_ms = round(datetime.fromisoformat(text).timestamp() * 1000)
     except (ValueError, OverflowError):
         raise argparse.ArgumentTypeError(f"expected a time such as 2040-01-10T08:00, found {text!r}") from None
-    if at <= unix_ms():
+    if time_ms <= unix_ms():
         raise argparse.ArgumentTypeError(f"{text} is in the past: this machine's clock reads {format_time(unix_ms())}")
-    return at
+    return time_ms
 
 
 def _load_for_consent(path: Path) -> DeviceConfig:
     from fleetfed.device import config
 
-    if path.absolute().is_relative_to(layout.CONFIG):
+    if path.absolute().is_relative_to(layout.CONFIG_DIRECTORY):
         # Relative paths start in the device's own directory. From here, a pause would have no effect.
-        path = layout.DEVICE_SETTINGS
+        path = layout.DEVICE_SETTINGS_FILE
     reject_root(path.absolute().parent, f"use the settings in {path}")
     settings = config.load(path)
     reject_root(settings.consent_file.parent, f"write to {settings.consent_file.parent}")
@@ -359,32 +375,32 @@ def _resume(options: argparse.Namespace) -> int:
 
 
 def _why_paused(config: DeviceConfig) -> str:
-    from fleetfed.device.participation.consent import why_paused
+    from fleetfed.device.participation.consent import pause_reason
 
-    return why_paused(config.consent_file, required=config.consent.required, now=unix_ms())
+    return pause_reason(config.consent_file, required=config.consent.required, now=unix_ms())
 
 
-def _each_task(
+def _iterate_tasks(
     config: DeviceConfig, options: argparse.Namespace, *, only_one: bool = False
 ) -> Iterator[tuple[str, DeviceConfig]]:
     """Yield the name and the settings of each task that ``--task`` selects, after a heading if there are several."""
     selected = list(_select_tasks(config, options.task).items())[: 1 if only_one else None]
-    for shown, task in selected:
+    for display_name, task in selected:
         if len(selected) > 1:
-            console.print_lines(f"[{shown}]")
+            console.print_lines(f"[{display_name}]")
         yield task
 
 
-def _select_tasks(config: DeviceConfig, only: str | None) -> dict[str, tuple[str, DeviceConfig]]:
+def _select_tasks(config: DeviceConfig, only_task: str | None) -> dict[str, tuple[str, DeviceConfig]]:
     """Return the name and the settings of one task or of all, by the name that people see."""
-    from fleetfed.shared.wire.tasks import DEFAULT
+    from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
-    tasks = {name or DEFAULT: (name, task) for name, task in config.joined().items()}
-    if only is None:
+    tasks = {name or DEFAULT_TASK_NAME: (name, task) for name, task in config.joined().items()}
+    if only_task is None:
         return tasks
-    if only not in tasks:
-        raise ConfigError(f"the device has not joined the task {only}. Its tasks are: {', '.join(tasks)}")
-    return {only: tasks[only]}
+    if only_task not in tasks:
+        raise ConfigError(f"the device has not joined the task {only_task}. Its tasks are: {', '.join(tasks)}")
+    return {only_task: tasks[only_task]}
 
 
 def _status(options: argparse.Namespace) -> int:
@@ -393,8 +409,10 @@ def _status(options: argparse.Namespace) -> int:
     reject_root(options.config.absolute().parent, f"use the settings in {options.config}")
     settings = config.load(options.config)
     reject_root(settings.state, f"read the status in {settings.state}")
-    tasks = _each_task(settings, options, only_one=options.json)
-    show = _healthy if options.healthy else partial(_show_status, paused=_why_paused(settings), as_json=options.json)
+    tasks = _iterate_tasks(settings, options, only_one=options.json)
+    show = (
+        _report_health if options.healthy else partial(_show_status, paused=_why_paused(settings), as_json=options.json)
+    )
     return max(show(task.state / "status.json") for _, task in tasks)
 
 
@@ -423,11 +441,13 @@ def _read(path: Path) -> str:
         raise ConfigError(f"{path} does not exist yet. Start the device with `fleetfed-device run`") from None
 
 
-def _healthy(path: Path) -> int:
-    from fleetfed.device.reporting.status import MAX_AGE
+def _report_health(path: Path) -> int:
+    from fleetfed.device.reporting.status import MAX_AGE_SECONDS
     from fleetfed.shared.system import health
 
-    return health.report(lambda: health.with_disk_problem(health.read(path), path), now=unix_ms(), old=MAX_AGE)
+    return health.report(
+        lambda: health.with_disk_problem(health.read(path), path), now=unix_ms(), max_age_seconds=MAX_AGE_SECONDS
+    )
 
 
 def _status_lines(status: dict[str, Any]) -> list[str]:
@@ -438,7 +458,7 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
         # The device has never been able to open its state directory.
         return [f"problem    {status['not_ready_reason']}"]
     wire = status["wire"]
-    problems = [health.find_death(status), status.get("not_ready_reason"), status.get("not_ready")]
+    problems = [health.find_dead_process(status), status.get("not_ready_reason"), status.get("not_ready")]
     model = f"version {status['model_version']}, {status['model_sha256'][:12]}" if status["model_version"] else "none"
     lines = [
         f"device     {status['id']} ({status['software']}, pid {status['pid']})",
@@ -446,11 +466,11 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
         *([f"paused     {status['paused']}"] if status.get("paused") else []),
         *(f"problem    {text}" for text in dict.fromkeys(problems) if text),
         f"model      {model}",
-        *_release(status.get("release", {})),
+        *_release_lines(status.get("release", {})),
         f"traffic    {wire['sent']} bytes sent, {wire['received']} received",
         f"memory     {status['rss_mb_max']} MB peak per process",
         f"privacy    {privacy_line(status.get('privacy', {}))}",
-        f"trust      {_trust(status.get('trust', {}), status.get('updated', 0))}",
+        f"trust      {_describe_trust(status.get('trust', {}), status.get('updated', 0))}",
         f"rejected   {', '.join(f'{k} {v}' for k, v in status['rejected'].items()) or 'nothing'}",
     ]
     lines += [
@@ -471,7 +491,7 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _release(release: dict[str, Any]) -> list[str]:
+def _release_lines(release: dict[str, Any]) -> list[str]:
     """Return the lines on the released version: why it is not the latest, and whether it has personal layers."""
     if not release:
         return []
@@ -481,13 +501,13 @@ def _release(release: dict[str, Any]) -> list[str]:
     return [f"released   {f'version {version}' if version else 'no version yet'}{detail}", *personal]
 
 
-def _trust(trust: dict[str, Any], now: int) -> str:
+def _describe_trust(trust: dict[str, Any], now: int) -> str:
     """Describe the state of the trust metadata."""
     if not trust:
         return "not reported yet"
     hours = (trust["expires"] - now) / 3_600_000
-    current = "NOT CURRENT: the device sends no updates" if trust["stale"] else f"current for {hours:.1f} hours"
-    return "; ".join([f"policy {trust['policy']}, {current}", *trust["warnings"]])
+    validity = "NOT CURRENT: the device sends no updates" if trust["stale"] else f"current for {hours:.1f} hours"
+    return "; ".join([f"policy {trust['policy']}, {validity}", *trust["warnings"]])
 
 
 if __name__ == "__main__":

@@ -25,11 +25,11 @@ from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.supervisor import AnyTrainer, ProcessFailedError, ProcessSlot, TrainerProcess, run_on
 from fleetfed.device.training.trainer import Signals
 from fleetfed.device.training.work import CheckData
-from fleetfed.shared.clock import SHARING
+from fleetfed.shared.clock import MEMBERS_PER_PROCESS
 from fleetfed.shared.errors import FleetFedError, UnreadableStateError
 from fleetfed.shared.system.fatal import single_error
 from fleetfed.shared.system.files import DISK, lock_directory
-from fleetfed.shared.system.logs import MEMBER, in_task, make_thread
+from fleetfed.shared.system.logs import CURRENT_MEMBER, in_task, make_thread
 from fleetfed.shared.system.state_directory import check_released
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
@@ -37,7 +37,7 @@ from fleetfed.shared.version import software_version
 
 _log = logging.getLogger(__name__)
 
-_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+_STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 _FIRST_RETRY_SECONDS: Final = 5.0
 _MAX_RETRY_SECONDS: Final = 300.0
 
@@ -86,7 +86,7 @@ class DeviceProcess:
         self._runtimes: list[DeviceRuntime] = []
         self._stopping = threading.Event()
         # Threads inherit the mask, so all of them leave the signals to the one that waits for them.
-        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
         make_thread(self._stop_at_signal, name="signals").start()
 
     def run(
@@ -94,7 +94,7 @@ class DeviceProcess:
     ) -> None:
         """Run one device, and restart its training runtime after each move to another site.
 
-        A device that can score its sensors also outlasts an error of that runtime, unless it runs once.
+        A device that can score its sensors keeps running after an error of that runtime, unless it runs once.
 
         Args:
             path: its ``device.toml``.
@@ -143,8 +143,8 @@ class DeviceProcess:
                 return
             site = identity.certificate.site
             on_start(identity.certificate.id, site)
-            with nullcontext(trainers) if trainers else open_trainers(config, path.parent) as opened:
-                self._run_at_site(config, identity, opened, sensors)
+            with nullcontext(trainers) if trainers else open_trainers(config, path.parent) as active_trainers:
+                self._run_at_site(config, identity, active_trainers, sensors)
             # A run closes its trainers permanently.
             trainers = None
 
@@ -196,10 +196,16 @@ class DeviceProcess:
                 stores[name] = stack.enter_context(closing(DeviceStore(task.state, task=name, ledger=ledger)))
             runtimes: dict[str, DeviceRuntime] = {}
             for name, task in tasks.items():
-                own = replace(identity, task=name)
+                task_identity = replace(identity, task=name)
                 software = software_version("device")
                 runtimes[name] = DeviceRuntime(
-                    task, own, stores[name], trainers[name], software=software, shared=shared, sensors=sensors.get(name)
+                    task,
+                    task_identity,
+                    stores[name],
+                    trainers[name],
+                    software=software,
+                    shared=shared,
+                    sensors=sensors.get(name),
                 )
             self._run_tasks(runtimes)
 
@@ -211,12 +217,12 @@ class DeviceProcess:
                 in_task(name).run(runtimes[name].run, once=self._once, wait=self._wait)
             except BaseException as error:  # noqa: BLE001 - it is raised below
                 errors.append(error)
-                for each in runtimes.values():
-                    each.request_stop()
+                for task_runtime in runtimes.values():
+                    task_runtime.request_stop()
 
         self._runtimes += runtimes.values()
-        for each in runtimes.values() if self._stopping.is_set() else ():
-            each.request_stop()
+        for task_runtime in runtimes.values() if self._stopping.is_set() else ():
+            task_runtime.request_stop()
         first, *others = runtimes
         threads = [make_thread(run, name, name=name) for name in others]
         for thread in threads:
@@ -242,15 +248,15 @@ class DeviceProcess:
 
     def _run_one_of(self, path: Path, devices: int, failed: list[Path]) -> None:
         try:
-            SHARING.set(devices)
-            self.run(path, lambda name, site: MEMBER.set((name, site)))
+            MEMBERS_PER_PROCESS.set(devices)
+            self.run(path, lambda name, site: CURRENT_MEMBER.set((name, site)))
         except Exception as error:  # noqa: BLE001 - the other devices keep running
-            expected = isinstance(error, FleetFedError | OSError)
-            _log.error("the device configured in %s has stopped: %s", path, error, exc_info=not expected)
+            is_expected = isinstance(error, FleetFedError | OSError)
+            _log.error("the device configured in %s has stopped: %s", path, error, exc_info=not is_expected)
             failed.append(path)
 
     def _stop_at_signal(self) -> None:
-        signal.sigwait(_SIGNALS)
+        signal.sigwait(_STOP_SIGNALS)
         self._stopping.set()
         for runtime in self._runtimes.copy():
             runtime.request_stop()

@@ -1,4 +1,4 @@
-"""Run the sensor processes outside the training runtime, so that results outlast a full disk or a corrupt key."""
+"""Run the sensor processes outside the training runtime, so that a full disk or a corrupt key stops no results."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def run_sensor_processes(config: DeviceConfig) -> Iterator[dict[str, SensorProce
             if name:
                 with suppress(OSError):
                     make_task_directory(task.state)
-            setup = Setup.of(task.data, task.state, device=_device_id(task), task=name)
+            setup = Setup.for_task(task.data, task.state, device=_device_id(task), task=name)
             processes[name] = stack.enter_context(closing(SensorProcess(setup.with_other_tasks(config))))
             processes[name].start()
         yield processes
@@ -71,7 +71,9 @@ def can_score(config: DeviceConfig) -> bool:
 
 def wait_for_retry(error: Exception, config: DeviceConfig, seconds: float, stopping: threading.Event) -> None:
     """Report why training has stopped, until the pause is over and the disk is writable, or ``stopping`` is set."""
-    problem = f"the device runs its sensor process, but {health.WAITS} {find_disk_problem(config.state) or error}"
+    problem = (
+        f"the device runs its sensor process, but {health.WAITING_MESSAGE} {find_disk_problem(config.state) or error}"
+    )
     _log.error("%s", problem)
     systemd = Notifier()
     systemd.ready(problem)

@@ -22,7 +22,7 @@ from fleetfed.device import update
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.dry_run.fleet import Subject
 from fleetfed.device.dry_run.models import try_patching, try_serving
-from fleetfed.device.dry_run.rounds import MadeUpTrainer, plain_plan, try_masking
+from fleetfed.device.dry_run.rounds import SyntheticTrainer, plain_plan, try_masking
 from fleetfed.device.dry_run.sensors import SensorDryRun
 from fleetfed.device.dry_run.watch import describe_error
 from fleetfed.device.modes.plan import SignedPlan
@@ -35,7 +35,7 @@ from fleetfed.device.training.trainer import Signals, Trained, Trainer, Training
 from fleetfed.device.training.work import CheckData, CheckRuntime
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
-from fleetfed.shared.data.retention import EARLIEST
+from fleetfed.shared.data.retention import EARLIEST_VALID_UNIX_SECONDS
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import memory
@@ -49,13 +49,14 @@ from fleetfed.shared.wire.messages import (
     Training,
 )
 
-BITS: Final = 4
-"""Bits per value of a trial's update."""
+BITS_PER_VALUE: Final = 4
 _MAX_EXAMPLES: Final = 1000
-_LONGEST_PROBLEM: Final = 1000
-_MAX_COPIED: Final = 64 << 20
-"""Bytes of a custom trainer's files that a trial copies. The temporary directory may be in memory."""
-_DEVICES_OWN: Final = frozenset({"answers", "decoded", "features.db", "hedge", "models", "parts", "release", "tasks"})
+_MAX_PROBLEM_CHARACTERS: Final = 1000
+_MAX_COPIED_BYTES: Final = 64 << 20
+"""A trial copies only this much of a custom trainer's files, because the temporary directory may be in memory."""
+_EXCLUDED_STATE_ENTRIES: Final = frozenset(
+    {"answers", "decoded", "features.db", "hedge", "models", "parts", "release", "tasks"}
+)
 """The large and the secret entries of a state directory, which no trainer needs."""
 
 
@@ -76,7 +77,7 @@ class _Findings(dict[str, str]):
             elif name == "data" and isinstance(error, ProcessFailedError):
                 # Unlike missing data, a crash makes the running device unhealthy.
                 name = Job.TRAINING
-            self[str(name)] = describe_error(error)[:_LONGEST_PROBLEM]
+            self[str(name)] = describe_error(error)[:_MAX_PROBLEM_CHARACTERS]
             return False
         self[str(name)] = ""
         return True
@@ -88,41 +89,41 @@ def run_trial(config: DeviceConfig, task: str = "") -> dict[str, str]:
     The checks are ``runtime``, ``data``, and each `Job` but booting and connecting. All need the runtime. Only training
     needs data, and only the sensors' jobs work without a model.
     """
-    found = _Findings()
+    findings = _Findings()
     # The trial runs next to the device, without its caches. One step needs few examples.
     config = replace(config, data=replace(config.data, max_examples=min(config.data.max_examples, _MAX_EXAMPLES)))
-    with scratch_settings(config) as own, latest_model(config) as latest:
+    with scratch_settings(config) as scratch_config, latest_model(config) as latest:
         subject = None
         if latest is not None:
             _, card, file = latest
-            subject = Subject(task=task, config=own, card=card, file=file)
-        _try_trainer(found, own, subject)
-        if found["runtime"]:
-            return found
+            subject = Subject(task=task, config=scratch_config, card=card, file=file)
+        _try_trainer(findings, scratch_config, subject)
+        if findings["runtime"]:
+            return findings
         if subject is not None:
-            found.check(Job.MASKING, try_masking, subject)
-            found.check(Job.PATCHING, try_patching, subject)
+            findings.check(Job.MASKING, try_masking, subject)
+            findings.check(Job.PATCHING, try_patching, subject)
         # With a clock that was never set, the device rightly skips every reading.
-        if config.data.listens and time.time() > EARLIEST:
-            _try_sensors(found, own, subject)
-    return found
+        if config.data.listens and time.time() > EARLIEST_VALID_UNIX_SECONDS:
+            _try_sensors(findings, scratch_config, subject)
+    return findings
 
 
-def _try_trainer(found: _Findings, config: DeviceConfig, subject: Subject | None) -> None:
+def _try_trainer(findings: _Findings, config: DeviceConfig, subject: Subject | None) -> None:
     """Run the checks that need the real trainer."""
     card = subject.card if subject else None
     # A frozen base trains through the cache of features, which is small.
     config = replace(config, data=replace(config.data, features=config.state / "features.db"))
     with closing(TrainerProcess(config, config.state, cached=False)) as process:
-        if not found.check("runtime", process.run, CheckRuntime(card), Signals()):
+        if not findings.check("runtime", process.run, CheckRuntime(card), Signals()):
             return
         # As in the device itself, the wait for a remote function must not count as a hang.
         trainer = process if config.faas is None else make_trainer(config)
-        has_data = found.check("data", run_on, trainer, CheckData(card), Signals())
+        has_data = findings.check("data", run_on, trainer, CheckData(card), Signals())
         if subject is None:
             return
-        has_trained = has_data and found.check(Job.TRAINING, _try_training, trainer, subject)
-        found.check(Job.SERVING, try_serving, subject, trainer if has_trained else MadeUpTrainer())
+        has_trained = has_data and findings.check(Job.TRAINING, _try_training, trainer, subject)
+        findings.check(Job.SERVING, try_serving, subject, trainer if has_trained else SyntheticTrainer())
 
 
 def _try_training(trainer: AnyTrainer, subject: Subject) -> None:
@@ -142,11 +143,11 @@ def _try_training(trainer: AnyTrainer, subject: Subject) -> None:
         EvaluationJob(plan=evaluation, card=card, model=subject.file, seed=[0]).make_update(trainer, lambda: False)
 
 
-def _try_sensors(found: _Findings, config: DeviceConfig, subject: Subject | None) -> None:
+def _try_sensors(findings: _Findings, config: DeviceConfig, subject: Subject | None) -> None:
     assert config.data.sensors is not None
     dry_run = SensorDryRun(config.data.sensors, subject.card if subject else None, config.state)
-    if found.check(Job.SENSORS, dry_run.try_reading):
-        found.check(Job.RESULTS, dry_run.try_results, subject.file if subject else None)
+    if findings.check(Job.SENSORS, dry_run.try_reading):
+        findings.check(Job.RESULTS, dry_run.try_results, subject.file if subject else None)
 
 
 def _is_caused_by_data(error: BaseException) -> bool:
@@ -165,18 +166,18 @@ def scratch_settings(config: DeviceConfig) -> Iterator[DeviceConfig]:
 
 
 def _copy_trainer_files(state: Path, scratch: Path) -> None:
-    """Copy the smallest entries, up to `_MAX_COPIED` bytes. Link the others, which are likely to be data."""
+    """Copy the smallest entries, up to `_MAX_COPIED_BYTES`. Link the others, which are likely to be data."""
     sizes = {}
     for path in state.glob("*"):
         # The running device may delete a file at any time.
         with suppress(FileNotFoundError):
-            if path.name not in _DEVICES_OWN and os.access(path, os.R_OK):
-                sizes[path] = sum(each.lstat().st_size for each in (path, *path.rglob("*")))
-    room = _MAX_COPIED
+            if path.name not in _EXCLUDED_STATE_ENTRIES and os.access(path, os.R_OK):
+                sizes[path] = sum(entry.lstat().st_size for entry in (path, *path.rglob("*")))
+    free_bytes = _MAX_COPIED_BYTES
     for path in sorted(sizes, key=sizes.__getitem__):
-        room -= sizes[path]
+        free_bytes -= sizes[path]
         with suppress(FileNotFoundError):
-            if room < 0 or path.is_symlink():
+            if free_bytes < 0 or path.is_symlink():
                 (scratch / path.name).symlink_to(path.absolute())
             elif path.is_dir():
                 shutil.copytree(path, scratch / path.name, symlinks=True)
@@ -189,8 +190,8 @@ def latest_model(config: DeviceConfig) -> Iterator[tuple[int, ModelCard, Path] |
     """Provide the latest model's version, its card, and a copy of its file that later rounds do not delete."""
     with tempfile.TemporaryDirectory(prefix="fleetfed-trial-") as directory:
         latest = None
-        if found := peek_latest_model(config.state):
-            model, card, file = found
+        if stored := peek_latest_model(config.state):
+            model, card, file = stored
             with suppress(FileNotFoundError):
                 latest = model.version, card, Path(shutil.copy(file, directory))
         yield latest
@@ -215,14 +216,17 @@ def make_update(trained: Trained, card: ModelCard) -> PreparedUpdate:
     """Quantize a result on a scale that fits it; raise as `update.prepare`."""
     if not np.isfinite(trained.delta).all():
         raise TrainingDeclinedError(DeclineReason.DIVERGED, "the weights are not finite")
-    at = 0
+    offset = 0
     clips = []
     for slot in card.tensors:
-        part = trained.delta[at : at + slot.size]
+        part = trained.delta[offset : offset + slot.size]
         clips.append(max(4 * float(np.sqrt(np.mean(np.square(part)))), 1e-9))
-        at += slot.size
+        offset += slot.size
     quantization = Quantization(
-        bits=BITS, lane_bits=choose_lane_bits(BITS, 1000), clips=tuple(clips), weight_cap=max(trained.examples, 1)
+        bits=BITS_PER_VALUE,
+        lane_bits=choose_lane_bits(BITS_PER_VALUE, 1000),
+        clips=tuple(clips),
+        weight_cap=max(trained.examples, 1),
     )
     plan = plain_plan(card).with_train(quantization=quantization)
     return update.prepare(trained, SignedPlan(plan, Digest(bytes(32))), card, rng=np.random.default_rng(0))

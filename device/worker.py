@@ -1,8 +1,9 @@
 """The worker thread that schedules the trainer's tasks, so that the device's loop never blocks on training.
 
 Training comes first. The thread also checks the device's data, and works for applications while there is nothing to
-train. After `MAX_FAILURES` trainings in a row in which the training process failed, the device is not ready. The
-thread then repeats the failed work at growing intervals, without sending the result, until the process survives it.
+train. After `MAX_CONSECUTIVE_FAILURES` trainings in a row in which the training process failed, the device is not
+ready. The thread then repeats the failed work at growing intervals, without sending the result, until the process
+survives it.
 
 After as many trainings in a row that ended with an error, the device is unhealthy. It still takes part in rounds, since
 a decline delays nobody. Between rounds, the thread repeats the last training in the same way, until one succeeds.
@@ -57,15 +58,15 @@ from fleetfed.shared.wire.messages import DeclineReason
 
 _log = logging.getLogger(__name__)
 
-LOOK_AGAIN = 10.0
-"""Seconds until data that could not be used is checked again, and until failed work is first repeated."""
-MAX_FAILURES: Final = 3
-"""Consecutive failures of the training process after which the device is not ready, and errors after which it is
-unhealthy."""
-_LONGEST_PAUSE: Final = 600.0
-_MIN_ATTEMPTS: Final = 2
-_MAX_ATTEMPTS: Final = 60
-"""Bounds of the failed attempts after which the training process is replaced."""
+RETRY_SECONDS = 10.0
+"""Unusable data is checked again after this time, and failed work is first repeated."""
+MAX_CONSECUTIVE_FAILURES: Final = 3
+"""After this many failures of the training process, the device is not ready. After this many errors, it is unhealthy.
+"""
+_MAX_RETRY_SECONDS: Final = 600.0
+_MIN_ATTEMPTS_PER_PROCESS: Final = 2
+_MAX_ATTEMPTS_PER_PROCESS: Final = 60
+"""The training process is replaced after a number of failed attempts that grows between these bounds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +117,7 @@ class TrainingWorker:
     Args:
         trainer: the trainer, in this process or in a child process.
         on_result: called in the worker's thread when a job ended, and when `data` or `fault` changes.
-        probes: finds files that crash the runtime; None to look for none.
+        probes: finds files that crash the runtime; None to skip that search.
 
     Attributes:
         data: whether the device can train.
@@ -146,13 +147,13 @@ class TrainingWorker:
         self._stopping = False
         self._failures = 0
         self._failed_work: Work[Any] | None = None
-        self._pause = LOOK_AGAIN
+        self._pause = RETRY_SECONDS
         self._attempts = 0
-        self._attempts_per_process = _MIN_ATTEMPTS
+        self._attempts_per_process = _MIN_ATTEMPTS_PER_PROCESS
         self._errors = 0
         self._last_error = ""
         self._repeat_timer: threading.Timer | None = None
-        self._repeat_pause = LOOK_AGAIN
+        self._repeat_pause = RETRY_SECONDS
         self._is_resting = False
         self._repetition = threading.Event()
         self.data = DataState()
@@ -163,7 +164,7 @@ class TrainingWorker:
         """Why the device is unhealthy; empty if it can train, or lacks only usable data."""
         if self.data.failing or self.data.problem == DataProblem.NO_RUNTIME:
             return str(self.data)
-        if self._errors >= MAX_FAILURES:
+        if self._errors >= MAX_CONSECUTIVE_FAILURES:
             return f"training failed {self._errors} times in a row: {self._last_error}"
         return ""
 
@@ -187,7 +188,7 @@ class TrainingWorker:
             self.start(check)
 
     def rest(self, is_resting: bool) -> None:
-        """Repeat no failed training while the device rests, for example because its owner has paused it."""
+        """Suspend repeats of a failed training while the device rests, for example because its owner paused it."""
         with self._lock:
             self._is_resting = is_resting
             if is_resting:
@@ -198,7 +199,7 @@ class TrainingWorker:
         self._finish.set()
 
     def end_training(self) -> None:
-        """Cancel the training; data that cannot be used is checked further."""
+        """Cancel the training. Unusable data is still checked periodically."""
         self.cancel()
         if self.data.problem and self._check is not None:
             self.start(self._check)
@@ -276,7 +277,7 @@ class TrainingWorker:
         while not cancel.is_set() and self._attempt(job, cancel):
             self._run_idle_work()
             self._renew_process_if_due()
-            cancel.wait(LOOK_AGAIN)
+            cancel.wait(RETRY_SECONDS)
 
     def _renew_process_if_due(self) -> None:
         """Replace the training process at growing intervals while a problem lasts.
@@ -288,7 +289,7 @@ class TrainingWorker:
             return
         self._attempts += 1
         if self._attempts >= self._attempts_per_process:
-            self._attempts, self._attempts_per_process = 0, min(2 * self._attempts, _MAX_ATTEMPTS)
+            self._attempts, self._attempts_per_process = 0, min(2 * self._attempts, _MAX_ATTEMPTS_PER_PROCESS)
             self._process.renew()
 
     def _attempt(self, job: Job, cancel: threading.Event) -> bool:
@@ -303,10 +304,10 @@ class TrainingWorker:
         self._set_data(result if isinstance(result, DataState) else DataState())
         if isinstance(result, TrainingEnd):
             if isinstance(job, TrainingJob):
-                self._count(job, result)
+                self._record_result(job, result)
             if isinstance(result, TrainingDone) or not result.is_fault:
                 self._failures = 0
-                self._pause = LOOK_AGAIN
+                self._pause = RETRY_SECONDS
             self._update_first = True
             self._trust_process()
             self._on_result(result)
@@ -319,7 +320,7 @@ class TrainingWorker:
                 _log.warning("%s", data, extra={"reason": data.problem})
             else:
                 self._attempts = 0
-                self._attempts_per_process = _MIN_ATTEMPTS
+                self._attempts_per_process = _MIN_ATTEMPTS_PER_PROCESS
                 _log.info("ready: the training data is usable")
             self._on_result(data)
 
@@ -329,15 +330,17 @@ class TrainingWorker:
             return
         try:
             # A job does not start while the training process keeps failing, so it interrupts nothing then.
-            done = idle_work(lambda: self._idle_work is not idle_work or bool(self._next and not self.data.failing))
+            is_finished = idle_work(
+                lambda: self._idle_work is not idle_work or bool(self._next and not self.data.failing)
+            )
         except ProcessClosedError:
-            done = True
+            is_finished = True
         # An error there must not end this thread, which trains as well.
         except Exception:  # noqa: BLE001
             _log.exception("background work failed. Training is not affected")
-            done = True
+            is_finished = True
         with self._lock:
-            if done and self._idle_work is idle_work:
+            if is_finished and self._idle_work is idle_work:
                 self._idle_work = None
 
     def _run_job(self, job: Job, cancel: threading.Event) -> TrainingEnd | DataState | None:
@@ -371,19 +374,19 @@ class TrainingWorker:
 
     # --- Trainings that end with an error -----------------------------------------------------------------------------
 
-    def _count(self, job: TrainingJob, result: TrainingEnd) -> None:
-        """Count an error, or start again after a success. Any other decline shows nothing about the device."""
+    def _record_result(self, job: TrainingJob, result: TrainingEnd) -> None:
+        """Count an error, or reset the count after a success. Other declines reveal nothing about the device."""
         before = self.fault
         if isinstance(result, TrainingDone):
             self._errors = 0
-            self._repeat_pause = LOOK_AGAIN
+            self._repeat_pause = RETRY_SECONDS
             self._attempts = 0
-            self._attempts_per_process = _MIN_ATTEMPTS
+            self._attempts_per_process = _MIN_ATTEMPTS_PER_PROCESS
             self._cancel_repetition()
         elif result.is_fault:
             self._errors = self._errors + 1
             self._last_error = result.detail
-            if self._errors >= MAX_FAILURES:
+            if self._errors >= MAX_CONSECUTIVE_FAILURES:
                 self._renew_process_if_due()
                 self._repeat_later(job)
         if self.fault != before:
@@ -420,11 +423,11 @@ class TrainingWorker:
             return
         if self._process is not None:
             self._process.renew()
-        self._repeat_pause = min(2 * self._repeat_pause, _LONGEST_PAUSE)
+        self._repeat_pause = min(2 * self._repeat_pause, _MAX_RETRY_SECONDS)
         job = replace(job, model=model, latest=math.inf, finish=threading.Event(), release=None)
         with suppress(ProcessFailedError):
             if isinstance(result := self._run_job(job, cancel), TrainingDone):
-                self._count(job, result)
+                self._record_result(job, result)
                 return
         self._repeat_later(job)
 
@@ -435,7 +438,7 @@ class TrainingWorker:
         # A bad model file is not a fault of this device.
         if not (crashed and isinstance(job, ModelJob) and self._probes.find_crash(job.card, job.model)):
             self._failures += 1
-        if self._failures >= MAX_FAILURES or not isinstance(job, RoundJob):
+        if self._failures >= MAX_CONSECUTIVE_FAILURES or not isinstance(job, RoundJob):
             self._failed_work = job.work() if isinstance(job, RoundJob) else job
             self._set_data(DataState(str(error.reason), error.detail, failing=True))
         if isinstance(job, RoundJob):
@@ -445,20 +448,20 @@ class TrainingWorker:
     def _try_to_recover(self) -> None:
         """Work for applications during a pause, then repeat the failed work; be ready if the process survives it."""
         pause = self._pause
-        self._pause = min(2 * self._pause, _LONGEST_PAUSE)
+        self._pause = min(2 * self._pause, _MAX_RETRY_SECONDS)
         until = time.monotonic() + pause
-        while not self._stopping and (left := until - time.monotonic()) > 0:
+        while not self._stopping and (remaining_seconds := until - time.monotonic()) > 0:
             self._wake.clear()
             self._run_idle_work()
             if self._idle_work is None and not self._stopping:
-                self._wake.wait(left)
-        failed = self._failed_work
-        assert failed is not None
-        if isinstance(failed, work.ModelWork):
-            card, model = self.latest or (failed.card, failed.model)
-            failed = replace(failed, card=card, model=model, until=math.inf, latest=math.inf, release=None)
+                self._wake.wait(remaining_seconds)
+        failed_work = self._failed_work
+        assert failed_work is not None
+        if isinstance(failed_work, work.ModelWork):
+            card, model = self.latest or (failed_work.card, failed_work.model)
+            failed_work = replace(failed_work, card=card, model=model, until=math.inf, latest=math.inf, release=None)
         try:
-            run_on(self._trainer, failed, self._cancel_when_overdue(pause))
+            run_on(self._trainer, failed_work, self._cancel_when_overdue(pause))
         except ProcessFailedError as error:
             self._set_data(DataState(str(error.reason), error.detail, failing=True))
             return
@@ -479,7 +482,7 @@ class TrainingWorker:
         """Return signals for work that no round's deadline ends, so that an endless loop in it is found.
 
         Args:
-            pause: for repeated work, the seconds that it gets in any case, even if a release waits.
+            pause: for repeated work, the minimum seconds that it may run, even if a release is waiting.
         """
         # The work begins with the first call, after any wait for another task.
         began = cache(time.monotonic)

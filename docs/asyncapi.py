@@ -12,8 +12,8 @@ from typing import Annotated, Any
 from fleetfed.device.sensors.messages import SensorLabel, SensorResult, SensorStatus, SensorTopics
 from fleetfed.shared.control.json_messages import JsonAnswer, JsonCommand, JsonEvent, JsonRequest
 from fleetfed.shared.control.replies import RoundStatus
-from fleetfed.shared.schema import OTHER_KEYS, Length, Range
-from fleetfed.shared.version import FORMAT
+from fleetfed.shared.schema import OTHER_KEYS_METADATA, Length, Range
+from fleetfed.shared.version import FORMAT_VERSION
 from fleetfed.shared.wire.topics import CLOUD_SITE, JsonTopic, MemberKind, SiteTopics, Verb
 
 Json = dict[str, Any]
@@ -70,7 +70,7 @@ class _Schemas:
 
     def _object(self, kind: Any) -> Json:
         hints, notes = typing.get_type_hints(kind, include_extras=True), self.notes(kind)
-        fields = [each for each in dataclasses.fields(kind) if each.metadata != OTHER_KEYS]
+        fields = [each for each in dataclasses.fields(kind) if each.metadata != OTHER_KEYS_METADATA]
         described = {name: {"description": text} for name, text in notes.items()}
         return {
             "type": "object",
@@ -100,7 +100,7 @@ def document(notes: Callable[[type], dict[str, str]]) -> Json:
         "asyncapi": "3.0.0",
         "info": {
             "title": "FleetFed",
-            "version": str(FORMAT),
+            "version": str(FORMAT_VERSION),
             "description": "The coordinator's round control and the devices' results in JSON, for MQTT 3.1.1 and 5. "
             "A `topic_prefix` precedes the coordinator's addresses.",
         },

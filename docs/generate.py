@@ -34,7 +34,7 @@ from fleetfed.shared import errors
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.monitoring import failures
-from fleetfed.shared.monitoring.catalog import CATALOG, PORTS
+from fleetfed.shared.monitoring.catalog import CATALOG, DEFAULT_PORTS
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.schema import tag_of
@@ -50,7 +50,7 @@ from fleetfed.shared.wire import (
     topics,
     trust,
 )
-from fleetfed.shared.wire.envelope import BODY_LIMITS
+from fleetfed.shared.wire.envelope import MAX_BODY_BYTES_BY_KIND
 
 DOCS = Path(__file__).parent
 ASYNCAPI = DOCS / "reference" / "asyncapi.json"
@@ -85,7 +85,7 @@ def topic_tables() -> str:
             "yes" if rule.retain else "",
             notes[verb.name],
         )
-        for verb, rule in topics.VERBS.items()
+        for verb, rule in topics.VERB_RULES.items()
     ]
     notes = _enum_docs(topics, "Broadcast")
     broadcasts = [(f"`ff1/{{fleet}}/{{site}}/b/{what}`", "1", "yes", notes[what.name]) for what in topics.Broadcast]
@@ -113,7 +113,7 @@ def kind_table() -> str:
                 str(kind.value),
                 kind.name.lower(),
                 ", ".join(sorted(role.name.lower() for role in roles)),
-                str(BODY_LIMITS[kind]),
+                str(MAX_BODY_BYTES_BY_KIND[kind]),
             )
             for kind, roles in ALLOWED_SENDERS.items()
         ],
@@ -202,7 +202,7 @@ def metric_tables() -> str:
                 f"`{metric.name}`",
                 str(metric.kind),
                 ", ".join(f"`{label}`" for label in metric.labels),
-                "all" if len(metric.roles) == len(PORTS) else ", ".join(metric.roles),
+                "all" if len(metric.roles) == len(DEFAULT_PORTS) else ", ".join(metric.roles),
                 metric.help,
             )
             for metric in CATALOG.values()
@@ -216,10 +216,10 @@ def failure_table() -> str:
     """Every failure mode with its reasons."""
     notes = _enum_docs(failures, "Failure")
     sources: dict[str, Mapping[typing.Any, failures.Failure]] = {
-        "rejected": failures.REJECTED,
-        "declined": failures.DECLINED,
-        "outcome": failures.OUTCOMES,
-        "aborted": failures.ABORTS,
+        "rejected": failures.MODE_BY_REJECT_REASON,
+        "declined": failures.MODE_BY_DECLINE_REASON,
+        "outcome": failures.MODE_BY_OUTCOME,
+        "aborted": failures.MODE_BY_ABORT_CAUSE,
     }
     rows = []
     for mode in failures.Failure:

@@ -14,22 +14,22 @@ from fleetfed.shared.errors import ConfigError, NotReadyError, StorageError, Unr
 from fleetfed.shared.node.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.system import console, health
 from fleetfed.shared.system.files import reject_root
-from fleetfed.shared.system.logs import FORMATS, LEVELS, configure_logging
-from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
+from fleetfed.shared.system.logs import LOG_FORMATS, LOG_LEVELS, configure_logging
+from fleetfed.shared.system.on_demand import DEFAULT_WAIT_SECONDS, WAIT_HELP
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
-OK: Final = 0
-FAILED: Final = 1
-BAD_CONFIG: Final = 2
-BAD_STORAGE: Final = 3
+EXIT_OK: Final = 0
+EXIT_FAILED: Final = 1
+EXIT_BAD_CONFIG: Final = 2
+EXIT_BAD_STORAGE: Final = 3
 
-REPLACEABLE: Final = ("journal.db*", "relay", "plan.bin")
+REPLACEABLE_FILES: Final = ("journal.db*", "relay", "plan.bin")
 """The state files that a gateway can start without."""
 
-_PROGRAM: Final = "fleetfed-gateway"
-_EPILOG: Final = """\
+_PROGRAM_NAME: Final = "fleetfed-gateway"
+_HELP_EPILOG: Final = """\
 example:
   fleetfed-gateway run --config gateway.toml
   fleetfed-gateway status --config gateway.toml --json
@@ -47,7 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         if arguments.command == "status":
             reject_root(arguments.config.absolute().parent, f"use the settings in {arguments.config}")
-            return _status(load(arguments.config).state / STATUS_FILE, arguments)
+            return _show_status(load(arguments.config).state / STATUS_FILE, arguments)
         config = load(arguments.config)
         log_format = arguments.log_format or config.log_format
         configure_logging("gateway", arguments.log_level or config.log_level, log_format=log_format)
@@ -55,24 +55,24 @@ def main(argv: Sequence[str] | None = None) -> int:
         run_program(
             config.state,
             lambda: make_gateway(config).once(wait),
-            replaceable=REPLACEABLE,
-            make_waiting=None if arguments.once else partial(_make_waiting, config),
+            replaceable=REPLACEABLE_FILES,
+            make_waiting=None if arguments.once else partial(_make_waiting_service, config),
         )
     except NotReadyError as error:
-        console.print_error(_PROGRAM, error)
-        return FAILED
+        console.print_error(_PROGRAM_NAME, error)
+        return EXIT_FAILED
     except (ConfigError, StorageError) as error:
-        console.print_error(_PROGRAM, error)
-        return BAD_CONFIG if isinstance(error, ConfigError) else BAD_STORAGE
-    return OK
+        console.print_error(_PROGRAM_NAME, error)
+        return EXIT_BAD_CONFIG if isinstance(error, ConfigError) else EXIT_BAD_STORAGE
+    return EXIT_OK
 
 
 def make_parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
     parser = argparse.ArgumentParser(
-        prog=_PROGRAM,
+        prog=_PROGRAM_NAME,
         description="Aggregate the model updates of one site, and forward their sum toward the coordinator.",
-        epilog=_EPILOG,
+        epilog=_HELP_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
@@ -83,12 +83,12 @@ def make_parser() -> argparse.ArgumentParser:
     run.add_argument(
         "--wait",
         type=float,
-        default=WAIT,
+        default=DEFAULT_WAIT_SECONDS,
         metavar="SECONDS",
-        help=f"with --once: {WAIT_HELP} (default: {WAIT:g})",
+        help=f"with --once: {WAIT_HELP} (default: {DEFAULT_WAIT_SECONDS:g})",
     )
-    run.add_argument("--log-level", choices=LEVELS, help="override log_level in the configuration file")
-    run.add_argument("--log-format", choices=FORMATS, help="override log_format in the configuration file")
+    run.add_argument("--log-level", choices=LOG_LEVELS, help="override log_level in the configuration file")
+    run.add_argument("--log-format", choices=LOG_FORMATS, help="override log_format in the configuration file")
     status = commands.add_parser("status", help="show the status that the gateway last wrote")
     status.add_argument("--json", action="store_true", help="print JSON")
     status.add_argument(
@@ -101,7 +101,7 @@ def make_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _status(path: Path, arguments: argparse.Namespace) -> int:
+def _show_status(path: Path, arguments: argparse.Namespace) -> int:
     reject_root(path.parent, f"read the status in {path.parent}")
     if arguments.healthy:
         return health.report(lambda: health.read(path), now=unix_ms())
@@ -110,7 +110,7 @@ def _status(path: Path, arguments: argparse.Namespace) -> int:
         print(console.to_json(status, indent=2, sort_keys=True))
     else:
         console.print_lines(*health.lines(status))
-    return OK
+    return EXIT_OK
 
 
 def make_gateway(config: GatewayConfig) -> Service:
@@ -121,16 +121,16 @@ def make_gateway(config: GatewayConfig) -> Service:
     return Gateway(config, Identity.load(config.identity, role=Role.GATEWAY))
 
 
-def _make_waiting(config: GatewayConfig, error: UnreadableStateError) -> Service:
+def _make_waiting_service(config: GatewayConfig, error: UnreadableStateError) -> Service:
     from fleetfed.shared.node.task_follower import stored_tasks
     from fleetfed.shared.node.waiting import Uplink, WaitingService
 
     identity = Identity.load(config.identity, role=Role.GATEWAY)
-    own = identity.certificate
+    certificate = identity.certificate
     broker = config.upstream.broker or config.broker
     uplink = Uplink(
-        broker.connection(client_id=own.id, identity=config.identity),
-        SiteTopics(own.fleet, config.upstream.site).up(MemberKind.GATEWAY, own.id, Verb.STATE),
+        broker.connection(client_id=certificate.id, identity=config.identity),
+        SiteTopics(certificate.fleet, config.upstream.site).up(MemberKind.GATEWAY, certificate.id, Verb.STATE),
         ("", *stored_tasks(config.state)),
     )
     return WaitingService(error, identity, config.state, config.monitoring, uplink)

@@ -27,7 +27,7 @@ from typing import Annotated
 from fleetfed.shared import config
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.mqtt.config import Endpoint
-from fleetfed.shared.schema import INTERNAL, Length, Range
+from fleetfed.shared.schema import INTERNAL_METADATA, Length, Range
 from fleetfed.shared.system.logs import LogFormat, LogLevel
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.topics import CLOUD_SITE
@@ -42,7 +42,7 @@ class UpstreamConfig:
         broker: The broker of the upstream site. Defaults to the broker of this gateway's site.
     """
 
-    site: Annotated[str, Length(1, limits.MAX_ID)] = CLOUD_SITE
+    site: Annotated[str, Length(1, limits.MAX_ID_CHARACTERS)] = CLOUD_SITE
     broker: Endpoint | None = None
 
 
@@ -61,7 +61,7 @@ class LimitsConfig:
 
     assembling_mib: Annotated[int, Range(1, 65_536)] = 256
     journal_mib: Annotated[int, Range(1, 1_048_576)] = 4096
-    settle: float = field(default=0.5, metadata=INTERNAL)
+    settle: float = field(default=0.5, metadata=INTERNAL_METADATA)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,8 +92,11 @@ class GatewayConfig:
     @property
     def shared(self) -> bool:
         """Whether one MQTT session serves both sites."""
-        other = self.upstream.broker
-        return other is None or (other.host, other.port) == (self.broker.host, self.broker.port)
+        upstream_broker = self.upstream.broker
+        return upstream_broker is None or (upstream_broker.host, upstream_broker.port) == (
+            self.broker.host,
+            self.broker.port,
+        )
 
 
 def load(path: Path) -> GatewayConfig:

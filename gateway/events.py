@@ -62,7 +62,7 @@ class ModelServed:
 class PresenceArrived:
     """A member's retained presence or its will. None means that the presence was cleared."""
 
-    WHAT: ClassVar = "presence"
+    MESSAGE_NAME: ClassVar = "presence"
     kind: MemberKind
     member: str
     presence: Presence | None
@@ -82,7 +82,7 @@ class MemberChanged:
 class DeviceCountArrived:
     """The device count of a gateway below."""
 
-    WHAT: ClassVar = "device_count"
+    MESSAGE_NAME: ClassVar = "device_count"
     member: str
     device_count: DeviceCount
 
@@ -91,45 +91,45 @@ class DeviceCountArrived:
 class DeviceListArrived:
     """The device list of a gateway below."""
 
-    WHAT: ClassVar = "device list"
+    MESSAGE_NAME: ClassVar = "device list"
     member: str
     devices: DeviceList
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OfRound:
+class RoundScoped:
     """An event of one round; it is ignored, or rejected, unless the plan with this hash is the open one."""
 
     plan: bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MemberMessage(OfRound):
+class MemberMessage(RoundScoped):
     """A signed message of a member, which gets a receipt.
 
     Attributes:
-        KIND, WHAT: the kind of the sender, and the name of the message.
+        KIND, MESSAGE_NAME: the kind of the sender, and the name of the message.
         member: id of the sender.
         message_id, header: id and header hash of the message.
     """
 
     KIND: ClassVar[MemberKind]
-    WHAT: ClassVar[str]
+    MESSAGE_NAME: ClassVar[str]
     member: str
     message_id: MessageId
     header: Digest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class UpdateLength:
-    """Length and weight of one update.
+class UpdateNorm:
+    """The norm and weight of one update.
 
     Attributes:
-        fills: the L2 norm relative to an update with every value at its clip. It is above 1 if clipped.
+        relative_norm: the L2 norm relative to an update with every value at its clip. It is above 1 if clipped.
         weight: the weight that the device reports.
     """
 
-    fills: float
+    relative_norm: float
     weight: int
 
 
@@ -154,11 +154,11 @@ class UpdateArrived(MemberMessage):
     """
 
     KIND = MemberKind.DEVICE
-    WHAT = "update"
+    MESSAGE_NAME = "update"
     serial: int
     size: int
     owner: str = ""
-    length: UpdateLength | None = None
+    length: UpdateNorm | None = None
     payload: UpdatePayload
 
 
@@ -167,7 +167,7 @@ class DeclineArrived(MemberMessage):
     """A selected device declined to take part."""
 
     KIND = MemberKind.DEVICE
-    WHAT = "decline"
+    MESSAGE_NAME = "decline"
     reason: str
 
 
@@ -176,7 +176,7 @@ class ChildProposalRepeated(MemberMessage):
     """The header of a proposal that was accepted before; its gateway lacks the receipt or the commit."""
 
     KIND = MemberKind.GATEWAY
-    WHAT = "proposal"
+    MESSAGE_NAME = "proposal"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,7 +190,7 @@ class ChildProposalArrived(MemberMessage):
     """
 
     KIND = MemberKind.GATEWAY
-    WHAT = "proposal"
+    MESSAGE_NAME = "proposal"
     members: tuple[MessageId, ...]
     declined: dict[str, int]
     rejected: dict[str, int]
@@ -210,7 +210,7 @@ class ChildRevealArrived(MemberMessage):
     """
 
     KIND = MemberKind.GATEWAY
-    WHAT = "reveal"
+    MESSAGE_NAME = "reveal"
     commit: bytes
     count: int
     raw: bytes
@@ -220,10 +220,10 @@ class ChildRevealArrived(MemberMessage):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CommitArrived(OfRound):
+class CommitArrived(RoundScoped):
     """The coordinator's final set for the direct gateway of this subtree.
 
-    ``excluded`` has the reasons for what is left out, by header hash in hex.
+    ``excluded`` has the reason for each item that is left out, keyed by header hash in hex.
     """
 
     gateway: str
@@ -257,7 +257,7 @@ class UpstreamReceiptArrived:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProposalMade(OfRound):
+class ProposalMade(RoundScoped):
     """The result of `MakeProposal`; ``raw`` is the signed message."""
 
     message_id: MessageId
@@ -266,7 +266,7 @@ class ProposalMade(OfRound):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RevealMade(OfRound):
+class RevealMade(RoundScoped):
     """The result of `MakeReveal` or `MakeRejection` for the named commit; ``raw`` is the signed message."""
 
     commit: bytes
@@ -291,7 +291,7 @@ class CoordinatorsChanged:
 
 @dataclass(frozen=True, slots=True)
 class SiteConnected:
-    """The site's broker is connected for the first time; its retained presences have arrived by ``settled``."""
+    """The site's broker is connected for the first time. Its retained presences will have arrived by ``settled``."""
 
     settled: int
     awake: int = 0
@@ -320,7 +320,7 @@ class UpstreamLost:
     """The connection to the tier above was lost."""
 
 
-_Shared = (
+_CommonEvent = (
     UpdateArrived
     | DeclineArrived
     | ChildProposalArrived
@@ -337,10 +337,10 @@ _Shared = (
     | UpstreamLost
     | TimerFired
 )
-RoundEvent = _Shared | MemberChanged | UpstreamRoundClosed
+RoundEvent = _CommonEvent | MemberChanged | UpstreamRoundClosed
 """Everything that `RoundMachine` handles."""
 Event = (
-    _Shared
+    _CommonEvent
     | UpstreamPlanArrived
     | RoundEndArrived
     | ModelServed
@@ -476,7 +476,7 @@ class StoreResults:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LowerRound:
+class ResetRoundCounters:
     """Delete the round counters of removed coordinators; only they had opened rounds above ``round``."""
 
     round: int
@@ -515,7 +515,7 @@ class MakeReveal:
         commit: the commit that the reveal answers.
         own: committed updates of this site.
         count: contributors in the whole sum.
-        work: number of updates that are added for it.
+        work: number of updates that must be added up for it.
     """
 
     commit: CommitArrived
@@ -632,7 +632,7 @@ class CountRejection:
         alarm: whether an operator should investigate, because a trusted sender signed a message that breaks the rules.
     """
 
-    what: str
+    message_name: str
     reason: RejectReason
     detail: str = ""
     alarm: bool = False
@@ -652,7 +652,7 @@ Instruction = (
     | ForgetRound
     | StoreLevel
     | StoreResults
-    | LowerRound
+    | ResetRoundCounters
     | MakeProposal
     | DropUpdates
     | MakeReveal

@@ -8,18 +8,18 @@ from typing import Final
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.monitoring import common_metrics
-from fleetfed.shared.monitoring.catalog import OTHER
+from fleetfed.shared.monitoring.catalog import OTHER_LABEL
 from fleetfed.shared.monitoring.counters import Counters
-from fleetfed.shared.monitoring.failures import OUTCOMES, Failure
+from fleetfed.shared.monitoring.failures import MODE_BY_OUTCOME, Failure
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.statistics import SessionStatistics
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.messages import MemberState
-from fleetfed.shared.wire.telemetry import MAX_TELEMETRY, Telemetry
+from fleetfed.shared.wire.telemetry import MAX_TELEMETRY_BYTES, Telemetry
 
-_MAX_DEVICES: Final = 5000
-"""Devices with series of their own; further ones are added up under the label ``other``."""
+_MAX_DEVICES_WITH_SERIES: Final = 5000
+"""Further devices are added up under the label ``other``."""
 
 
 class TelemetryCache:
@@ -29,17 +29,17 @@ class TelemetryCache:
         limit: maximum number of devices. Further ones are rejected.
     """
 
-    def __init__(self, *, limit: int = limits.MAX_COHORT) -> None:
+    def __init__(self, *, limit: int = limits.MAX_COHORT_DEVICES) -> None:
         self._limit = limit
         self._reports: dict[str, Telemetry] = {}
 
-    def take(self, device: str, payload: bytes) -> None:
+    def store(self, device: str, payload: bytes) -> None:
         """Store the telemetry of a device.
 
         Raises:
-            RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, or `OVERLOADED` for too many devices.
+            RemoteProtocolError: `PACKET_TOO_LARGE_CODE`, `MALFORMED`, or `OVERLOADED` for too many devices.
         """
-        telemetry = codec.decode(Telemetry, payload, limit=MAX_TELEMETRY)
+        telemetry = codec.decode(Telemetry, payload, limit=MAX_TELEMETRY_BYTES)
         if device not in self._reports and len(self._reports) >= self._limit:
             raise RemoteProtocolError(
                 RejectReason.OVERLOADED, f"the gateway can store telemetry for at most {len(self._reports)} devices"
@@ -71,7 +71,7 @@ class GatewayCounters:
         self.dropouts = 0
         self.commits_rejected = Counters()
 
-    def presence(self, before: MemberState | None, after: MemberState | None) -> None:
+    def on_presence_changed(self, before: MemberState | None, after: MemberState | None) -> None:
         """Count a device that was lost without a graceful disconnect."""
         if after is MemberState.LOST and before in (MemberState.READY, MemberState.SLEEPING):
             self.dropouts += 1
@@ -91,15 +91,17 @@ class GatewayCounters:
 
 
 def _add_devices(samples: Samples, telemetry: Mapping[str, Telemetry], version: int) -> None:
-    for index, (name, told) in enumerate(telemetry.items()):
-        device = name if index < _MAX_DEVICES else OTHER
-        samples.add("fleetfed_device_network_bytes_total", told.sent, device, "sent")
-        samples.add("fleetfed_device_network_bytes_total", told.received, device, "received")
-        samples.add("fleetfed_device_cpu_seconds_total", told.cpu / 1000, device)
-        samples.add("fleetfed_device_training_seconds_total", told.trained / 1000, device)
-        for outcome, count in told.rounds.items():
+    for index, (name, report) in enumerate(telemetry.items()):
+        device = name if index < _MAX_DEVICES_WITH_SERIES else OTHER_LABEL
+        samples.add("fleetfed_device_network_bytes_total", report.sent, device, "sent")
+        samples.add("fleetfed_device_network_bytes_total", report.received, device, "received")
+        samples.add("fleetfed_device_cpu_seconds_total", report.cpu / 1000, device)
+        samples.add("fleetfed_device_training_seconds_total", report.trained / 1000, device)
+        for outcome, count in report.rounds.items():
             # Unknown outcomes share one label, so that a device cannot create labels.
-            samples.add("fleetfed_device_rounds_total", count, device, outcome if outcome in OUTCOMES else OTHER)
-        if device is not OTHER:
-            samples.set("fleetfed_device_resident_memory_bytes", told.memory, device)
-            samples.set("fleetfed_device_model_lag_versions", max(0, version - told.model_version), device)
+            samples.add(
+                "fleetfed_device_rounds_total", count, device, outcome if outcome in MODE_BY_OUTCOME else OTHER_LABEL
+            )
+        if device is not OTHER_LABEL:
+            samples.set("fleetfed_device_resident_memory_bytes", report.memory, device)
+            samples.set("fleetfed_device_model_lag_versions", max(0, version - report.model_version), device)

@@ -41,7 +41,7 @@ from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.diagnosis import not_connected
-from fleetfed.shared.mqtt.download import WINDOW
+from fleetfed.shared.mqtt.download import WINDOW_CHUNKS
 from fleetfed.shared.mqtt.errors import SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.meter import ByteCount
@@ -51,7 +51,7 @@ from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.presence import OwnPresence
 from fleetfed.shared.node.service import Service
 from fleetfed.shared.node.task_follower import follow_tasks, stored_tasks
-from fleetfed.shared.node.unknown_fields import CARD, UnknownFields
+from fleetfed.shared.node.unknown_fields import CARD_SOURCE, UnknownFields
 from fleetfed.shared.round_scheme import derive_ring
 from fleetfed.shared.system import health
 from fleetfed.shared.system.files import write_atomic
@@ -69,9 +69,9 @@ from fleetfed.shared.wire.topics import CLOUD_SITE, UPSTREAM_BROADCASTS, Broadca
 
 _log = logging.getLogger(__name__)
 
-_MIB: Final = 1 << 20
-_GOODBYE: Final = 2.0
-"""Most seconds that a clean stop waits for its last messages to be sent."""
+_BYTES_PER_MIB: Final = 1 << 20
+_GOODBYE_TIMEOUT_SECONDS: Final = 2.0
+"""A clean stop waits at most this long for its last messages to be sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,11 +129,11 @@ class Gateway(Service):
         state.mkdir(parents=True, exist_ok=True)
         self._member_directory = member_directory(state, identity.task)
         self.trust = TrustStore(self._member_directory / "trust.bin", identity, self._verifier)
-        self.clock = FleetClock(certificate, own=unix_ms, steady=steady_ms, last=self.trust.issued)
+        self.clock = FleetClock(certificate, wall_clock=unix_ms, steady=steady_ms, last=self.trust.issued)
         self._verifier.expiry_lead = lambda: self.clock.expiry_lead
         self._clock_answered = asyncio.Event()
-        self._unknown = UnknownFields(self._verifier)
-        presence = OwnPresence(certificate, self.clock, software=self.software, unknown=self._unknown)
+        self._unknown_fields = UnknownFields(self._verifier)
+        presence = OwnPresence(certificate, self.clock, software=self.software, unknown=self._unknown_fields)
         presence.tasks = self.task_names
         signer = identity.signer(sequence=SequenceFile(state / "sequence"), randomness=secrets.token_bytes)
         self._disk_thread = ThreadPoolExecutor(1, thread_name_prefix="gateway-journal")
@@ -143,7 +143,7 @@ class Gateway(Service):
         self._worker = WorkQueue(self._work_thread)
         self._make_sessions(presence)
         self._announcer = Announcer(
-            presence, self._unknown, below=self._below, above=self._above, site=self.site, upstream=self.upstream
+            presence, self._unknown_fields, below=self._below, above=self._above, site=self.site, upstream=self.upstream
         )
         self._bulletin = BulletinPublisher(self._below.retain, self.site, limit=self._below.config.chunk)
         with self._closing_on_error():
@@ -151,7 +151,7 @@ class Gateway(Service):
         context = GatewayContext(
             gateway=self.id,
             direct=config.upstream.site == CLOUD_SITE,
-            journal_limit=config.limits.journal_mib * _MIB,
+            journal_limit_bytes=config.limits.journal_mib * _BYTES_PER_MIB,
         )
         self.machine = GatewayMachine(
             certificate.site,
@@ -188,7 +188,7 @@ class Gateway(Service):
             state / "relay",
             above=self._above,
             # The subscriptions of both sites leave only one of `limits.MAX_SUBSCRIPTIONS` for downloads.
-            window=1 if config.shared else WINDOW,
+            window=1 if config.shared else WINDOW_CHUNKS,
             below=self._below,
             bulletin=self._bulletin,
             upstream=self.upstream,
@@ -198,11 +198,11 @@ class Gateway(Service):
             on_too_old=self._on_unknown_card,
             is_coordinator=self._verifier.is_coordinator,
         )
-        self._held = HeldMessages(
+        self._held_messages = HeldMessages(
             state,
             self.relay,
             self.upstream,
-            trust=lambda: self.trust.kept,
+            trust=lambda: self.trust.last_bundle,
             publish=partial(self._above.publish, self.upstream.up(MemberKind.GATEWAY, self.id, Verb.HELD)),
         )
         self.receiver = GatewayReceiver(
@@ -210,21 +210,21 @@ class Gateway(Service):
             machine=self.machine,
             executor=self.executor,
             relay=self.relay,
-            held=self._held,
+            held_messages=self._held_messages,
             worker=self._worker,
             site=self.site,
             upstream=self.upstream,
             gateway=self.id,
-            budget=config.limits.assembling_mib * _MIB,
+            budget=config.limits.assembling_mib * _BYTES_PER_MIB,
             on_event=self._handle,
             on_revocations=self._on_revocations,
             on_upstream_restart=self._on_upstream_restart,
             clock=self.clock,
             on_receipt=self._on_receipt,
-            unknown=self._unknown,
+            unknown_fields=self._unknown_fields,
             on_trust_metadata=self._on_trust_metadata,
             # Telemetry is only read by monitoring.
-            on_telemetry=self.telemetry.take if config.monitoring.listen else lambda _device, _payload: None,
+            on_telemetry=self.telemetry.store if config.monitoring.listen else lambda _device, _payload: None,
         )
         if revoked := self.receiver.load_revocations(self._member_directory / "revoked.bin", identity.revocations):
             self._relay_revocations(revoked)
@@ -251,15 +251,15 @@ class Gateway(Service):
             return
         try:
             ring = derive_ring(stored.record.plan, stored.sizes)
-            rnd = self.machine.restore(stored.record, ring, self.clock())
-            self.executor.restore(rnd, stored)
+            round_machine = self.machine.restore(stored.record, ring, self.clock())
+            self.executor.restore(round_machine, stored)
         except (RemoteProtocolError, CorruptStateError, ValueError) as error:
             raise CorruptStateError(
                 f"its round cannot be resumed: {error}", self.config.state / "journal.db"
             ) from error
-        plan = rnd.record.plan
+        plan = round_machine.record.plan
         text = "round %d resumes after a restart (%s mode, %s) with %d updates"
-        _log.info(text, plan.round, plan.mode, rnd.state, len(rnd.record.accepted))
+        _log.info(text, plan.round, plan.mode, round_machine.state, len(round_machine.record.accepted))
 
     def make_task(self, name: str) -> Self:
         """Return the gateway of a named task."""
@@ -271,7 +271,7 @@ class Gateway(Service):
         directory = self.config.identity
         task = self._identity.task
         below = [self.site.everything_up()]
-        above = [self.upstream.broadcast(what) for what in UPSTREAM_BROADCASTS]
+        above = [self.upstream.broadcast(broadcast) for broadcast in UPSTREAM_BROADCASTS]
         above.append(self.upstream.all_down(MemberKind.GATEWAY, self.id))
         will_above = WillMessage(
             topic=self.upstream.up(MemberKind.GATEWAY, self.id, Verb.STATE),
@@ -333,7 +333,7 @@ class Gateway(Service):
             self._save_roster(),
             self.relay.run(),
             self._bulletin.run(),
-            self._held.run(),
+            self._held_messages.run(),
             *(session.run() for session in dict.fromkeys((self._below, self._above))),
         ]
 
@@ -356,7 +356,7 @@ class Gateway(Service):
             # The open round waits for a lost gateway, so a restart costs none of the updates that it has accepted.
             state = MemberState.LOST
         try:
-            async with asyncio.timeout(_GOODBYE):
+            async with asyncio.timeout(_GOODBYE_TIMEOUT_SECONDS):
                 await self._announcer.say_goodbye(state)
                 await self.executor.drain()
         except TimeoutError:
@@ -377,10 +377,10 @@ class Gateway(Service):
         """Pass an event to the machine, and count what monitoring needs."""
         if isinstance(event, ev.PresenceArrived) and event.kind is MemberKind.DEVICE:
             members = self.machine.members
-            before = members.state(event.kind, event.member)
+            previous_state = members.state(event.kind, event.member)
             contested = members.contested(event.kind, event.member)
             self.executor.handle(event)
-            self.counters.presence(before, members.state(event.kind, event.member))
+            self.counters.on_presence_changed(previous_state, members.state(event.kind, event.member))
             if not contested and members.contested(event.kind, event.member):
                 _log.error("two processes use the identity %s. Stop one, or issue a second identity", event.member)
         else:
@@ -404,12 +404,12 @@ class Gateway(Service):
             await self._on_upstream_lost(reason)
 
     def _await_reconnects(self) -> None:
-        """Keep a quorum from closing the round on devices that lost the broker too, and are still in their backoff."""
+        """Keep a quorum from closing the round while devices that also lost the broker are still in their backoff."""
         self._handle(ev.SiteInterrupted(self.clock() + round(1000 * self.config.broker.reconnect_cap)))
 
     def _await_members(self) -> None:
         now = self.clock()
-        awake = 0 if self.idle_watch is None else now + self.idle_watch.wait
+        awake = 0 if self.idle_watch is None else now + self.idle_watch.wait_ms
         self._handle(ev.SiteConnected(now + round(1000 * self.config.limits.settle), awake))
 
     async def _on_upstream_connected(self, session_present: bool) -> None:
@@ -441,8 +441,8 @@ class Gateway(Service):
         if missing := self.receiver.take_missing():
             await self._above.refetch(missing)
         # The broker gets its acknowledgment only after this, which slows down senders while memory is short.
-        await self._worker.room()
-        await self.writer.room()
+        await self._worker.wait_for_space()
+        await self.writer.wait_for_space()
         self._timer.update()
 
     def _on_receipt(self, header: bytes, issued_at: int) -> None:
@@ -450,12 +450,12 @@ class Gateway(Service):
             self._clock_answered.set()
 
     def _on_served(self, event: ev.ModelServed) -> None:
-        self._unknown.forget(CARD)
+        self._unknown_fields.forget(CARD_SOURCE)
         self._announce_unknown()
         self._handle(event)
 
     def _on_unknown_card(self, unknown: str) -> None:
-        self._unknown.record(CARD, unknown)
+        self._unknown_fields.record(CARD_SOURCE, unknown)
         self._announce_unknown()
 
     def _announce_unknown(self) -> None:
@@ -485,20 +485,20 @@ class Gateway(Service):
 
     def _on_trust_metadata(self, raw: bytes) -> bool:
         try:
-            news = self.trust.take(raw, now=self.clock())
+            is_new = self.trust.apply_bundle(raw, now=self.clock())
         finally:
             # A new root alone may also have removed a coordinator.
             if self.trust.trust is not None:
                 self._handle(ev.CoordinatorsChanged(listed=frozenset(self.trust.coordinators)))
-        if news:
+        if is_new:
             self._below.retain(self.site.broadcast(Broadcast.TRUST), raw)
             self.update_status()
-        return news
+        return is_new
 
     # --- Status --------------------------------------------------------------------------------------------------
 
     def _on_round_over(self, round: int) -> None:
-        self.receiver.round_over()
+        self.receiver.on_round_over()
         self._roster.save(self.clock())
         self.record_activity()
         if self.machine.previous.aborted:
@@ -508,23 +508,23 @@ class Gateway(Service):
 
     async def _save_roster(self) -> None:
         while True:
-            await asyncio.sleep(health.EVERY)
+            await asyncio.sleep(health.HEARTBEAT_SECONDS)
             self._roster.save(self.clock())
 
     async def _watch_clock(self) -> None:
         """Track changes of this machine's clock, and of the time that the tier above reports."""
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(health.EVERY):
+                async with asyncio.timeout(health.HEARTBEAT_SECONDS):
                     await self._clock_answered.wait()
             with contextlib.suppress(SessionLostError):
                 if self.clock.detect_jump() or self._clock_answered.is_set():
                     self._clock_answered.clear()
-                    await self._time_changed()
+                    await self._on_time_changed()
                 elif self.clock.due and self._above.connected:
                     await self._on_upstream_connected(True)
 
-    async def _time_changed(self) -> None:
+    async def _on_time_changed(self) -> None:
         """Recompute every deadline after a clock change, and have the site's devices compare their clocks."""
         _log.warning("%s", self.clock.describe() or "this machine's clock agrees with the fleet's again")
         self._await_members()
@@ -537,10 +537,10 @@ class Gateway(Service):
 
     def connections(self) -> list[tuple[str, SessionStatistics, ByteCount]]:
         """Return the MQTT connections with their statistics: ``site`` and, if it is another one, ``upstream``."""
-        found = [("site", self._below.statistics(), self._below.meter.snapshot())]
+        connections = [("site", self._below.statistics(), self._below.meter.snapshot())]
         if self._above is not self._below:
-            found.append(("upstream", self._above.statistics(), self._above.meter.snapshot()))
-        return found
+            connections.append(("upstream", self._above.statistics(), self._above.meter.snapshot()))
+        return connections
 
     def not_ready_reason(self) -> str:
         """Return why this gateway cannot serve now; empty if it can."""
@@ -552,8 +552,8 @@ class Gateway(Service):
             return mismatch
         if self._verifier.list_problem:
             return self._verifier.list_problem
-        if self._unknown.reported:
-            return TooOldError(self._unknown.reported).detail
+        if self._unknown_fields.reported:
+            return TooOldError(self._unknown_fields.reported).detail
         if self.trust.status(self.clock())["stale"]:
             return "it waits for the coordinator, because the trust metadata has expired or has not arrived yet"
         if self._verifier.is_revoked(self.certificate.serial):
@@ -582,14 +582,14 @@ class Gateway(Service):
             "journal_commits": self.writer.commits,
             "trust": self.trust.status(self.clock()),
             "clock": self.clock.describe(),
-            "quota": "; ".join(filter(None, {each.quota.status() for each in (self._below, self._above)})),
+            "quota": "; ".join(filter(None, {session.quota.status() for session in (self._below, self._above)})),
             "certificates": self._below.certificates.check(self.certificate),
         }
 
     def _round_status(self) -> dict[str, object]:
         machine = self.machine
-        rnd = self.machine.round
-        if rnd is None:
+        round_machine = self.machine.round
+        if round_machine is None:
             return {
                 "round": machine.last_round,
                 "round_state": machine.state,
@@ -599,12 +599,12 @@ class Gateway(Service):
                 "expected": 0,
             }
         return {
-            "round": rnd.record.plan.round,
-            "round_state": rnd.state,
-            "mode": rnd.record.plan.mode,
-            "aborted": rnd.record.aborted,
-            "answered": rnd.answered,
-            "expected": rnd.devices.tally.expected,
+            "round": round_machine.record.plan.round,
+            "round_state": round_machine.state,
+            "mode": round_machine.record.plan.mode,
+            "aborted": round_machine.record.aborted,
+            "answered": round_machine.answered,
+            "expected": round_machine.devices.tally.expected,
         }
 
     def collect(self) -> Samples:

@@ -20,19 +20,19 @@ from fleetfed.shared.system import extras
 
 _log = logging.getLogger(__name__)
 
-_ENDINGS: Final = (".keras", ".h5", ".hdf5")
-_TARGETS: Final = 256
-"""Examples that suffice to show the shape and the kind of the targets."""
+_KERAS_FILE_SUFFIXES: Final = (".keras", ".h5", ".hdf5")
+_MAX_SAMPLE_TARGETS: Final = 256
+"""This many examples are enough to show the shape and the kind of the targets."""
 
 
 def is_keras_model(source: str) -> bool:
     """Return whether a model's name refers to a Keras model: a file saved by Keras, or a function."""
-    return source.endswith(_ENDINGS) or ":" in source
+    return source.endswith(_KERAS_FILE_SUFFIXES) or ":" in source
 
 
 def flags(*, loss: str | None = None, objective: str | None = None, class_names: Sequence[str] = ()) -> list[str]:
     """Return the options of `fleetfed model build` for these arguments."""
-    pairs = [("loss", loss), ("objective", objective), *(("class-name", each) for each in class_names)]
+    pairs = [("loss", loss), ("objective", objective), *(("class-name", class_name) for class_name in class_names)]
     return [f"--{name}={value}" for name, value in pairs if value]
 
 
@@ -47,28 +47,28 @@ def build(source: str, *options: str, y: Any = None) -> BuiltModel:
     Raises:
         ConfigError: the file does not exist, TensorFlow is not installed, or the model cannot be built.
     """
-    if source.endswith(_ENDINGS) and not Path(source).is_file():
+    if source.endswith(_KERAS_FILE_SUFFIXES) and not Path(source).is_file():
         # TensorFlow takes many seconds to start, so a wrong name is reported before that.
         raise ConfigError(f"{source}: no such file")
     extras.require("model", "tensorflow", purpose="a Keras model")
     with tempfile.TemporaryDirectory(prefix="fleetfed-model-") as directory:
         if y is not None and y.dtype != object:
-            np.save(Path(directory, "y.npy"), y[:_TARGETS])
+            np.save(Path(directory, "y.npy"), y[:_MAX_SAMPLE_TARGETS])
             options = (*options, f"--targets={Path(directory, 'y.npy')}")
         command = (sys.executable, "-P", "-m", "fleetfed.cli", "model", "build", source)
-        done = subprocess.run(
+        process = subprocess.run(
             (*command, "--out", directory, "--json", *options), capture_output=True, text=True, check=False
         )
         try:
-            said = json.loads(done.stdout)
+            report = json.loads(process.stdout)
         except ValueError:
             raise ConfigError(
-                f"building {source} failed: {done.stderr[-2000:] or f'exit code {done.returncode}'}"
+                f"building {source} failed: {process.stderr[-2000:] or f'exit code {process.returncode}'}"
             ) from None
-        if done.stderr:
-            _log.warning("building %s printed: %s", source, done.stderr.strip())
-        if "error" in said:
-            raise ConfigError(said["detail"])
-        data = Path(said["model"]).read_bytes()
-        card = Path(said["card"]).read_bytes()
-    return BuiltModel(data=data, card=ModelCard.decode(card), notes=tuple(said.get("notes", ())))
+        if process.stderr:
+            _log.warning("building %s printed: %s", source, process.stderr.strip())
+        if "error" in report:
+            raise ConfigError(report["detail"])
+        data = Path(report["model"]).read_bytes()
+        card = Path(report["card"]).read_bytes()
+    return BuiltModel(data=data, card=ModelCard.decode(card), notes=tuple(report.get("notes", ())))

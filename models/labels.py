@@ -14,23 +14,23 @@ from typing import Any, Final
 
 from fleetfed.shared.errors import ConfigError
 
-_MAX_BYTES: Final = 1 << 20
-_MAX_NAMES: Final = 65_536
-_MAX_PACKED: Final = 32
-_LONGEST_NAME: Final = 100
-_WITH_GAPS: Final = 1.2
-"""The most classes per line of a numbered file. Sparser numbers are more likely parts of the names."""
-_NUMBERED: Final = re.compile(r"([0-9]{1,6})(?:\s*[:,]|\s)(.+)")
-_BOUNDED_METHODS: Final = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
+_MAX_LABEL_FILE_BYTES: Final = 1 << 20
+_MAX_CLASS_NAMES: Final = 65_536
+_MAX_PACKED_FILES: Final = 32
+_MAX_NAME_CHARACTERS: Final = 100
+_MAX_CLASSES_PER_LINE: Final = 1.2
+"""A numbered file may skip some classes. Sparser numbers are more likely to be part of the names."""
+_NUMBERED_LINE_PATTERN: Final = re.compile(r"([0-9]{1,6})(?:\s*[:,]|\s)(.+)")
+_BOUNDED_COMPRESSION_METHODS: Final = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 """`zipfile` unpacks the other methods without a limit."""
-_ULTRALYTICS: Final = ("metadata.json", "temp_meta.txt")
+_ULTRALYTICS_METADATA_FILES: Final = ("metadata.json", "temp_meta.txt")
 """Older exports have the second file, which holds a Python literal."""
 _MAX_LITERAL_BYTES: Final = 1 << 16
 """Python's parser needs far more memory than the size of its input."""
 
 
-def given_names(class_names: Sequence[str], label_file: str | Path | None) -> tuple[str, ...]:
-    """Return the class names that the user gives in either way. Raise `ConfigError` for both, or for a bad file."""
+def resolve_class_names(class_names: Sequence[str], label_file: str | Path | None) -> tuple[str, ...]:
+    """Return the class names from a list or a label file. Raise `ConfigError` if both are given, or for a bad file."""
     if label_file is None:
         return tuple(class_names)
     if class_names:
@@ -46,7 +46,7 @@ def read_label_file(path: Path) -> tuple[str, ...]:
     """
     try:
         with path.open("rb") as file:
-            return parse_labels(file.read(_MAX_BYTES + 1))
+            return parse_labels(file.read(_MAX_LABEL_FILE_BYTES + 1))
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}. Pass the model's label file") from error
     except ValueError as error:
@@ -59,26 +59,26 @@ def parse_labels(content: bytes) -> tuple[str, ...]:
     Raises:
         ValueError: the file is too large, is not text, or has an empty line before its last name.
     """
-    if len(content) > _MAX_BYTES:
-        raise ValueError(f"it has more than {_MAX_BYTES:,} bytes")
+    if len(content) > _MAX_LABEL_FILE_BYTES:
+        raise ValueError(f"it has more than {_MAX_LABEL_FILE_BYTES:,} bytes")
     lines = [line.replace("\t", " ").strip() for line in content.decode("utf-8-sig").rstrip().split("\n")]
-    if len(lines) > _MAX_NAMES:
-        raise ValueError(f"it has more than {_MAX_NAMES:,} lines")
+    if len(lines) > _MAX_CLASS_NAMES:
+        raise ValueError(f"it has more than {_MAX_CLASS_NAMES:,} lines")
     for number, line in enumerate(lines, start=1):
         # Skipping a line would shift every class after it.
         if not line or not line.isprintable():
             raise ValueError(f"line {number} is empty or has a control character")
-    return tuple(name[:_LONGEST_NAME] for name in _without_numbers(lines))
+    return tuple(name[:_MAX_NAME_CHARACTERS] for name in _without_numbers(lines))
 
 
 def _without_numbers(lines: list[str]) -> list[str]:
     """Return the names in the order of their numbers, if the lines count from 0 or from 1. Else return the lines."""
-    numbered = {int(match[1]): match[2].strip() for match in map(_NUMBERED.fullmatch, lines) if match}
-    is_counted = sorted(numbered) == list(range(len(lines))) or list(numbered) == list(range(1, len(lines) + 1))
+    numbered = {int(match[1]): match[2].strip() for match in map(_NUMBERED_LINE_PATTERN.fullmatch, lines) if match}
+    is_consecutive = sorted(numbered) == list(range(len(lines))) or list(numbered) == list(range(1, len(lines) + 1))
     # COCO's lists omit the numbers of ten unused classes.
-    has_gaps = len(numbered) == len(lines) and 0 in numbered and max(numbered) < _WITH_GAPS * len(lines)
+    has_gaps = len(numbered) == len(lines) and 0 in numbered and max(numbered) < _MAX_CLASSES_PER_LINE * len(lines)
     # In "1 euro" and "2 euro", the number is the name.
-    if not (is_counted or has_gaps) or len(set(numbered.values())) <= len(lines) / 2:
+    if not (is_consecutive or has_gaps) or len(set(numbered.values())) <= len(lines) / 2:
         return lines
     return [numbered.get(number, "???") for number in range(min(numbered), max(numbered) + 1)]
 
@@ -92,16 +92,17 @@ def packed_labels(model: bytes, classes: int, declared: str = "") -> tuple[str, 
         declared: the name of the label file, if the model's metadata gives one.
 
     Raises:
-        ValueError: the archive or its label file is corrupt, or not exactly one list has a name for each class.
+        ValueError: the archive or its label file is corrupt, or its lists do not give exactly one set of names for the
+            classes.
     """
     files = _unpack(model, lambda name: name == declared if declared else _is_label_file(name))
     if declared and not files:
         raise ValueError(f"the model has no packed file {declared[:100]!r}")
     lists = set()
     for name, content in files.items():
-        lists.add(_ultralytics_names(content) if name in _ULTRALYTICS else parse_labels(content))
+        lists.add(_ultralytics_names(content) if name in _ULTRALYTICS_METADATA_FILES else parse_labels(content))
     lists.discard(())
-    fitting = [each for each in lists if len(each) == classes]
+    fitting = [names for names in lists if len(names) == classes]
     if lists and not fitting:
         raise ValueError(f"it has {max(map(len, lists)):,} names for {classes:,} classes")
     if len(fitting) > 1:
@@ -124,14 +125,14 @@ def pack_more_labels(model: bytes, source: bytes, classes: int, added: Sequence[
     # TFLite's Task Library reads only uncompressed files. A `ZipInfo` has a fixed date, so builds are repeatable.
     with zipfile.ZipFile(result, "a") as archive:
         for name, content in files.items():
-            extend = _extend_ultralytics if name in _ULTRALYTICS else _extend_lines
+            extend = _extend_ultralytics if name in _ULTRALYTICS_METADATA_FILES else _extend_lines
             has_labels = name == declared or _is_label_file(name)
             archive.writestr(zipfile.ZipInfo(name), extend(content, classes, added) if has_labels else content)
     return result.getvalue()
 
 
 def _is_label_file(name: str) -> bool:
-    return name in _ULTRALYTICS or re.search("(?i)label|class", name) is not None
+    return name in _ULTRALYTICS_METADATA_FILES or re.search("(?i)label|class", name) is not None
 
 
 def _extend_lines(content: bytes, classes: int, added: Sequence[str]) -> bytes:
@@ -143,7 +144,7 @@ def _extend_lines(content: bytes, classes: int, added: Sequence[str]) -> bytes:
     if len(names) != classes:
         return content
     text = content.decode().rstrip()
-    last = _NUMBERED.fullmatch(text.rpartition("\n")[2].strip())
+    last = _NUMBERED_LINE_PATTERN.fullmatch(text.rpartition("\n")[2].strip())
     if last and last[0] not in names:
         separator = last[0][last.end(1) :].removesuffix(last[2].lstrip())
         first_number = max(int(last[1]) + 1, classes)
@@ -171,12 +172,14 @@ def _unpack(model: bytes, is_wanted: Callable[[str], bool]) -> dict[str, bytes]:
             return {}
         with zipfile.ZipFile(io.BytesIO(model)) as archive:
             for name in filter(is_wanted, dict.fromkeys(archive.namelist())):
-                if archive.getinfo(name).compress_type not in _BOUNDED_METHODS:
+                if archive.getinfo(name).compress_type not in _BOUNDED_COMPRESSION_METHODS:
                     raise NotImplementedError("only the compression method Deflate is supported")
                 with archive.open(name) as file:
-                    contents[name] = file.read(_MAX_BYTES + 1)
-                if len(contents) > _MAX_PACKED or len(contents[name]) > _MAX_BYTES:
-                    raise OverflowError(f"more than {_MAX_PACKED} files, or more than {_MAX_BYTES:,} bytes in one")
+                    contents[name] = file.read(_MAX_LABEL_FILE_BYTES + 1)
+                if len(contents) > _MAX_PACKED_FILES or len(contents[name]) > _MAX_LABEL_FILE_BYTES:
+                    raise OverflowError(
+                        f"more than {_MAX_PACKED_FILES} files, or more than {_MAX_LABEL_FILE_BYTES:,} bytes in one"
+                    )
     # zipfile raises errors of about ten types for a corrupt archive.
     except Exception as error:
         raise ValueError(f"it cannot be unpacked: {str(error)[:100]!r}") from error

@@ -12,7 +12,7 @@ from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.models.sensors import description
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import INFERENCE
+from fleetfed.shared.model.card import INFERENCE_SIGNATURES
 
 
 class SourceKind(Enum):
@@ -29,7 +29,7 @@ def source_kind(source: str | Path) -> SourceKind:
     """Return what a model's name refers to. Raise `ConfigError` if it has no supported form."""
     name = str(source)
     reject_other_formats(name)
-    if name in zoo.NAMES:
+    if name in zoo.MODEL_NAMES:
         return SourceKind.BUILT_IN
     if description.is_description(name):
         return SourceKind.DESCRIPTION
@@ -42,7 +42,7 @@ def source_kind(source: str | Path) -> SourceKind:
         return SourceKind.KERAS
     raise ConfigError(
         f"{name} is not a model. Pass a .tflite or .keras file, file.py:function, a .toml file that describes "
-        f"channels, or a built-in model ({', '.join(zoo.NAMES)})"
+        f"channels, or a built-in model ({', '.join(zoo.MODEL_NAMES)})"
     )
 
 
@@ -67,7 +67,7 @@ def load_model(
         return keras_source.build(str(source), *keras_source.flags(**options), y=targets())
     if kind is SourceKind.FILE_WITH_CARD and not options:
         stored = _read_with_card(path)
-        if stored.card.signatures != INFERENCE:
+        if stored.card.signatures != INFERENCE_SIGNATURES:
             return stored
     if tflite_source.is_tflite(path):
         return tflite_source.build(path, y=targets(), **options)
@@ -76,16 +76,16 @@ def load_model(
     return zoo.load(str(source), seed) if kind is SourceKind.BUILT_IN else description.build(path, seed)
 
 
-def load_and_report(source: str | Path, say: Callable[[str], object], **arguments: Any) -> BuiltModel:
-    """Call `load_model` for a command. ``say`` gets a line before a build or an import, and one for each note."""
+def load_and_report(source: str | Path, on_progress: Callable[[str], object], **arguments: Any) -> BuiltModel:
+    """Call `load_model` for a command. Report a build, an import and each note to ``on_progress``."""
     kind = source_kind(source)
     if kind is SourceKind.KERAS:
-        say(f"Building {source}. This takes ten seconds to a few minutes, depending on its depth")
+        on_progress(f"Building {source}. This takes ten seconds to a few minutes, depending on its depth")
     elif kind is SourceKind.ORDINARY_TFLITE:
-        say(f"{source} has no card, so it is imported. For more options, run `fleetfed model build` first.")
+        on_progress(f"{source} has no card, so it is imported. For more options, run `fleetfed model build` first.")
     model = load_model(source, **arguments)
     for note in model.notes:
-        say(f"Note: {note}")
+        on_progress(f"Note: {note}")
     return model
 
 

@@ -1,4 +1,4 @@
-"""Take a .tflite file wherever a model is expected. An ordinary one is imported, and one with a card is not."""
+"""Accept a .tflite file wherever a model is expected. An ordinary one is imported, and one with a card is not."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fleetfed.models.assembly.names import valid_name
 from fleetfed.models.importer.isolation import import_model
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
-from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.write_back import original_of, write_back
 from fleetfed.shared.system import extras
 from fleetfed.shared.wire import limits
@@ -48,12 +48,12 @@ def is_original_of(path: Path, trainable: bytes) -> bool:
 
 def check_original(path: Path, trainable: bytes, card: ModelCard) -> None:
     """Raise `ConfigError` unless a model can be written back into exactly this file."""
-    expected, found = (hashlib.sha256(each).hexdigest() for each in (original_of(trainable, card), read(path)))
+    expected, actual = (hashlib.sha256(content).hexdigest() for content in (original_of(trainable, card), read(path)))
     # With added classes, the model carries a larger file than the imported one.
-    if found != expected and not is_original_of(path, trainable):
+    if actual != expected and not is_original_of(path, trainable):
         raise ConfigError(
             f"model {card.name} was imported from a file with the SHA-256 {expected[:12]}, but {path} has "
-            f"{found[:12]}. Use the file that was imported, or omit it"
+            f"{actual[:12]}. Use the file that was imported, or omit it"
         )
 
 
@@ -70,8 +70,8 @@ def build(path: Path, **options: Any) -> BuiltModel:
     Raises:
         ConfigError: the file cannot be read or trained, or an option does not apply to it.
     """
-    given = {name: value for name, value in options.items() if is_given(value)}
-    unknown = sorted(given.keys() - {each.name for each in fields(ImportOptions)})
+    explicit_options = {name: value for name, value in options.items() if is_given(value)}
+    unknown = sorted(explicit_options.keys() - {field.name for field in fields(ImportOptions)})
     if unknown:
         raise ConfigError(
             f"{path}: `{unknown[0]}` applies only to Keras models. A .tflite file's loss follows from its `objective`, "
@@ -81,26 +81,31 @@ def build(path: Path, **options: Any) -> BuiltModel:
     card = read_card(path)
     if card is not None:
         card.check_file(data)
-    is_trainable = card is not None and card.signatures != INFERENCE
-    if card is not None and card.origin is not None and "add_classes" in given:
+    is_trainable = card is not None and card.signatures != INFERENCE_SIGNATURES
+    if card is not None and card.origin is not None and "add_classes" in explicit_options:
         data = write_back(data, card).data
         if card.classes:
-            given = {"outputs": list(map(str, card.origin.outputs)), "objective": card.task.value} | given
-    elif card is not None and is_trainable and given.keys() & {"classes", "add_classes"}:
+            explicit_options = {
+                "outputs": list(map(str, card.origin.outputs)),
+                "objective": card.task.value,
+            } | explicit_options
+    elif card is not None and is_trainable and explicit_options.keys() & {"classes", "add_classes"}:
         from fleetfed.models.export.inference import make_inference_file
 
         data = make_inference_file(data)
     elif card is not None and is_trainable:
         defaults = {"batch": DEFAULT_BATCH, "frozen": "float32"}
-        if given.keys() - {"y", *defaults} or any(given.get(name, each) != each for name, each in defaults.items()):
+        if explicit_options.keys() - {"y", *defaults} or any(
+            explicit_options.get(name, default) != default for name, default in defaults.items()
+        ):
             raise ConfigError(
                 f"{path} is trainable already, and takes no options. To change it, run `fleetfed model export {path} "
                 "--out plain.tflite`, and build from that file"
             )
         return BuiltModel(data=data, card=card)
     extras.require("coordinator", "ai_edge_litert", purpose="importing a .tflite file")
-    given.setdefault("name", valid_name(path.stem) if card is None else card.name)
-    return import_model(data, ImportOptions(**given, card=card, nearby_labels=path.with_name("labels.txt")))
+    explicit_options.setdefault("name", valid_name(path.stem) if card is None else card.name)
+    return import_model(data, ImportOptions(**explicit_options, card=card, nearby_labels=path.with_name("labels.txt")))
 
 
 def read(path: Path) -> bytes:
@@ -108,8 +113,8 @@ def read(path: Path) -> bytes:
     if not path.is_file():
         raise ConfigError(f"{path}: no such file")
     try:
-        if path.stat().st_size > limits.MAX_BLOB:
-            raise ConfigError(f"{path} has {path.stat().st_size:,} bytes, but the limit is {limits.MAX_BLOB:,}")
+        if path.stat().st_size > limits.MAX_BLOB_BYTES:
+            raise ConfigError(f"{path} has {path.stat().st_size:,} bytes, but the limit is {limits.MAX_BLOB_BYTES:,}")
         return path.read_bytes()
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from error

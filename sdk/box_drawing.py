@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 LABEL_COLOR: Final = "lime"
 DETECTION_COLOR: Final = "red"
-_WIDTH: Final = 480
-_COLUMNS: Final = 3
-_LINE_HEIGHT: Final = 14
+_PICTURE_WIDTH_PIXELS: Final = 480
+_PICTURES_PER_ROW: Final = 3
+_LINE_HEIGHT_PIXELS: Final = 14
 
 
 class Sample(NamedTuple):
@@ -43,9 +43,9 @@ def save_drawing(samples: Sequence[Sample], card: ModelCard, directory: Path) ->
         OSError: the file cannot be written.
     """
     extras.require("images", "PIL", purpose="drawing boxes")
-    content = _arrange([_draw(each, card) for each in samples])
+    content = _arrange([_draw(sample, card) for sample in samples])
     paths = (directory / f"boxes-{number}.png" for number in itertools.count(1))
-    path = next(each for each in paths if not each.exists())
+    path = next(candidate for candidate in paths if not candidate.exists())
     with path.open("xb") as file:
         file.write(content)
     return path
@@ -55,9 +55,15 @@ def _arrange(pictures: Sequence[Image]) -> bytes:
     import PIL.Image
 
     height = pictures[0].height
-    sheet = PIL.Image.new("RGB", (_WIDTH * min(len(pictures), _COLUMNS), height * math.ceil(len(pictures) / _COLUMNS)))
-    for at, picture in enumerate(pictures):
-        sheet.paste(picture, (at % _COLUMNS * _WIDTH, at // _COLUMNS * height))
+    sheet = PIL.Image.new(
+        "RGB",
+        (
+            _PICTURE_WIDTH_PIXELS * min(len(pictures), _PICTURES_PER_ROW),
+            height * math.ceil(len(pictures) / _PICTURES_PER_ROW),
+        ),
+    )
+    for index, picture in enumerate(pictures):
+        sheet.paste(picture, (index % _PICTURES_PER_ROW * _PICTURE_WIDTH_PIXELS, index // _PICTURES_PER_ROW * height))
     content = io.BytesIO()
     sheet.save(content, "PNG")
     return content.getvalue()
@@ -69,29 +75,29 @@ def _draw(sample: Sample, card: ModelCard) -> Image:
     objects = card.objects
     assert objects is not None
     picture = PIL.Image.fromarray(_as_rgb(sample.x, card.inputs[0]))
-    picture = picture.resize((_WIDTH, math.ceil(_WIDTH * picture.height / picture.width)))
+    picture = picture.resize((_PICTURE_WIDTH_PIXELS, math.ceil(_PICTURE_WIDTH_PIXELS * picture.height / picture.width)))
     for row in sample.labels:
         _draw_box(picture, row[1:], objects.name_of(int(row[0])), is_label=True)
     for label, score, box in sample.detections:
         _draw_box(picture, box, f"{objects.name_of(label)} {score:.2f}", is_label=False)
-    _write(picture, (0, 0), sample.device, "white")
+    _draw_text(picture, (0, 0), sample.device, "white")
     return picture
 
 
 def _draw_box(picture: Image, box: Array, caption: str, *, is_label: bool) -> None:
-    """A label is wider than a detection and has its caption above, so that both show where they coincide."""
+    """Draw a box. A label has a wider line and its caption above, so that it stays visible behind a detection."""
     from PIL import ImageDraw
 
     center = box[:2]
     half = np.abs(box[2:]) / 2
     corners = np.nan_to_num([center - half, center + half]).clip(0, 1) * picture.size
     left, top, right, bottom = corners.ravel().tolist()
-    color, width, y = (LABEL_COLOR, 4, top - _LINE_HEIGHT) if is_label else (DETECTION_COLOR, 2, bottom)
+    color, width, y = (LABEL_COLOR, 4, top - _LINE_HEIGHT_PIXELS) if is_label else (DETECTION_COLOR, 2, bottom)
     ImageDraw.Draw(picture).rectangle((left, top, right, bottom), outline=color, width=width)
-    _write(picture, (left, min(max(y, 0), picture.height - _LINE_HEIGHT)), caption, color)
+    _draw_text(picture, (left, min(max(y, 0), picture.height - _LINE_HEIGHT_PIXELS)), caption, color)
 
 
-def _write(picture: Image, corner: tuple[float, float], caption: str, color: str) -> None:
+def _draw_text(picture: Image, corner: tuple[float, float], caption: str, color: str) -> None:
     """Write on a black background, which keeps the text legible on any picture."""
     from PIL import ImageDraw
 
@@ -102,10 +108,10 @@ def _write(picture: Image, corner: tuple[float, float], caption: str, color: str
     pen.text(corner, text, fill=color)
 
 
-def _as_rgb(x: Array, described: Input) -> Array:
+def _as_rgb(x: Array, model_input: Input) -> Array:
     """Undo the pixel rule, and return uint8 of shape (height, width, 3)."""
-    shape = picture_shape(described.shape)
-    rule = described.pixel_rule
+    shape = picture_shape(model_input.shape)
+    rule = model_input.pixel_rule
     assert shape is not None
     x = np.moveaxis(x, 0, -1) if shape.channels_first else np.atleast_3d(x)
     black, white = np.array([rule.black, rule.white] if rule and rule.is_known else [x.min(), x.max()])

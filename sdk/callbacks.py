@@ -47,19 +47,19 @@ class CallbackList:
             raise ConfigError("`callbacks` must be a list, even for a single callback")
         self._callbacks, self._settings, self._stack = list(callbacks), settings, ExitStack()
         self.result: Run | None = None
-        for each in self._callbacks:
-            if isinstance(each, type) or not (isinstance(each, Callback) or callable(each)):
+        for callback in self._callbacks:
+            if isinstance(callback, type) or not (isinstance(callback, Callback) or callable(callback)):
                 raise ConfigError(
-                    f"callbacks: expected an instance of fleetfed.Callback or a function, got {each!r}. "
+                    f"callbacks: expected an instance of fleetfed.Callback or a function, got {callback!r}. "
                     "Keras callbacks cannot be used. For EarlyStopping, pass early_stopping=N"
                 )
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            for each in self._callbacks:
-                if isinstance(each, Callback):
-                    each.on_run_begin(self._settings)
-                    stack.callback(self._end, each)
+            for callback in self._callbacks:
+                if isinstance(callback, Callback):
+                    callback.on_run_begin(self._settings)
+                    stack.callback(self._end, callback)
             self._stack = stack.pop_all()
         return self
 
@@ -68,8 +68,8 @@ class CallbackList:
 
     def on_round_end(self, row: Row) -> None:
         """Pass a copy of a row to each callback."""
-        for each in self._callbacks:
-            (each.on_round_end if isinstance(each, Callback) else each)(dict(row))
+        for callback in self._callbacks:
+            (callback.on_round_end if isinstance(callback, Callback) else callback)(dict(row))
 
     def _end(self, callback: Callback) -> None:
         callback.on_run_end(self.result)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fleetfed.shared.trust.policy import MINIMUM_COHORT
+from fleetfed.shared.trust.policy import DEFAULT_MINIMUM_COHORT
 
 
 def cohort_for(devices: int, fraction: float) -> int:
@@ -12,15 +12,15 @@ def cohort_for(devices: int, fraction: float) -> int:
         devices: The number of devices of the smallest site.
         fraction: The fraction of them that a round selects.
     """
-    # Devices are selected independently: half of the expected number leaves room for chance.
-    return min(max(2, devices if fraction == 1 else int(devices * fraction / 2)), MINIMUM_COHORT)
+    # Devices are selected independently, so half of the expected number leaves room for random variation.
+    return min(max(2, devices if fraction == 1 else int(devices * fraction / 2)), DEFAULT_MINIMUM_COHORT)
 
 
 def cohort_warning(cohort: int) -> str:
     """Return the warning about a cohort that `cohort_for` has lowered; empty for the default cohort."""
-    if cohort >= MINIMUM_COHORT:
+    if cohort >= DEFAULT_MINIMUM_COHORT:
         return ""
     return (
         f"Warning: the policy allows sums of only {cohort} devices; with larger sites, the minimum would be "
-        f"{MINIMUM_COHORT}"
+        f"{DEFAULT_MINIMUM_COHORT}"
     )

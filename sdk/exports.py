@@ -4,7 +4,7 @@ This module and `fleetfed.device` are the whole public API. Any other module can
 Most names here need an extra, and `help` lists them only if it is installed: ``pip install 'fleetfed[coordinator]'``.
 """
 
-# The build installs this file as fleetfed/__init__.py, which devices import too: so it loads nothing before its use.
+# The build installs this file as fleetfed/__init__.py, which devices import too. So it loads every name lazily.
 import importlib.util
 from typing import TYPE_CHECKING
 

@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from fleetfed.sdk.callbacks import CallbackList, Callbacks
-from fleetfed.sdk.client.control import DEFAULT_TIMEOUT, ControlClient, OperatorConfig
+from fleetfed.sdk.client.control import DEFAULT_TIMEOUT_SECONDS, ControlClient, OperatorConfig
 from fleetfed.sdk.client.evaluation import run_statistics
 from fleetfed.sdk.client.models import download_version, fetch_model, upload_model, uploaded
 from fleetfed.sdk.client.pages import ask_contributors, ask_metrics, ask_rounds
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, make_row, progress_line
 from fleetfed.sdk.settings import LearningRate, as_toml, rounds_table
-from fleetfed.sdk.statistics import BINS, collect
+from fleetfed.sdk.statistics import DEFAULT_HISTOGRAM_BINS, collect
 from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.cohorts import cohort_warnings
@@ -33,14 +33,14 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import Command, Outcome
-from fleetfed.shared.wire.metric import Best, Score
+from fleetfed.shared.wire.metric import BestScore, Score
 
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-_ASK_EVERY: Final = 0.5
-_FOR_MODELS: Final = 300.0
-"""Least seconds to wait for the download of a model, or for the coordinator to evaluate a new one."""
+_POLL_INTERVAL_SECONDS: Final = 0.5
+_MIN_MODEL_TIMEOUT_SECONDS: Final = 300.0
+"""Applies to the download of a model, and to the coordinator's evaluation of a new one."""
 
 
 class Fleet:
@@ -62,7 +62,7 @@ class Fleet:
         config: str | Path | OperatorConfig | None = None,
         *,
         task: str | None = None,
-        timeout: float = DEFAULT_TIMEOUT,
+        timeout: float = DEFAULT_TIMEOUT_SECONDS,
     ) -> None:
         loaded = config if isinstance(config, OperatorConfig) else OperatorConfig.load(config)
         self._config = dataclasses.replace(loaded, task=task or loaded.task)
@@ -80,12 +80,16 @@ class Fleet:
                 model. Nothing has changed.
             ConfigError: The name is invalid, or the model cannot be read.
         """
-        first = None if model is None else as_run(model)
+        first_model = None if model is None else as_run(model)
         config = replace(self._config, task=name)
-        timeout = max(self._timeout, _FOR_MODELS)
+        timeout = max(self._timeout, _MIN_MODEL_TIMEOUT_SECONDS)
 
         async def add(client: ControlClient) -> None:
-            files = contextlib.nullcontext() if first is None else uploaded(client, first.model, first.card.encode())
+            files = (
+                contextlib.nullcontext()
+                if first_model is None
+                else uploaded(client, first_model.model, first_model.card.encode())
+            )
             async with files as upload:
                 await client.ask(commands.AddTask(name=name, upload=upload), timeout=timeout if upload else None)
                 # The coordinator answers no more requests until it has restarted.
@@ -110,7 +114,7 @@ class Fleet:
     def statistics(
         self,
         *,
-        bins: int = BINS,
+        bins: int = DEFAULT_HISTOGRAM_BINS,
         class_names: Sequence[str] = (),
         labels: Mapping[str, str] | None = None,
         progress: bool = True,
@@ -129,11 +133,11 @@ class Fleet:
             CommandFailedError: A round was aborted.
             ConfigError: The devices disagree about the number of features.
         """
-        tell = console.print_lines if progress else lambda _: None
+        notify = console.print_lines if progress else lambda _: None
 
         def ask(query: StatisticsQuery) -> tuple[int, list[int]]:
             command = commands.QueryStatistics(query=query, labels=dict(labels or {}))
-            return self._connected(lambda client: run_statistics(client, command, tell))
+            return self._connected(lambda client: run_statistics(client, command, notify))
 
         return collect(ask, bins=bins, class_names=class_names)
 
@@ -147,7 +151,7 @@ class Fleet:
         The fleet trains from it. Applications keep their release, unless this is the first trained model.
         """
         run = as_run(model)
-        timeout = max(self._timeout, _FOR_MODELS)
+        timeout = max(self._timeout, _MIN_MODEL_TIMEOUT_SECONDS)
         row = self._connected(lambda client: upload_model(client, run.model, run.card.encode(), timeout=timeout))
         return row.version
 
@@ -191,24 +195,24 @@ class Fleet:
             mode=mode,
         )
         show = console.print_lines if progress else lambda _: None
-        with CallbackList(callbacks, table) as reported:
+        with CallbackList(callbacks, table) as callback_list:
 
             def on_round_end(row: dict[str, Any]) -> object:
-                reported.on_round_end(row)
+                callback_list.on_round_end(row)
                 return stop is not None and stop(row)
 
             history = self._connected(lambda client: _follow(client, table, on_round_end, show))
-            reported.result = run = self._fetch_run(history)
+            callback_list.result = run = self._fetch_run(history)
         return run
 
     def _fetch_run(self, history: list[dict[str, Any]]) -> Run:
-        fetched = _run_in_thread(fetch_model(self._config, timeout=max(self._timeout, _FOR_MODELS)))
+        fetched = _run_in_thread(fetch_model(self._config, timeout=max(self._timeout, _MIN_MODEL_TIMEOUT_SECONDS)))
         run = Run(model=fetched.data, card=ModelCard.decode(fetched.card), history=history, metrics=self.metrics())
         return self._with_best(run, latest=fetched.version)
 
     def _with_best(self, run: Run, *, latest: int) -> Run:
         """Add the model with the best score of a run, unless the coordinator no longer keeps it."""
-        best = Best()
+        best = BestScore()
         for row in run.history:
             # An unconfirmed score decides nothing in the fleet, but the caller can judge it.
             if row["version"] and (score := Score.of(row)):
@@ -259,28 +263,30 @@ async def _follow(
 ) -> list[dict[str, Any]]:
     """Start rounds, and return their rows after the last one."""
     started = await client.ask(commands.StartRounds(settings=table))
-    seen = started.round - (started.state == "collecting")
+    last_seen_round = started.round - (started.state == "collecting")
     history = []
     pausing = False
     for warning in started.warnings:
         show(warning)
-    if told := "; ".join(cohort_warnings(started.below_cohort)):
-        show(told)
+    if last_message := "; ".join(cohort_warnings(started.below_cohort)):
+        show(last_message)
     while True:
         # Ask the coordinator directly, since its published status stays the same when it dies.
-        await asyncio.sleep(_ASK_EVERY)
+        await asyncio.sleep(_POLL_INTERVAL_SECONDS)
         try:
             status = await client.ask(commands.GetStatus())
             number = status.history[-1].round if status.history else 0
-            entries = await ask_rounds(client, limit=number - seen, below=number + 1)
-            devices = {each.round: await ask_contributors(client, each.round) for each in entries if each.version}
+            entries = await ask_rounds(client, limit=number - last_seen_round, below=number + 1)
+            devices = {
+                listed.round: await ask_contributors(client, listed.round) for listed in entries if listed.version
+            }
         except NoAnswerError as error:
-            if told != str(error):
-                told = str(error)
+            if last_message != str(error):
+                last_message = str(error)
                 show(f"the coordinator is unreachable: {error}")
             continue
-        seen = number
-        over = status.state in ("idle", "finished", "paused")
+        last_seen_round = number
+        is_over = status.state in ("idle", "finished", "paused")
         for entry in reversed(entries):
             if entry.purpose != "train":
                 continue
@@ -288,14 +294,17 @@ async def _follow(
             show(progress_line(row))
             # A slow function must not block the connection.
             stopped = None if stop is None else await asyncio.to_thread(stop, row)
-            if stopped and not (over or pausing):
+            if stopped and not (is_over or pausing):
                 pausing = True
                 await client.ask(commands.PauseRounds())
         waiting = [f"the rounds are waiting for {status.waiting_for}"] * bool(status.waiting_for)
-        if (news := "; ".join([*waiting, *cohort_warnings(status.below_cohort)])) not in ("", told) and not pausing:
-            told = news
-            show(news)
-        if over:
+        if (message := "; ".join([*waiting, *cohort_warnings(status.below_cohort)])) not in (
+            "",
+            last_message,
+        ) and not pausing:
+            last_message = message
+            show(message)
+        if is_over:
             return history
 
 
@@ -304,7 +313,7 @@ def history_row(entry: RoundRow, participants: tuple[str, ...] | None, *, ready:
     missing = Counter(silent=aborts.silent_devices(entry))
     for counts in (entry.declined, entry.rejected, entry.excluded):
         missing += Counter(counts)
-    known = {
+    columns = {
         "version": entry.version or None,
         "reason": aborts.explain(entry) if entry.outcome == Outcome.ABORTED else None,
         "participants": participants,
@@ -314,4 +323,4 @@ def history_row(entry: RoundRow, participants: tuple[str, ...] | None, *, ready:
         "fleet_seconds": entry.seconds,
         "limits": entry.limits,
     }
-    return make_row(to_table(entry) | known)
+    return make_row(to_table(entry) | columns)

@@ -14,7 +14,7 @@ from fleetfed.device.training.flower import FlowerTrainer, is_client_app, numpy_
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.array_list import LABELS, name_arrays, positions
+from fleetfed.shared.model.array_list import LABELS_METADATA_KEY, name_arrays, positions
 from fleetfed.shared.model.card import Task
 
 
@@ -33,14 +33,16 @@ def from_flower(initial: Any, *, classes: int = 0, name: str = "flower") -> Run:
     Raises:
         ConfigError: There are no weights, a value is not finite, or the model is too large.
     """
-    given = _initial_arrays(initial)
-    arrays = [np.array(each.numpy() if hasattr(each, "numpy") else each, order="C") for each in given.values()]
-    named = name_arrays(arrays, _named_variances(list(given.values())))
+    initial_arrays = _initial_arrays(initial)
+    arrays = [
+        np.array(array.numpy() if hasattr(array, "numpy") else array, order="C") for array in initial_arrays.values()
+    ]
+    named = name_arrays(arrays, _named_variances(list(initial_arrays.values())))
     metadata = None
-    if list(given) != positions(len(given)):
-        metadata = (LABELS, dict(zip(named, given, strict=True)))
-        named = dict(zip(given, arrays, strict=True))
-    constants = {key: each for key, each in named.items() if each.dtype.kind != "f" or not each.size}
+    if list(initial_arrays) != positions(len(initial_arrays)):
+        metadata = (LABELS_METADATA_KEY, dict(zip(named, initial_arrays, strict=True)))
+        named = dict(zip(initial_arrays, arrays, strict=True))
+    constants = {key: array for key, array in named.items() if array.dtype.kind != "f" or not array.size}
     file, card = build_from_tensors(named, name=name, classes=classes, constants=constants, metadata=metadata)
     output = card.output if classes else replace(card.output, task=Task.CUSTOM)
     return Run(model=file, card=replace(card, builder="Flower", outputs=(output,), always_live=bool(card.statistics)))
@@ -48,15 +50,15 @@ def from_flower(initial: Any, *, classes: int = 0, name: str = "flower") -> Run:
 
 def _initial_arrays(initial: Any) -> Mapping[str, Any]:
     """Return the arrays under their keys in an ``ArrayRecord``."""
-    found = type(initial).__name__
+    description = type(initial).__name__
     if (client := numpy_client(initial)) is not None:
         initial = client.get_parameters({})
-        found += ", whose get_parameters() returns no list of arrays"
+        description += ", whose get_parameters() returns no list of arrays"
     if isinstance(initial, list | tuple):
         initial = dict(zip(positions(len(initial)), initial, strict=True))
     if not isinstance(initial, Mapping) or not initial:
         raise ConfigError(
-            f"expected the initial parameters, got {found}. Pass them as a list of NumPy arrays, or as the "
+            f"expected the initial parameters, got {description}. Pass them as a list of NumPy arrays, or as the "
             "ArrayRecord that your ServerApp uses for initial_arrays"
         )
     return initial
@@ -64,7 +66,7 @@ def _initial_arrays(initial: Any) -> Mapping[str, Any]:
 
 def _named_variances(arrays: Sequence[Any]) -> list[int] | None:
     """Return the indices of the moving variances among Keras's variables; None for arrays without names."""
-    names = [getattr(each, "name", None) for each in arrays]
+    names = [getattr(array, "name", None) for array in arrays]
     if not all(names):
         return None
     return [index for index, name in enumerate(names) if "moving_variance" in str(name)]
@@ -79,8 +81,8 @@ def trainer_for(data: Mapping[str, Any]) -> partial[FlowerTrainer] | None:
     if not any(map(_is_client, data.values())):
         return None
     trainers = {}
-    for position, (name, each) in enumerate(data.items()):
-        trainer = each if isinstance(each, FlowerTrainer) else FlowerTrainer(each)
+    for position, (name, client) in enumerate(data.items()):
+        trainer = client if isinstance(client, FlowerTrainer) else FlowerTrainer(client)
         trainers[name] = trainer.for_partition(position, len(data))
     return partial(_select, trainers)
 

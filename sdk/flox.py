@@ -60,7 +60,7 @@ def federated_learning(
     lists: dict[str, Any] = {name: work.pop(name) for name in list(work) if np.ndim(work[name])}
     settings: dict[str, Any] = others | work
     if fleet is not None and devices is None:
-        for given, instead in (
+        for value, remedy in (
             (lists or None, "per-device `epochs` or `num_samples`. Label the devices, and use training_for"),
             (validation, "a validation set. Set [validation] in coordinator.toml"),
             (processing, "`processing`, because devices never run remote code. Set data.processing in device.toml"),
@@ -69,13 +69,13 @@ def federated_learning(
                 "`aggregation`, because the coordinator sees only sums. Set optimizer.factory in coordinator.toml",
             ),
         ):
-            if given is not None:
-                raise ConfigError(f"a running fleet does not accept {instead}")
+            if value is not None:
+                raise ConfigError(f"a running fleet does not accept {remedy}")
         running = fleet if isinstance(fleet, Fleet) else Fleet(fleet)
         if model is not None:
             # A wrong setting must be noticed before the fleet's model is replaced.
             table = rounds_table(
-                loops, {name: each for name, each in settings.items() if name not in ("stop", "progress")}
+                loops, {name: setting for name, setting in settings.items() if name not in ("stop", "progress")}
             )
             running.request(Command.ROUND_CHECK, **table)
             running.publish(model)
@@ -84,9 +84,9 @@ def federated_learning(
         raise ConfigError("pass either `devices` (for a simulation) or `fleet` (for a running fleet)")
     data = by_device(devices)
     if processing is not None:
-        data = {name: _process(each, processing) for name, each in data.items()}
+        data = {name: _process(device_data, processing) for name, device_data in data.items()}
         validation = None if validation is None else _process(validation, processing)
-    classes = _classes(list(data), lists) if lists else {}
+    classes = _per_device_settings(list(data), lists) if lists else {}
     return simulate(model, data, loops, validation=validation, combine=aggregation, **classes, **settings)
 
 
@@ -98,9 +98,9 @@ def _process(data: Data, processing: Callable[[Any, Any], tuple[Any, Any]]) -> D
     return processing(*data)
 
 
-def _classes(devices: Sequence[str], lists: Mapping[str, Sequence[int]]) -> dict[str, Any]:
+def _per_device_settings(devices: Sequence[str], lists: Mapping[str, Sequence[int]]) -> dict[str, Any]:
     """Return labels and ``training_for`` that give each device its own work."""
-    if any(len(each) != len(devices) for each in lists.values()):
+    if any(len(values) != len(devices) for values in lists.values()):
         raise ConfigError(
             f"if `epochs` or `num_samples` is a list, it must have one value per device ({len(devices)} in total)"
         )

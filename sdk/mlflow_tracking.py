@@ -26,11 +26,11 @@ from fleetfed.shared.system import extras
 
 T = TypeVar("T")
 
-_MIRROR: Final = "fleetfed.mirror"
-_ROUND: Final = "fleetfed.round"
-_VERSION: Final = "fleetfed.version"
-_STATE: Final = "fleetfed.state"
-_ALIASES: Final = ("active", "canary")
+_MIRROR_TAG: Final = "fleetfed.mirror"
+_ROUND_TAG: Final = "fleetfed.round"
+_VERSION_TAG: Final = "fleetfed.version"
+_STATE_TAG: Final = "fleetfed.state"
+_RELEASE_ALIASES: Final = ("active", "canary")
 """The states of releases that are also aliases in the model registry."""
 
 
@@ -50,16 +50,18 @@ class _Tracker:
 
     def experiment_id(self) -> str:
         """Return the id of the experiment, which is created if needed."""
-        found = self.client.get_experiment_by_name(self._experiment)
-        return str(self.client.create_experiment(self._experiment) if found is None else found.experiment_id)
+        experiment = self.client.get_experiment_by_name(self._experiment)
+        return str(self.client.create_experiment(self._experiment) if experiment is None else experiment.experiment_id)
 
     def log_round(self, run_id: str, row: Mapping[str, Any], *, at: int) -> None:
         """Log a round's numbers, with the round as the step. ``at`` is in unix milliseconds."""
         from mlflow.entities import Metric
 
         # A custom evaluator may choose names that MLflow rejects.
-        found = [Metric(re.sub(r"[^\w -]", "_", name), value, at, row["round"]) for name, value in scalars(row).items()]
-        self.client.log_batch(run_id, metrics=found)
+        metrics = [
+            Metric(re.sub(r"[^\w -]", "_", name), value, at, row["round"]) for name, value in scalars(row).items()
+        ]
+        self.client.log_batch(run_id, metrics=metrics)
 
     def log_model(self, run_id: str, run: Run, directory: str) -> None:
         """Log a model file and its card as artifacts."""
@@ -88,8 +90,8 @@ class MLflowCallback(Callback):
     def __init__(self, experiment: str = "fleetfed", *, run_name: str = "", tracking_uri: str = "") -> None:
         self._tracker = _Tracker(experiment, tracking_uri or None)
         self._run_name = run_name
-        self._joins = not tracking_uri
-        self._owns = False
+        self._joins_active_run = not tracking_uri
+        self._owns_run = False
         self.run_id = ""
 
     def on_run_begin(self, settings: Mapping[str, Any]) -> None:
@@ -97,14 +99,14 @@ class MLflowCallback(Callback):
         import mlflow
 
         client = self._tracker.client
-        run = mlflow.active_run() if self._joins else None
-        self._owns = run is None
+        run = mlflow.active_run() if self._joins_active_run else None
+        self._owns_run = run is None
         run = run or client.create_run(self._tracker.experiment_id(), run_name=self._run_name or None)
         self.run_id = run.info.run_id
         # MLflow rejects a second value for a parameter, as when a run that was joined is continued.
-        known = client.get_run(self.run_id).data.params
-        for name, value in _flat(settings).items():
-            (client.set_tag if name in known else client.log_param)(self.run_id, name, value)
+        logged_params = client.get_run(self.run_id).data.params
+        for name, value in _flatten(settings).items():
+            (client.set_tag if name in logged_params else client.log_param)(self.run_id, name, value)
 
     def on_round_end(self, row: Row) -> None:
         """Log the round's numbers."""
@@ -116,20 +118,20 @@ class MLflowCallback(Callback):
             self._tracker.log_model(self.run_id, run, "model")
             if run.best_model:
                 self._tracker.log_model(self.run_id, run.best, "best")
-        if self._owns:
+        if self._owns_run:
             self._tracker.client.set_terminated(self.run_id, "FAILED" if run is None else "FINISHED")
 
 
-def _flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
+def _flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
     """Return the values of nested tables as strings, by names with dots."""
-    found: dict[str, str] = {}
+    flat: dict[str, str] = {}
     for name, value in table.items():
         key = f"{prefix}{name}"
-        found |= _flat(value, f"{key}.") if isinstance(value, Mapping) else {key: str(value)}
-    return found
+        flat |= _flatten(value, f"{key}.") if isinstance(value, Mapping) else {key: str(value)}
+    return flat
 
 
-class Connected(Protocol):
+class FleetConnector(Protocol):
     """Connects to a fleet for one exchange."""
 
     def __call__(self, use: Callable[[ControlClient], Awaitable[T]], /) -> T:
@@ -137,7 +139,7 @@ class Connected(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Mirrored:
+class MirrorResult:
     """The result of one pass of an `MLflowMirror`.
 
     Attributes:
@@ -164,10 +166,10 @@ class MLflowMirror:
         tracking_uri: As in `MLflowCallback`.
 
     Raises:
-        ConfigError: The name has other characters than letters, digits, ``_`` and ``-``, or MLflow is not installed.
+        ConfigError: The name has characters other than letters, digits, ``_`` and ``-``, or MLflow is not installed.
     """
 
-    def __init__(self, name: str, connected: Connected, *, tracking_uri: str = "") -> None:
+    def __init__(self, name: str, connected: FleetConnector, *, tracking_uri: str = "") -> None:
         if not re.fullmatch(r"[\w-]+", name):
             raise ConfigError(f"the name {name!r} must contain only letters, digits, _ and -")
         self._name = name
@@ -175,7 +177,7 @@ class MLflowMirror:
         self._uri = tracking_uri or None
         extras.require("mlflow", "mlflow", purpose="tracking with MLflow")
 
-    def update(self) -> Mirrored:
+    def update(self) -> MirrorResult:
         """Copy what is new.
 
         Raises:
@@ -190,34 +192,34 @@ class MLflowMirror:
         except MlflowException as error:
             raise CommandFailedError(f"MLflow failed: {error.message}") from error
 
-    def _update(self, tracker: _Tracker) -> Mirrored:
+    def _update(self, tracker: _Tracker) -> MirrorResult:
         client = tracker.client
         name = self._name
         experiment = tracker.experiment_id()
-        found = client.search_runs([experiment], f"tags.`{_MIRROR}` = '{name}'")
-        run = found[0] if found else client.create_run(experiment, run_name=name, tags={_MIRROR: name})
-        rounds = self._copy_rounds(tracker, run.info.run_id, after=int(run.data.tags.get(_ROUND, 0)))
+        runs = client.search_runs([experiment], f"tags.`{_MIRROR_TAG}` = '{name}'")
+        run = runs[0] if runs else client.create_run(experiment, run_name=name, tags={_MIRROR_TAG: name})
+        rounds = self._copy_rounds(tracker, run.info.run_id, after=int(run.data.tags.get(_ROUND_TAG, 0)))
         if not client.search_registered_models(f"name = '{name}'"):
             client.create_registered_model(name)
         # A version may have been released more than once. Its latest release counts.
         listed = self._connected(lambda fleet: fleet.ask(commands.ListReleases())).releases
-        releases = {each.version: each for each in reversed(listed)}
+        releases = {row.version: row for row in reversed(listed)}
         numbers = dict[str, str]()
         added = list[int]()
         lost = list[int]()
         for version, release in releases.items():
-            known = client.search_model_versions(f"name = '{name}' and tags.`{_VERSION}` = '{version}'")
-            entry = known[0] if known else self._register(tracker, run.info, release)
+            registered = client.search_model_versions(f"name = '{name}' and tags.`{_VERSION_TAG}` = '{version}'")
+            entry = registered[0] if registered else self._register(tracker, run.info, release)
             if entry is None:
                 lost.append(version)
                 continue
-            if not known:
+            if not registered:
                 added.append(version)
-            if entry.tags.get(_STATE) != release.state:
-                client.set_model_version_tag(name, entry.version, _STATE, release.state)
+            if entry.tags.get(_STATE_TAG) != release.state:
+                client.set_model_version_tag(name, entry.version, _STATE_TAG, release.state)
             numbers[release.state] = str(entry.version)
         self._set_aliases(client, numbers)
-        return Mirrored(run_id=run.info.run_id, rounds=rounds, releases=tuple(added), not_kept=tuple(lost))
+        return MirrorResult(run_id=run.info.run_id, rounds=rounds, releases=tuple(added), not_kept=tuple(lost))
 
     def _copy_rounds(self, tracker: _Tracker, run_id: str, *, after: int) -> int:
         page = self._connected(lambda fleet: fleet.ask(commands.ListRounds(limit=1))).rounds
@@ -232,7 +234,7 @@ class MLflowMirror:
             numbers = {key: value for key, value in to_table(row).items() if key not in ("opened", "closed")}
             # With the round's own time, a round that is logged again after a crash adds nothing.
             tracker.log_round(run_id, numbers | {"version": row.version or None}, at=row.closed)
-            tracker.client.set_tag(run_id, _ROUND, row.round)
+            tracker.client.set_tag(run_id, _ROUND_TAG, row.round)
         return len(new)
 
     def _register(self, tracker: _Tracker, run: Any, release: ReleaseRow) -> Any:
@@ -246,16 +248,16 @@ class MLflowMirror:
         directory = f"releases/{release.version}"
         tracker.log_model(run.run_id, Run(model=fetched.data, card=ModelCard.decode(fetched.card)), directory)
         # MLflow numbers its versions itself, so the fleet's number is a tag.
-        tags = {_VERSION: release.version, "fleetfed.sha256": details.sha256}
+        tags = {_VERSION_TAG: release.version, "fleetfed.sha256": details.sha256}
         score = {release.metric: release.score} if release.metric else {}
         return tracker.client.create_model_version(
-            self._name, f"{run.artifact_uri}/{directory}", run.run_id, tags=_flat(tags | score)
+            self._name, f"{run.artifact_uri}/{directory}", run.run_id, tags=_flatten(tags | score)
         )
 
     def _set_aliases(self, client: Any, numbers: Mapping[str, str]) -> None:
         """Point each alias at the registry's version of the release in that state, or remove it."""
         before = client.get_registered_model(self._name).aliases
-        for alias in _ALIASES:
+        for alias in _RELEASE_ALIASES:
             if alias in numbers and str(before.get(alias)) != numbers[alias]:
                 client.set_registered_model_alias(self._name, alias, numbers[alias])
             elif alias in before and alias not in numbers:

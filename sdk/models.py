@@ -8,8 +8,14 @@ from pathlib import Path
 from typing import Any, Literal
 
 from fleetfed.models import tflite_source
-from fleetfed.models.assembly.built import ON_DEVICE, ORIGIN_DROPPED, BuiltModel, InputRange, scaled_on_device
-from fleetfed.models.labels import given_names
+from fleetfed.models.assembly.built import (
+    ORIGIN_DROPPED_NOTE,
+    STANDARDIZE_ON_DEVICE,
+    BuiltModel,
+    InputRange,
+    scaled_on_device,
+)
+from fleetfed.models.labels import resolve_class_names
 from fleetfed.models.loader import SourceKind, load_model, source_kind
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.pytorch import is_module
@@ -93,20 +99,20 @@ def build(
         ConfigError: The model cannot be built. The message lists every reason.
     """
     options = {key: value for key, value in locals().items() if key not in ("model", "label_file")}
-    options["class_names"] = given_names(class_names, label_file)
+    options["class_names"] = resolve_class_names(class_names, label_file)
     if isinstance(standardize, str):
-        if standardize != ON_DEVICE:
-            raise ConfigError(f"`standardize` must be statistics or {ON_DEVICE!r}, not {standardize!r}")
+        if standardize != STANDARDIZE_ON_DEVICE:
+            raise ConfigError(f"`standardize` must be statistics or {STANDARDIZE_ON_DEVICE!r}, not {standardize!r}")
         options["standardize"] = None
         run = build(model, **options)
         if run.card.origin is not None:
-            warnings.warn(ORIGIN_DROPPED, stacklevel=2)
+            warnings.warn(ORIGIN_DROPPED_NOTE, stacklevel=2)
         return Run(model=run.model, card=scaled_on_device(BuiltModel(data=run.model, card=run.card)).card)
     options["clip"] = options.pop("gradient_clipping")
     if is_module(model):
         raise ConfigError("a PyTorch module needs examples that show its shapes. Use fleetfed.from_torch(module, x, y)")
     if isinstance(model, str | Path) and source_kind(model) is not SourceKind.KERAS:
-        options |= {"outputs": _texts(outputs), "train_classes": _texts(train_classes)}
+        options |= {"outputs": _as_strings(outputs), "train_classes": _as_strings(train_classes)}
         if frozen == "float32":
             del options["frozen"]
         del options["y"]
@@ -128,8 +134,8 @@ def build(
     return Run(model=built.data, card=built.card)
 
 
-def _texts(given: Sequence[str | int] | int) -> list[str]:
-    return [str(given)] if isinstance(given, str | int) else list(map(str, given))
+def _as_strings(values: Sequence[str | int] | int) -> list[str]:
+    return [str(values)] if isinstance(values, str | int) else list(map(str, values))
 
 
 def _load(source: str | Path, **arguments: Any) -> Run:

@@ -16,9 +16,9 @@ from fleetfed.shared.model.chance import is_near_chance
 from fleetfed.shared.model.detection_scores import match, measure_matches
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
-from fleetfed.shared.model.pixels import USUAL, ask_for_range
+from fleetfed.shared.model.pixels import COMMON_PIXEL_RANGES, ask_for_range
 from fleetfed.shared.model.scores import answers_of
-from fleetfed.shared.wire.metric import AP50
+from fleetfed.shared.wire.metric import AP50_KEY
 
 _MIN_PICTURES: Final = 10
 _MAX_PICTURES: Final = 100
@@ -43,9 +43,9 @@ class PixelTrial:
 
     def find_problem(self) -> str:
         """Return which usual range is clearly better than the model's, with the remedy; or an empty string."""
-        described = self._card.inputs[0]
-        own = described.pixel_rule
-        if own is None or len(self._examples) < _MIN_PICTURES:
+        model_input = self._card.inputs[0]
+        current = model_input.pixel_rule
+        if current is None or len(self._examples) < _MIN_PICTURES:
             return ""
         examples = self._examples[:: math.ceil(len(self._examples) / _MAX_PICTURES)]
         targets = np.concatenate([target for _, target in examples])
@@ -53,12 +53,13 @@ class PixelTrial:
         if weights is None:
             return ""
         scores = {
-            pixels: np.array([self._score(pixels.apply(x, described.shape), y) for x, y in examples])
-            for pixels in dict.fromkeys((own, *USUAL))
-            if pixels == own or (pixels.fits(described.shape) and not pixels.is_clipped_by(described.quantized_range))
+            pixels: np.array([self._score(pixels.apply(x, model_input.shape), y) for x, y in examples])
+            for pixels in dict.fromkeys((current, *COMMON_PIXEL_RANGES))
+            if pixels == current
+            or (pixels.fits(model_input.shape) and not pixels.is_clipped_by(model_input.quantized_range))
         }
         best = max(scores, key=lambda pixels: float(weights @ scores[pixels]))
-        gains = scores[best] - scores[own]
+        gains = scores[best] - scores[current]
         gain = weights @ gains
         standard_error = float(np.linalg.norm(weights * (gains - gain)))
         if gain <= max(_MIN_SCORE_GAIN, _MIN_STANDARD_ERRORS * standard_error):
@@ -68,8 +69,9 @@ class PixelTrial:
         metric = "mean AP50 per picture" if self._card.objects else "balanced accuracy"
         return (
             f"the pixel range of model {self._card.name} may be wrong. On {len(examples)} of your "
-            f"pictures, its {metric} is {weights @ scores[own]:.2f} with {own}, but {weights @ scores[best]:.2f} with "
-            f"{best} ({USUAL[best]}). {ask_for_range(described.shape)}. Start from the original file"
+            f"pictures, its {metric} is {weights @ scores[current]:.2f} with {current}, "
+            f"but {weights @ scores[best]:.2f} with "
+            f"{best} ({COMMON_PIXEL_RANGES[best]}). {ask_for_range(model_input.shape)}. Start from the original file"
         )
 
     def _weights(self, targets: Array) -> Array | None:
@@ -83,5 +85,5 @@ class PixelTrial:
     def _score(self, x: Array, y: Array) -> float:
         outputs = part_of(self._model.infer(x), self._card.output.name)
         if objects := self._card.objects:
-            return measure_matches(match(outputs, y, objects), objects).values.get(AP50, 0.0)
+            return measure_matches(match(outputs, y, objects), objects).values.get(AP50_KEY, 0.0)
         return float(answers_of(self._card.output, outputs)[0] == y[0])

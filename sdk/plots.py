@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.system import extras
 
-_MAX_LABELED: Final = 16
-"""Most classes for which the cells of a confusion matrix have room for their numbers."""
+_MAX_LABELED_CLASSES: Final = 16
+"""With more classes, the cells of a confusion matrix have no room for their numbers."""
 
 
 def new_figure() -> Any:
@@ -38,7 +38,7 @@ def draw_matrix(axes: Any, matrix: NDArray[Any], names: Sequence[str]) -> None:
     axes.set(xlabel="predicted class", ylabel="true class")
     axes.set_xticks(range(len(names)), names, rotation=45, ha="right")
     axes.set_yticks(range(len(names)), names)
-    if len(names) <= _MAX_LABELED:
+    if len(names) <= _MAX_LABELED_CLASSES:
         for (row, column), value in np.ndenumerate(matrix):
             text = f"{value:.2f}" if isinstance(value, float) else str(value)
             color = "white" if shares[row, column] > 0.5 else "black"
@@ -48,11 +48,11 @@ def draw_matrix(axes: Any, matrix: NDArray[Any], names: Sequence[str]) -> None:
 def draw_bars(axes: Any, rows: Mapping[str, Mapping[str, float | None]]) -> None:
     """Draw a group of bars for each row, with one bar for each of its metrics."""
     metrics = [name for name in next(iter(rows.values())) if name != "support"]
-    places = np.arange(len(rows))
+    positions = np.arange(len(rows))
     width = 0.8 / len(metrics)
     for index, metric in enumerate(metrics):
         heights = np.array([row[metric] for row in rows.values()], dtype=np.float64)
-        axes.bar(places - 0.4 + (index + 0.5) * width, heights, width, label=metric)
-    axes.set_xticks(places, list(rows), rotation=45, ha="right")
+        axes.bar(positions - 0.4 + (index + 0.5) * width, heights, width, label=metric)
+    axes.set_xticks(positions, list(rows), rotation=45, ha="right")
     axes.set_ylim(0, 1)
     axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1), ncols=len(metrics), frameon=False)

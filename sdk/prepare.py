@@ -32,7 +32,7 @@ def prepare_files(
     data: str,
     partitioning: datasets.PartitionConfig,
     reading: DataConfig | None,
-    say: Callable[[str], object],
+    on_progress: Callable[[str], object],
     *,
     may_standardize: bool = True,
     input_range: InputRange | None = None,
@@ -41,7 +41,7 @@ def prepare_files(
 ) -> tuple[BuiltModel, datasets.Partition]:
     """Return the model and the devices' examples for a command's MODEL and DATA.
 
-    ``hints`` are ``loss`` and ``objective``. ``say`` gets the lines for the user.
+    ``hints`` are ``loss`` and ``objective``. ``on_progress`` gets the lines for the user.
 
     Raises:
         ConfigError: The model cannot be loaded, or the data does not fit it.
@@ -58,20 +58,22 @@ def prepare_files(
     def rebuild(statistics: Statistics) -> BuiltModel:
         return standardize.build(source, keras_source.flags(**hints), statistics, targets())
 
-    datasets.require(data)
+    datasets.check_exists(data)
     kind = source_kind(source)
     if kind not in (SourceKind.BUILT_IN, SourceKind.FILE_WITH_CARD):
         hints["class_names"] = class_names
     if kind is SourceKind.ORDINARY_TFLITE:
         hints["input_range"] = input_range
-    model, partition = read_data(load_and_report(source, say, seed=partitioning.seed, targets=targets, **hints))
+    model, partition = read_data(load_and_report(source, on_progress, seed=partitioning.seed, targets=targets, **hints))
     if kind is not SourceKind.KERAS or not may_standardize:
         return model, partition
-    standardized = standardize.apply(model, partition.devices, rebuild, lambda problem: say(f"Warning: {problem}"))
+    standardized = standardize.apply(
+        model, partition.devices, rebuild, lambda problem: on_progress(f"Warning: {problem}")
+    )
     if standardized is not None:
         model, partition = read_data(standardized)
     if standardized is not None or model.card.scales_on_device:
-        say(standardize.describe(model.card))
+        on_progress(standardize.describe(model.card))
     return model, partition
 
 

@@ -33,16 +33,16 @@ from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.system.console import printable
 from fleetfed.shared.wire.metric import describe_detection_scores
 
-_MAX_SCORED: Final = 400
-_MAX_DETECTED: Final = 24
+_MAX_SCORED_EXAMPLES: Final = 400
+_MAX_DETECTOR_PICTURES: Final = 24
 """An object detector can take a second for each picture."""
-_MAX_DRAWN: Final = 6
-_MIN_JUDGED: Final = 10
-_MAX_LISTED: Final = 12
-_LUCK: Final = 0.03
-_LOW_RECALL: Final = 0.25
-_ONE_CLASS: Final = 0.9
-"""With such a share of one class in the data, a good model and a constant answer cannot be told apart."""
+_MAX_DRAWN_PICTURES: Final = 6
+_MIN_EXAMPLES_TO_JUDGE: Final = 10
+_MAX_LISTED_ITEMS: Final = 12
+_CHANCE_ACCURACY_MARGIN: Final = 0.03
+_LOW_RECALL_THRESHOLD: Final = 0.25
+_DOMINANT_CLASS_FRACTION: Final = 0.9
+"""If one class has this fraction of the data, a good model and a constant answer cannot be told apart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class Preview:
     Attributes:
         lines: the pixel range, the resizing, the classes and the first score, as sentences.
         warnings: what training on this data can damage.
-        accuracy: that of a trained head, from 0 to 1; None for other models.
+        accuracy: the accuracy of a trained head, from 0 to 1; None for other models.
         stop_reason: why training should not start, or an empty string.
         notes: what reading the data has skipped or found odd. Devices report that too.
         samples: a few pictures of an object detector, with their labels and detections.
@@ -74,7 +74,7 @@ class Preview:
 
 
 def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> Preview:
-    """Read each device's data as it does, one at a time, and score a trained head on about 400 of its examples.
+    """Read each device's data as the device would, and score a trained head on about 400 examples.
 
     The result is empty for a model that has neither pictures nor a trained head.
 
@@ -82,7 +82,7 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
         ConfigError: the data cannot be read or does not fit the model, or the model cannot be written back.
     """
     is_trained = has_trained_head(file, card)
-    takes_pictures = card.series is None and any(each.pixel_rule for each in card.inputs)
+    takes_pictures = card.series is None and any(model_input.pixel_rule for model_input in card.inputs)
     if not sources or not (is_trained or takes_pictures or tags_sound(card)):
         return Preview()
     notes: list[str] = []
@@ -107,32 +107,32 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
         classes = part_of(data.y, card.output.name)
         counts.update(classes.tolist())
         is_learned = classes < card.classes - card.added_classes
-        for index in rng.permutation(np.flatnonzero(is_learned))[: math.ceil(_MAX_SCORED / len(sources))]:
+        for index in rng.permutation(np.flatnonzero(is_learned))[: math.ceil(_MAX_SCORED_EXAMPLES / len(sources))]:
             x, y = data.batch(index[None])
             trial.add(data, index)
             labels.append(part_of(y, card.output.name)[0])
             answers.append(answers_of(card.output, part_of(model.infer(x), card.output.name))[0])
     present = [number for number in range(card.classes) if counts[number]]
     lines.append(f"The data has {len(present):,} of {card.classes:,} classes: {_list_classes(card, present)}.")
-    scored = _judge(card, np.array(labels), np.array(answers)) if labels else Preview()
+    scored = _preview_accuracy(card, np.array(labels), np.array(answers)) if labels else Preview()
     warnings = scored.warnings + _warn_of_forgetting(card, counts)
     return _with_trial(replace(scored, lines=lines + scored.lines, warnings=warnings, notes=notes), trial, card)
 
 
 def of_path(file: bytes, card: ModelCard, path: Path) -> Preview:
-    """Return and raise as `preview`, for one device's data or for a directory with that of each."""
+    """Run `preview` on one device's data, or on a directory with the data of each device."""
     card = datasets.name_columns(file, card, str(path), None)
-    sources = {name: DataSource(DataConfig(path=each)) for name, each in datasets.paths_of(path).items()}
-    seen = preview(file, card, sources)
-    return replace(seen, warnings=seen.warnings + list(map(printable, seen.notes[:_MAX_LISTED])))
+    sources = {name: DataSource(DataConfig(path=device_path)) for name, device_path in datasets.paths_of(path).items()}
+    result = preview(file, card, sources)
+    return replace(result, warnings=result.warnings + list(map(printable, result.notes[:_MAX_LISTED_ITEMS])))
 
 
 def without_data(inputs: Sequence[Input], card: ModelCard | None) -> Preview:
     """Return what a model with these inputs will do with pictures, and its classes if it has a card already."""
     lines = []
-    for each in inputs:
-        if each.pixel_rule is not None and len(each.shape) == 3:
-            lines += [describe_resizing(each), describe_pixels(each)]
+    for model_input in inputs:
+        if model_input.pixel_rule is not None and len(model_input.shape) == 3:
+            lines += [describe_resizing(model_input), describe_pixels(model_input)]
     return Preview(lines + (_describe_classes(card) if card else []))
 
 
@@ -150,7 +150,7 @@ def _preview_objects(
     pictures: list[Matches] = []
     samples: list[Sample] = []
     counts: Counter[int] = Counter()
-    per_device = math.ceil(_MAX_DETECTED / len(devices))
+    per_device = math.ceil(_MAX_DETECTOR_PICTURES / len(devices))
     for device, data in zip(devices, parts, strict=True):
         lines = lines or list(_describe_pictures(model.card, data))
         counts.update(labeled(np.concatenate(data.y))[:, 0].astype(int).tolist())
@@ -158,37 +158,39 @@ def _preview_objects(
         is_trained_box = np.isin(data.y[..., 0], objects.trained) & (data.y[..., 3] > 0)
         for index in order[is_trained_box[order].any(axis=1)][:per_device]:
             trial.add(data, index)
-        own = []
+        device_samples = []
         for index in order[:per_device]:
             x, y = data.batch(index[None])
             outputs = model.infer(x)
             pictures += match(outputs, y, objects)
-            own.append(Sample(x[0], labeled(y[0]), detect(outputs[0], objects, objects.threshold), device))
-        own.sort(key=lambda each: not len(each.labels))
-        samples = (samples + own[: math.ceil(_MAX_DRAWN / len(devices))])[:_MAX_DRAWN]
-    listed = (f"{printable(objects.name_of(each))} {count:,}" for each, count in counts.most_common(_MAX_LISTED))
+            device_samples.append(Sample(x[0], labeled(y[0]), detect(outputs[0], objects, objects.threshold), device))
+        device_samples.sort(key=lambda sample: not len(sample.labels))
+        samples = (samples + device_samples[: math.ceil(_MAX_DRAWN_PICTURES / len(devices))])[:_MAX_DRAWN_PICTURES]
+    listed = (
+        f"{printable(objects.name_of(label))} {count:,}" for label, count in counts.most_common(_MAX_LISTED_ITEMS)
+    )
     lines.append(f"Labeled boxes: {', '.join(listed) or 'none'}.")
     if scores := describe_detection_scores(measure_matches(pictures, objects).values):
         lines.append(f"Before training, on {len(pictures):,} of your pictures: {scores}. So few are only a hint.")
     warnings = [
-        f"the trained class {printable(objects.name_of(each))} has no label, so the model would unlearn it. Label "
+        f"the trained class {printable(objects.name_of(label))} has no label, so the model would unlearn it. Label "
         "pictures that show it, or check --train-class and the class numbers in the labels"
-        for each in objects.trained
-        if not counts[each]
+        for label in objects.trained
+        if not counts[label]
     ]
-    return _with_trial(Preview(lines, warnings[:_MAX_LISTED], samples=samples), trial, model.card)
+    return _with_trial(Preview(lines, warnings[:_MAX_LISTED_ITEMS], samples=samples), trial, model.card)
 
 
-def _with_trial(seen: Preview, trial: PixelTrial, card: ModelCard) -> Preview:
+def _with_trial(result: Preview, trial: PixelTrial, card: ModelCard) -> Preview:
     """Stop if another pixel range is clearly better than an inferred one. Only warn if the user has stated it."""
     problem = trial.find_problem()
     if not problem:
-        return seen
-    if seen.stop_reason:
-        return replace(seen, stop_reason=f"{seen.stop_reason}. In particular, {problem}")
+        return result
+    if result.stop_reason:
+        return replace(result, stop_reason=f"{result.stop_reason}. In particular, {problem}")
     if card.inputs[0].infers_pixels:
-        return replace(seen, stop_reason=problem)
-    return replace(seen, warnings=[*seen.warnings, problem])
+        return replace(result, stop_reason=problem)
+    return replace(result, warnings=[*result.warnings, problem])
 
 
 def _preview_sound(model: Model | OrdinaryModel, parts: Iterator[Dataset], devices: int) -> Preview:
@@ -199,12 +201,12 @@ def _preview_sound(model: Model | OrdinaryModel, parts: Iterator[Dataset], devic
     counts: Counter[int] = Counter()
     for data in parts:
         counts.update(np.nonzero(data.y)[-1].tolist())
-        for index in rng.permutation(len(data))[: math.ceil(_MAX_SCORED / devices)]:
+        for index in rng.permutation(len(data))[: math.ceil(_MAX_SCORED_EXAMPLES / devices)]:
             x, y = data.batch(index[None])
             hits += answers_of(card.output, model.infer(x))[y > 0].astype(bool).tolist()
     score = f"the model finds {sum(hits):,} of {len(hits):,} labels in your clips"
     warnings = _warn_of_forgetting(card, counts)
-    if len(hits) >= _MIN_JUDGED and np.mean(hits) < _LOW_RECALL:
+    if len(hits) >= _MIN_EXAMPLES_TO_JUDGE and np.mean(hits) < _LOW_RECALL_THRESHOLD:
         warnings.append(f"{score}. {likely_causes(card)}")
     return Preview([f"Before training, {score}."], warnings)
 
@@ -225,50 +227,53 @@ def _read(sources: Mapping[str, DataSource], card: ModelCard, notes: list[str]) 
 
 
 def _describe_pictures(card: ModelCard, data: Dataset) -> Iterator[str]:
-    for each in card.inputs:
-        if each.name in data.pixels:
-            yield describe_resizing(each)
-            yield describe_pixels(each)
+    for model_input in card.inputs:
+        if model_input.name in data.pixels:
+            yield describe_resizing(model_input)
+            yield describe_pixels(model_input)
 
 
 def _list_classes(card: ModelCard, numbers: Sequence[int]) -> str:
     shown = []
-    for number in numbers[:_MAX_LISTED]:
+    for number in numbers[:_MAX_LISTED_ITEMS]:
         name = printable(card.class_names[number].partition(", ")[0]) if card.class_names else ""
         shown.append(f"{name} = {number}" if name else str(number))
     more = len(numbers) - len(shown)
     return ", ".join(shown) + (f" and {more:,} more" if more else "")
 
 
-def _judge(card: ModelCard, labels: Array, answers: Array) -> Preview:
+def _preview_accuracy(card: ModelCard, labels: Array, answers: Array) -> Preview:
     accuracy = float(np.mean(labels == answers))
     chance = 1 / card.classes
     score = f"{accuracy:.1%} on {len(labels):,} of your examples, where guessing gives {chance:.1%}"
-    guessing = ""
-    if len(labels) >= _MIN_JUDGED and is_near_chance(accuracy, chance):
-        guessing = f"model {card.name} is trained, but scores near chance: {score}. {likely_causes(card)}"
-    elif len(labels) >= _MIN_JUDGED and _ignores_input(labels, answers):
+    stop_reason = ""
+    if len(labels) >= _MIN_EXAMPLES_TO_JUDGE and is_near_chance(accuracy, chance):
+        stop_reason = f"model {card.name} is trained, but scores near chance: {score}. {likely_causes(card)}"
+    elif len(labels) >= _MIN_EXAMPLES_TO_JUDGE and _ignores_input(labels, answers):
         shuffled = f"{accuracy:.1%} of its answers are right, and about as many would be in a shuffled order"
-        guessing = f"model {card.name} is trained, but scores near chance: {shuffled}. {likely_causes(card)}"
+        stop_reason = f"model {card.name} is trained, but scores near chance: {shuffled}. {likely_causes(card)}"
     lines = [f"Before training, the model scores {score}."]
-    return Preview(lines, _warn_of_swaps(card, labels, answers), accuracy=accuracy, stop_reason=guessing)
+    return Preview(lines, _warn_of_swaps(card, labels, answers), accuracy=accuracy, stop_reason=stop_reason)
 
 
 def _ignores_input(labels: Array, answers: Array) -> bool:
     """Return whether answers are right only by their frequency. A wrong pixel range tends to give a constant one."""
     classes, counts = np.unique(labels, return_counts=True)
-    shuffled = np.dot(counts / len(labels), [np.mean(answers == each) for each in classes])
-    return bool(counts.max() < _ONE_CLASS * len(labels) and np.mean(labels == answers) < shuffled + _LUCK)
+    shuffled = np.dot(counts / len(labels), [np.mean(answers == label) for label in classes])
+    return bool(
+        counts.max() < _DOMINANT_CLASS_FRACTION * len(labels)
+        and np.mean(labels == answers) < shuffled + _CHANCE_ACCURACY_MARGIN
+    )
 
 
 def _warn_of_swaps(card: ModelCard, labels: Array, answers: Array) -> list[str]:
-    usual = {}
+    usual_answer = {}
     for label in np.unique(labels).tolist():
-        given = answers[labels == label].tolist()
-        ((answer, count),) = Counter(given).most_common(1)
-        if answer != label and count > max(len(given), _MIN_JUDGED) / 2:
-            usual[label] = answer
-    swapped = [label for label, answer in usual.items() if usual.get(answer) == label]
+        label_answers = answers[labels == label].tolist()
+        ((answer, count),) = Counter(label_answers).most_common(1)
+        if answer != label and count > max(len(label_answers), _MIN_EXAMPLES_TO_JUDGE) / 2:
+            usual_answer[label] = answer
+    swapped = [label for label, answer in usual_answer.items() if usual_answer.get(answer) == label]
     if not swapped:
         return []
     return [

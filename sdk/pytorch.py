@@ -49,13 +49,13 @@ def from_torch(
     """
     if not is_module(module):
         raise ConfigError(f"expected a torch.nn.Module, got {type(module).__name__}")
-    known = [each for each in Task if each is not Task.NONE]
-    if objective and objective not in known:
-        raise ConfigError(f"there is no objective {objective!r}. Use one of: {', '.join(known)}")
+    objectives = [task for task in Task if task is not Task.NONE]
+    if objective and objective not in objectives:
+        raise ConfigError(f"there is no objective {objective!r}. Use one of: {', '.join(objectives)}")
     source = DataSource.of(x if y is None else (x, y), DataConfig(), name="from_torch")
     batch = batch_size_of(x) if batch is None else batch
-    chosen = Task(objective) if objective else None
-    return build(module, source, batch=batch, task=chosen, class_names=class_names, name=name, send_base=send_base)
+    chosen_task = Task(objective) if objective else None
+    return build(module, source, batch=batch, task=chosen_task, class_names=class_names, name=name, send_base=send_base)
 
 
 def batch_size_of(data: object) -> int:

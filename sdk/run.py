@@ -17,13 +17,13 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
 from fleetfed.models import tflite_source
-from fleetfed.models.export.keras_model import fill, for_raw_values
+from fleetfed.models.export.keras_model import for_raw_values, load_weights
 from fleetfed.sdk import plots
 from fleetfed.sdk.comparison.result import Comparison
 from fleetfed.sdk.data.normal import measure_normal
 from fleetfed.sdk.data.sources import Data, DataSource
 from fleetfed.sdk.scaffold import ControlVariates
-from fleetfed.shared.control.aborts import tally
+from fleetfed.shared.control.aborts import format_counts
 from fleetfed.shared.control.limits import past_warnings
 from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.data import inputs
@@ -35,21 +35,21 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import countable
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.measurement import Measurement
-from fleetfed.shared.model.series import ANOMALY_MARGIN
+from fleetfed.shared.model.series import DEFAULT_ANOMALY_MARGIN_FACTOR
 from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.system import extras
 from fleetfed.shared.system.output import format_size
-from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX
+from fleetfed.shared.wire.analytics import MAX_CONFUSION_MATRIX_CLASSES, MAX_COUNTED_CLASSES
 from fleetfed.shared.wire.metric import (
-    AGREEMENT,
-    AP50,
+    AGREEMENT_KEY,
+    AP50_KEY,
     BASELINE_WARNINGS,
-    COUNTED,
-    HOLDOUT_IN_PERCENT,
-    IN_PERCENT,
-    MONITOR,
-    NOISE,
-    UNCONFIRMED,
+    COUNTED_METRICS,
+    HOLDOUT_IN_PERCENT_KEY,
+    IN_PERCENT_KEY,
+    MONITOR_KEY,
+    NOISE_KEY,
+    UNCONFIRMED_KEY,
     Metric,
     Score,
     baseline_warnings,
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from fleetfed.sdk.comparison.experiment import Experiment
     from fleetfed.sdk.comparison.scoring import Evaluate
 
-COLUMNS: Final = (
+HISTORY_COLUMNS: Final = (
     "round",
     "version",
     "outcome",
@@ -85,24 +85,26 @@ COLUMNS: Final = (
     "seconds",
     "fleet_seconds",
 )
-"""The columns of the history. They are described in docs/how-to/python.md."""
-_OPTIONAL: Final = (
-    *(name for each in COUNTED for name in (each.value, each.of_holdout)),
-    AP50,
-    holdout_name(AP50),
-    AGREEMENT,
-    *(name for each in BASELINE_WARNINGS for name in (each.of_baseline, each.of_holdout_baseline)),
-    IN_PERCENT,
-    HOLDOUT_IN_PERCENT,
-    NOISE,
-    UNCONFIRMED,
-    MONITOR,
+"""They are described in docs/how-to/python.md."""
+_OPTIONAL_COLUMNS: Final = (
+    *(name for metric in COUNTED_METRICS for name in (metric.value, metric.of_holdout)),
+    AP50_KEY,
+    holdout_name(AP50_KEY),
+    AGREEMENT_KEY,
+    *(name for metric in BASELINE_WARNINGS for name in (metric.of_baseline, metric.of_holdout_baseline)),
+    IN_PERCENT_KEY,
+    HOLDOUT_IN_PERCENT_KEY,
+    NOISE_KEY,
+    UNCONFIRMED_KEY,
+    MONITOR_KEY,
 )
 
 
-def make_row(known: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a row with all `COLUMNS`, None where nothing is known, and those of the metrics that were asked for."""
-    return {name: known.get(name) for name in COLUMNS} | {name: known[name] for name in _OPTIONAL if name in known}
+def make_row(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a row with all `HISTORY_COLUMNS` (None if unknown) and the columns of the requested metrics."""
+    return {name: values.get(name) for name in HISTORY_COLUMNS} | {
+        name: values[name] for name in _OPTIONAL_COLUMNS if name in values
+    }
 
 
 def progress_line(row: Mapping[str, Any]) -> str:
@@ -110,18 +112,20 @@ def progress_line(row: Mapping[str, Any]) -> str:
     if row["reason"]:
         return f"round {row['round']:>3}  {row['outcome']}: {row['reason']}"
     score = Score.of(row)
-    others = (Score.of(row, each) for each in COUNTED if not score or each is not score.metric)
-    measured = "".join(f"{'held-out ' * each.held_out}{each.metric} {each}  " for each in (score, *others) if each)
-    for name, title in ((AP50, AP50), (holdout_name(AP50), f"held-out {AP50}")):
+    other_scores = (Score.of(row, metric) for metric in COUNTED_METRICS if not score or metric is not score.metric)
+    measured = "".join(
+        f"{'held-out ' * entry.held_out}{entry.metric} {entry}  " for entry in (score, *other_scores) if entry
+    )
+    for name, title in ((AP50_KEY, AP50_KEY), (holdout_name(AP50_KEY), f"held-out {AP50_KEY}")):
         if name in row:
             measured += f"{title} {row[name]:.4f}  "
-    if AGREEMENT in row:
-        measured += f"{AGREEMENT} {row[AGREEMENT]:.2f}  "
+    if AGREEMENT_KEY in row:
+        measured += f"{AGREEMENT_KEY} {row[AGREEMENT_KEY]:.2f}  "
     traffic = f"up {format_size(row['bytes_up']):>8}  down {format_size(row['bytes_down']):>8}"
     epsilon = f"  epsilon {row['epsilon']:.3g}" if row["epsilon"] else ""
     if spent := row.get("epsilon_spent"):
         epsilon = f"  no epsilon for the model (DP rounds spent {spent:.3g})"
-    missing = f"  without: {tally(row['missing'])}" if row["missing"] else ""
+    missing = f"  without: {format_counts(row['missing'])}" if row["missing"] else ""
     devices = f"{row['contributors']} devices"
     return f"round {row['round']:>3}  {measured}{devices}  {traffic}  {row['seconds']:.2f} s{epsilon}{missing}"
 
@@ -136,7 +140,7 @@ class Run:
         model: The contents of the model file.
         card: The model card.
         module: The PyTorch module that the run started from, if any. It keeps its own weights; see `to_torch`.
-        history: One row per round. Each row is a dictionary with the keys in `COLUMNS`, and with those of the
+        history: One row per round. Each row is a dictionary with the keys in `HISTORY_COLUMNS`, and with those of the
             setting ``metrics``.
         metrics: The last round's metrics on the validation set, on the devices' held-out examples and for each site.
         best_model, best_rounds: The model file of `best`, and the number of rows in its history.
@@ -177,7 +181,7 @@ class Run:
 
         There is also a warning if the model does not beat its trivial baseline in the end.
         """
-        rows = self.history[self.experiment.earlier if self.experiment else 0 :]
+        rows = self.history[self.experiment.earlier_rows if self.experiment else 0 :]
         limits = past_warnings([row["limits"] or () for row in rows if row["version"]])
         return limits + baseline_warnings({row["version"] or 0: row for row in self.history})
 
@@ -260,16 +264,22 @@ class Run:
         if hasattr(x, "columns") and self.card.inputs[0].columns:
             x = x[list(self.card.inputs[0].columns)]
         parts = {name: np.asarray(part) for name, part in (x if isinstance(x, Mapping) else {"x": x}).items()}
-        taken = inputs.fit(parts, self.card.inputs, scale=0.0, where="predict")
-        count = min(len(each.x) for each in taken.values())
-        data = Dataset.of_inputs(taken, np.empty((count, 0)))
+        fitted = inputs.fit(parts, self.card.inputs, scale=0.0, where="predict")
+        count = min(len(part.x) for part in fitted.values())
+        data = Dataset.of_inputs(fitted, np.empty((count, 0)))
         if normal is not None:
             data.use_statistics([(count, measure_normal(normal, self.card, machine))])
         with Model(self.model, self.card, module=self.module) as model:
             return model.infer(data.batch(np.arange(count))[0])
 
     def anomaly(
-        self, x: Any, *, normal: Data, margin: float = ANOMALY_MARGIN, holdout: float = 0.2, machine: str = ""
+        self,
+        x: Any,
+        *,
+        normal: Data,
+        margin: float = DEFAULT_ANOMALY_MARGIN_FACTOR,
+        holdout: float = 0.2,
+        machine: str = "",
     ) -> Anomaly:
         """Return what `CurrentModel.anomaly` returns on a device that has this model.
 
@@ -315,7 +325,7 @@ class Run:
         Raises:
             ConfigError: As `evaluate`, or there are no metrics per class.
         """
-        return self._classes(x, y).by_class(self.card.scored_class_names)
+        return self._class_measurement(x, y).by_class(self.card.scored_class_names)
 
     def confusion_matrix(self, x: Any = None, y: Any = None) -> NDArray[Any]:
         """Return the confusion matrix, of shape (classes, classes), with a row for each true class.
@@ -330,23 +340,26 @@ class Run:
         """
         if self.card.objects:
             raise ConfigError("an object detector has no confusion matrix. Use class_metrics()")
-        found = self._classes(x, y)
-        if not found.matrix:
+        measurement = self._class_measurement(x, y)
+        if not measurement.matrix:
             raise ConfigError(
-                f"a confusion matrix needs one label per target and at most {MAX_MATRIX} classes. Use class_metrics()"
+                f"a confusion matrix needs one label per target and at most {MAX_CONFUSION_MATRIX_CLASSES} "
+                "classes. Use class_metrics()"
             )
-        return np.array(found.matrix, dtype=np.float64 if found.noise else np.int64)
+        return np.array(measurement.matrix, dtype=np.float64 if measurement.noise else np.int64)
 
-    def _classes(self, x: Any, y: Any) -> Measurement:
-        found = self.metrics.main if x is None else self._measure(x, y)
-        if found is not None and found.per_class:
-            return found
+    def _class_measurement(self, x: Any, y: Any) -> Measurement:
+        measurement = self.metrics.main if x is None else self._measure(x, y)
+        if measurement is not None and measurement.per_class:
+            return measurement
         if self.card.objects:
             raise ConfigError(
                 "an object detector has metrics per class only on a validation set. Pass labeled pictures"
             )
         if Metric.RECALL not in countable(self.card.output):
-            raise ConfigError(f"model {self.card.name} has no metrics per class. They need 1 to {MAX_COUNTED} classes")
+            raise ConfigError(
+                f"model {self.card.name} has no metrics per class. They need 1 to {MAX_COUNTED_CLASSES} classes"
+            )
         raise ConfigError("no predictions were counted. Pass examples and labels, or train with metrics=['recall']")
 
     def _measure(self, x: Any, y: Any) -> Measurement:
@@ -404,7 +417,7 @@ class Run:
         Raises:
             ConfigError: The Keras model does not match the trained model.
         """
-        fill(model, self.model, self.card)
+        load_weights(model, self.model, self.card)
         return for_raw_values(model, self.card)
 
     def to_torch(self, module: Any) -> Any:
@@ -431,7 +444,7 @@ class Run:
         from fleetfed.shared.model.torch_state import check_base, read_state
 
         base = {} if self.module is None else check_base(self.module, self.card)
-        return {name: each.detach() for name, each in base.items()} | read_state(self.model)
+        return {name: tensor.detach() for name, tensor in base.items()} | read_state(self.model)
 
     def _require_torch(self) -> None:
         if self.card.signatures:
@@ -462,8 +475,8 @@ class Run:
         extras.require("notebook", "pandas", purpose="to_pandas()")
         import pandas
 
-        optional = [name for name in _OPTIONAL if any(name in row for row in self.history)]
-        return pandas.DataFrame(self.history, columns=[*COLUMNS, *optional]).set_index("round")
+        optional = [name for name in _OPTIONAL_COLUMNS if any(name in row for row in self.history)]
+        return pandas.DataFrame(self.history, columns=[*HISTORY_COLUMNS, *optional]).set_index("round")
 
     def plot(self, axes: Any = None, *, label: str = "", metric: str = "") -> Any:
         """Plot a metric, by default ``monitor``, against cumulative traffic, and return the Matplotlib axes.
@@ -477,13 +490,13 @@ class Run:
             raise ConfigError(f"there is no metric named {metric}. Use one of: {', '.join(Metric)}")
         scores = Score.series(self.history, Metric(metric) if metric else None)
         megabytes = accumulate((row["bytes_up"] + row["bytes_down"]) / 1e6 for row in self.history)
-        points = [(at, score) for at, score in zip(megabytes, scores, strict=True) if score]
+        points = [(traffic, score) for traffic, score in zip(megabytes, scores, strict=True) if score]
         if metric and not points:
             raise ConfigError(f"no round has measured {metric}. Train with metrics=[{metric!r}]")
         if not points:
             raise ConfigError("no round has been evaluated. Pass a validation set, or set `holdout` to a value above 0")
         axes = axes or plots.new_axes()
-        axes.plot([at for at, _ in points], [score.value for _, score in points], marker=".", label=label)
+        axes.plot([traffic for traffic, _ in points], [score.value for _, score in points], marker=".", label=label)
         axes.set(xlabel="MB of updates and patches", ylabel=str(points[-1][1].metric))
         if label:
             axes.legend()
@@ -493,7 +506,7 @@ class Run:
         """Plot the result of `confusion_matrix`, and return the Matplotlib axes."""
         matrix = self.confusion_matrix(x, y)
         axes = axes or plots.new_axes()
-        plots.draw_matrix(axes, matrix, self.card.class_names or [str(each) for each in range(len(matrix))])
+        plots.draw_matrix(axes, matrix, self.card.class_names or [str(number) for number in range(len(matrix))])
         return axes
 
     def plot_class_metrics(self, x: Any = None, y: Any = None, *, axes: Any = None) -> Any:

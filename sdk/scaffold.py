@@ -46,7 +46,7 @@ class ControlVariates:
         return ControlVariates(np.asarray(self.fleet + change / devices, dtype=np.float32), {**self.devices, **new})
 
 
-def own_variate(task: TrainingTask, trained: Trained) -> Floats | None:
+def device_variate(task: TrainingTask, trained: Trained) -> Floats | None:
     """Return a device's new variate, the mean of its gradients in this training; None without a correction."""
     if task.correction is None:
         return None
@@ -57,7 +57,7 @@ def check_scaffold(config: RoundConfig, card: ModelCard) -> None:
     """Check that SCAFFOLD is compatible with the settings.
 
     Raises:
-        ConfigError: it is not.
+        ConfigError: SCAFFOLD is not compatible with them.
     """
     training = config.training.for_round(1, card.optimizer)
     if training.optimizer is not Optimizer.SGD or training.momentum:

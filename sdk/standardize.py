@@ -28,9 +28,9 @@ from fleetfed.shared.wire.metric import Metric
 
 _log = logging.getLogger(__name__)
 
-_SMALL: Final = 0.01
-_LARGE: Final = 5.0
-"""Between these two, the largest root mean square of a feature needs no standardization."""
+_MIN_FEATURE_RMS: Final = 0.01
+_MAX_FEATURE_RMS: Final = 5.0
+"""Data needs no standardization if its largest root mean square of a feature is between these limits."""
 
 
 def apply(
@@ -42,7 +42,7 @@ def apply(
     """Return the standardized form of a Keras model, or None if it needs none. ``warn`` gets the reason if it fails."""
     if model.card.scales_on_device:
         return None
-    moments = needed(model.card, devices, model.data)
+    moments = required_statistics(model.card, devices, model.data)
     if moments is None:
         return None
     try:
@@ -54,7 +54,7 @@ def apply(
         return None
 
 
-def needed(card: ModelCard, devices: Sequence[Examples], file: bytes = b"") -> Statistics | None:
+def required_statistics(card: ModelCard, devices: Sequence[Examples], file: bytes = b"") -> Statistics | None:
     """Return the devices' federated statistics if the model needs standardization, else None.
 
     The moments of the input or the targets are empty if these need none. If the model's ``file`` has already learned
@@ -62,31 +62,33 @@ def needed(card: ModelCard, devices: Sequence[Examples], file: bytes = b"") -> S
     """
     if file and card.is_detector and not is_untrained(file, card):
         return None
-    nothing = np.empty(0)
-    inputs = None if file and has_trained_layers(file, card) else _of_inputs(card, devices)
-    targets = _of_targets(card, devices)
+    no_moments = np.empty(0)
+    inputs = None if file and has_trained_layers(file, card) else _input_statistics(card, devices)
+    targets = _target_statistics(card, devices)
     if targets is None:
         return inputs
     if inputs is not None:
         return replace(inputs, target_mean=targets.mean, target_variance=targets.variance)
     if not _is_far_from_one(targets) or (file and _has_learned(file, card, devices[0])):
         return None
-    return replace(targets, mean=nothing, variance=nothing, target_mean=targets.mean, target_variance=targets.variance)
+    return replace(
+        targets, mean=no_moments, variance=no_moments, target_mean=targets.mean, target_variance=targets.variance
+    )
 
 
-def _of_inputs(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
-    unscaled = [(each.dtype, each.scaling) for each in card.inputs] == [(FLOAT32, Scaling.NONE)]
+def _input_statistics(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
+    unscaled = [(spec.dtype, spec.scaling) for spec in card.inputs] == [(FLOAT32, Scaling.NONE)]
     if not (unscaled or card.output.forecasts) or devices[0].x.dtype == np.uint8:
         return None
-    found = _statistics([each.x for each in devices])
-    return found if found and (card.output.forecasts or _is_far_from_one(found)) else None
+    moments = _statistics([device.x for device in devices])
+    return moments if moments and (card.output.forecasts or _is_far_from_one(moments)) else None
 
 
-def _of_targets(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
+def _target_statistics(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
     """Return the statistics of a regression's targets, with each of their values as a feature."""
     if not has_baseline(card) or card.output.forecasts or len(card.outputs) > 1:
         return None
-    return _statistics([each.y.reshape(len(each), -1).astype(np.float32) for each in devices])
+    return _statistics([device.y.reshape(len(device), -1).astype(np.float32) for device in devices])
 
 
 def _statistics(arrays: Sequence[Array]) -> Statistics | None:
@@ -97,9 +99,9 @@ def _statistics(arrays: Sequence[Array]) -> Statistics | None:
         return None
 
 
-def _is_far_from_one(found: Statistics) -> bool:
-    largest = float(np.hypot(found.mean, found.std).max())
-    return largest > _LARGE or 0 < largest < _SMALL
+def _is_far_from_one(moments: Statistics) -> bool:
+    largest = float(np.hypot(moments.mean, moments.std).max())
+    return largest > _MAX_FEATURE_RMS or 0 < largest < _MIN_FEATURE_RMS
 
 
 def _has_learned(file: bytes, card: ModelCard, examples: Examples) -> bool:
@@ -109,24 +111,24 @@ def _has_learned(file: bytes, card: ModelCard, examples: Examples) -> bool:
 
 
 def describe(card: ModelCard) -> str:
-    """Say what a model from `build` does with the statistics."""
+    """Return a sentence that explains how a model from `build` uses the statistics."""
     if card.scales_on_device:
         return "Each device standardizes the inputs with its own statistics"
     if card.output.forecasts:
         return "The model predicts the change from the last row, scaled with the devices' statistics"
     if card.inputs[0].std:
-        what = "inputs"
+        subject = "inputs"
         targets = " and the targets" if card.output.std else ""
     else:
-        what = "targets"
+        subject = "targets"
         targets = ""
-    return f"The {what} are far from 1, so the model now standardizes them{targets} with the devices' statistics"
+    return f"The {subject} are far from 1, so the model now standardizes them{targets} with the devices' statistics"
 
 
-def build(source: str, options: Sequence[str], found: Statistics, y: object = None) -> BuiltModel:
+def build(source: str, options: Sequence[str], moments: Statistics, y: object = None) -> BuiltModel:
     """Build like `keras_source.build`, with an input and targets that are standardized with these statistics."""
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
         names = ("mean", "variance", "target_mean", "target_variance")
-        json.dump({name: getattr(found, name).tolist() for name in names}, file)
+        json.dump({name: getattr(moments, name).tolist() for name in names}, file)
         file.flush()
         return keras_source.build(source, *options, f"--standardize={file.name}", y=y)

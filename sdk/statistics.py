@@ -26,12 +26,12 @@ from fleetfed.shared.wire.analytics import MAX_BINS, MAX_FEATURES, StatisticsQue
 Ask = Callable[[StatisticsQuery], tuple[int, Sequence[int]]]
 """Sends a query to the devices. Returns the number of devices that answered, and the sum of their words."""
 
-BINS: Final = 16
-_SPAN: Final = 4.0
-"""Standard deviations that a histogram covers on each side of the mean."""
+DEFAULT_HISTOGRAM_BINS: Final = 16
+_HISTOGRAM_STANDARD_DEVIATIONS: Final = 4.0
+"""A histogram covers this range on each side of the mean."""
 
 
-def statistics(data: FleetData, *, bins: int = BINS, class_names: Sequence[str] = ()) -> Statistics:
+def statistics(data: FleetData, *, bins: int = DEFAULT_HISTOGRAM_BINS, class_names: Sequence[str] = ()) -> Statistics:
     """Compute the statistics that `Fleet.statistics` would return for devices with this data.
 
     Args:
@@ -43,7 +43,7 @@ def statistics(data: FleetData, *, bins: int = BINS, class_names: Sequence[str] 
     Raises:
         ConfigError: The data cannot be read, or the devices disagree about the number of features.
     """
-    sources = [DataSource.of(each, DataConfig(), name=name) for name, each in by_device(data).items()]
+    sources = [DataSource.of(device_data, DataConfig(), name=name) for name, device_data in by_device(data).items()]
     return of_sources(sources, bins=bins, class_names=class_names)
 
 
@@ -51,11 +51,11 @@ def of_sources(sources: Sequence[DataSource], *, bins: int = 0, class_names: Seq
     """Return the `statistics` of local data. Only one device's examples are in memory at a time."""
 
     def ask(query: StatisticsQuery) -> tuple[int, Sequence[int]]:
-        loaded = (dataset.load(replace(each.config, allow_missing=True), arrays=each.arrays) for each in sources)
+        loaded = (dataset.load(replace(source.config, allow_missing=True), arrays=source.arrays) for source in sources)
         count = 0
         total = np.zeros(statistics_words(query), dtype=np.int64)
-        for each in loaded:
-            if words := encode_statistics(query, each):
+        for examples in loaded:
+            if words := encode_statistics(query, examples):
                 count += 1
                 total += words
         return count, total.tolist()
@@ -80,36 +80,38 @@ def collect(ask: Ask, *, bins: int, class_names: Sequence[str]) -> Statistics:
             "counted along the last axis, so store signals and images with their channels last"
         )
     query = replace(query, features=max(features, 1))
-    found = _answer(ask, query, count)
-    values, uneven = divmod(int(found.class_counts.sum()) + found.other_labels, max(found.examples, 1))
-    has_targets = 0 < values <= MAX_FEATURES and not uneven and not class_names
-    if has_targets and found.other_labels:
+    stats = _run_query(ask, query, count)
+    values, remainder = divmod(int(stats.class_counts.sum()) + stats.other_labels, max(stats.examples, 1))
+    has_targets = 0 < values <= MAX_FEATURES and not remainder and not class_names
+    if has_targets and stats.other_labels:
         query = replace(query, targets=values)
     if bins:
         # The bins of a constant feature need a width too.
-        reach = _SPAN * np.where(found.variance > 0, found.std, np.maximum(np.abs(found.mean), 1.0))
-        low, high = (tuple(each.tolist()) for each in (found.mean - reach, found.mean + reach))
+        half_width = _HISTOGRAM_STANDARD_DEVIATIONS * np.where(
+            stats.variance > 0, stats.std, np.maximum(np.abs(stats.mean), 1.0)
+        )
+        low, high = (tuple(bound.tolist()) for bound in (stats.mean - half_width, stats.mean + half_width))
         query = replace(query, bins=bins, low=low, high=high)
     if query.bins or query.targets:
-        found = _answer(ask, query, count)
-    return _with_label_moments(found, values) if has_targets and not query.targets else found
+        stats = _run_query(ask, query, count)
+    return _with_label_moments(stats, values) if has_targets and not query.targets else stats
 
 
-def _with_label_moments(found: Statistics, values: int) -> Statistics:
+def _with_label_moments(stats: Statistics, values: int) -> Statistics:
     """Add the common moments of targets that are small integers. These look like classes, so they were counted."""
-    labels = np.arange(len(found.class_counts))
-    mean = found.class_shares @ labels
-    variance = found.class_shares @ np.square(labels - mean)
-    return replace(found, target_mean=np.full(values, mean), target_variance=np.full(values, variance))
+    labels = np.arange(len(stats.class_counts))
+    mean = stats.class_shares @ labels
+    variance = stats.class_shares @ np.square(labels - mean)
+    return replace(stats, target_mean=np.full(values, mean), target_variance=np.full(values, variance))
 
 
-def _answer(ask: Ask, query: StatisticsQuery, count: int) -> Statistics:
+def _run_query(ask: Ask, query: StatisticsQuery, count: int) -> Statistics:
     """Return the answer to a query with features, which some of the ``count`` devices may decline."""
     answered, words = ask(query)
-    found = decode_statistics(query, words, count=max(count, answered))
-    if found.devices <= found.left_out:
+    stats = decode_statistics(query, words, count=max(count, answered))
+    if stats.devices <= stats.left_out:
         raise ConfigError(
             f"no majority of the {count} devices has the same number of features. Give all devices the same columns, "
             "or select devices of one kind by their labels"
         )
-    return found
+    return stats

@@ -1,4 +1,4 @@
-"""Parse ``KEY=VALUE``, as ``--set``, ``--label`` and policy changes take it."""
+"""Parse ``KEY=VALUE`` arguments, as used by ``--set``, ``--label`` and policy changes."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ def parse_labels(texts: Iterable[str]) -> dict[str, str]:
 
 
 def overrides_of(table: Mapping[str, Any], base: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
-    """Return the text of each value that differs from ``base``, by its key, as `add_assignment` takes them."""
-    found: dict[str, str] = {}
+    """Return the text of each value that differs from ``base``, by dotted key, for `add_assignment`."""
+    overrides: dict[str, str] = {}
     for name, value in table.items():
         if value is None or value == base.get(name):
             continue
         if isinstance(value, dict) and value:
             # Labels are replaced together, so the unchanged ones are needed too.
-            inner = {} if name == "labels" else base.get(name) or {}
-            found |= overrides_of(value, inner, f"{prefix}{name}.")
+            inner_base = {} if name == "labels" else base.get(name) or {}
+            overrides |= overrides_of(value, inner_base, f"{prefix}{name}.")
         else:
-            found[prefix + name] = value if isinstance(value, str) else json.dumps(value)
-    return found
+            overrides[prefix + name] = value if isinstance(value, str) else json.dumps(value)
+    return overrides
 
 
 def add_assignment(table: dict[str, Any], text: str) -> None:
@@ -56,18 +56,18 @@ def add_assignment(table: dict[str, Any], text: str) -> None:
     Raises:
         ConfigError: The text has another form, or treats an earlier value as a table.
     """
-    key, given = split_assignment(text)
+    key, value_text = split_assignment(text)
     *parents, name = key.split(".")
-    value = parse_value(given)
+    value = parse_value(value_text)
     if parents[-1:] == ["labels"] and not isinstance(value, str):
         # A label is text, even if it looks like a number.
-        value = given
+        value = value_text
     for parent in parents:
         table = table.setdefault(parent, {})
         if not isinstance(table, dict):
             raise ConfigError(f"{text}: {parent} is a value, not a table")
     # A whole table must not discard what other options have set in it, such as a minimum cohort.
-    before = table.get(name)
-    if isinstance(before, dict) and isinstance(value, dict):
-        value = before | value
+    previous = table.get(name)
+    if isinstance(previous, dict) and isinstance(value, dict):
+        value = previous | value
     table[name] = value

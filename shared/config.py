@@ -66,8 +66,8 @@ def build(cls: type[T], table: dict[str, Any], *, where: str, base: Path = Path(
     try:
         return schema.build(cls, table, directory=base)
     except UnknownKeyError as error:
-        if places := _nearest_places(cls, error.path):
-            error.text = f"no such setting here; use {' or '.join(places)}"
+        if locations := _nearest_locations(cls, error.path):
+            error.text = f"no such setting here; use {' or '.join(locations)}"
         raise ConfigError(f"{where}: {error}") from error
     except SchemaError as error:
         raise ConfigError(f"{where}: {error}") from error
@@ -87,60 +87,62 @@ def merge(
         changes: the values that take precedence.
         keep_entries: whether maps, such as labels and tasks, are also merged key by key.
     """
-    given = {**base, **changes}
+    combined = {**base, **changes}
     kinds = _kinds(hint)
-    named = (kind for kind in kinds if (tag := schema.tag_of(kind)) and given.get(tag[0]) == tag[1])
-    settings = _settings(next(named, kinds[0]))
+    matching_kinds = (kind for kind in kinds if (tag := schema.tag_of(kind)) and combined.get(tag[0]) == tag[1])
+    settings = _settings(next(matching_kinds, kinds[0]))
     merged = {name: value for name, value in base.items() if name in settings}
     for name, value in changes.items():
         merged[name] = _merge_value(settings.get(name), base.get(name), value, keep_entries)
     return merged
 
 
-def _merge_value(hint: Any, before: Any, value: Any, keep_entries: bool) -> Any:
+def _merge_value(hint: Any, base_value: Any, value: Any, keep_entries: bool) -> Any:
     if not isinstance(value, dict):
         return value
-    if not isinstance(before, Mapping):
-        before = {}
+    if not isinstance(base_value, Mapping):
+        base_value = {}
     if _kinds(hint):
-        return merge(hint, before, value, keep_entries=keep_entries)
+        return merge(hint, base_value, value, keep_entries=keep_entries)
     if not keep_entries:
         return value
-    entry = typing.get_args(hint)[1] if typing.get_origin(hint) in (dict, Mapping) else None
-    entries = dict(before)
+    entry_hint = typing.get_args(hint)[1] if typing.get_origin(hint) in (dict, Mapping) else None
+    entries = dict(base_value)
     for name, item in value.items():
-        entries[name] = _merge_value(entry, before.get(name), item, keep_entries)
+        entries[name] = _merge_value(entry_hint, base_value.get(name), item, keep_entries)
     return entries
 
 
 def _kinds(hint: Any) -> list[Any]:
     """Return the dataclasses that a value with this annotation can be."""
     options = typing.get_args(hint) if typing.get_origin(hint) in (types.UnionType, typing.Union) else (hint,)
-    return [each for each in options if dataclasses.is_dataclass(each)]
+    return [option for option in options if dataclasses.is_dataclass(option)]
 
 
 def _settings(cls: Any) -> dict[str, Any]:
     """Return the annotation of each field that a table may set."""
     hints = typing.get_type_hints(cls)
-    return {each.name: hints[each.name] for each in dataclasses.fields(cls) if each.metadata != schema.INTERNAL}
+    return {
+        field.name: hints[field.name] for field in dataclasses.fields(cls) if field.metadata != schema.INTERNAL_METADATA
+    }
 
 
-def _nearest_places(hint: Any, path: list[str], prefix: str = "") -> list[str]:
-    """Return where the key at the end of ``path`` is valid, within the innermost table on the path that has a place."""
-    name, *rest = path
+def _nearest_locations(hint: Any, path: list[str], prefix: str = "") -> list[str]:
+    """Return where the last key of ``path`` would be valid, in the innermost table on the path that has it."""
+    name, *subpath = path
     is_map = typing.get_origin(hint) is dict
-    for inner in typing.get_args(hint)[1:] if is_map else [_settings(kind).get(name) for kind in _kinds(hint)]:
-        if rest and (found := _nearest_places(inner, rest, f"{prefix}{name}.")):
-            return found
-    return list(dict.fromkeys(_places(hint, path[-1], prefix)))
+    for inner_hint in typing.get_args(hint)[1:] if is_map else [_settings(kind).get(name) for kind in _kinds(hint)]:
+        if subpath and (locations := _nearest_locations(inner_hint, subpath, f"{prefix}{name}.")):
+            return locations
+    return list(dict.fromkeys(_locations(hint, path[-1], prefix)))
 
 
-def _places(hint: Any, key: str, prefix: str) -> Iterator[str]:
+def _locations(hint: Any, key: str, prefix: str) -> Iterator[str]:
     """Yield the full name of each setting called ``key``, with the tag that it needs if only some kinds have it."""
     kinds = {kind: _settings(kind) for kind in _kinds(hint)}
     for kind, settings in kinds.items():
         if key in settings:
-            tag = None if all(key in each for each in kinds.values()) else schema.tag_of(kind)
+            tag = None if all(key in kind_settings for kind_settings in kinds.values()) else schema.tag_of(kind)
             yield prefix + key + (f" with {tag[0]} = '{tag[1]}'" if tag else "")
-        for name, inner in settings.items():
-            yield from _places(inner, key, f"{prefix}{name}.")
+        for name, inner_hint in settings.items():
+            yield from _locations(inner_hint, key, f"{prefix}{name}.")

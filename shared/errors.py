@@ -137,11 +137,11 @@ class DataProblem(StrEnum):
     """The problem with local data. The label may leave the device; the message with the details stays there."""
 
     MISSING = "data_missing"
-    """There is no file, it is empty, or it may not be read."""
+    """The file is missing or empty, or permission to read it is denied."""
     UNREADABLE = "data_unreadable"
-    """The file is corrupt, or not in a form that can be read without doubt."""
+    """The file is corrupt, or its format is ambiguous."""
     UNFIT = "data_unfit"
-    """The examples do not fit the model: another shape, another scale, labels that it does not know."""
+    """The examples do not fit the model: the shape or scale differs, or a label is unknown."""
     OTHER_BASE = "other_base"
     """The frozen weights that the device loads itself are not those that the model was built on."""
     NO_RUNTIME = "no_runtime"
@@ -177,7 +177,7 @@ class DataError(ConfigError):
         super().__init__(message)
 
     def __reduce__(self) -> tuple[type[DataError], tuple[DataProblem, str]]:
-        """Support pickling, by which the error leaves a child process."""
+        """Support pickling, so that a child process can pass the error to its parent."""
         return type(self), (self.problem, str(self))
 
 
@@ -211,7 +211,7 @@ class RemoteProtocolError(FleetFedError):
     """Bytes from a peer break a rule.
 
     Attributes:
-        reason: the stable label to count and, where a receipt is due, to send back.
+        reason: the stable label, which is counted and sent back in any receipt.
         detail: what exactly was wrong, for the local log only.
     """
 
@@ -237,7 +237,7 @@ class TooOldError(RemoteProtocolError):
         super().__init__(RejectReason.UNKNOWN_VERSION, detail)
 
     def __reduce__(self) -> tuple[type[TooOldError], tuple[str]]:
-        """Support pickling, by which the error leaves a child process."""
+        """Support pickling, so that a child process can pass the error to its parent."""
         return type(self), (self.unknown,)
 
 
@@ -253,7 +253,7 @@ class UnreadableStateError(StorageError):
     """State that limits what the fleet may do cannot be read. Discarding it would lift those limits.
 
     Attributes:
-        paths: the files whose change may end the problem; none for a record in a database.
+        paths: the files that may need to change to fix the problem; empty for a database record.
         unknown: as in `TooOldError`; empty if a newer version is not the cause.
     """
 
@@ -263,13 +263,13 @@ class UnreadableStateError(StorageError):
         super().__init__(message)
 
     @classmethod
-    def caused_by(cls, cause: Exception, what: str, *paths: Path, if_corrupt: str = "") -> UnreadableStateError:
-        """Return the error for ``what``, with the remedy that fits its cause."""
+    def caused_by(cls, cause: Exception, subject: str, *paths: Path, if_corrupt: str = "") -> UnreadableStateError:
+        """Return the error for ``subject``, with the remedy that fits its cause."""
         if isinstance(cause, TooOldError):
-            return cls(f"cannot read {what}: {cause.detail}", *paths, unknown=cause.unknown)
+            return cls(f"cannot read {subject}: {cause.detail}", *paths, unknown=cause.unknown)
         if isinstance(cause, OSError):
-            return cls(f"cannot read {what}: {cause.strerror}. Correct its owner and permissions", *paths)
-        return cls(f"{what} is corrupt ({cause}). {if_corrupt}", *paths)
+            return cls(f"cannot read {subject}: {cause.strerror}. Correct its owner and permissions", *paths)
+        return cls(f"{subject} is corrupt ({cause}). {if_corrupt}", *paths)
 
 
 class CorruptStateError(StorageError):

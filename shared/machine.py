@@ -50,19 +50,19 @@ A = TypeVar("A")
 
 _log = logging.getLogger(__name__)
 
-_STORY_LENGTH = 40
+_MAX_RECENT_EVENTS = 40
 
 
 class Machine(ABC, Generic[S, E, A]):
     """A state machine over states ``S`` that turns events ``E`` into instructions ``A``.
 
-    Subclasses give `NAME`, `MOVES` and `_decide`, which dispatches by the event's type and ends in `assert_never`: the
-    type checker then finds an event that is not handled. Everything that changes the machine goes through `handle`.
-    Times are unix milliseconds.
+    Subclasses define `NAME`, `MOVES` and `_decide`. `_decide` dispatches on the event's type and ends in
+    `assert_never`, so the type checker finds unhandled events. Every change to the machine goes through `handle`. Times
+    are unix milliseconds.
 
     Attributes:
         NAME: the machine's name in error messages.
-        MOVES: for each state the states that may follow it; a state without an entry is final.
+        MOVES: the allowed transitions from each state. A state without an entry is final.
     """
 
     NAME: ClassVar[str]
@@ -71,7 +71,7 @@ class Machine(ABC, Generic[S, E, A]):
     def __init__(self, state: S) -> None:
         self._state = state
         self._event = ""
-        self._recent_events: deque[str] = deque(maxlen=_STORY_LENGTH)
+        self._recent_events: deque[str] = deque(maxlen=_MAX_RECENT_EVENTS)
 
     @property
     def state(self) -> S:
@@ -99,13 +99,13 @@ class Machine(ABC, Generic[S, E, A]):
         Raises:
             IllegalTransitionError: the event would lead to a state that may not follow the current one.
         """
-        before = self._state
+        previous_state = self._state
         self._event = type(event).__name__
         instructions = self._decide(event, now)
-        self._recent_events.append(f"{now} {before} --{self._event}--> {self._state}")
+        self._recent_events.append(f"{now} {previous_state} --{self._event}--> {self._state}")
         if _log.isEnabledFor(logging.DEBUG):
-            names = ", ".join(type(each).__name__ for each in instructions) or "nothing"
-            _log.debug("%s: %s --%s--> %s: %s", self.NAME, before, self._event, self._state, names)
+            names = ", ".join(type(instruction).__name__ for instruction in instructions) or "nothing"
+            _log.debug("%s: %s --%s--> %s: %s", self.NAME, previous_state, self._event, self._state, names)
         return instructions
 
     @abstractmethod
@@ -128,4 +128,4 @@ class Machine(ABC, Generic[S, E, A]):
 
 @dataclass(frozen=True, slots=True)
 class TimerFired:
-    """The time that `Machine.next_deadline` named has come."""
+    """The deadline from `Machine.next_deadline` has been reached."""

@@ -18,8 +18,8 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import EvaluatePurpose, Mode, Plan, TrainPurpose
 
-_MIN_CLIP_SHARE: Final = 0.5
-"""A slot that adds several values has no long tail, so it needs only this fraction of its tensor's clip."""
+_MIN_CLIP_FRACTION: Final = 0.5
+"""A slot that sums several values has no long tail, so it needs only this fraction of its tensor's clip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,16 +44,20 @@ class Scheme:
         """Return the values to send, without any counts, for a delta of shape (parameters,)."""
         if not self.sketches:
             return delta
-        parts = np.split(delta, np.cumsum([each.size for each in self.sketches])[:-1])
-        return np.concatenate([each.apply(x) * g for each, x, g in zip(self.sketches, parts, self.gains, strict=True)])
+        parts = np.split(delta, np.cumsum([sketch.size for sketch in self.sketches])[:-1])
+        return np.concatenate(
+            [sketch.apply(x) * g for sketch, x, g in zip(self.sketches, parts, self.gains, strict=True)]
+        )
 
     def lift(self, mean: NDArray[np.float64]) -> NDArray[np.float64]:
         """Return the unbiased estimate of the mean delta, of shape (parameters,), from the mean of the sent values."""
         mean = mean[: len(mean) - self.counts]
         if not self.sketches:
             return mean
-        parts = np.split(mean, np.cumsum([each.slots for each in self.sketches])[:-1])
-        return np.concatenate([each.lift(y / g) for each, y, g in zip(self.sketches, parts, self.gains, strict=True)])
+        parts = np.split(mean, np.cumsum([sketch.slots for sketch in self.sketches])[:-1])
+        return np.concatenate(
+            [sketch.lift(y / g) for sketch, y, g in zip(self.sketches, parts, self.gains, strict=True)]
+        )
 
 
 def derive_ring(plan: Plan, sizes: tuple[int, ...] = ()) -> Ring:
@@ -75,7 +79,7 @@ def derive_ring(plan: Plan, sizes: tuple[int, ...] = ()) -> Ring:
 
 
 def widths(plan: Plan) -> tuple[int, int]:
-    """Return the bits of a value and of a lane. A round without values has those that allow the largest cohort."""
+    """Return the bits per value and per lane. A round without values uses those that allow the largest cohort."""
     return (plan.train.quantization.bits, plan.train.quantization.lane_bits) if plan.trains else (2, WORD_BITS)
 
 
@@ -108,15 +112,15 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
             )
         _check_masking(plan)
         noise = _checked_noise(plan)
-        traveling = plan.train.sketch or sizes
+        sent_sizes = plan.train.sketch or sizes
         if counts := 0 if noise is None or plan.counts is None else plan.counts.size:
-            traveling += (counts,)
+            sent_sizes += (counts,)
         sketches = _sketches(plan, sizes)
-        # The clips follow each tensor's rms, which this gain keeps. Differential privacy bounds the norm instead, which
-        # the sketch itself keeps.
-        gains = tuple(1.0 if plan.privacy else math.sqrt(each.slots / each.size) for each in sketches)
+        # The clips follow each tensor's RMS, which this gain preserves. Differential privacy bounds the norm instead,
+        # which the sketch already preserves.
+        gains = tuple(1.0 if plan.privacy else math.sqrt(sketch.slots / sketch.size) for sketch in sketches)
         ring = Ring.of(
-            traveling,
+            sent_sizes,
             bits=quantization.bits,
             lane_bits=quantization.lane_bits,
             weight_cap=quantization.weight_cap,
@@ -127,9 +131,9 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
         )
         if plan.quorum.cohort_cap > ring.capacity:
             raise ValueError(f"cohort_cap {plan.quorum.cohort_cap} exceeds the ring's capacity of {ring.capacity}")
-        shares = [max(gain, _MIN_CLIP_SHARE) for gain in gains] or [1.0] * len(sizes)
-        clips = tuple(clip * share for clip, share in zip(quantization.clips, shares, strict=True))
-        grid = Grid(traveling, clips + clips[:1] * bool(counts), quantization.bits, quantization.weight_cap)
+        clip_fractions = [max(gain, _MIN_CLIP_FRACTION) for gain in gains] or [1.0] * len(sizes)
+        clips = tuple(clip * fraction for clip, fraction in zip(quantization.clips, clip_fractions, strict=True))
+        grid = Grid(sent_sizes, clips + clips[:1] * bool(counts), quantization.bits, quantization.weight_cap)
     except ValueError as error:
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, str(error)) from error
     return Scheme(ring=ring, grid=grid, sketches=sketches, gains=gains, counts=counts)

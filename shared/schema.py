@@ -29,10 +29,10 @@ from fleetfed.shared.errors import ConfigError
 T = TypeVar("T")
 Decoder = Callable[[Any], Any]
 """Checks a plain value and converts it to the annotated type; raises `SchemaError`."""
-OTHER_KEYS: Final = {"other_keys": True}
+OTHER_KEYS_METADATA: Final = {"other_keys": True}
 """The metadata of a dataclass field that collects the entries for which there is no other field."""
-INTERNAL: Final = {"internal": True}
-"""The metadata of a field that no table may set. Only tests give it another value than its default."""
+INTERNAL_METADATA: Final = {"internal": True}
+"""Marks a field that no table may set. Only tests override its default."""
 MUST_UNDERSTAND_KEY: Final = "must_understand"
 """The entry of a table that lists the keys which no reader may ignore, like ``crit`` in RFC 7515."""
 
@@ -44,7 +44,7 @@ def if_unknown(member: Enum) -> dict[str, Enum]:
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """Bound of a number, both ends allowed. NaN and infinity are never inside."""
+    """Inclusive bounds of a number. NaN and infinity are always outside."""
 
     low: float
     high: float
@@ -52,7 +52,7 @@ class Range:
 
 @dataclass(frozen=True, slots=True)
 class Length:
-    """Bound of the length of a string (characters), bytes, tuple or dict, both ends allowed."""
+    """Inclusive bounds on the length of a string (in characters), bytes, tuple or dict."""
 
     low: int
     high: int
@@ -103,58 +103,60 @@ def build(cls: type[T], table: Any, *, directory: Path | None = None) -> T:
     return value
 
 
-# Annotations are read once per type and become functions: reading them for every value took longer than everything else
-# that a small message costs.
+# Annotations are compiled to functions once per type. Reading them for every value took longer than all the other work
+# on a small message.
 @cache
 def _decoder(hint: Any, directory: Path | None) -> Decoder:
     origin = typing.get_origin(hint)
-    inner = typing.get_args(hint)
+    type_args = typing.get_args(hint)
     if origin is Annotated:
-        decode = _decoder(inner[0], directory)
-        for bound in inner[1:]:
-            decode = _bounded(decode, bound)
+        decode = _decoder(type_args[0], directory)
+        for bound in type_args[1:]:
+            decode = _bounded_decoder(decode, bound)
         return decode
     if origin is types.UnionType or origin is typing.Union:
-        kinds = [option for option in inner if option is not types.NoneType]
-        options = [_tagged(kinds, directory)] if all(map(tag_of, kinds)) else [_decoder(k, directory) for k in kinds]
-        return _union(options, optional=types.NoneType in inner)
+        kinds = [option for option in type_args if option is not types.NoneType]
+        options = (
+            [_tagged_decoder(kinds, directory)] if all(map(tag_of, kinds)) else [_decoder(k, directory) for k in kinds]
+        )
+        return _union_decoder(options, optional=types.NoneType in type_args)
     if origin is typing.Literal:
-        return _literal(inner)
+        return _literal_decoder(type_args)
     if origin is tuple:
-        return _array(_decoder(inner[0], directory))
+        return _array_decoder(_decoder(type_args[0], directory))
     if origin is dict:
-        return _map(_decoder(inner[0], directory), _decoder(inner[1], directory))
+        return _map_decoder(_decoder(type_args[0], directory), _decoder(type_args[1], directory))
     if dataclasses.is_dataclass(hint):
-        return _record(typing.cast("type", hint), directory)
+        return _record_decoder(typing.cast("type", hint), directory)
     if isinstance(hint, type) and issubclass(hint, Enum):
-        return _member(hint)
+        return _enum_decoder(hint)
     if hint is Path:
-        return _path(directory or Path())
+        return _path_decoder(directory or Path())
     if hint is Any:
         return lambda value: value
-    return _number if hint is float else _exact(hint)
+    return _decode_float if hint is float else _exact_type_decoder(hint)
 
 
-def _bounded(decode: Decoder, bound: Range | Length) -> Decoder:
+def _bounded_decoder(decode: Decoder, bound: Range | Length) -> Decoder:
     low, high = bound.low, bound.high
 
-    def ranged(value: Any) -> Any:
-        built = decode(value)
-        if not low <= built <= high:
-            raise SchemaError(f"{built} is not between {low:.15g} and {high:.15g}", out_of_range=True)
-        return built
+    def check_range(value: Any) -> Any:
+        decoded = decode(value)
+        if not low <= decoded <= high:
+            raise SchemaError(f"{decoded} is not between {low:.15g} and {high:.15g}", out_of_range=True)
+        return decoded
 
-    def sized(value: Any) -> Any:
-        built = decode(value)
-        if not low <= len(built) <= high:
-            raise SchemaError(f"the length must be between {low} and {high}, not {len(built)}", out_of_range=True)
-        return built
+    def check_length(value: Any) -> Any:
+        decoded = decode(value)
+        if not low <= len(decoded) <= high:
+            raise SchemaError(f"the length must be between {low} and {high}, not {len(decoded)}", out_of_range=True)
+        return decoded
 
-    return ranged if isinstance(bound, Range) else sized
+    return check_range if isinstance(bound, Range) else check_length
 
 
-def _union(options: list[Decoder], *, optional: bool) -> Decoder:
-    def first_that_fits(value: Any) -> Any:
+def _union_decoder(options: list[Decoder], *, optional: bool) -> Decoder:
+    def decode_union(value: Any) -> Any:
         if optional and value is None:
             return None
         errors = []
@@ -163,9 +165,9 @@ def _union(options: list[Decoder], *, optional: bool) -> Decoder:
                 return decode(value)
             except SchemaError as error:
                 errors.append(error)
-        raise next((each for each in errors if isinstance(each, UnknownValueError)), errors[0])
+        raise next((failure for failure in errors if isinstance(failure, UnknownValueError)), errors[0])
 
-    return first_that_fits
+    return decode_union
 
 
 def tag_of(hint: Any) -> tuple[str, str] | None:
@@ -174,81 +176,81 @@ def tag_of(hint: Any) -> tuple[str, str] | None:
     return next(((k, typing.get_args(v)[0]) for k, v in hints.items() if typing.get_origin(v) is typing.Literal), None)
 
 
-def _tagged(kinds: list[Any], directory: Path | None) -> Decoder:
+def _tagged_decoder(kinds: list[Any], directory: Path | None) -> Decoder:
     """Decode a table as the dataclass that its tag names. A table without the tag is of the first kind."""
     by_tag = {tag: _decoder(kind, directory) for kind in kinds if (tag := tag_of(kind))}
-    name, first = next(iter(by_tag))
-    known = _literal(tuple(value for _, value in by_tag))
+    name, default_tag = next(iter(by_tag))
+    decode_tag = _literal_decoder(tuple(value for _, value in by_tag))
 
-    def tagged(value: Any) -> Any:
+    def decode_tagged(value: Any) -> Any:
         if type(value) is not dict:
             raise SchemaError("expected a table")
         try:
-            tag = known(value.get(name, first))
+            tag = decode_tag(value.get(name, default_tag))
         except SchemaError as error:
             error.path.insert(0, name)
             raise
         return by_tag[name, tag](value)
 
-    return tagged
+    return decode_tagged
 
 
-def _literal(values: tuple[str, ...]) -> Decoder:
-    def literal(value: Any) -> Any:
+def _literal_decoder(values: tuple[str, ...]) -> Decoder:
+    def decode_literal(value: Any) -> Any:
         if value not in values:
-            raise _not_one_of(value, values)
+            raise _not_one_of_error(value, values)
         return values[values.index(value)]
 
-    return literal
+    return decode_literal
 
 
-def _not_one_of(value: Any, known: Collection[str]) -> SchemaError:
+def _not_one_of_error(value: Any, allowed: Collection[str]) -> SchemaError:
     kind = UnknownValueError if type(value) is str else SchemaError
-    return kind(f"{value!r:.40} is not one of: {', '.join(known)}")
+    return kind(f"{value!r:.40} is not one of: {', '.join(allowed)}")
 
 
 def _with_fallback(decode: Decoder, member: Enum | None) -> Decoder:
-    def known_or_fallback(value: Any) -> Any:
+    def decode_or_fall_back(value: Any) -> Any:
         try:
             return decode(value)
         except UnknownValueError:
             return member
 
-    return decode if member is None else known_or_fallback
+    return decode if member is None else decode_or_fall_back
 
 
-def _array(decode: Decoder) -> Decoder:
-    def array(value: Any) -> Any:
+def _array_decoder(decode: Decoder) -> Decoder:
+    def decode_array(value: Any) -> Any:
         if type(value) is not list:
             raise SchemaError("expected a list")
-        built: list[Any] = []
+        items: list[Any] = []
         try:
-            built.extend(map(decode, value))
+            items.extend(map(decode, value))
         except SchemaError as error:
-            error.path.insert(0, str(len(built)))
+            error.path.insert(0, str(len(items)))
             raise
-        return tuple(built)
+        return tuple(items)
 
-    return array
+    return decode_array
 
 
-def _map(decode_key: Decoder, decode: Decoder) -> Decoder:
-    def table(value: Any) -> Any:
+def _map_decoder(decode_key: Decoder, decode: Decoder) -> Decoder:
+    def decode_map(value: Any) -> Any:
         if type(value) is not dict:
             raise SchemaError("expected a table")
-        built = {}
+        entries = {}
         for key, item in value.items():
             try:
-                built[decode_key(key)] = decode(item)
+                entries[decode_key(key)] = decode(item)
             except SchemaError as error:
                 error.path.insert(0, str(key))
                 raise
-        return built
+        return entries
 
-    return table
+    return decode_map
 
 
-def _record(cls: type, directory: Path | None) -> Decoder:
+def _record_decoder(cls: type, directory: Path | None) -> Decoder:
     hints = typing.get_type_hints(cls, include_extras=True)
     fields = {
         field.name: (
@@ -256,59 +258,65 @@ def _record(cls: type, directory: Path | None) -> Decoder:
             field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING,
         )
         for field in dataclasses.fields(cls)
-        if field.metadata not in (OTHER_KEYS, INTERNAL)
+        if field.metadata not in (OTHER_KEYS_METADATA, INTERNAL_METADATA)
     }
-    others = next((field.name for field in dataclasses.fields(cls) if field.metadata == OTHER_KEYS), None)
+    other_keys_field = next(
+        (field.name for field in dataclasses.fields(cls) if field.metadata == OTHER_KEYS_METADATA), None
+    )
 
-    def record(value: Any) -> Any:
+    def decode_record(value: Any) -> Any:
         if type(value) is not dict:
             raise SchemaError("expected a table")
         if directory is not None:
             for key in value:
                 if key not in fields:
-                    raise _unknown(key, list(fields))
+                    raise _unknown_key_error(key, list(fields))
         elif MUST_UNDERSTAND_KEY in value:
-            for key in _array(_exact(str))(value[MUST_UNDERSTAND_KEY]):
+            for key in _array_decoder(_exact_type_decoder(str))(value[MUST_UNDERSTAND_KEY]):
                 if key not in fields:
                     raise UnknownKeyError("this field needs a newer version of FleetFed", key)
-        built = {others: {key: item for key, item in value.items() if key not in fields}} if others else {}
+        arguments = (
+            {other_keys_field: {key: item for key, item in value.items() if key not in fields}}
+            if other_keys_field
+            else {}
+        )
         for name, (decode, optional) in fields.items():
             if name in value:
                 try:
-                    built[name] = decode(value[name])
+                    arguments[name] = decode(value[name])
                 except SchemaError as error:
                     error.path.insert(0, name)
                     raise
             elif not optional:
                 raise SchemaError("this value is missing", name)
         try:
-            return cls(**built)
+            return cls(**arguments)
         except ConfigError as error:
             raise SchemaError(str(error)) from error
 
-    return record
+    return decode_record
 
 
-def _unknown(key: str, known: list[str]) -> SchemaError:
-    import difflib  # only a mistake needs it
+def _unknown_key_error(key: str, valid_keys: list[str]) -> SchemaError:
+    import difflib  # needed only for an error
 
-    close = difflib.get_close_matches(key, known, n=1)
-    hint = f"did you mean {close[0]!r}?" if close else f"valid settings are: {', '.join(known)}"
+    matches = difflib.get_close_matches(key, valid_keys, n=1)
+    hint = f"did you mean {matches[0]!r}?" if matches else f"valid settings are: {', '.join(valid_keys)}"
     return UnknownKeyError(f"no such setting; {hint}", key)
 
 
-def _member(cls: type[Enum]) -> Decoder:
-    def member(value: Any) -> Any:
+def _enum_decoder(cls: type[Enum]) -> Decoder:
+    def decode_member(value: Any) -> Any:
         try:
             return cls(value)
         except ValueError:
-            raise _not_one_of(value, [str(each.value) for each in cls]) from None
+            raise _not_one_of_error(value, [str(member.value) for member in cls]) from None
 
-    return member
+    return decode_member
 
 
-def _path(directory: Path) -> Decoder:
-    def path(value: Any) -> Any:
+def _path_decoder(directory: Path) -> Decoder:
+    def decode_path(value: Any) -> Any:
         if type(value) is not str or not value:
             raise SchemaError("expected a path")
         try:
@@ -316,10 +324,10 @@ def _path(directory: Path) -> Decoder:
         except RuntimeError:
             raise SchemaError(f"cannot find the home directory in {value!r}. Use an absolute path") from None
 
-    return path
+    return decode_path
 
 
-def _number(value: Any) -> Any:
+def _decode_float(value: Any) -> Any:
     if type(value) is int:
         value = float(value)
     if type(value) is not float:
@@ -329,11 +337,11 @@ def _number(value: Any) -> Any:
     return value
 
 
-def _exact(hint: type) -> Decoder:
-    # An exact type: a bool is an int to isinstance, and would pass for a count.
-    def exact(value: Any) -> Any:
+def _exact_type_decoder(hint: type) -> Decoder:
+    # Compare the exact type, because isinstance treats a bool as an int and would accept it as a count.
+    def decode_exact(value: Any) -> Any:
         if type(value) is not hint:
             raise SchemaError(f"expected {hint.__name__}, found {type(value).__name__}")
         return value
 
-    return exact
+    return decode_exact

@@ -16,10 +16,10 @@ def dumps(table: Mapping[str, Any]) -> str:
     """Return a table as TOML. Paths become strings."""
     import tomlkit
 
-    return tomlkit.dumps(_prepared(table))
+    return tomlkit.dumps(_to_tomlkit(table))
 
 
-def edited(text: str, table: Mapping[str, Any]) -> str:
+def edit(text: str, table: Mapping[str, Any]) -> str:
     """Return the valid TOML ``text``, changed so that it holds ``table``. Other lines and comments stay."""
     import tomlkit
 
@@ -40,26 +40,26 @@ def _update(
     document: MutableMapping[str, Any], old: Mapping[str, Any], new: Mapping[str, Any], *, inline: bool
 ) -> None:
     for key, value in new.items():
-        before = old.get(key)
-        if isinstance(value, dict) and isinstance(before, dict):
-            _update(document[key], before, value, inline=inline)
-        elif value != before or type(value) is not type(before):
-            document[key] = _prepared(value, inline=inline)
+        old_value = old.get(key)
+        if isinstance(value, dict) and isinstance(old_value, dict):
+            _update(document[key], old_value, value, inline=inline)
+        elif value != old_value or type(value) is not type(old_value):
+            document[key] = _to_tomlkit(value, inline=inline)
     for key in old.keys() - new.keys():
         del document[key]
 
 
-def _prepared(value: Any, *, inline: bool = False) -> Any:
+def _to_tomlkit(value: Any, *, inline: bool = False) -> Any:
     """Return a value in the types that tomlkit writes as TOML 1.0."""
     import tomlkit
 
     if isinstance(value, Mapping):
         table: MutableMapping[str, Any] = tomlkit.inline_table() if inline else {}
         for key, item in value.items():
-            table[str(key)] = _prepared(item, inline=inline)
+            table[str(key)] = _to_tomlkit(item, inline=inline)
         return table
     if isinstance(value, list | tuple):
-        return [_prepared(item, inline=inline) for item in value]
+        return [_to_tomlkit(item, inline=inline) for item in value]
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     if isinstance(value, str) and "\x1b" in value:

@@ -9,19 +9,19 @@ from typing import Final
 
 VERSION = "0.4.0"
 
-FORMAT: Final = 4
-"""Number of the formats of messages, trust metadata and state directories; programs work together if theirs is equal.
+FORMAT_VERSION: Final = 4
+"""Covers messages, trust metadata and state directories. Processes interoperate if theirs are equal.
 
 ``tests/vectors/formats.txt`` lists what it stands for. Additions keep this number, and other changes raise it.
 """
-FIRST_RELEASED_FORMAT: Final = 4
+FIRST_RELEASED_FORMAT_VERSION: Final = 4
 """No code reads an earlier format."""
-FIRST_FORMAT: Final = 1
-"""The format of whatever does not state one."""
-OTHER_FORMAT: Final = "other_format"
-"""The problem of a member whose program has another `FORMAT`, as a stable label."""
-TOO_OLD: Final = "too_old"
-"""The problem of a member that does not know a field which it must understand."""
+FIRST_FORMAT_VERSION: Final = 1
+"""Assumed for data that does not specify a format."""
+OTHER_FORMAT_PROBLEM: Final = "other_format"
+"""The stable label for a member whose software has a different `FORMAT_VERSION`."""
+TOO_OLD_PROBLEM: Final = "too_old"
+"""The stable label for a member that does not know a field that it must understand."""
 
 
 def software_version(role: str) -> str:
@@ -29,6 +29,6 @@ def software_version(role: str) -> str:
     return f"fleetfed-{role} {VERSION}"
 
 
-def other_format(what: str, found: object, expected: int = FORMAT) -> str:
-    """Return the message that ``what`` has a different format than this version uses."""
-    return f"{what} has format {found}, but FleetFed {VERSION} uses format {expected}"
+def format_mismatch_message(subject: str, actual: object, expected: int = FORMAT_VERSION) -> str:
+    """Return the message that ``subject`` has a different format than this version uses."""
+    return f"{subject} has format {actual}, but FleetFed {VERSION} uses format {expected}"

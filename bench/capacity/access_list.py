@@ -23,7 +23,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from fleetfed.broker.config import BrokerConfig
 from fleetfed.broker.inventory import BrokerMember, Inventory
-from fleetfed.broker.mosquitto import find_mosquitto, probe, render_config
+from fleetfed.broker.mosquitto import find_mosquitto, probe_version, render_config
 from fleetfed.broker.render import render_acl
 from fleetfed.shared.wire.topics import CLOUD_SITE, MemberKind
 
@@ -65,7 +65,7 @@ def measure(acl: str, site: str, directory: Path, limit: float) -> str:
         port = unused.getsockname()[1]
     (directory / "acl").write_text(acl)
     config = BrokerConfig(port=port, acl_file=directory / "acl")
-    (directory / "conf").write_text(render_config(config, version=probe(), user=getpass.getuser()))
+    (directory / "conf").write_text(render_config(config, version=probe_version(), user=getpass.getuser()))
     began = time.monotonic()
     with subprocess.Popen([str(find_mosquitto()), "-c", directory / "conf"], stderr=subprocess.DEVNULL) as process:
         try:
@@ -109,7 +109,7 @@ def main() -> None:
     parser.add_argument("--sites", type=int, nargs="+", default=[1, 50])
     parser.add_argument("--limit", type=float, default=60.0, help="seconds to wait for a start")
     options = parser.parse_args()
-    print(f"Mosquitto {'.'.join(map(str, probe()))}, {options.devices:,} devices")
+    print(f"Mosquitto {'.'.join(map(str, probe_version()))}, {options.devices:,} devices")
     print("sites list          lines  start s  processor s  µs per message")
     with tempfile.TemporaryDirectory() as directory:
         for sites in options.sites:

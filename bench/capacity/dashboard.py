@@ -27,10 +27,10 @@ from bench.support.process_usage import cpu_seconds
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard import page
 from fleetfed.sdk.client.dashboard.feed import Feed
-from fleetfed.sdk.client.dashboard.server import Changes
+from fleetfed.sdk.client.dashboard.server import ChangeTracker
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.sdk.local import layout
-from fleetfed.sdk.local.layout import COORDINATOR
+from fleetfed.sdk.local.layout import COORDINATOR_ID
 from fleetfed.shared import schema
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import RoundRow
@@ -98,10 +98,10 @@ async def opened(copy: str, directory: Path) -> tuple[float, float]:
 async def measure(devices: int, looks: int, root: Path) -> dict[str, float]:
     """Make a fleet up, and look at it."""
     async with made_up_fleet(devices, root) as (fleet, port):
-        pid = fleet.supervisor.pid(COORDINATOR)
+        pid = fleet.supervisor.pid(COORDINATOR_ID)
         async with (
-            ControlClient(fleet.operator(layout.WATCHER, port), timeout=60) as watcher,
-            ControlClient(fleet.operator(layout.OPERATOR, port), timeout=60) as other,
+            ControlClient(fleet.operator(layout.WATCHER_ID, port), timeout=60) as watcher,
+            ControlClient(fleet.operator(layout.OPERATOR_ID, port), timeout=60) as other,
         ):
             feed = Feed(watcher)
             while (view := await feed.look()).devices_total < devices:  # noqa: ASYNC110 - another process counts
@@ -116,7 +116,7 @@ async def measure(devices: int, looks: int, root: Path) -> dict[str, float]:
             for _ in range(looks):
                 waits.append(await longest_wait(other, asyncio.create_task(feed.look())))
     view, now = after_rounds(view), unix_ms()
-    changes = Changes()
+    changes = ChangeTracker()
     changes.since(0, page.content(view, now=now))
     answered = itertools.count(1)
 

@@ -49,7 +49,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, FLEET, FleetDirectory, Settings
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID, FLEET_NAME, FleetDirectory, Settings
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.system.blobstore import BlobStore
@@ -134,8 +134,8 @@ class Bed:
         supervisor = self.fleet.supervisor
         return {
             "gateway": supervisor.pid("g-north"),
-            COORDINATOR: supervisor.pid(COORDINATOR),
-            BROKER: self.brokers.ours.pid or 0,
+            COORDINATOR_ID: supervisor.pid(COORDINATOR_ID),
+            BROKER_ID: self.brokers.ours.pid or 0,
         }
 
     async def ours(self) -> dict[str, Any]:
@@ -172,7 +172,7 @@ class Bed:
             "megabytes_per_second": size / seconds / 1e6,
             "cpu": {
                 "peer": cpu,
-                BROKER: cpu_seconds(self.brokers.alone.pid or 0) - before,
+                BROKER_ID: cpu_seconds(self.brokers.alone.pid or 0) - before,
                 "devices": sum(each["cpu"] for each in found),
             },
             "load": os.getloadavg()[0],
@@ -184,7 +184,7 @@ class Bed:
         Raises:
             AssertionError: it is not so.
         """
-        state = self.directory.role(COORDINATOR) / "state"
+        state = self.directory.role(COORDINATOR_ID) / "state"
         store = CoordinatorStore(sqlite_url(state / "coordinator.db"), BlobStore(state / "blobs"))
         try:
             record = store.round(number)
@@ -201,7 +201,7 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
     devices, mode = options.devices, options.mode
     lanes = 64 // choose_lane_bits(BITS, devices)
     values = options.kilobytes * 1000 if mode == "plain" else options.kilobytes * 1000 // 8 * lanes
-    tree = topology.plan(devices=devices, gateways=1, tiers=1)
+    tree = topology.build_topology(devices=devices, gateways=1, tiers=1)
     directory, children = FleetDirectory(root), Processes()
     directory.prepare()
     try:
@@ -240,7 +240,7 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
                     tables={"clips": {"bits": BITS, "first_bits": BITS}},
                 )
                 layout.write_roles(directory, dataclasses.replace(tree, devices=()), settings, port=brokers.ours.port)
-                await fleet.start_role(COORDINATOR)
+                await fleet.start_role(COORDINATOR_ID)
                 await fleet.start_role("g-north")
                 try:
                     return await _measure(options, fleet, directory, children, brokers, values=values, issued=issued)
@@ -252,11 +252,11 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
 
 def _broker(options: argparse.Namespace, directory: FleetDirectory, keyring: Keyring) -> BrokerConfig:
     return BrokerConfig(
-        host=layout.HOST,
+        host=layout.LOOPBACK_HOST,
         port=0,
         limits=BrokerLimits(max_queued_bytes=options.queue * 1024 * 1024),
-        tls=broker_tls(keyring.identity_directory(BROKER)),
-        acl_file=directory.role(BROKER) / "acl",
+        tls=broker_tls(keyring.identity_directory(BROKER_ID)),
+        acl_file=directory.role(BROKER_ID) / "acl",
     )
 
 
@@ -280,7 +280,7 @@ async def _measure(
         children.start(
             load_devices.simulate,
             load_devices.Crew(
-                fleet=FLEET,
+                fleet=FLEET_NAME,
                 site=site,
                 members=tuple((name, weights[name]) for name in names[number :: options.processes]),
                 identities=identities,
@@ -291,14 +291,14 @@ async def _measure(
         for number in range(options.processes)
     ]
     peer = children.start(
-        load_peers.stand_in, brokers.alone.port, identities / "g-north", SiteTopics(FLEET, site), directory.path
+        load_peers.stand_in, brokers.alone.port, identities / "g-north", SiteTopics(FLEET_NAME, site), directory.path
     )
     assert await heard(peer) == "ready"
     bed = Bed(fleet, directory, brokers, workers, peer, devices)
     handshakes = max(await ask(workers, "connect", brokers.ours.port, False))
     await ask(workers, "connect", brokers.alone.port, True)
     runs: dict[str, list[dict[str, Any]]] = {"ours": [], "bare": [], "alone": []}
-    async with ControlClient(fleet.operator(layout.WATCHER, brokers.ours.port)) as client:
+    async with ControlClient(fleet.operator(layout.WATCHER_ID, brokers.ours.port)) as client:
         statuses = client.watch()
         for number in range(options.repeat + 1):
             prepared = await ask(workers, "prepare")

@@ -27,7 +27,7 @@ from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard.feed import Feed
-from fleetfed.sdk.local.layout import COORDINATOR, WATCHER
+from fleetfed.sdk.local.layout import COORDINATOR_ID, WATCHER_ID
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control import commands
 
@@ -66,7 +66,7 @@ async def seconds(work: Callable[[int], Awaitable[object]], repeats: int = REPEA
 
 async def measure(devices: int, root: Path) -> dict[str, float]:
     """Return seconds by task."""
-    async with made_up_fleet(devices, root) as (fleet, port), ControlClient(fleet.operator(WATCHER, port)) as client:
+    async with made_up_fleet(devices, root) as (fleet, port), ControlClient(fleet.operator(WATCHER_ID, port)) as client:
         keys, config = fleet.directory.keys, ("--config", fleet.directory.operator)
         sites = [place.site for place in fleet.topology.gateways]
         names = register(keys, devices, sites)
@@ -76,8 +76,8 @@ async def measure(devices: int, root: Path) -> dict[str, float]:
                 await asyncio.sleep(0.1)
 
         async def restart(_: int) -> None:
-            await fleet.supervisor.kill(COORDINATOR)
-            await fleet.start_role(COORDINATOR)
+            await fleet.supervisor.kill(COORDINATOR_ID)
+            await fleet.start_role(COORDINATOR_ID)
             await all_listed()
 
         def revoke(*members: str) -> Awaitable[None]:

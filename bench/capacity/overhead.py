@@ -27,7 +27,7 @@ from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
 from fleetfed.sdk.local.layout import FleetDirectory, Settings
-from fleetfed.sdk.local.report import RoundFacts, facts, overhead
+from fleetfed.sdk.local.report import RoundSummary, overhead_by_round, summarize_round
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import history_of
 from fleetfed.shared.wire.metric import Metric
@@ -38,7 +38,7 @@ WARM_UP = 2
 async def measure(
     *, devices: int, gateways: int, tiers: int, rounds: int, parameters: int, broker: str, root: Path
 ) -> dict[str, Any]:
-    tree = topology.plan(devices=devices, gateways=gateways, tiers=tiers)
+    tree = topology.build_topology(devices=devices, gateways=gateways, tiers=tiers)
     directory = FleetDirectory(root)
     directory.prepare()
     os.environ["PYTHONPATH"] = str(ROOT)
@@ -61,13 +61,13 @@ async def measure(
             )
             layout.write_roles(directory, tree, settings, port=port)
             await fleet.start_roles()
-            found: list[RoundFacts] = []
+            found: list[RoundSummary] = []
             cpu: dict[str, float] = {}
-            async with ControlClient(fleet.operator(layout.WATCHER, port)) as client:
+            async with ControlClient(fleet.operator(layout.WATCHER_ID, port)) as client:
                 async for status in client.watch():
                     for entry in history_of(status):
                         if not found or entry.round > found[-1].round:
-                            found.append(facts(entry, Metric.ACCURACY))
+                            found.append(summarize_round(entry, Metric.ACCURACY))
                     if len(found) >= WARM_UP and not cpu:
                         cpu, before = seconds(fleet), len(found)
                     if status.state == "finished":
@@ -92,7 +92,7 @@ async def measure(
             "round_seconds_median": statistics.median(periods),
             "round_seconds": periods,
             "open_to_version_median": statistics.median(each.seconds for each in measured),
-            "without_training_median": statistics.median(overhead(measured, trained)),
+            "without_training_median": statistics.median(overhead_by_round(measured, trained)),
             "update_bytes": round(statistics.fmean(each.update_bytes / each.participants for each in measured)),
             "patch_bytes": round(statistics.fmean(each.patch_bytes for each in measured)),
             "device_rss_mb_max": max(float(status["rss_mb_max"]) for status in statuses.values()),

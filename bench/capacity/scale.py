@@ -173,13 +173,13 @@ def observe(config: OperatorConfig, coordinator: int, pipe: Connection) -> None:
 
 class Fleet(FleetProcesses):
     def command(self, name: str) -> tuple[str, ...]:
-        return (*(() if name == layout.COORDINATOR else LOWEST_PRIORITY), *super().command(name))
+        return (*(() if name == layout.COORDINATOR_ID else LOWEST_PRIORITY), *super().command(name))
 
     async def start_site_broker(self, gateway: str, upstream: int) -> int:
         """Start a copy of the fleet's Mosquitto for a gateway's site, and move the site there. Return its port."""
         port, place = layout.free_port(), self.directory.role(gateway) / "broker"
         place.mkdir()
-        text = (self.directory.role(layout.BROKER) / "mosquitto.conf").read_text()
+        text = (self.directory.role(layout.BROKER_ID) / "mosquitto.conf").read_text()
         (place / "mosquitto.conf").write_text(text.replace(f"listener {upstream} ", f"listener {port} "))
         command = (*LOWEST_PRIORITY, str(find_mosquitto()), "-c", str(place / "mosquitto.conf"))
         await self.supervisor.start(f"broker-{gateway}", command)
@@ -189,7 +189,7 @@ class Fleet(FleetProcesses):
         path.write_text(toml_text.dumps(table))
         while True:
             with contextlib.suppress(ConnectionRefusedError):
-                (await asyncio.open_connection(layout.HOST, port))[1].close()
+                (await asyncio.open_connection(layout.LOOPBACK_HOST, port))[1].close()
                 return port
             await asyncio.sleep(0.02)
 
@@ -229,7 +229,7 @@ class Site:
     def __init__(
         self, name: str, devices: int, keyring: Keyring, directory: layout.FleetDirectory, serials: Iterator[int]
     ):
-        identity = Identity.load(directory.keys / "identities" / layout.WATCHER)
+        identity = Identity.load(directory.keys / "identities" / layout.WATCHER_ID)
         self.topics = SiteTopics(identity.certificate.fleet, name)
         self.signers = [self._signer(f"{name}-{number:05}", next(serials), keyring) for number in range(devices)]
         self.counts = Counter[str]()
@@ -240,7 +240,7 @@ class Site:
         trust = TrustStore(directory.path / f"trust-{name}.bin", identity, verifier)
 
         def take(bundle: bytes) -> None:
-            trust.take(bundle, now=unix_ms())
+            trust.apply_bundle(bundle, now=unix_ms())
 
         self._receiver = DeviceReceiver(
             verifier, self.signers[0].certificate, on_revocations=lambda _: None, on_trust_bundle=take
@@ -327,7 +327,7 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
     updates, passed = Updates(zoo.load_card(MODEL)), True
     devices, spawn = sum(len(site.signers) for site in sites), multiprocessing.get_context("spawn")
     observer, theirs = spawn.Pipe()
-    watched = fleet.operator(layout.OPERATOR, port), fleet.supervisor.pid(layout.COORDINATOR), theirs
+    watched = fleet.operator(layout.OPERATOR_ID, port), fleet.supervisor.pid(layout.COORDINATOR_ID), theirs
     spawn.Process(target=observe, args=watched, daemon=True).start()
     theirs.close()
 
@@ -335,7 +335,7 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
         observer.send(True)
         return await asyncio.to_thread(observer.recv)
 
-    async with ControlClient(fleet.operator(layout.OPERATOR, port), timeout=600) as client:
+    async with ControlClient(fleet.operator(layout.OPERATOR_ID, port), timeout=600) as client:
         for site, line in sites.items():
             await site.join(line)
         while (await client.request(Command.FLEET_LIST, {"limit": 1}))["devices"] < devices:  # noqa: ASYNC110
@@ -381,7 +381,7 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
 async def measure(options: argparse.Namespace, mode: str, devices: int, root: Path) -> tuple[bool, Cost]:
     gateways = options.sites or math.ceil(devices / SITE)
     print(f"{devices} devices at {gateways} sites, {options.tiers} tiers, {mode} rounds", flush=True)
-    tree = topology.plan(devices=gateways, gateways=gateways, tiers=options.tiers)
+    tree = topology.build_topology(devices=gateways, gateways=gateways, tiers=options.tiers)
     tree = dataclasses.replace(tree, devices=())
     directory = layout.FleetDirectory(root)
     directory.prepare()
@@ -397,7 +397,7 @@ async def measure(options: argparse.Namespace, mode: str, devices: int, root: Pa
     fleet, render = Fleet(directory, tree, broker="mosquitto"), vars(layout)["render_acl"]
     async with stop_on_exit(fleet):
         # One connection speaks for all devices of a broker.
-        everything = f"\nuser {layout.WATCHER}\ntopic readwrite #\n"
+        everything = f"\nuser {layout.WATCHER_ID}\ntopic readwrite #\n"
         with mock.patch.object(layout, "render_acl", lambda inventory: render(inventory, exact=True) + everything):
             port = await fleet.start_broker(keyring)
         model = directory.path / "model.tflite"
@@ -414,10 +414,10 @@ async def measure(options: argparse.Namespace, mode: str, devices: int, root: Pa
         await fleet.start_roles()
         filters = ["ff1/+/+/b/#", "ff1/+/+/d/+/dn/#"]
         lines = {
-            each: Line(layout.WATCHER, filters, hear, receive_maximum=1000, window=16) for each in {*ports.values()}
+            each: Line(layout.WATCHER_ID, filters, hear, receive_maximum=1000, window=16) for each in {*ports.values()}
         }
         for each, line in lines.items():
-            await line.connect(each, directory.keys / "identities" / layout.WATCHER)
+            await line.connect(each, directory.keys / "identities" / layout.WATCHER_ID)
         pinging = asyncio.create_task(keep_alive([*lines.values()]))
         try:
             return await run_rounds(fleet, port, {site: lines[each] for site, each in ports.items()}, options.rounds)

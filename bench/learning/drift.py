@@ -60,7 +60,7 @@ def alarms(before: Sequence[list[int]], after: Sequence[list[int]], *, heard: in
         summed = decode_profile(ANALYTICS, words, count=heard)
         assert summed is not None
         profile = DataProfile.of(summed, version=number * trains, population=population)
-        log = log.observe(profile, CARD, DriftConfig(), active=6 if number >= 6 else 1, kept=())
+        log = log.observe(profile, CARD, DriftConfig(), active=6 if number >= 6 else 1, kept_versions=())
         if log.alarm and not trains:
             return True
     return False

@@ -25,7 +25,7 @@ from bench.support.sensor_logs import DAY, HOUR
 from fleetfed.sdk.backtest.replay import Backtest, Options, replay
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.readings.recording import READING, Recording
+from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording
 from fleetfed.shared.data.readings.store import Changes, ReadingStore
 from fleetfed.shared.data.readings.windows import Grid, join_days
 
@@ -37,9 +37,9 @@ LABEL_AGES_HOURS: Final = ((0, 6), (6, 24), (24, 168))
 def fill_store(path: Path) -> Any:
     """Return for each age in seconds whether the store has that reading."""
     units = dict.fromkeys("abcdefgh", "")
-    with closing(ReadingStore(path, units, most_bytes=DataConfig().readings_bytes // 10)) as store:
+    with closing(ReadingStore(path, units, max_bytes=DataConfig().readings_bytes // 10)) as store:
         for first in range(0, HISTORY_SECONDS, WRITE_SECONDS):
-            readings = np.zeros(WRITE_SECONDS, READING)
+            readings = np.zeros(WRITE_SECONDS, READING_DTYPE)
             readings["time"] = first + np.arange(WRITE_SECONDS)
             store.write({"pump": Changes(dict.fromkeys(units, readings))})
         return np.isin(np.arange(HISTORY_SECONDS), store.recent("pump", 0)["a"]["time"])[::-1]

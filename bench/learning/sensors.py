@@ -34,7 +34,7 @@ from fleetfed.sdk.backtest.alarms import count_alarms, during_faults, faults_of
 from fleetfed.sdk.backtest.exports import Hints, read_exports
 from fleetfed.sdk.backtest.playback import is_answered
 from fleetfed.sdk.backtest.replay import FLEET, Backtest, Options, replay, series_of
-from fleetfed.sdk.backtest.timeline import WEEK
+from fleetfed.sdk.backtest.timeline import WEEK_SECONDS
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.data.readings.recording import Recording
 
@@ -50,7 +50,7 @@ class Part:
 
     title: str
     write: Callable[[Path, Path], Logs]
-    renew: float = WEEK
+    renew: float = WEEK_SECONDS
     has_alone: bool = True
     least: Scores = field(default_factory=dict)
     most: Scores = field(default_factory=dict)
@@ -237,7 +237,7 @@ def score_renewals(backtest: Backtest) -> Columns:
 def score_forecasters(backtest: Backtest) -> Columns:
     """Return each channel's error over that of the last value."""
     series, figures = series_of(backtest.run.card), forecasts.summarize(backtest).figures
-    trivial = np.array(list(figures[forecasts.LAST_VALUE].errors.values()))
+    trivial = np.array(list(figures[forecasts.LAST_VALUE_BASELINE].errors.values()))
     ratios = {kind: np.array(list(figures[kind].errors.values())) / trivial for kind in backtest.results}
     day = round(DAY / series.period)
     errors = [sensor_controls.forecast_errors(x, split, series.horizon, day) for x, _, split in as_arrays(backtest)]

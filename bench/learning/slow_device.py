@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from bench import ROOT
 from bench.support.local_run import LocalRun, run
-from fleetfed.sdk.local.report import RoundFacts
-from fleetfed.shared.wire.messages import TRAINING_MARGIN
+from fleetfed.sdk.local.report import RoundSummary
+from fleetfed.shared.wire.messages import STRAGGLER_WAIT_FACTOR
 
 DEVICES: Final = 8
 SLOW: Final = 0
@@ -55,7 +55,7 @@ def arms(seconds: float) -> list[Arm]:
     ]
 
 
-async def measure(arm: Arm, rounds: int, directory: Path) -> tuple[list[RoundFacts], list[dict[str, Any]]]:
+async def measure(arm: Arm, rounds: int, directory: Path) -> tuple[list[RoundSummary], list[dict[str, Any]]]:
     """Run a fleet; return its rounds, and those of the slow device as its status has them."""
     training = {"epochs": 5, "optimizer": "adam", "learning_rate": 0.003, "seconds": arm.seconds}
     wanted = LocalRun(
@@ -68,14 +68,14 @@ async def measure(arm: Arm, rounds: int, directory: Path) -> tuple[list[RoundFac
     return found, devices[SLOW]
 
 
-def show(arm: Arm, rounds: list[RoundFacts], slow: list[dict[str, Any]]) -> bool:
+def show(arm: Arm, rounds: list[RoundSummary], slow: list[dict[str, Any]]) -> bool:
     """Print one line of the table; return whether the arm kept its limits."""
     counted = sum(row["outcome"] == "accepted" for row in slow)
     batches = statistics.median(row["steps"] for row in slow)
     trained = {row["round"]: (row["train_ended"] - row["train_started"]) / 1000 for row in slow}
     overhead = statistics.median(each.seconds - trained.get(each.round, 0) for each in rounds)
     longest = max(each.seconds for each in rounds)
-    limit = TRAINING_MARGIN * arm.seconds + overhead
+    limit = STRAGGLER_WAIT_FACTOR * arm.seconds + overhead
     score = rounds[-1].score or 0.0
     print(
         f"{arm.name:<40} {counted:>4} of {len(rounds):<3} {batches:>7.0f} "

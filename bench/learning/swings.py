@@ -17,8 +17,8 @@ from typing import Final
 
 from bench.support import mnist
 from fleetfed import partition, simulate
-from fleetfed.cloud_coordinator.coordinator.training.divergence import MeasuredOn, Quality, Standing, judge
-from fleetfed.cloud_coordinator.coordinator.training.ruin import Course
+from fleetfed.cloud_coordinator.coordinator.training.divergence import MeasuredOn, Quality, QualityHistory, judge
+from fleetfed.cloud_coordinator.coordinator.training.ruin import ScoreTrend
 
 EXAMPLES: Final = 200
 VALIDATION: Final = 300
@@ -28,7 +28,7 @@ FLEETS: Final = ((2, 1.0), (6, 1.0), (12, 0.5))
 
 def pauses(on: MeasuredOn, scores: Iterable[tuple[float, int, int]]) -> bool:
     """Return whether a run pauses. A score is an accuracy with its numbers of examples and devices."""
-    standing = Standing()
+    standing = QualityHistory()
     for version, (accuracy, examples, devices) in enumerate(scores, start=1):
         quality = Quality(
             version=version,
@@ -49,12 +49,12 @@ def pauses(on: MeasuredOn, scores: Iterable[tuple[float, int, int]]) -> bool:
 
 def discarded(accuracies: Iterable[float]) -> int:
     """Return how many versions count as ruined."""
-    course, count = Course(), 0
+    course, count = ScoreTrend(), 0
     for accuracy in accuracies:
         if course.is_ruined(accuracy, VALIDATION):
             count += 1
         else:
-            course = course.after(accuracy)
+            course = course.with_score(accuracy)
     return count
 
 

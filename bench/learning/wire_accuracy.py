@@ -52,7 +52,7 @@ def cnn(path: Path, seed: int) -> Task:
 def wearables(path: Path, seed: int) -> Task:
     """The settings of ``fleetfed bench wearables`` without server momentum: one volunteer on each device."""
     table = WEARABLES.tables["baselines"]
-    settings, later = dict(table.settings), dict(table.later or {})
+    settings, later = dict(table.settings), dict(table.later_settings or {})
     del settings["server"]
     rounds, scored = settings.pop("rounds"), later.pop("rounds")
     return Task(table.model, hmp(path, seed), settings, rounds + scored, scored, later)

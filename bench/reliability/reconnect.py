@@ -35,11 +35,11 @@ from bench.support.load_devices import Crew, SimulatedDevice, Workers
 from bench.support.noise_model import write_model
 from bench.support.process_usage import cpu_seconds, peak_megabytes
 from fleetfed.device.incoming.bulletin import BulletinReader
-from fleetfed.device.round.state_machine import FIRST_RESEND
+from fleetfed.device.round.state_machine import FIRST_RESEND_INTERVAL_MS
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, FLEET
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID, FLEET_NAME
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.replies import history_of
@@ -55,7 +55,7 @@ from fleetfed.shared.wire.selection import is_selected
 from fleetfed.shared.wire.topics import DEVICE_BROADCASTS, Broadcast, MemberKind, SiteTopics, Verb
 
 SITE, GATEWAY = "north", "g-north"
-TOPICS = SiteTopics(FLEET, SITE)
+TOPICS = SiteTopics(FLEET_NAME, SITE)
 SIZES = (5481, 609)
 TRAINING = 10.0
 PROCESSES = 2
@@ -78,7 +78,9 @@ class Device:
         self._bulletin = BulletinReader(self, TOPICS, MessageCache())
         self._requests: set[asyncio.Task[None]] = set()
         self.session = Session(
-            Endpoint(host=layout.HOST, port=port).connection(client_id=simulated.id, identity=simulated.directory),
+            Endpoint(host=layout.LOOPBACK_HOST, port=port).connection(
+                client_id=simulated.id, identity=simulated.directory
+            ),
             subscriptions=[*map(TOPICS.broadcast, DEVICE_BROADCASTS), TOPICS.all_down(MemberKind.DEVICE, simulated.id)],
             on_connect=self._on_connect,
             on_message=self._on_message,
@@ -152,7 +154,7 @@ class Device:
                     for frame in device.sending.frames:
                         await self.session.publish(device.topic, frame)
             try:
-                await asyncio.wait_for(self._heard.wait(), FIRST_RESEND / 1000)
+                await asyncio.wait_for(self._heard.wait(), FIRST_RESEND_INTERVAL_MS / 1000)
             except TimeoutError:
                 self._repeat = True
 
@@ -203,11 +205,11 @@ async def measure(options: argparse.Namespace, fleet: FleetProcesses, port: int,
 
     async def restart(client: ControlClient, before: Counter[str]) -> None:
         await until(lambda now: 3 * (now - before)["accepted"] > before["accepted"])
-        command = fleet.supervisor._running[BROKER].command
-        await fleet.supervisor.kill(BROKER)
+        command = fleet.supervisor._running[BROKER_ID].command
+        await fleet.supervisor.kill(BROKER_ID)
         await asyncio.sleep(options.outage)
         began, gateway = time.monotonic(), cpu_seconds(fleet.supervisor.pid(GATEWAY))
-        broker = (await fleet.supervisor.start(BROKER, command)).process.pid
+        broker = (await fleet.supervisor.start(BROKER_ID, command)).process.pid
         await all_ready(client)
         print(
             f"  all devices were connected and ready {time.monotonic() - began:.0f} s after the broker's start. Until "
@@ -217,7 +219,7 @@ async def measure(options: argparse.Namespace, fleet: FleetProcesses, port: int,
         )
 
     passed = True
-    async with ControlClient(fleet.operator(layout.OPERATOR, port), timeout=600) as client:
+    async with ControlClient(fleet.operator(layout.OPERATOR_ID, port), timeout=600) as client:
         await all_ready(client)
         for number in (1, 2):
             before = counts()
@@ -235,7 +237,7 @@ async def measure(options: argparse.Namespace, fleet: FleetProcesses, port: int,
 
 
 async def run(options: argparse.Namespace, root: Path) -> bool:
-    tree, directory = topology.plan(devices=options.devices, gateways=1, tiers=1), layout.FleetDirectory(root)
+    tree, directory = topology.build_topology(devices=options.devices, gateways=1, tiers=1), layout.FleetDirectory(root)
     directory.prepare()
     # Syncing the files of 5,000 identities would take a minute.
     with mock.patch("os.fsync"):
@@ -250,13 +252,13 @@ async def run(options: argparse.Namespace, root: Path) -> bool:
         with mock.patch.object(layout, "free_port", return_value=PORT):
             port, pipes = await fleet.start_broker(keyring), []
         layout.write_roles(directory, tree, settings, port=port)
-        for path in map(directory.config, (COORDINATOR, GATEWAY)):
+        for path in map(directory.config, (COORDINATOR_ID, GATEWAY)):
             # Local fleets reconnect sooner than the default.
             path.write_text(path.read_text().replace("reconnect_cap = ", "# "))
         await fleet.start_roles()
         for number in range(PROCESSES):
             own, (ours, theirs) = tuple(members[number::PROCESSES]), multiprocessing.Pipe()
-            crew = Crew(FLEET, SITE, own, directory.keys / "identities", SIZES, root / f"crew-{number}")
+            crew = Crew(FLEET_NAME, SITE, own, directory.keys / "identities", SIZES, root / f"crew-{number}")
             process = multiprocessing.get_context("spawn").Process(target=simulate, args=(crew, port, theirs))
             process.start()
             stack.callback(process.kill)

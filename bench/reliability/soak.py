@@ -96,7 +96,7 @@ def sample(fleet: FleetProcesses, rounds: int, found: dict[tuple[str, str], Seri
 
 async def run(*, devices: int, rounds: int, mode: str, root: Path) -> dict[tuple[str, str], Series]:
     """Run a fleet for so many rounds; return its figures by process."""
-    tree = topology.plan(devices=devices, gateways=1, tiers=1)
+    tree = topology.build_topology(devices=devices, gateways=1, tiers=1)
     directory = FleetDirectory(root)
     directory.prepare()
     found: dict[tuple[str, str], Series] = {}
@@ -122,7 +122,7 @@ async def run(*, devices: int, rounds: int, mode: str, root: Path) -> dict[tuple
             layout.write_roles(directory, tree, settings, port=port)
             await fleet.start_roles()
             every, last = max(1, rounds // 40), 0
-            async with ControlClient(fleet.operator(layout.WATCHER, port)) as client:
+            async with ControlClient(fleet.operator(layout.WATCHER_ID, port)) as client:
                 async for status in client.watch():
                     if status.round >= last + every:
                         last = status.round

@@ -36,17 +36,17 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.sdk.local import topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
-from fleetfed.sdk.local.layout import COORDINATOR, FleetDirectory
+from fleetfed.sdk.local.layout import COORDINATOR_ID, FleetDirectory
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.policy import Policy
 
 UNITS: Final = ROOT / "deploy" / "systemd"
 PERIOD: Final = 60
-TREE: Final = topology.plan(devices=4, gateways=2, tiers=1)
+TREE: Final = topology.build_topology(devices=4, gateways=2, tiers=1)
 DEVICES: Final = [place.id for place in TREE.devices]
-NAMES: Final = [COORDINATOR, *(place.id for place in TREE.gateways), *DEVICES]
+NAMES: Final = [COORDINATOR_ID, *(place.id for place in TREE.gateways), *DEVICES]
 SLOW, NEIGHBOR = (place.id for place in TREE.devices if place.site == TREE.gateways[0].site)
-VICTIMS: Final = (TREE.gateways[0].id, COORDINATOR, SLOW)
+VICTIMS: Final = (TREE.gateways[0].id, COORDINATOR_ID, SLOW)
 ENVIRONMENT: Final = {"PYTHONPATH": str(ROOT), "SECONDS_PER_BATCH": "0.005"}
 
 
@@ -186,7 +186,7 @@ async def kill_in_round(sampler: Sampler, victim: str, number: int) -> bool:
 
 def count(sampler: Sampler, numbers: range) -> dict[str, float]:
     """Compare the devices' records of these rounds with the coordinator's database."""
-    config = CoordinatorConfig.load(sampler.directory.config(COORDINATOR))
+    config = CoordinatorConfig.load(sampler.directory.config(COORDINATOR_ID))
     with contextlib.closing(CoordinatorStore(config.database_url, BlobStore(config.state / "blobs"))) as store:
         rounds = [each for each in map(store.round, numbers) if each is not None and each.version]
     counted = 0

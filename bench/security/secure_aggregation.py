@@ -36,7 +36,7 @@ from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import HeaderFields, MessageKind, SignedHeader, digest
-from fleetfed.shared.wire.update import BOX_SIZE, EXTENSION_SIZE, SECURE, UpdateExtension
+from fleetfed.shared.wire.update import BOX_BYTES, EXTENSION_BYTES, SECURE_MODE_CODE, UpdateExtension
 
 MAX_RATIO = 3.0
 """Limit of a role's time, as a multiple of the cryptography that it needs."""
@@ -72,7 +72,7 @@ class Round:
         )
         self.verifier = Verifier("bench", self.authority.public)
         self.extension = UpdateExtension(
-            mode=SECURE,
+            mode=SECURE_MODE_CODE,
             bits=8,
             lane_bits=lane_bits,
             dimension=dimension,
@@ -100,7 +100,7 @@ class Round:
             MessageKind.UPDATE,
             fill,
             body_size=masking.body_size(self.layout.n_words),
-            extension_size=EXTENSION_SIZE + BOX_SIZE * len(Recipient),
+            extension_size=EXTENSION_BYTES + BOX_BYTES * len(Recipient),
             now=self.now,
             round=1,
             lifetime=60_000,
@@ -199,7 +199,7 @@ def measure(*, devices: int, dimension: int, lane_bits: int, repeat: int) -> dic
 
 def raw_chacha20(size: int, repeat: int) -> float:
     """Seconds for so much of OpenSSL's keystream alone, in pieces that fit the cache; NaN without `cryptography`."""
-    if prg._library() is None:
+    if prg._fast_ciphers() is None:
         return float("nan")
     encryptor = prg._encryptor(bytes(32))
     piece = 1 << 17
@@ -274,7 +274,7 @@ def main() -> int:
     parser.add_argument("--json", type=Path, help="also write the results here")
     options = parser.parse_args()
     if options.without_cryptography:
-        prg._library = box._library = lambda: None  # type: ignore[assignment]
+        prg._fast_ciphers = box._fast_cipher_class = lambda: None  # type: ignore[assignment]
     found = measure(
         devices=options.devices,
         dimension=options.dimension,

@@ -25,7 +25,7 @@ from fleetfed_testing.mqtt.properties import Property
 
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
-from fleetfed.shared.wire.limits import MAX_PACKET
+from fleetfed.shared.wire.limits import MAX_PACKET_BYTES
 
 HOST = "127.0.0.1"
 KEEPALIVE = 60
@@ -66,7 +66,7 @@ class Line(asyncio.Protocol):
             properties={
                 Property.SESSION_EXPIRY: _SESSION_EXPIRY,
                 Property.RECEIVE_MAXIMUM: receive_maximum,
-                Property.MAXIMUM_PACKET_SIZE: MAX_PACKET,
+                Property.MAXIMUM_PACKET_SIZE: MAX_PACKET_BYTES,
             },
         )
         self._buffer = bytearray()

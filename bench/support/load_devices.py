@@ -26,7 +26,7 @@ from bench.support.process_usage import cpu_seconds
 from fleetfed.device import update as updates
 from fleetfed.device.incoming.receiver import DeviceReceiver
 from fleetfed.device.round.events import CosignArrived, PlanArrived, PreparedUpdate, ReceiptArrived, SignUpdate
-from fleetfed.device.round.state_machine import FIRST_RESEND, LONGEST_RESEND
+from fleetfed.device.round.state_machine import FIRST_RESEND_INTERVAL_MS, MAX_RESEND_INTERVAL_MS
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Words
@@ -86,7 +86,7 @@ class Sending:
     sent: float = 0.0
     answered: float = 0.0
     resend_at: float = 0.0
-    resend_after: float = FIRST_RESEND / 1000
+    resend_after: float = FIRST_RESEND_INTERVAL_MS / 1000
     resent: int = 0
     rejected: list[str] = field(default_factory=list)
 
@@ -229,7 +229,7 @@ class SimulatedDevice:
 
     def _put_off(self, sending: Sending) -> None:
         sending.resend_at = time.monotonic() + sending.resend_after
-        sending.resend_after = min(2 * sending.resend_after, LONGEST_RESEND / 1000)
+        sending.resend_after = min(2 * sending.resend_after, MAX_RESEND_INTERVAL_MS / 1000)
 
     def check(self, now: float) -> None:
         """Send again what has no receipt, when a device would."""
@@ -255,7 +255,7 @@ class Workers:
             nonlocal last
             if data != last:
                 last = data
-                keeper.take(data, now=unix_ms())
+                keeper.apply_bundle(data, now=unix_ms())
 
         self.devices = [SimulatedDevice(crew, name, weight, verifier, take) for name, weight in crew.members]
         self._lines: list[Line] = []

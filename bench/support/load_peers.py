@@ -22,8 +22,8 @@ from bench.support.load_client import KEEPALIVE, Line
 from bench.support.process_usage import cpu_seconds
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.keys import SigningKey, signature_is_good
-from fleetfed.shared.wire.chunks import FRAME_SIZE
+from fleetfed.shared.trust.keys import SigningKey, is_valid_signature
+from fleetfed.shared.wire.chunks import FRAME_BYTES
 from fleetfed.shared.wire.envelope import digest, parse_header, signed_bytes
 from fleetfed.shared.wire.topics import MemberKind, MemberTopic, SiteTopics, Verb, parse
 
@@ -124,10 +124,10 @@ class Peer:
         for topic, payload in batch:
             where = parse(topic)
             assert isinstance(where, MemberTopic)
-            message = memoryview(payload)[FRAME_SIZE:]
+            message = memoryview(payload)[FRAME_BYTES:]
             header = parse_header(message)
             public = self._verifier.certificate(header.certificate, now=now).public_key
-            assert signature_is_good(public, signed_bytes(header.fields.kind, header.signed), header.signature)
+            assert is_valid_signature(public, signed_bytes(header.fields.kind, header.signed), header.signature)
             assert digest(message[header.size :]) == header.fields.body_hash, "in one chunk, please: at most 120 KB"
             found.append((self._site.down(MemberKind.DEVICE, where.member, Verb.RECEIPT), payload))
         return found

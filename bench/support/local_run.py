@@ -14,8 +14,8 @@ from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
-from fleetfed.sdk.local.layout import COORDINATOR, FleetDirectory, Settings
-from fleetfed.sdk.local.report import RoundFacts, facts
+from fleetfed.sdk.local.layout import COORDINATOR_ID, FleetDirectory, Settings
+from fleetfed.sdk.local.report import RoundSummary, summarize_round
 from fleetfed.sdk.local.run import write_data
 from fleetfed.shared import toml_text
 from fleetfed.shared.clock import unix_ms
@@ -75,7 +75,7 @@ async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
     )
     keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=wanted.policy)
     port = await fleet.start_broker(keyring)
-    first = directory.role(COORDINATOR) / "model.tflite"
+    first = directory.role(COORDINATOR_ID) / "model.tflite"
     first.parent.mkdir()
     first.write_bytes(model.data)
     first.with_suffix(".card").write_bytes(model.card.encode())
@@ -83,10 +83,10 @@ async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
     for index, times in wanted.more_data.items():
         _multiply(directory.role(tree.devices[index].id) / "data.npz", times)
     if wanted.test is not None:
-        _halve(directory.role(COORDINATOR) / "validation.npz", wanted.test)
+        _halve(directory.role(COORDINATOR_ID) / "validation.npz", wanted.test)
     settings = Settings(
         model=first,
-        validation=directory.role(COORDINATOR) / "validation.npz",
+        validation=directory.role(COORDINATOR_ID) / "validation.npz",
         data={place.id: {"path": "data.npz", "holdout": 0.1} for place in tree.devices},
         rounds={"minimum_cohort": wanted.policy.minimum_cohort, "start_when": wanted.devices} | dict(wanted.rounds),
         tables=dict(wanted.tables),
@@ -99,9 +99,9 @@ async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
     return port
 
 
-async def run(wanted: LocalRun, root: Path) -> tuple[list[RoundFacts], list[list[dict[str, Any]]]]:
+async def run(wanted: LocalRun, root: Path) -> tuple[list[RoundSummary], list[list[dict[str, Any]]]]:
     """Run all rounds; return them, and for each device its rounds as its status has them."""
-    tree = topology.plan(devices=wanted.devices, gateways=1, tiers=1)
+    tree = topology.build_topology(devices=wanted.devices, gateways=1, tiers=1)
     model = zoo.load("digits", 1)
     directory = FleetDirectory(root)
     directory.prepare()
@@ -110,12 +110,12 @@ async def run(wanted: LocalRun, root: Path) -> tuple[list[RoundFacts], list[list
         async with stop_on_exit(fleet):
             port = await lay_out(wanted, fleet)
             await fleet.start_roles()
-            found: list[RoundFacts] = []
-            async with ControlClient(fleet.operator(layout.WATCHER, port)) as client:
+            found: list[RoundSummary] = []
+            async with ControlClient(fleet.operator(layout.WATCHER_ID, port)) as client:
                 async for status in client.watch():
                     for entry in history_of(status):
                         if not found or entry.round > found[-1].round:
-                            found.append(facts(entry, model.card.metric))
+                            found.append(summarize_round(entry, model.card.metric))
                     if status.state in ("finished", "paused"):
                         break
         if status.state != "finished":

@@ -12,8 +12,8 @@ from pathlib import Path
 from bench.support.noise_model import write_model
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
-from fleetfed.sdk.local.layout import COORDINATOR, FLEET, FleetDirectory, Settings
-from fleetfed.sdk.local.topology import GatewayPlace
+from fleetfed.sdk.local.layout import COORDINATOR_ID, FLEET_NAME, FleetDirectory, Settings
+from fleetfed.sdk.local.topology import GatewaySpec
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.mqtt.session import Session
@@ -28,7 +28,7 @@ from fleetfed.shared.wire.topics import CLOUD_SITE, MemberKind, SiteTopics, Verb
 SITE = 420
 """Devices of a site."""
 TROUBLE = 0.01
-TOPICS = SiteTopics(FLEET, CLOUD_SITE)
+TOPICS = SiteTopics(FLEET_NAME, CLOUD_SITE)
 
 
 def devices_of(site: str, count: int, now: int) -> DeviceList:
@@ -54,7 +54,7 @@ def devices_of(site: str, count: int, now: int) -> DeviceList:
     return DeviceList(at=now, devices=tuple(rows))
 
 
-async def speak(place: GatewayPlace, count: int, identities: Path, port: int) -> None:
+async def speak(place: GatewaySpec, count: int, identities: Path, port: int) -> None:
     """Say what a gateway would, and go without its will."""
     directory, now = identities / place.id, unix_ms()
     identity = Identity.load(directory)
@@ -71,7 +71,7 @@ async def speak(place: GatewayPlace, count: int, identities: Path, port: int) ->
         Verb.DEVICE_COUNT: signer.sign(MessageKind.DEVICE_COUNT, device_count, now=now).encode(),
         Verb.DEVICES: signer.sign(MessageKind.DEVICES, listed, now=now).encode(),
     }
-    endpoint = Endpoint(host=layout.HOST, port=port)
+    endpoint = Endpoint(host=layout.LOOPBACK_HOST, port=port)
     session = Session(endpoint.connection(client_id=place.id, identity=directory, session_expiry=0))
     running = asyncio.create_task(session.run())
     await session.wait_connected()
@@ -86,7 +86,7 @@ async def speak(place: GatewayPlace, count: int, identities: Path, port: int) ->
 async def made_up_fleet(devices: int, root: Path) -> AsyncIterator[tuple[FleetProcesses, int]]:
     """Run Mosquitto and a coordinator whose gateways have reported; yield the processes and the broker's port."""
     sites = -(-devices // SITE)
-    tree = dataclasses.replace(topology.plan(devices=sites, gateways=sites, tiers=1), devices=())
+    tree = dataclasses.replace(topology.build_topology(devices=sites, gateways=sites, tiers=1), devices=())
     directory = FleetDirectory(root)
     directory.prepare()
     fleet = FleetProcesses(directory, tree, broker="mosquitto")
@@ -97,7 +97,7 @@ async def made_up_fleet(devices: int, root: Path) -> AsyncIterator[tuple[FleetPr
             model=directory.path / "model.tflite", validation=None, data={}, rounds={}, tables={"autostart": False}
         )
         layout.write_roles(directory, tree, settings, port=port)
-        await fleet.start_role(COORDINATOR)
+        await fleet.start_role(COORDINATOR_ID)
         each, more = divmod(devices, sites)
         for number, place in enumerate(tree.gateways):
             await speak(place, each + (number < more), directory.keys / "identities", port)

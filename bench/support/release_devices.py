@@ -11,15 +11,15 @@ from fleetfed.device.config import ReleaseConfig
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.serving.release import is_far_worse
 from fleetfed.device.training.data import TrainingData
-from fleetfed.device.training.optimizer import rule_of
-from fleetfed.device.training.tflite import MAX_EXAMPLES
+from fleetfed.device.training.optimizer import build_optimizer
+from fleetfed.device.training.tflite import MAX_MEASURED_EXAMPLES
 from fleetfed.device.training.trainer import Evaluated, Floats, Scores, Trained
-from fleetfed.device.training.weighting import weigh
+from fleetfed.device.training.weighting import assign_weight
 from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.aggregate.baseline import baseline_error, has_baseline
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.meta import Comparison, Contribution
-from fleetfed.shared.data.class_weights import class_weights, weighted
+from fleetfed.shared.data.class_weights import apply_class_weights, class_weights
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.scores import score_examples
@@ -84,7 +84,9 @@ class Device:
         if not (np.isfinite(trained.training_loss) and np.isfinite(trained.delta).all() and trained.delta.any()):
             return None
         scheme = derive_scheme(plan, tuple(tensor.size for tensor in self._card.tensors))
-        update = signed.mode.privacy.quantize(weigh(trained, plan, plan.train.training, self._card), scheme, rng=rng)
+        update = signed.mode.privacy.quantize(
+            assign_weight(trained, plan, plan.train.training, self._card), scheme, rng=rng
+        )
         # The attacker uses its whole range. Its reports stay honest.
         values = -np.sign(update.values) * update.limit if self._flips_signs else update.values
         return ring.layout.pack(values, update.meta)
@@ -135,8 +137,12 @@ class Device:
         x, y = self._training
         model = self._versions.load(plan.model_version)
         training = plan.train.training
-        weights = weighted(self._card, y, None, class_weights(training.class_weight, self._card, self._training_set))
-        loss = model.train_epoch(x, y, optimizer=rule_of(training, noise=0), order=rng.permutation(len(x)), w=weights)
+        weights = apply_class_weights(
+            self._card, y, None, class_weights(training.class_weight, self._card, self._training_set)
+        )
+        loss = model.train_epoch(
+            x, y, optimizer=build_optimizer(training, noise=0), order=rng.permutation(len(x)), w=weights
+        )
         return Trained(
             delta=model.get_weights() - self._versions.weights[plan.model_version],
             examples=len(x),
@@ -159,6 +165,6 @@ class Device:
     def _scores(self, version: int) -> Scores:
         """Score each of the examples on which a device checks a release."""
         x, y = self._holdout
-        rows = np.linspace(0, len(x) - 1, min(len(x), MAX_EXAMPLES)).astype(np.intp)
+        rows = np.linspace(0, len(x) - 1, min(len(x), MAX_MEASURED_EXAMPLES)).astype(np.intp)
         outputs = self._versions.load(version).infer(x[rows], chunk=len(rows))
         return score_examples(self._card, outputs, x[rows], y[rows])

@@ -17,14 +17,14 @@ from bench.support.release_devices import DeviceData
 from bench.support.release_events import Phase, Scenario, class_score
 from bench.support.sensor_logs import DAY, HOUR, HOURLY, PUMP, VALVE_RUNS, describe
 from fleetfed import Run
-from fleetfed.sdk.backtest.replay import FIRST_ROUNDS, RENEWAL_ROUNDS, series_of
+from fleetfed.sdk.backtest.replay import FIRST_RELEASE_ROUNDS, RENEWAL_ROUNDS, series_of
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.own_statistics import measure_for_classes
-from fleetfed.shared.data.readings.examples import MAX_WINDOWS, MachineExamples, choose
+from fleetfed.shared.data.machine_statistics import measure_for_classes
+from fleetfed.shared.data.readings.examples import MAX_WINDOWS_PER_MACHINE, MachineExamples, choose_windows
 from fleetfed.shared.data.readings.payloads import Skipped
-from fleetfed.shared.data.readings.recording import READING, Recording
+from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 
@@ -83,7 +83,7 @@ def seasons(source: Path, seed: int, *, model: str) -> Scenario:
     stations = np.random.default_rng(seed).permutation(np.load(source / "air.npz")["values"])[:SEASON_STATIONS]
     hours = range(STORED_HOURS, stations.shape[1], STORED_HOURS)
     stores = [[_stored(values, hour, start.card) for values in stations] for hour in hours]
-    commands = {0: {"rounds": FIRST_ROUNDS}, 1: {"rounds": RENEWAL_ROUNDS, "repeat": STORED_HOURS * HOUR}}
+    commands = {0: {"rounds": FIRST_RELEASE_ROUNDS}, 1: {"rounds": RENEWAL_ROUNDS, "repeat": STORED_HOURS * HOUR}}
     phases = []
     for number, later in enumerate(stores[1:]):
         test = dataset.of_machines(later, start.card)
@@ -127,7 +127,7 @@ def _rare_fault(start: Run, machines: list[_Machine], seed: int, *, teachers: in
     score = partial(class_score, balanced_accuracy_score, test)
     settings: dict[str, Any] = {"rounds": UNWEIGHTED_ROUNDS}
     if weighted:
-        settings = {"rounds": FIRST_ROUNDS, "training": WEIGHTED_TRAINING}
+        settings = {"rounds": FIRST_RELEASE_ROUNDS, "training": WEIGHTED_TRAINING}
     return Scenario(start, [Phase(before, {"rounds": NORMAL_ROUNDS}, score), Phase(after, settings, score)])
 
 
@@ -136,11 +136,11 @@ def _stored(values: Array, hour: int, card: ModelCard) -> MachineExamples:
     hours = np.arange(hour - STORED_HOURS, hour)
     readings = {}
     for name, column in zip(_AIR, values[hours].T, strict=True):
-        channel = np.zeros(len(hours), READING)
+        channel = np.zeros(len(hours), READING_DTYPE)
         channel["time"] = DAY + HOUR * hours
         channel["value"] = column
         readings[name] = channel[np.isfinite(column)]
-    return choose(Recording(readings), card, MAX_WINDOWS, Skipped())
+    return choose_windows(Recording(readings), card, MAX_WINDOWS_PER_MACHINE, Skipped())
 
 
 def _error(test: Examples, model: Model) -> float:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 
-from fleetfed.gateway.members.device_list import RATE, DeviceListing
+from fleetfed.gateway.members.device_list import BUDGET_BYTES_PER_SECOND, DeviceListing
 from fleetfed.gateway.members.site import Members
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.compression import compress
@@ -64,7 +64,7 @@ def measure(devices: int) -> tuple[int, int, int]:
         for at, name in sorted((rng.randint(max(now, due - 60_000), due), name) for name in names):
             listing.record_answer(name, at)
         now = due
-        made = listing.make(now)
+        made = listing.build(now)
         # One list in a hundred is enough to know their size.
         if number % 100 == 1:
             sizes.append(len(compress(codec.encode(made), level=3)))
@@ -78,7 +78,7 @@ def main() -> None:
     for devices in (10, 100, 417, 4000):
         size, lists, total = measure(devices)
         print(f"{devices:>8}{size:>14,}{size / devices:>12.1f}{lists:>13,}{total / 1e6:>10.1f}")
-    print(f"limit: {RATE} bytes a second, {RATE * 86400 / 1e6:.1f} MB a day")
+    print(f"limit: {BUDGET_BYTES_PER_SECOND} bytes a second, {BUDGET_BYTES_PER_SECOND * 86400 / 1e6:.1f} MB a day")
 
 
 if __name__ == "__main__":

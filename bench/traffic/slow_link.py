@@ -27,7 +27,7 @@ from fleetfed_testing.slow_link import SlowLink
 from bench import ROOT
 from bench.support.noise_model import write_model
 from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
-from fleetfed.sdk.client.control import DEFAULT_TIMEOUT, ControlClient
+from fleetfed.sdk.client.control import DEFAULT_TIMEOUT_SECONDS, ControlClient
 from fleetfed.sdk.client.models import fetch_model, upload_model
 from fleetfed.sdk.client.pages import ask_rounds
 from fleetfed.sdk.local import layout, topology
@@ -49,7 +49,7 @@ class Measurement:
         self.name = f"{member:8} {broker:9} {kbits:3} kbit/s"
         self.member = member
         self.link = SlowLink(rate=kbits * 125, delay=DELAY)
-        self.tree = topology.plan(devices=1, gateways=1, tiers=1)
+        self.tree = topology.build_topology(devices=1, gateways=1, tiers=1)
         self.cloud, self.site = (
             FleetProcesses(layout.FleetDirectory(directory / name), self.tree, broker=broker)
             for name in ("cloud", "site")
@@ -66,7 +66,7 @@ class Measurement:
         self.site.directory.prepare()
         try:
             port = await self.start()
-            async with ControlClient(self.cloud.operator(layout.WATCHER, port), timeout=120) as client:
+            async with ControlClient(self.cloud.operator(layout.WATCHER_ID, port), timeout=120) as client:
                 await client.request(Command.MODEL_SHOW)
                 size = len(make_publishable(self.model.read_bytes()).data)
                 await (self.export_and_publish(size) if self.member == "operator" else self.train(client, size))
@@ -83,13 +83,13 @@ class Measurement:
         # The site has one device, so that the link carries one update. A secure round would need a cohort.
         keyring = layout.make_keys(self.directory, self.tree, now=unix_ms(), policy=first_policy(allow_plain=True))
         port = near = await self.cloud.start_broker(keyring)
-        behind = {"host": layout.HOST, "port": await self.link.open(port)}
+        behind = {"host": layout.LOOPBACK_HOST, "port": await self.link.open(port)}
         gateway = {}
         if self.member == "gateway":
             near = await self.site.start_broker(keyring)
-            gateway = {"broker": {"host": layout.HOST, "port": near}, "upstream": {"broker": behind}}
+            gateway = {"broker": {"host": layout.LOOPBACK_HOST, "port": near}, "upstream": {"broker": behind}}
         write_model(self.model, PARAMETERS, header=OTHER_BYTES)
-        own = behind if self.member == "device" else {"host": layout.HOST, "port": near}
+        own = behind if self.member == "device" else {"host": layout.LOOPBACK_HOST, "port": near}
         settings = layout.Settings(
             model=self.model,
             validation=None,
@@ -100,8 +100,8 @@ class Measurement:
             device={"trainer": "bench.support.noop_device:factory", "broker": own},
         )
         layout.write_roles(self.directory, self.tree, settings, port=port)
-        await self.cloud.start_role(layout.COORDINATOR)
-        await until(lambda: self.directory.status(layout.COORDINATOR).get("model_version"))
+        await self.cloud.start_role(layout.COORDINATOR_ID)
+        await until(lambda: self.directory.status(layout.COORDINATOR_ID).get("model_version"))
         return port
 
     async def train(self, client: ControlClient, size: int) -> None:
@@ -115,14 +115,14 @@ class Measurement:
         before = self.link.carried["up"]
         await until(lambda: self.link.offered["up"] - self.link.carried["up"] > 4000)
         async with self.transfer("update", "up", lambda: self.update_bytes, before=before):
-            await until(lambda: self.directory.status(layout.COORDINATOR)["model_version"] > 1)
+            await until(lambda: self.directory.status(layout.COORDINATOR_ID)["model_version"] > 1)
             (row,) = await ask_rounds(client, limit=1)
             self.update_bytes = row.update_bytes
 
     async def export_and_publish(self, size: int) -> None:
-        config = self.cloud.operator(layout.OPERATOR, self.link.port)
+        config = self.cloud.operator(layout.OPERATOR_ID, self.link.port)
         async with self.transfer("model", "down", lambda: size):
-            fetched = await fetch_model(config, timeout=DEFAULT_TIMEOUT)
+            fetched = await fetch_model(config, timeout=DEFAULT_TIMEOUT_SECONDS)
         async with self.transfer("model", "up", lambda: size), ControlClient(config) as client:
             await upload_model(client, fetched.data, fetched.card, timeout=120)
 

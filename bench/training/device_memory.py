@@ -225,7 +225,7 @@ def main() -> int:
     parser.add_argument("--data", type=Path, help="mnist.npz; random images without it")
     parser.add_argument("--examples", type=int, default=600, help="images on the device (600 as in FedKeeper)")
     parser.add_argument("--rounds", type=int, default=6)
-    parser.add_argument("--model", default="fedkeeper_cnn", choices=zoo.NAMES)
+    parser.add_argument("--model", default="fedkeeper_cnn", choices=zoo.MODEL_NAMES)
     parser.add_argument("--plain", action="store_true", help="without secure aggregation")
     parser.add_argument("--formats", nargs="+", default=FORMATS, choices=FORMATS, help="of the large data")
     parser.add_argument("--json", action="store_true")

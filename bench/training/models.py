@@ -28,7 +28,7 @@ from typing import Any
 import numpy as np
 
 from bench.training.model_on_device import random_examples
-from fleetfed.models.builder.build import VERSION
+from fleetfed.models.builder.build import BUILDER_VERSION
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.interpreter import Model
@@ -162,7 +162,7 @@ def measure(make: Callable[[], Any], directory: Path, tflite: Path | None) -> di
     """All that the table says of one architecture; ``error`` where it failed."""
     name = make.__name__
     path, gradients = directory / f"{name}.tflite", directory / f"{name}.litert.npz"
-    result: dict[str, Any] = {"name": name, "builder": VERSION}
+    result: dict[str, Any] = {"name": name, "builder": BUILDER_VERSION}
     try:
         result |= build(make, directory)
         result["litert"] = train(sys.executable, path, gradients)
@@ -294,7 +294,7 @@ def main() -> int:
     for name in options.names or ARCHITECTURES:
         kept = options.runs / f"{name}.json"
         result = json.loads(kept.read_text()) if kept.exists() and not options.again else {}
-        if result.get("builder") != VERSION or "error" in result or (options.tflite and "tflite" not in result):
+        if result.get("builder") != BUILDER_VERSION or "error" in result or (options.tflite and "tflite" not in result):
             print(f"{name} …", file=sys.stderr, flush=True)
             result = measure(ARCHITECTURES[name], options.runs, options.tflite)
             kept.write_text(json.dumps(result, indent=1))

@@ -34,7 +34,7 @@ from fleetfed.device.storage.records import HeldModel
 from fleetfed.models.sensors import description
 from fleetfed.sdk.local.layout import free_port
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.readings.recording import READING
+from fleetfed.shared.data.readings.recording import READING_DTYPE
 from fleetfed.shared.data.readings.store import Changes, ReadingStore
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
 from fleetfed.shared.mqtt.message import Message
@@ -83,8 +83,8 @@ def release(state: Path, kind: str) -> None:
 
 def store_a_week(path: Path) -> None:
     """Write a reading a second, in the rows of ten minutes that a device writes."""
-    with closing(ReadingStore(path, {"a": "", "b": ""}, most_bytes=DataConfig().readings_bytes)) as store:
-        readings = np.zeros(600, READING)
+    with closing(ReadingStore(path, {"a": "", "b": ""}, max_bytes=DataConfig().readings_bytes)) as store:
+        readings = np.zeros(600, READING_DTYPE)
         for age in range(7 * 86_400, 600, -600):
             readings["time"] = time.time() - age + np.arange(600)
             store.write({"": Changes({"a": readings, "b": readings})})
@@ -92,7 +92,7 @@ def store_a_week(path: Path) -> None:
 
 def megabytes_per_day(sensors: SensorConfig, path: Path) -> float:
     start, before = int(time.time()), from_proc(os.getpid(), "io", "wchar")
-    with closing(ReadingStore(path, {"a": "", "b": ""}, most_bytes=DataConfig().readings_bytes)) as store:
+    with closing(ReadingStore(path, {"a": "", "b": ""}, max_bytes=DataConfig().readings_bytes)) as store:
         collector = Collector(sensors, store, "label", start)
         for now in range(start, start + 86_400):
             collector.on_message(Message("pump", json.dumps(reading(now)).encode(), False, 0), now)
@@ -120,7 +120,7 @@ def main() -> int:
         store_a_week(state / "readings.db")
         bare = subprocess.Popen([sys.executable, "-c", BARE, str(port)])
         stack.callback(bare.kill)
-        setup = Setup.of(DataConfig(sensors=sensors, readings=state / "readings.db"), state, device="d", task="")
+        setup = Setup.for_task(DataConfig(sensors=sensors, readings=state / "readings.db"), state, device="d", task="")
         stack.enter_context(closing(SensorProcess(setup, lambda _: None))).start()
         client = paho.Client(CallbackAPIVersion.VERSION2)
         client.on_message = lambda _c, _u, message: latest.update(json.loads(message.payload))

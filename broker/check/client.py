@@ -11,16 +11,16 @@ from typing import Final
 
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.connection import BrokerConnection, ConnectError
-from fleetfed.shared.mqtt.errors import QUOTA_CODES, TOO_LARGE, BrokerRejectedError, SessionLostError
+from fleetfed.shared.mqtt.errors import PACKET_TOO_LARGE_CODE, QUOTA_CODES, BrokerRejectedError, SessionLostError
 from fleetfed.shared.mqtt.message import Message, WillMessage
 from fleetfed.shared.mqtt.meter import ByteMeter
 from fleetfed.shared.mqtt.quota import reconnect_pause, remedy
 from fleetfed.shared.mqtt.reasons import ReasonCode
 
-_RATE_WINDOW: Final = 1.5
-"""Seconds after which a broker has forgotten earlier requests."""
-_SILENCE: Final = 0.2
-"""Share of the timeout after which a message that should not arrive counts as withheld."""
+_RATE_WINDOW_SECONDS: Final = 1.5
+"""After this long, a broker's rate limit has forgotten earlier requests."""
+_WITHHELD_TIMEOUT_FRACTION: Final = 0.2
+"""A message that should not arrive counts as withheld after this fraction of the timeout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ class Client:
             version5=self.version5,
             will=WillMessage(topic=will, payload=b"will", qos=1, retain=True) if will else None,
             meter=ByteMeter(),
-            on_message=self._take,
+            on_message=self._on_message,
             on_malformed=lambda: None,
             clean=not resume,
         )
@@ -106,18 +106,18 @@ class Client:
         try:
             yield
         finally:
-            await connection.close(goodbye=not will)
+            await connection.close(graceful=not will)
         if connection.lost_code == ReasonCode.SESSION_TAKEN_OVER:
             raise ConnectError("another process connected with this identity", code=connection.lost_code)
 
     async def publish(self, topic: str, payload: bytes, *, retain: bool = False) -> Rejection | None:
         """Publish at QoS 1; return None if the broker acknowledged the message."""
-        known = topic in self.retained
+        was_retained = topic in self.retained
         if retain and payload:
             self.retained.add(topic)
         rejection = await self._request(lambda: self._connection.publish(topic, payload, qos=1, retain=retain))
         rejected = rejection is not None and rejection.code is not None
-        if retain and (rejected and not known if payload else rejection is None):
+        if retain and (rejected and not was_retained if payload else rejection is None):
             self.retained.discard(topic)
         return rejection
 
@@ -129,7 +129,7 @@ class Client:
     async def wait(self, condition: Callable[[], object], *, expected: bool = True) -> bool:
         """Return whether messages arrive that make ``condition`` true; the wait is shorter unless ``expected``."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._timeout * (1 if expected else _SILENCE)):
+            async with asyncio.timeout(self._timeout * (1 if expected else _WITHHELD_TIMEOUT_FRACTION)):
                 while not condition():
                     self._arrived.clear()
                     await self._arrived.wait()
@@ -138,13 +138,13 @@ class Client:
     async def _request(self, request: Callable[[], Awaitable[None]], *, answers: int = 1) -> Rejection | None:
         """Make a request, and retry once if a rate limit may have caused its failure, so that no feature is blamed."""
         rejection = await self._attempt(request(), answers * self._timeout)
-        if rejection is None or rejection.closed or rejection.code not in QUOTA_CODES.keys() - {TOO_LARGE}:
+        if rejection is None or rejection.closed or rejection.code not in QUOTA_CODES.keys() - {PACKET_TOO_LARGE_CODE}:
             return rejection
-        await asyncio.sleep(_RATE_WINDOW)
-        again = await self._attempt(request(), answers * self._timeout)
-        if again is None:
+        await asyncio.sleep(_RATE_WINDOW_SECONDS)
+        second_rejection = await self._attempt(request(), answers * self._timeout)
+        if second_rejection is None:
             self.throttled = rejection
-        return again
+        return second_rejection
 
     async def _attempt(self, request: Awaitable[None], seconds: float) -> Rejection | None:
         try:
@@ -157,7 +157,7 @@ class Client:
             return Rejection(f"the broker did not answer within {seconds:g} s; on a slow link, raise --timeout")
         return None
 
-    def _take(self, message: Message) -> None:
+    def _on_message(self, message: Message) -> None:
         self.received[message.topic] = message.payload
         if message.retain:
             self.copies.add(message.topic)

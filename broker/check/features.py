@@ -10,21 +10,23 @@ from fleetfed.broker.check.client import Client, Rejection
 from fleetfed.broker.check.findings import Finding, Result
 from fleetfed.broker.check.target import Target
 from fleetfed.shared.mqtt.connection import ConnectError
-from fleetfed.shared.mqtt.errors import TOO_LARGE
+from fleetfed.shared.mqtt.errors import PACKET_TOO_LARGE_CODE
 from fleetfed.shared.mqtt.reasons import ReasonCode
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.chunks import FRAME_SIZE
+from fleetfed.shared.wire.chunks import FRAME_BYTES
 from fleetfed.shared.wire.topics import Broadcast
 
-_RETAIN: Final = "Enable retained messages (Mosquitto: retain_available true)"
-_SIZE: Final = (
+_RETAIN_REMEDY: Final = "Enable retained messages (Mosquitto: retain_available true)"
+_SIZE_REMEDY: Final = (
     "Allow 128 KiB (Mosquitto: message_size_limit, max_packet_size), or set [broker] profile, or lower chunk_kib"
 )
-_NO_ECHO: Final = "this identity cannot read its own messages; use a gateway's or the coordinator's configuration"
-_ECHO, _RETAINED, _LARGE, _WILL = range(4)
+_NO_ECHO_MESSAGE: Final = (
+    "this identity cannot read its own messages; use a gateway's or the coordinator's configuration"
+)
+_ECHO_TOPIC_INDEX, _RETAINED_TOPIC_INDEX, _LARGE_TOPIC_INDEX, _WILL_TOPIC_INDEX = range(4)
 
 
-class Features:
+class FeatureChecks:
     """The checks of one broker's features. Call `find_echo` first, and `retained` before the others.
 
     Attributes:
@@ -39,10 +41,10 @@ class Features:
 
     async def find_echo(self) -> None:
         """Find out whether this identity can watch its own messages."""
-        self.no_echo = await self._echo(_ECHO, 16)
+        self.no_echo = await self._echo(_ECHO_TOPIC_INDEX, 16)
 
     async def _echo(self, index: int, size: int, *, retain: bool = False) -> Rejection | None:
-        """Publish on a scratch topic and receive the message; a retained one by a later subscription."""
+        """Publish on a scratch topic and receive the message. A retained one is received by subscribing later."""
         client = self._client
         topic = self._target.scratch(index)
         payload = secrets.token_bytes(size)
@@ -55,10 +57,10 @@ class Features:
                 return Rejection("the broker acknowledged the message but did not deliver it")
         return rejection
 
-    def _judge(self, check: str, rejection: Rejection | None, passed: str, fix: str) -> Finding:
+    def _to_finding(self, check: str, rejection: Rejection | None, passed: str, fix: str) -> Finding:
         if rejection is None:
             return Finding(check, Result.PASSED, passed)
-        if rejection.code != TOO_LARGE:
+        if rejection.code != PACKET_TOO_LARGE_CODE:
             fix = self._client.fix(rejection.code, fix)
         return Finding(check, Result.FAILED, rejection.text, fix)
 
@@ -67,19 +69,19 @@ class Features:
         check = "retained messages"
         client = self._client
         if self.no_echo is None:
-            rejection = await self._echo(_RETAINED, 16, retain=True)
+            rejection = await self._echo(_RETAINED_TOPIC_INDEX, 16, retain=True)
             self._retains = rejection is None
-            return self._judge(check, rejection, "delivered to a later subscriber", _RETAIN)
+            return self._to_finding(check, rejection, "delivered to a later subscriber", _RETAIN_REMEDY)
         async with client.connected():
             # This clears an empty topic. A broker without retained messages reports that before it denies access.
-            rejection = await client.publish(self._target.scratch(_RETAINED), b"", retain=True)
+            rejection = await client.publish(self._target.scratch(_RETAINED_TOPIC_INDEX), b"", retain=True)
         if rejection is not None and rejection.code == ReasonCode.RETAIN_NOT_SUPPORTED:
-            return self._judge(check, rejection, "", _RETAIN)
+            return self._to_finding(check, rejection, "", _RETAIN_REMEDY)
         node = self._target.site.broadcast(Broadcast.NODE)
         self._retains = await self._gets_copy(node, node)
         if self._retains:
             return Finding(check, Result.PASSED, f"received the retained {node}")
-        return Finding(check, Result.NOT_TESTED, f"nothing arrived on {node}, and {_NO_ECHO}")
+        return Finding(check, Result.NOT_TESTED, f"nothing arrived on {node}, and {_NO_ECHO_MESSAGE}")
 
     async def _gets_copy(self, topic_filter: str, topic: str) -> bool:
         client = self._client
@@ -92,7 +94,7 @@ class Features:
         target = self._target
         if not self._retains:
             return Finding(check, Result.NOT_TESTED, "no retained message was seen")
-        topic = target.site.broadcast(Broadcast.NODE) if self.no_echo else target.scratch(_RETAINED)
+        topic = target.site.broadcast(Broadcast.NODE) if self.no_echo else target.scratch(_RETAINED_TOPIC_INDEX)
         if await self._gets_copy(f"{topic.rpartition('/')[0]}/+", topic):
             return Finding(check, Result.PASSED, "delivered")
         return Finding(check, Result.MISSING, "not delivered; members repeat their presence when their node connects")
@@ -101,38 +103,48 @@ class Features:
         """Check that the largest message of this member's chunk size passes."""
         check = "message size"
         client = self._client
-        size = self._client.config.chunk + FRAME_SIZE
+        size = self._client.config.chunk + FRAME_BYTES
         if self.no_echo is None:
-            return self._judge(check, await self._echo(_ECHO, size), f"{size} bytes were delivered", _SIZE)
-        found = [each for each in ignored_messages(self._target, size).items() if len(each[1]) == size]
-        if not found:
-            return Finding(check, Result.NOT_TESTED, _NO_ECHO)
-        topic, payload = found[0]
+            return self._to_finding(
+                check, await self._echo(_ECHO_TOPIC_INDEX, size), f"{size} bytes were delivered", _SIZE_REMEDY
+            )
+        messages = [message for message in ignored_messages(self._target, size).items() if len(message[1]) == size]
+        if not messages:
+            return Finding(check, Result.NOT_TESTED, _NO_ECHO_MESSAGE)
+        topic, payload = messages[0]
         async with client.connected():
             denied = await client.publish(topic, ignored_messages(self._target)[topic])
             rejection = denied or await client.publish(topic, payload)
         if denied is not None:
             return Finding(check, Result.NOT_TESTED, f"a small message fails too: {denied.text}")
         if rejection is None and not client.version5:
-            return Finding(check, Result.NOT_TESTED, f"MQTT 3.1.1 also acknowledges dropped messages, and {_NO_ECHO}")
-        return self._judge(check, rejection, f"{size} bytes were accepted", _SIZE)
+            return Finding(
+                check, Result.NOT_TESTED, f"MQTT 3.1.1 also acknowledges dropped messages, and {_NO_ECHO_MESSAGE}"
+            )
+        return self._to_finding(check, rejection, f"{size} bytes were accepted", _SIZE_REMEDY)
 
     async def retained_size(self) -> Finding:
         """Check that a chunk of a model is retained."""
         check = "retained size"
         size = self._client.config.chunk
         if self.no_echo or not self._retains:
-            return Finding(check, Result.NOT_TESTED, _NO_ECHO if self.no_echo else "no retained message was seen")
-        return self._judge(check, await self._echo(_LARGE, size, retain=True), f"{size} bytes were retained", _SIZE)
+            return Finding(
+                check, Result.NOT_TESTED, _NO_ECHO_MESSAGE if self.no_echo else "no retained message was seen"
+            )
+        return self._to_finding(
+            check, await self._echo(_LARGE_TOPIC_INDEX, size, retain=True), f"{size} bytes were retained", _SIZE_REMEDY
+        )
 
     async def wills(self) -> Finding:
         """Check that a retained will is published when a connection breaks."""
         check = "wills"
         client = self._client
-        topic = self._target.scratch(_WILL)
+        topic = self._target.scratch(_WILL_TOPIC_INDEX)
         if self.no_echo or not self._retains:
             return Finding(
-                check, Result.NOT_TESTED, _NO_ECHO if self.no_echo else "the fleet's wills require retained messages"
+                check,
+                Result.NOT_TESTED,
+                _NO_ECHO_MESSAGE if self.no_echo else "the fleet's wills require retained messages",
             )
         rejection = None
         try:
@@ -144,18 +156,20 @@ class Features:
             rejection = rejection or await client.subscribe(topic)
             if rejection is None and not await client.wait(lambda: topic in client.received):
                 rejection = Rejection("the broker did not publish the will after the connection broke")
-        return self._judge(check, rejection, "published after a broken connection", "Allow retained wills at QoS 1")
+        return self._to_finding(
+            check, rejection, "published after a broken connection", "Allow retained wills at QoS 1"
+        )
 
     async def sessions(self) -> Finding:
         """Check that a session outlives its connection."""
         client = self._client
         # MQTT 3.1.1 keeps no session that began clean.
         async with client.connected(resume=True, keep=True):
-            await client.subscribe(self._target.scratch(_ECHO))
+            await client.subscribe(self._target.scratch(_ECHO_TOPIC_INDEX))
         async with client.connected(resume=True):
             rejection = None if client.session_present else Rejection("the broker did not keep the session")
         fix = "Allow persistent sessions, with an expiry of hours (Mosquitto: persistent_client_expiration)"
-        return self._judge("persistent sessions", rejection, "the session was resumed", fix)
+        return self._to_finding("persistent sessions", rejection, "the session was resumed", fix)
 
     async def rates(self) -> Finding:
         """Report whether the other checks have exceeded a rate."""
@@ -163,14 +177,14 @@ class Features:
             return Finding(
                 "rates", Result.NOT_TESTED, "no quota was exceeded, but this check sends less traffic than a fleet"
             )
-        return self._judge("rates", self._client.throttled, "", "")
+        return self._to_finding("rates", self._client.throttled, "", "")
 
     async def subscriptions(self) -> Finding:
         """Check that a connection may hold as many subscriptions as any role needs."""
         check = "subscriptions"
         client = self._client
         count = limits.MAX_SUBSCRIPTIONS
-        filters = [self._target.scratch(_WILL + 1 + index) for index in range(count)]
+        filters = [self._target.scratch(_WILL_TOPIC_INDEX + 1 + index) for index in range(count)]
         async with client.connected():
             first = await client.subscribe(filters[0])
             rejection = first or await client.subscribe(*filters[1:])

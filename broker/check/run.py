@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from fleetfed.broker.check.access import Access
+from fleetfed.broker.check.access import AccessChecks
 from fleetfed.broker.check.client import Client
-from fleetfed.broker.check.features import Features
+from fleetfed.broker.check.features import FeatureChecks
 from fleetfed.broker.check.findings import Finding, Result
 from fleetfed.broker.check.target import Target
 from fleetfed.shared.mqtt.connection import ConnectError
@@ -22,16 +22,16 @@ async def check_broker(target: Target, *, timeout: float) -> list[Finding]:
         await _choose_version(client)
     except ConnectError as error:
         return [await _no_connection(client, error)]
-    found = [
+    findings = [
         Finding("connection", Result.PASSED, f"as {target.connection.client_id}"),
         Finding("MQTT version", Result.PASSED, "5")
         if client.version5
         else Finding("MQTT version", Result.MISSING, "3.1.1 only, so rejections have no reason codes"),
     ]
     try:
-        features = Features(client, target)
+        features = FeatureChecks(client, target)
         await features.find_echo()
-        access = Access(client, target, features.no_echo)
+        access = AccessChecks(client, target, features.no_echo)
         for check in (
             features.retained,
             features.wildcards,
@@ -47,16 +47,20 @@ async def check_broker(target: Target, *, timeout: float) -> list[Finding]:
             access.may_not_receive,
             features.rates,
         ):
-            found.append(await check())
+            findings.append(await check())
     except ConnectError as error:
         fix = client.fix(error.code, "Stop other processes that use this identity, then retry")
-        found.append(Finding("remaining checks", Result.FAILED, str(error), fix))
+        findings.append(Finding("remaining checks", Result.FAILED, str(error), fix))
     finally:
         await _clean_up(client)
     if client.retained:
-        left = ", ".join(map(target.connection.to_broker, sorted(client.retained)))
-        found.append(Finding("cleanup", Result.FAILED, f"may be retained: {left}", "Publish an empty retained message"))
-    return found
+        leftover_topics = ", ".join(map(target.connection.to_broker, sorted(client.retained)))
+        findings.append(
+            Finding(
+                "cleanup", Result.FAILED, f"may be retained: {leftover_topics}", "Publish an empty retained message"
+            )
+        )
+    return findings
 
 
 async def _choose_version(client: Client) -> None:

@@ -26,8 +26,8 @@ from fleetfed.shared.mqtt.reasons import ReasonCode
 
 _log = logging.getLogger(__name__)
 
-_CONNECT_SECONDS: Final = 10.0
-_NO_RETAINED: Final = 0x20
+_CONNECT_TIMEOUT_SECONDS: Final = 10.0
+_NO_RETAINED_OPTION: Final = 0x20
 """The subscription option that declines retained messages (MQTT 5 §3.8.3.1)."""
 
 
@@ -38,7 +38,7 @@ class Connection:
         self._router = router
         self._reader = reader
         self._transport = transport
-        self._timeout: float | None = _CONNECT_SECONDS
+        self._timeout_seconds: float | None = _CONNECT_TIMEOUT_SECONDS
 
     async def serve(self) -> None:
         """Handle packets until the connection ends.
@@ -47,7 +47,7 @@ class Connection:
             PacketError, OSError: The client did not begin with a valid CONNECT packet.
         """
         client = await self._read_connect()
-        self._timeout = 1.5 * client.keepalive or None
+        self._timeout_seconds = 1.5 * client.keepalive or None
         session = self._router.connect(client, self._transport)
         reason = None
         try:
@@ -94,7 +94,7 @@ class Connection:
         data = b""
         while len(data) < size:
             # Every byte restarts the timeout, because on a slow link one packet can outlast the keep-alive.
-            async with asyncio.timeout(self._timeout):
+            async with asyncio.timeout(self._timeout_seconds):
                 part = await self._reader.read(size - len(data))
             if not part:
                 raise ConnectionError("the connection was closed")
@@ -133,15 +133,15 @@ class Connection:
     def _subscribe(self, session: Session, fields: Fields) -> None:
         reply = fields.take(2) + encode_properties(fields.version5)
         fields.properties()
-        wanted = []
+        retained_filters = []
         while fields.rest:
             topic_filter, (options,) = fields.string(), fields.take(1)
             qos = session.subscriptions[topic_filter] = min(options & 3, 1)
             reply += bytes([qos])
-            if not options & _NO_RETAINED:
-                wanted.append((topic_filter, qos))
+            if not options & _NO_RETAINED_OPTION:
+                retained_filters.append((topic_filter, qos))
         session.send(encode(PacketTypes.SUBACK, reply))
-        for topic_filter, qos in wanted:
+        for topic_filter, qos in retained_filters:
             self._router.send_retained(session, topic_filter, qos)
 
     def _unsubscribe(self, session: Session, fields: Fields) -> None:

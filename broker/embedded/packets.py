@@ -12,14 +12,14 @@ from fleetfed.shared.mqtt.properties import request_properties
 from fleetfed.shared.mqtt.reasons import ReasonCode
 
 # The flags of CONNECT (MQTT 5 §3.1.2.3).
-_CLEAN_START: Final = 0x02
-_WILL: Final = 0x04
-_WILL_QOS: Final = 0x18
-_WILL_RETAIN: Final = 0x20
-_USERNAME: Final = 0x80
+_CLEAN_START_FLAG: Final = 0x02
+_WILL_FLAG: Final = 0x04
+_WILL_QOS_MASK: Final = 0x18
+_WILL_RETAIN_FLAG: Final = 0x20
+_USERNAME_FLAG: Final = 0x80
 # The identifiers of properties (MQTT 5 §2.2.2.2).
-_MAXIMUM_QOS: Final = 0x24
-_MAXIMUM_PACKET_SIZE: Final = 0x27
+_MAXIMUM_QOS_PROPERTY_ID: Final = 0x24
+_MAXIMUM_PACKET_SIZE_PROPERTY_ID: Final = 0x27
 
 
 class PacketError(Exception):
@@ -91,11 +91,11 @@ class Fields:
         raise PacketError("a length field exceeds four bytes")
 
     def binary(self) -> bytes:
-        """Read bytes that follow their length."""
+        """Read length-prefixed bytes."""
         return self.take(int.from_bytes(self.take(2)))
 
     def string(self) -> str:
-        """Read a string that follows its length."""
+        """Read a length-prefixed string."""
         try:
             return self.binary().decode()
         except UnicodeDecodeError as error:
@@ -128,14 +128,16 @@ def parse_connect(body: bytes) -> Connect:
     properties = _connect_properties(fields.properties())
     client_id = fields.string()
     will = None
-    if flags & _WILL:
+    if flags & _WILL_FLAG:
         fields.properties()
-        will = Message(fields.topic(), fields.binary(), 1 if flags & _WILL_QOS else 0, bool(flags & _WILL_RETAIN))
-    clean_start = bool(flags & _CLEAN_START)
+        will = Message(
+            fields.topic(), fields.binary(), 1 if flags & _WILL_QOS_MASK else 0, bool(flags & _WILL_RETAIN_FLAG)
+        )
+    clean_start = bool(flags & _CLEAN_START_FLAG)
     return Connect(
         version5=fields.version5,
         client_id=client_id,
-        username=fields.string() if flags & _USERNAME else None,
+        username=fields.string() if flags & _USERNAME_FLAG else None,
         clean_start=clean_start,
         persistent=getattr(properties, "SessionExpiryInterval", 0) > 0 if fields.version5 else not clean_start,
         keepalive=keepalive,
@@ -148,7 +150,7 @@ def parse_connect(body: bytes) -> Connect:
 def _connect_properties(data: bytes) -> Properties:
     properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]
     try:
-        properties.unpack(_with_length(data))  # type: ignore[no-untyped-call]
+        properties.unpack(_prefix_with_length(data))  # type: ignore[no-untyped-call]
     except Exception as error:
         # paho's parser has no common exception type.
         raise PacketError("the properties of CONNECT are malformed") from error
@@ -162,12 +164,12 @@ def forwarded_properties(data: bytes) -> bytes:
 
 def encode(kind: int, body: bytes = b"", flags: int = 0) -> bytes:
     """Return a packet of one of paho's `PacketTypes`."""
-    return bytes([kind << 4 | flags]) + _with_length(body)
+    return bytes([kind << 4 | flags]) + _prefix_with_length(body)
 
 
 def encode_connack(*, session_present: bool, max_packet: int, version5: bool) -> bytes:
     """Return the CONNACK packet that accepts a client."""
-    limits = bytes([_MAXIMUM_QOS, 1, _MAXIMUM_PACKET_SIZE]) + max_packet.to_bytes(4)
+    limits = bytes([_MAXIMUM_QOS_PROPERTY_ID, 1, _MAXIMUM_PACKET_SIZE_PROPERTY_ID]) + max_packet.to_bytes(4)
     return encode(PacketTypes.CONNACK, bytes([session_present, 0]) + encode_properties(version5, limits))
 
 
@@ -182,10 +184,10 @@ def encode_publish(message: Message, packet_id: bytes, *, duplicate: bool, versi
 
 def encode_properties(version5: bool, data: bytes = b"") -> bytes:
     """Return the properties field of a packet. MQTT 3.1.1 has none."""
-    return _with_length(data) if version5 else b""
+    return _prefix_with_length(data) if version5 else b""
 
 
-def _with_length(data: bytes) -> bytes:
+def _prefix_with_length(data: bytes) -> bytes:
     size = len(data)
     digits = []
     while size >= 0x80:

@@ -71,7 +71,9 @@ class Router:
                 self._retained[message.topic] = message
         live = replace(message, retain=False)
         for session in self._sessions.values():
-            if granted := [qos for each, qos in session.subscriptions.items() if topic_matches(each, message.topic)]:
+            if granted := [
+                qos for pattern, qos in session.subscriptions.items() if topic_matches(pattern, message.topic)
+            ]:
                 self._deliver(session, live, max(granted))
         return True
 

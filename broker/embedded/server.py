@@ -74,7 +74,7 @@ class EmbeddedBroker:
         """Read the access list, which applies at once, and the TLS files, which apply to new connections.
 
         Raises:
-            ConfigError: A file is invalid. Nothing has changed then.
+            ConfigError: A file is invalid. In that case, nothing has changed.
         """
         config = self._config
         acl = load_acl(config.acl_file) if config.acl_file else None

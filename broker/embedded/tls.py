@@ -9,7 +9,7 @@ from fleetfed.shared.mqtt.tls import TlsFiles
 
 
 def server_context(files: TlsFiles) -> ssl.SSLContext:
-    """Return a context that requires a certificate of the fleet's authority from every client; TLS 1.2 or newer.
+    """Return a context that requires TLS 1.2 or newer, and a client certificate from the fleet's CA.
 
     Raises:
         ConfigError: a file is missing or invalid.

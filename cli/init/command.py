@@ -16,7 +16,7 @@ from fleetfed.cli.init.sudo import as_operator, sudo_user
 from fleetfed.cli.keys import key_options
 from fleetfed.cli.keys_policy import warn_of_plain_rounds
 from fleetfed.cli.server_options import (
-    FILE,
+    EXISTING_FILE,
     broker_address,
     coordinator_options,
     host_name,
@@ -29,8 +29,8 @@ from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.operator_file import find_operator_file
 
-_DIRECTORY = click.Path(path_type=Path, file_okay=False)
-_TWO_SERVERS = """\
+_DIRECTORY_TYPE = click.Path(path_type=Path, file_okay=False)
+_TWO_SERVERS_MESSAGE = """\
 Created the fleet {fleet}. Its keys are in {keys}: back them up.
 
 Set up the hub. Members must reach its TCP {ports}:
@@ -38,13 +38,13 @@ Set up the hub. Members must reach its TCP {ports}:
 Set up the coordinator on another host:
   ssh HOST sudo fleetfed join - < {coordinator_file}
 Delete both files, because they contain private keys. Then add devices, and train:"""
-_ONE_MACHINE = """
+_ONE_MACHINE_MESSAGE = """
 The fleet {fleet} runs on this machine, and starts again after a reboot. Its keys are in {keys}: back them up.
 Other devices must reach this machine as {hub}, on TCP {ports}."""
-_TOO_FEW = """\
+_TOO_FEW_DEVICES_MESSAGE = """\
 Updates are masked, so no round opens until {cohort} devices have joined.
 A fleet of one needs --minimum-cohort 1: see "Start again" in docs/how-to/one-machine.md."""
-_NO_VALIDATION = """
+_NO_VALIDATION_MESSAGE = """
 This fleet has no validation set (--validation). Devices compare each release candidate with the active release.
 Only a validation set protects releases from wrong labels or an attacker, or under differential privacy."""
 
@@ -63,14 +63,19 @@ Only a validation set protects releases from wrong labels or an attacker, or und
 @click.option(
     "--data", type=click.Path(path_type=Path), help="With --here: also run a device, with this training data."
 )
-@click.option("--settings", type=FILE, help="With --here: also run a device, with this file for `fleetfed join`.")
+@click.option(
+    "--settings", type=EXISTING_FILE, help="With --here: also run a device, with this file for `fleetfed join`."
+)
 @hub_options(required=False)
 @click.option("--site", default="main", show_default=True, help="Site whose gateway runs on the hub; empty for none.")
 @key_options
 @click.option(
-    "--dir", "directory", type=_DIRECTORY, help="Directory for keys/ and operator.toml.  [default: ~/.config/fleetfed]"
+    "--dir",
+    "directory",
+    type=_DIRECTORY_TYPE,
+    help="Directory for keys/ and operator.toml.  [default: ~/.config/fleetfed]",
 )
-@click.option("--out", type=_DIRECTORY, help="Directory for the invitations.  [default: this one]")
+@click.option("--out", type=_DIRECTORY_TYPE, help="Directory for the invitations.  [default: this one]")
 @output.json_option
 def init(
     name: str,
@@ -126,12 +131,12 @@ def init(
 def _report_setup(setup: LocalSetup) -> None:
     fleet = setup.fleet
     if setup.as_json:
-        output.print_json(_places(fleet) | {"services": setup.services})
+        output.print_json(_fleet_locations(fleet) | {"services": setup.services})
         return
-    print(_ONE_MACHINE.format(**_places(fleet), hub=fleet.hosts[0], ports=_ports(fleet)))
+    print(_ONE_MACHINE_MESSAGE.format(**_fleet_locations(fleet), hub=fleet.hosts[0], ports=_describe_ports(fleet)))
     cohort = fleet.key_settings["minimum_cohort"]
     if cohort > 1:
-        print(_TOO_FEW.format(cohort=cohort))
+        print(_TOO_FEW_DEVICES_MESSAGE.format(cohort=cohort))
     print("\nNext, without sudo:" if sudo_user() else "\nNext:")
     _print_next_commands(fleet, missing_devices=cohort - int(setup.has_device))
 
@@ -147,30 +152,34 @@ def _invite_servers(fleet: NewFleet, out: Path, as_json: bool) -> None:
     write_operator_file(keyring, operator_file)
     warn_of_plain_rounds(owners_of(keyring).policy)
     if as_json:
-        output.print_json(_places(fleet) | {"invitations": files})
+        output.print_json(_fleet_locations(fleet) | {"invitations": files})
         return
     quoted = {f"{name}_file": shlex.quote(str(path)) for name, path in files.items()}
-    print(_TWO_SERVERS.format(**_places(fleet), **quoted, hub=fleet.hosts[0], ports=_ports(fleet)))
+    print(
+        _TWO_SERVERS_MESSAGE.format(
+            **_fleet_locations(fleet), **quoted, hub=fleet.hosts[0], ports=_describe_ports(fleet)
+        )
+    )
     _print_next_commands(fleet, missing_devices=fleet.key_settings["minimum_cohort"])
 
 
-def _places(fleet: NewFleet) -> dict[str, object]:
+def _fleet_locations(fleet: NewFleet) -> dict[str, object]:
     operator_file = fleet.operator_file()
     return {"fleet": fleet.name, "keys": operator_file.with_name("keys"), "config": operator_file}
 
 
-def _ports(fleet: NewFleet) -> str:
+def _describe_ports(fleet: NewFleet) -> str:
     noun = "port" if len(fleet.hub_ports) == 1 else "ports"
     return f"{noun} {' and '.join(map(str, fleet.hub_ports.values()))}"
 
 
 def _print_next_commands(fleet: NewFleet, *, missing_devices: int) -> None:
     operator_file = fleet.operator_file()
-    found = find_operator_file()
-    if found is None or found.resolve() != operator_file.resolve():
+    default_file = find_operator_file()
+    if default_file is None or default_file.resolve() != operator_file.resolve():
         print(f"  export FLEETFED_CONFIG={shlex.quote(str(operator_file.absolute()))}")
     if missing_devices:
         print(f"  fleetfed invite device --count {missing_devices}")
     print("  fleetfed round start --rounds 20")
     if fleet.validation is None:
-        print(_NO_VALIDATION)
+        print(_NO_VALIDATION_MESSAGE)

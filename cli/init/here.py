@@ -18,7 +18,7 @@ from fleetfed.cli.init.new_fleet import NewFleet
 from fleetfed.cli.init.sudo import as_operator
 from fleetfed.cli.join import systemd
 from fleetfed.cli.join.install import check_device_settings
-from fleetfed.cli.join.parser import VARIABLE
+from fleetfed.cli.join.parser import INVITATION_VARIABLE
 from fleetfed.cli.join.services import SERVERS_AND_DEVICE, JoinRecord
 from fleetfed.cli.join.settings import parse_changes
 from fleetfed.cli.server_options import read_inputs
@@ -27,10 +27,10 @@ from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring
 from fleetfed.sdk.client.hub import Hub
 from fleetfed.shared import config
-from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.clock import DAY_MS, unix_ms
 from fleetfed.shared.errors import ConfigError
 
-_INVITATION_LIFETIME: Final = DAY // 24
+_INVITATION_LIFETIME_MS: Final = DAY_MS // 24
 
 
 @dataclass(kw_only=True)
@@ -59,7 +59,7 @@ class LocalSetup:
 
         Raises:
             ConfigError: The options do not fit this machine, or an earlier attempt.
-            click.exceptions.Exit: `fleetfed join` failed, and has said why.
+            click.exceptions.Exit: `fleetfed join` failed, and has printed the reason.
         """
         self._check_settings()
         if not systemd.is_running():
@@ -67,7 +67,7 @@ class LocalSetup:
         if os.geteuid():
             raise ConfigError("--here installs services, which needs root. Use sudo")
         systemd.require_root()
-        joined = _joined()
+        joined = _join_records()
         authority = next((record.anchor.authority for record in joined.values()), "")
         with as_operator():
             inputs = read_inputs(self.fleet.model, self.fleet.validation)
@@ -92,7 +92,7 @@ class LocalSetup:
             servers = self._servers(keyring)
             if invitations.has_private_keys(keyring, servers):
                 invitation = invitations.make_invitation(keyring, servers, now=unix_ms(), inputs=inputs).to_text()
-        names = [each.role.value for each in servers]
+        names = [server.role.value for server in servers]
         if not invitation and not joined.keys() >= set(names):
             raise ConfigError(
                 f"the servers of the fleet in {keyring.directory} were already set up, but not all are on this "
@@ -100,13 +100,13 @@ class LocalSetup:
             )
         click.echo("Starting the hub and the coordinator.", err=True)
         self._join(invitation, "--one-host", *(f"--only={name}" for name in names))
-        # Until now, a repeated command needed these keys.
+        # Up to this point, repeating the command would have needed these keys.
         with as_operator():
             invitations.delete_private_keys(keyring, servers)
 
     def _servers(self, keyring: Keyring) -> list[IssuedIdentity]:
         """Return the servers that `init` has issued, in the order of starting."""
-        members = {each.id: each for each in keyring.members}
+        members = {member.id: member for member in keyring.members}
         names = ("enroller", "broker", "coordinator", f"g-{self.fleet.site}")
         return [members[name] for name in names if name in members]
 
@@ -122,7 +122,9 @@ class LocalSetup:
         with as_operator():
             hub = Hub(self.fleet.operator_file())
             secret, grant = admissions.invite(keyring, site=self.fleet.site, now=now)
-            invitation = hub.invite(keyring, secret, grant, uses=1, lifetime=_INVITATION_LIFETIME, spent=None, now=now)
+            invitation = hub.invite(
+                keyring, secret, grant, uses=1, lifetime=_INVITATION_LIFETIME_MS, spent=None, now=now
+            )
         return invitation.to_text()
 
     def _join(self, invitation: str, *options: str) -> None:
@@ -134,22 +136,24 @@ class LocalSetup:
             command.append(f"--settings={self.settings}")
         if self.as_json:
             command.append("--json")
-        environment = os.environ | {VARIABLE: ""}
-        done = subprocess.run(command, input=invitation, env=environment, capture_output=True, text=True, check=False)
-        if self.as_json and not done.returncode:
-            self.services += json.loads(done.stdout)["services"]
+        environment = os.environ | {INVITATION_VARIABLE: ""}
+        process = subprocess.run(
+            command, input=invitation, env=environment, capture_output=True, text=True, check=False
+        )
+        if self.as_json and not process.returncode:
+            self.services += json.loads(process.stdout)["services"]
         else:
-            click.echo(done.stdout, nl=False)
+            click.echo(process.stdout, nl=False)
         # Both joins warn about the same fleet and machine.
-        for line in done.stderr.splitlines():
+        for line in process.stderr.splitlines():
             if line not in self._printed:
                 click.echo(line, err=True)
-        self._printed.update(done.stderr.splitlines())
-        if done.returncode:
+        self._printed.update(process.stderr.splitlines())
+        if process.returncode:
             click.echo("The setup did not finish. Fix the cause, and repeat this command.", err=True)
-            raise click.exceptions.Exit(max(done.returncode, exits.FAILED))
+            raise click.exceptions.Exit(max(process.returncode, exits.FAILED))
 
 
-def _joined() -> dict[str, JoinRecord]:
+def _join_records() -> dict[str, JoinRecord]:
     records = {name: systemd.local_service(name).record() for name in SERVERS_AND_DEVICE}
     return {name: record for name, record in records.items() if record is not None}

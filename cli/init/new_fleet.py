@@ -20,7 +20,7 @@ from fleetfed.shared.system.files import write_atomic
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewFleet:
-    """What the command line says about a fleet.
+    """The fleet as the command line describes it.
 
     Attributes:
         hosts, port, broker: As for `invitations.issue_hub`.
@@ -70,13 +70,13 @@ class NewFleet:
             for name, data in inputs.items():
                 Path(temporary, name).write_bytes(data)
             model = Path(temporary, next(iter(inputs)))
-            keyring, _ = create_keys(keys, self.name, model, more=issue_hub, **self.key_settings)
+            keyring, _ = create_keys(keys, self.name, model, issue_others=issue_hub, **self.key_settings)
         return keyring
 
 
 def write_operator_file(keyring: Keyring, path: Path) -> None:
     """Write the first operator's configuration, next to the key directory."""
-    operator = next(each for each in keyring.members if each.role is MemberRole.OPERATOR)
+    operator = next(member for member in keyring.members if member.role is MemberRole.OPERATOR)
     settings = invitations.member_settings(operator, Network.load(keyring.directory))
     settings["identity"] = f"keys/identities/{operator.id}"
     write_atomic(path, toml_text.dumps(settings).encode())

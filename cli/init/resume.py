@@ -1,4 +1,4 @@
-"""Create the key directory for `init --here`, or reuse the one that an earlier attempt has left."""
+"""Create the key directory for `init --here`, or reuse the one from an earlier attempt."""
 
 from __future__ import annotations
 
@@ -34,8 +34,10 @@ def open_keys(fleet: NewFleet, inputs: dict[str, bytes], *, joined_authority: st
     """
     operator_file = fleet.operator_file()
     keys = operator_file.with_name("keys")
-    if keys.resolve().is_relative_to(layout.STATE.resolve()):
-        raise ConfigError(f"{keys} is below {layout.STATE}, which is for the services. Choose a different --dir")
+    if keys.resolve().is_relative_to(layout.STATE_DIRECTORY.resolve()):
+        raise ConfigError(
+            f"{keys} is below {layout.STATE_DIRECTORY}, which is for the services. Choose a different --dir"
+        )
     keyring = Keyring.load(keys) if keys.exists() else None
     if not joined_authority:
         for option, port in fleet.hub_ports.items():
@@ -97,7 +99,7 @@ def _changed_options(fleet: NewFleet, keyring: Keyring, inputs: dict[str, bytes]
     network = Network.load(keyring.directory)
     broker = network.brokers.get(CLOUD_SITE)
     other_broker, broker_port = fleet.broker
-    sites = [each.site for each in keyring.members if each.role is MemberRole.GATEWAY]
+    sites = [member.site for member in keyring.members if member.role is MemberRole.GATEWAY]
     cohort = fleet.key_settings["minimum_cohort"]
     allows_plain = fleet.key_settings["allow_plain"] or cohort == 1
     has_card = publishable_card(inputs["model.card"]).ref.digest in policy.cards

@@ -1,4 +1,4 @@
-"""Act as the person who typed `sudo fleetfed init --here`, so that the keys are theirs and need no sudo later."""
+"""Act as the user who ran `sudo fleetfed init --here`, so that they own the keys and need no sudo later."""
 
 from __future__ import annotations
 

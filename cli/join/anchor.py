@@ -1,4 +1,4 @@
-"""Whom a machine trusts once it has joined, and when that trust passes to a successor."""
+"""The keys that a machine trusts once it has joined, and when that trust passes to a successor."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.invitation import Invitation
-from fleetfed.shared.trust.invitation_content import rejected
+from fleetfed.shared.trust.invitation_content import invalid_invitation
 from fleetfed.shared.trust.metadata import TrustSet, roots_of
 
 
@@ -29,10 +29,10 @@ class Offer:
         Raises:
             ConfigError: Its members have no root, or different ones.
         """
-        members = [each.files for each in invitation.services if each.service != "broker"]
+        members = [service.files for service in invitation.services if service.service != "broker"]
         roots = {files["identity/trust/root.json"] for files in members}
         if len(roots) != 1:
-            raise rejected(f"has {len(roots)} roots of trust metadata instead of one")
+            raise invalid_invitation(f"has {len(roots)} roots of trust metadata instead of one")
         return cls(authority=invitation.signer, root=roots.pop(), bundle=members[0]["identity/trust/bundle.bin"])
 
 
@@ -43,7 +43,7 @@ class Anchor:
     Attributes:
         authority: The authority's public key, in hex.
         roots: The known versions of the root metadata, oldest first.
-        former: The authorities that have had a successor. Old metadata still lists them, so they must be remembered.
+        former: The authorities that have been replaced. Old metadata still lists them, so they must be remembered.
     """
 
     authority: str
@@ -52,20 +52,20 @@ class Anchor:
 
     @classmethod
     def first(cls, offer: Offer) -> Anchor:
-        """Return the anchor of a machine that joins for the first time, and so must believe its signed invitation."""
+        """Return the anchor of a machine that joins for the first time. It has to trust its signed invitation."""
         roots = [offer.root]
         with suppress(RemoteProtocolError):
             chain = roots_of(offer.bundle)
             if offer.root in chain:
                 roots = list(chain[: chain.index(offer.root) + 1])
-        return cls(authority=offer.authority.hex(), roots=tuple(each.decode(errors="replace") for each in roots))
+        return cls(authority=offer.authority.hex(), roots=tuple(root.decode(errors="replace") for root in roots))
 
     @classmethod
     def pinned(cls, offer: Offer) -> Anchor:
         """Return the first anchor of a device. Its bundle is from the hub, which could invent earlier roots."""
         return cls(authority=offer.authority.hex(), roots=(offer.root.decode(errors="replace"),))
 
-    def after(self, offer: Offer) -> Anchor:
+    def accept(self, offer: Offer) -> Anchor:
         """Return the anchor after accepting an offer.
 
         The offer's root must be a known one, or follow from the latest. Its authority must be the recorded one, or
@@ -80,18 +80,18 @@ class Anchor:
         with suppress(RemoteProtocolError):
             trusted = TrustSet(roots[-1].encode())
             trusted.load(offer.bundle)
-            chain = [each.decode(errors="replace") for each in roots_of(offer.bundle)]
+            chain = [root.decode(errors="replace") for root in roots_of(offer.bundle)]
             # Only the versions after the pinned one have been verified.
             pinned_version = json.loads(roots[-1])["signed"]["version"]
             roots += chain[pinned_version:]
             # Expired metadata may list an authority that the owners have removed since.
             if trusted.trust is not None and trusted.trust.expiries["targets"] > unix_ms():
-                successors = [each.public_key.hex() for each in trusted.trust.authorities if each.roles == set(Role)]
+                successors = [entry.public_key.hex() for entry in trusted.trust.authorities if entry.roles == set(Role)]
         authority = offer.authority.hex()
         former = self.former
         if authority != self.authority:
             if authority in former or authority not in successors:
-                raise rejected(
+                raise invalid_invitation(
                     f"is from the authority {authority[:8]}, but this machine trusts {self.authority[:8]}, and the "
                     "fleet's owners have not named that key as its successor"
                 )

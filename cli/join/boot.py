@@ -1,7 +1,7 @@
 """Start the services that have joined, from this release.
 
-Their units last for one boot. ``fleetfed.service`` writes them again, from the release that last passed its trial. So a
-power cut ends an upgrade's trial, and the root file system may be read-only.
+Their units last for one boot. ``fleetfed.service`` writes them again, from the release that last passed its trial. A
+power cut therefore ends an upgrade's trial, and the root file system may be read-only.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def start_services(*, is_boot: bool) -> int:
         try:
             _start(service)
         except (FleetFedError, OSError) as error:
-            # One service's damaged files must not keep the others down.
+            # One service's corrupt files must not keep the others from starting.
             console.print_lines(f"cannot start the {name}: {error}", file=sys.stderr)
             failed = True
     if is_boot:

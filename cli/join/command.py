@@ -15,16 +15,16 @@ from fleetfed.cli.join.install import Installation, check_date
 from fleetfed.cli.join.option_checks import check_host, check_options
 from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.owner import as_owner
-from fleetfed.cli.join.parser import VARIABLE, make_parser
+from fleetfed.cli.join.parser import INVITATION_VARIABLE, make_parser
 from fleetfed.cli.join.report import report
-from fleetfed.cli.join.services import KINDS, SERVERS_AND_DEVICE, JoinRecord, LocalService
+from fleetfed.cli.join.services import SERVERS_AND_DEVICE, SERVICE_KINDS, JoinRecord, LocalService
 from fleetfed.cli.join.settings import parse_changes
 from fleetfed.shared import config
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.operator_file import user_operator_file
 from fleetfed.shared.errors import ConfigError, FleetFedError, RemoteProtocolError
 from fleetfed.shared.system import console, layout
-from fleetfed.shared.trust.invitation import PREFIX, Invitation, parse_invitation
+from fleetfed.shared.trust.invitation import INVITATION_PREFIX, Invitation, parse_invitation
 
 
 @console.exit_quietly
@@ -50,22 +50,22 @@ def main(arguments: Sequence[str]) -> int:
 def _check(options: argparse.Namespace) -> int:
     if options.upgrade_from or options.soak:
         raise ConfigError("--check cannot be combined with --upgrade-from or --soak")
-    if options.dir is None and os.geteuid() and os.path.isdir(layout.CONFIG):
+    if options.dir is None and os.geteuid() and os.path.isdir(layout.CONFIG_DIRECTORY):
         raise ConfigError("only root can read the records of this machine's services. Use sudo")
     outcomes = {}
-    for each in _services(options, None):
-        problem = each.problem()
-        note = "" if problem else each.waits_for()
+    for service in _services(options, None):
+        problem = service.problem()
+        note = "" if problem else service.not_ready_reason()
         checks: dict[str, str] = {Check.HEALTH: problem}
-        if each.name == "device":
-            checks[Check.SENSOR_BROKER] = each.sensor_broker_problem()
-            checks[Check.NOTICE] = each.notice()
-        if each.name == "broker" and not problem:
-            checks[Check.HUB] = each.hub_problem()
-        checks[Check.PERSISTENCE] = each.persistence_problem()
-        outcomes[each] = Outcome(checks, note=note)
+        if service.name == "device":
+            checks[Check.SENSOR_BROKER] = service.sensor_broker_problem()
+            checks[Check.NOTICE] = service.notice()
+        if service.name == "broker" and not problem:
+            checks[Check.HUB] = service.hub_problem()
+        checks[Check.PERSISTENCE] = service.persistence_problem()
+        outcomes[service] = Outcome(checks, note=note)
     report(options, outcomes, changed=False)
-    return int(any(each.problem_of(Check.HEALTH) for each in outcomes.values()))
+    return int(any(outcome.problem_of(Check.HEALTH) for outcome in outcomes.values()))
 
 
 def _join(options: argparse.Namespace) -> int:
@@ -77,40 +77,42 @@ def _join(options: argparse.Namespace) -> int:
     if uses_systemd:
         systemd.require_root(booted=not options.first_boot)
     if not is_operator:
-        check_host(options, services, joined=_joined(options))
-    installations = _plan(options, invitation, services)
+        check_host(options, services, joined=_join_records(options))
+    installations = _plan_installations(options, invitation, services)
     if uses_systemd:
         startup.prepare_host(options, installations, is_invited=invitation is not None)
     if invitation is not None and options.first_boot:
         check_date(invitation)
         first_boot.prepare(invitation, installations[0].table, tpm=options.tpm)
         return report(options, {}, "Each copy of this system joins at its next boot. Shut down, and copy the disk.")
-    has_broker = any(each.name == "broker" for each in services)
+    has_broker = any(service.name == "broker" for service in services)
     if has_broker and (uses_systemd or options.run):
         _require_mosquitto(install=uses_systemd)
 
     if uses_systemd and invitation is None:
         code = startup.rejoin(options, installations)
-        masks.warn(_joined(options))
+        masks.warn(_join_records(options))
         return code
-    changes = [each.apply() for each in installations]
+    changes = [installation.apply() for installation in installations]
     if options.request:
         return report(options, {}, "Run `fleetfed enroller sign` on the hub, then join again with --response FILE.")
     if options.run:
         # A container joins again at every start, and a trial would keep its device offline each time.
-        new = [each for each, change in zip(installations, changes, strict=True) if change]
-        masks.warn(_joined(options))
-        return _try_and_run(new, services)
+        changed_installations = [
+            installation for installation, change in zip(installations, changes, strict=True) if change
+        ]
+        masks.warn(_join_records(options))
+        return _try_and_run(changed_installations, services)
     if uses_systemd:
         if services[0].name == "device":
             first_boot.erase_invitation()
         outcomes, changed = startup.start(options, installations, changes)
-        masks.warn(_joined(options))
+        masks.warn(_join_records(options))
         return report(options, outcomes, changed=changed)
-    outcomes = {each.service: _try_unstarted(each) for each in installations}
+    outcomes = {installation.service: _try_unstarted(installation) for installation in installations}
     if is_operator:
         outcomes[services[0]] = _check_operator(services[0], options.timeout)
-    masks.warn(services if is_operator else _joined(options))
+    masks.warn(services if is_operator else _join_records(options))
     return report(options, outcomes, changed=any(changes))
 
 
@@ -119,7 +121,7 @@ def _try_and_run(changed: list[Installation], services: Sequence[LocalService]) 
     # As a container's first process, this one would ignore the signal.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        outcomes = [_try_unstarted(each) for each in changed]
+        outcomes = [_try_unstarted(installation) for installation in changed]
     except KeyboardInterrupt:
         return 0
     for outcome in outcomes:
@@ -146,31 +148,33 @@ def _try_unstarted(installation: Installation) -> Outcome:
 
 def _take_invitation(options: argparse.Namespace) -> Invitation | None:
     # An invitation is a secret, and a service passes its environment on to hooks and trainers.
-    from_environment = os.environ.pop(VARIABLE, "")
-    given = options.invitation or from_environment
-    if given == str(first_boot.INVITATION) and options.dir is None and _service(options, "device").record():
+    from_environment = os.environ.pop(INVITATION_VARIABLE, "")
+    source = options.invitation or from_environment
+    if source == str(first_boot.INVITATION_FILE) and options.dir is None and _service(options, "device").record():
         # The first boot's unit repeats its command until the device is connected. It has already enrolled.
         first_boot.erase_invitation()
         options.tpm = False
         options.only = ["device"]
         return None
-    return _read_invitation(given)
+    return _read_invitation(source)
 
 
-def _read_invitation(given: str) -> Invitation | None:
-    if given == "-":
+def _read_invitation(source: str) -> Invitation | None:
+    if source == "-":
         return parse_invitation(sys.stdin.buffer.read().decode(errors="replace"))
-    if os.path.exists(given) and not os.path.isdir(given):
-        return parse_invitation(Path(given).read_text(errors="replace"))
-    if not given:
+    if os.path.exists(source) and not os.path.isdir(source):
+        return parse_invitation(Path(source).read_text(errors="replace"))
+    if not source:
         return None
-    if PREFIX not in given:
-        raise ConfigError(f"{given[:60]!r} is neither a file nor an invitation, which starts with {PREFIX!r}")
-    return parse_invitation(given)
+    if INVITATION_PREFIX not in source:
+        raise ConfigError(
+            f"{source[:60]!r} is neither a file nor an invitation, which starts with {INVITATION_PREFIX!r}"
+        )
+    return parse_invitation(source)
 
 
 def _service(options: argparse.Namespace, name: str) -> LocalService:
-    if name not in KINDS:
+    if name not in SERVICE_KINDS:
         raise ConfigError(f"the invitation has the unknown service {name!r}. Install the operator's FleetFed version")
     if name == "operator":
         directory = options.dir or user_operator_file().parent
@@ -189,7 +193,7 @@ def _records(services: Iterable[LocalService]) -> dict[LocalService, JoinRecord]
     return records
 
 
-def _joined(options: argparse.Namespace) -> dict[LocalService, JoinRecord]:
+def _join_records(options: argparse.Namespace) -> dict[LocalService, JoinRecord]:
     """Return the records of this machine's servers and its device."""
     return _records(_service(options, name) for name in SERVERS_AND_DEVICE)
 
@@ -197,16 +201,16 @@ def _joined(options: argparse.Namespace) -> dict[LocalService, JoinRecord]:
 def _services(options: argparse.Namespace, invitation: Invitation | None) -> list[LocalService]:
     """Return the services of the invitation, or else those that have joined."""
     if invitation is None:
-        names = [each.name for each in _joined(options)]
+        names = [service.name for service in _join_records(options)]
     elif invitation.services:
-        names = [each.service for each in invitation.services]
+        names = [files.service for files in invitation.services]
     else:
         names = ["device"]
     if not names:
         if options.dir is None:
             layout.reject_prepared_image()
         raise ConfigError(
-            f"this machine has not joined a fleet. Pass the output of `fleetfed invite`, or set {VARIABLE}"
+            f"this machine has not joined a fleet. Pass the output of `fleetfed invite`, or set {INVITATION_VARIABLE}"
         )
     if options.only:
         missing = set(options.only).difference(names)
@@ -216,40 +220,42 @@ def _services(options: argparse.Namespace, invitation: Invitation | None) -> lis
     return [_service(options, name) for name in names]
 
 
-def _plan(
+def _plan_installations(
     options: argparse.Namespace, invitation: Invitation | None, services: list[LocalService]
 ) -> list[Installation]:
     declared = config.read(options.settings) if options.settings else {}
     changes = parse_changes(options.set, data=options.data)
-    names = [each.name for each in services]
-    unknown = [name for name, table in declared.items() if name not in KINDS or not isinstance(table, dict)]
+    names = [service.name for service in services]
+    unknown = [name for name, table in declared.items() if name not in SERVICE_KINDS or not isinstance(table, dict)]
     unknown += sorted(changes.keys() - set(names))
     if unknown:
         raise ConfigError(f"there are settings for {unknown[0]!r}, but the services here are: {', '.join(names)}")
 
     # An operator's files are in a user's home, and have nothing to do with the machine's services.
-    joined = _records(services) if names == ["operator"] else _joined(options)
+    joined = _records(services) if names == ["operator"] else _join_records(options)
     installations = []
-    for each in services:
-        own_declared = declared.get(each.name)
-        own_changes = changes.get(each.name, {})
+    for service in services:
+        service_declared = declared.get(service.name)
+        service_changes = changes.get(service.name, {})
         installations.append(
-            Installation(each, invitation, options, joined=joined, declared=own_declared, changes=own_changes)
+            Installation(
+                service, invitation, options, joined=joined, declared=service_declared, changes=service_changes
+            )
         )
     return installations
 
 
 def _require_mosquitto(*, install: bool) -> None:
-    from fleetfed.broker.mosquitto import find_mosquitto, probe
+    from fleetfed.broker.mosquitto import find_mosquitto, probe_version
 
     if install and find_mosquitto() is None:
         console.print_lines("Installing Mosquitto.", file=sys.stderr)
         systemd.install_mosquitto()
-    probe()
+    probe_version()
 
 
 def _check_operator(operator: LocalService, seconds: float) -> Outcome:
-    # The settings name the key, which can name a library. So root does not load another account's.
+    # The settings name the key, which can name a library. So root must not load another account's settings.
     problem = as_owner(operator.directory, lambda: _try_operator(operator.config_file, seconds), seconds=seconds + 60)
     return Outcome({Check.CONNECTION: str(problem)})
 

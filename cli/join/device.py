@@ -22,7 +22,7 @@ from fleetfed.device.enrollment.hardware import hardware_name
 from fleetfed.device.enrollment.invited import InvitedDevice
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
-from fleetfed.shared.keystore.tpm import TOKEN_MARK
+from fleetfed.shared.keystore.tpm import TOKEN_SEPARATOR
 from fleetfed.shared.mqtt.assignment import ASSIGNMENT_FILE
 from fleetfed.shared.node.hub_client import NotReachedError, fetch_ca
 from fleetfed.shared.system import console
@@ -30,7 +30,7 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import CERTIFICATE_FILE, FLEET_FILE, KEY_FILE, Identity
 from fleetfed.shared.trust.invitation import Invitation, pin, trust_pin
 
-_RETRY: Final = 5.0
+_RETRY_INTERVAL_SECONDS: Final = 5.0
 
 
 class DeviceJoin:
@@ -60,7 +60,7 @@ class DeviceJoin:
         self._board = options.hardware or hardware_name(service.directory)
         self._token = pin(invitation.token.encode()).hex()
 
-    def run(self, record: JoinRecord | None, invited: str) -> JoinRecord | None:
+    def run(self, record: JoinRecord | None, invited_settings: str) -> JoinRecord | None:
         """Enroll unless the device has an identity. Return its record; None while a request waits for its response.
 
         Raises:
@@ -73,10 +73,10 @@ class DeviceJoin:
             if not self._enroll():
                 return None
             self._print_name()
-            return self._record(invited)
+            return self._record(invited_settings)
         if record is None:
-            self._check_leftover()
-            return self._record(invited)
+            self._check_unrecorded_identity()
+            return self._record(invited_settings)
         if record.token != self._token:
             console.print_lines(
                 f"{record.id} has already joined, so the invitation was not used. For a new identity, add --replace.",
@@ -127,7 +127,7 @@ class DeviceJoin:
                 _retry(lambda: device.enroll(self._settings.broker), options.timeout)
         return True
 
-    def _check_leftover(self) -> None:
+    def _check_unrecorded_identity(self) -> None:
         """Check an identity that has no record, because that was lost or an earlier attempt was interrupted."""
         identity = Identity.load(self._settings.identity)
         if (
@@ -143,20 +143,20 @@ class DeviceJoin:
         """Return the anchor for an identity; raise `ConfigError` if this machine trusts another authority."""
         identity = Identity.load(directory)
         offer = Offer(authority=identity.authority_key, root=identity.root, bundle=identity.bundle)
-        accepted = [each.after(offer) for each in self._anchors]
+        accepted = [anchor.accept(offer) for anchor in self._anchors]
         return accepted[0] if accepted else Anchor.pinned(offer)
 
-    def _record(self, invited: str) -> JoinRecord:
+    def _record(self, invited_settings: str) -> JoinRecord:
         directory = self._settings.identity
         record = JoinRecord(
             fleet=self._invitation.fleet,
             ca=self._invitation.ca.hex(),
             anchor=self._anchor(directory),
             id=Identity.load(directory).certificate.id,
-            settings=invited,
+            settings=invited_settings,
             name=EnrollmentConfig.load(directory).name,
         )
-        is_sealed = self._options.tpm or TOKEN_MARK in self._invitation.token
+        is_sealed = self._options.tpm or TOKEN_SEPARATOR in self._invitation.token
         return replace(record, hardware=self._board, token=self._token, tpm=is_sealed)
 
 
@@ -168,7 +168,7 @@ def restore_public_files(settings: DeviceConfig, record: JoinRecord) -> list[str
         NotReachedError: The hub did not answer.
     """
     identity = settings.identity
-    if repair.damaged_files(identity, (FLEET_FILE, KEY_FILE, CERTIFICATE_FILE, "tls/key.pem", "trust/bundle.bin")):
+    if repair.corrupt_files(identity, (FLEET_FILE, KEY_FILE, CERTIFICATE_FILE, "tls/key.pem", "trust/bundle.bin")):
         return []
     names = ["trust/root.json", "tls/ca.pem", "tls/cert.pem"]
     url = EnrollmentConfig.load(identity).url
@@ -176,14 +176,14 @@ def restore_public_files(settings: DeviceConfig, record: JoinRecord) -> list[str
         return []
     if settings.broker.host == UNASSIGNED_HOST:
         names.append(ASSIGNMENT_FILE)
-    lost = repair.damaged_files(identity, names)
+    lost = repair.corrupt_files(identity, names)
     if "trust/root.json" in lost:
         write_atomic(identity / "trust/root.json", record.anchor.roots[-1].encode())
     if "tls/ca.pem" in lost:
         write_atomic(identity / "tls/ca.pem", fetch_ca(url, bytes.fromhex(record.ca), via=settings.broker))
     if "tls/cert.pem" in lost or ASSIGNMENT_FILE in lost:
         renew(identity, now=unix_ms(), via=settings.broker)
-    still_lost = repair.damaged_files(identity, lost)
+    still_lost = repair.corrupt_files(identity, lost)
     return [f"{identity.name}/{name}" for name in lost if name not in still_lost]
 
 
@@ -208,22 +208,22 @@ def _retry(attempt: Callable[[], None], seconds: float) -> None:
         try:
             return attempt()
         except NotReachedError as error:
-            if time.monotonic() + _RETRY > deadline:
+            if time.monotonic() + _RETRY_INTERVAL_SECONDS > deadline:
                 raise
             if str(error) != reported:
                 reported = str(error)
                 console.print_lines(f"{error}. Retrying for up to {seconds:.0f} s.", file=sys.stderr)
-        time.sleep(_RETRY)
+        time.sleep(_RETRY_INTERVAL_SECONDS)
 
 
 @contextmanager
 def _removed_if_empty(directory: Path) -> Iterator[None]:
     """Create a private directory. If it stays empty, remove it with the parents that were created for it."""
-    created = [each for each in (directory, *directory.parents) if not each.exists()]
+    created = [path for path in (directory, *directory.parents) if not path.exists()]
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
         yield
     finally:
         with suppress(OSError):
-            for each in created:
-                each.rmdir()
+            for path in created:
+                path.rmdir()

@@ -18,14 +18,14 @@ def main(arguments: list[str]) -> int:
     command = [sys.executable, "-P", "-m", "fleetfed.device", *arguments, f"--config={device.config_file}"]
     try:
         systemd.require_root()
-        done = trial.run_in_sandbox(device, config.read(device.settings_file), command, read_errors=True)
+        result = trial.run_in_sandbox(device, config.read(device.settings_file), command, read_errors=True)
     except (FleetFedError, OSError) as error:
         return exits.report(error, as_json=False)
-    console.print_lines(*done.output.decode(errors="replace").splitlines())
-    console.print_lines(*done.errors.decode(errors="replace").splitlines(), file=sys.stderr)
-    if done.status and not (done.output or done.errors):
-        console.print_error("fleetfed-device", done.ending)
-    return done.status
+    console.print_lines(*result.output.decode(errors="replace").splitlines())
+    console.print_lines(*result.errors.decode(errors="replace").splitlines(), file=sys.stderr)
+    if result.status and not (result.output or result.errors):
+        console.print_error("fleetfed-device", result.ending)
+    return result.status
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from fleetfed.cli.join.services import LocalService
 
 def run(services: Sequence[LocalService]) -> int:
     """Run services until one exits, or until SIGTERM or SIGINT; return the exit code."""
-    commands = [each.command() for each in services]
+    commands = [service.command() for service in services]
     if len(commands) == 1:
         os.execv(commands[0][0], commands[0])  # noqa: S606 - our own program
     children: list[subprocess.Popen[bytes]] = []
@@ -23,12 +23,12 @@ def run(services: Sequence[LocalService]) -> int:
         while True:
             # As a container's first process, this one also inherits orphans.
             pid, status = os.wait()
-            if any(each.pid == pid for each in children):
+            if any(child.pid == pid for child in children):
                 return max(1, os.waitstatus_to_exitcode(status))
     except KeyboardInterrupt:
         return 0
     finally:
-        # A gateway needs its broker to say goodbye.
+        # Stop in reverse order, because a gateway needs its broker to announce its shutdown.
         for child in reversed(children):
             child.terminate()
             child.wait()

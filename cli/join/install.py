@@ -23,15 +23,15 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.invitation import Invitation, ServiceFiles, pin
 from fleetfed.shared.trust.invitation_content import required_files
 
-_DEVICE_SETTINGS: Final = 'identity = "identity"\nstate = "state"\n'
-_READERS: Final = '[release]\ngroup = "fleetfed-device"\n'
+_DEVICE_SETTINGS_TOML: Final = 'identity = "identity"\nstate = "state"\n'
+_RELEASE_GROUP_TOML: Final = '[release]\ngroup = "fleetfed-device"\n'
 """Under systemd, applications read the model through the device's group."""
-_NEEDED: Final = {
+_PRELOADED_MODULES: Final = {
     "device": ("encodings.idna", "securesystemslib.signer", "tuf.api.serialization.json", "tomlkit"),
     "enroller": ("fleetfed.cloud_coordinator.authority.enrollment.enroller",),
 }
-"""What is imported before root becomes a directory's owner, who may be unable to read software in somebody's home."""
-_WORK_SECONDS: Final = 120.0
+"""Root imports these before it switches to a directory's owner, who may be unable to read a home directory."""
+_OWNER_TIMEOUT_SECONDS: Final = 120.0
 
 
 class Installation:
@@ -67,7 +67,7 @@ class Installation:
         self._options = options
         self._record = joined.get(service)
         self._settings = SettingsFile(service)
-        self._anchors = [record.anchor for each, record in joined.items() if each != service]
+        self._anchors = [record.anchor for other, record in joined.items() if other != service]
         if self._record is not None:
             self._anchors.insert(0, self._record.anchor)
 
@@ -78,16 +78,16 @@ class Installation:
             _check_fleet(invitation, joined)
             self._plan_files(invitation)
 
-        earlier = self._record.settings if self._record else ""
+        earlier_settings = self._record.settings if self._record else ""
         if self._next_record is not None:
-            self._invited = self._next_record.settings
+            self._invited_settings = self._next_record.settings
         elif options.dir:
-            self._invited = _DEVICE_SETTINGS
+            self._invited_settings = _DEVICE_SETTINGS_TOML
         else:
-            self._invited = _DEVICE_SETTINGS + _READERS
+            self._invited_settings = _DEVICE_SETTINGS_TOML + _RELEASE_GROUP_TOML
         self.table = self._settings.combine(
-            invited=tomllib.loads(self._invited),
-            earlier=tomllib.loads(earlier or self._invited),
+            invited=tomllib.loads(self._invited_settings),
+            earlier=tomllib.loads(earlier_settings or self._invited_settings),
             declared=declared,
             changes=changes,
         )
@@ -107,7 +107,7 @@ class Installation:
             return
 
         offer = Offer.of(invitation)
-        accepted = [each.after(offer) for each in self._anchors]
+        accepted = [recorded.accept(offer) for recorded in self._anchors]
         anchor = accepted[0] if accepted else Anchor.first(offer)
         if record is not None and files.site != record.site:
             raise ConfigError(f"this machine already runs {record.id}, so {files.id} needs another machine or --dir")
@@ -143,28 +143,28 @@ class Installation:
         """Return whether the directory holds the invitation's identity, or any enrolled one if it is a device's."""
         identity = self.service.directory / "identity"
 
-        def look() -> bool:
+        def matches_identity() -> bool:
             if files is None:
                 return (identity / "enroll.toml").is_file()
             key = identity / "signing.key"
             return key.is_file() and key.read_bytes() == files.files["identity/signing.key"]
 
-        return bool(as_owner(self.service.directory, look))
+        return bool(as_owner(self.service.directory, matches_identity))
 
     def apply(self) -> bool:
         """Write the service's files; return whether anything changed.
 
         Raises:
-            ConfigError: The hub rejects the invitation, or the installation is damaged beyond repair.
+            ConfigError: The hub rejects the invitation, or the installation is corrupt beyond repair.
             NotReachedError: The hub did not answer in time.
         """
         service = self.service
         record = self._next_record
-        for module in _NEEDED.get(service.name, ()):
+        for module in _PRELOADED_MODULES.get(service.name, ()):
             importlib.import_module(module)
         restored = []
         if self._files is not None:
-            restored = as_owner(service.directory, self._write_files, seconds=_WORK_SECONDS)
+            restored = as_owner(service.directory, self._write_files, seconds=_OWNER_TIMEOUT_SECONDS)
         elif self._invitation is not None and service.name == "device":
             record = self._enroll(self._invitation)
         if record is None:
@@ -227,17 +227,19 @@ class Installation:
 
         def enroll() -> str:
             device = DeviceJoin(self.service, self._config, invitation, self._options, self._anchors)
-            record = device.run(self._record, self._invited)
+            record = device.run(self._record, self._invited_settings)
             return record.to_json() if record else ""
 
-        text = as_owner(self.service.directory, enroll, seconds=self._options.timeout + _WORK_SECONDS)
+        text = as_owner(self.service.directory, enroll, seconds=self._options.timeout + _OWNER_TIMEOUT_SECONDS)
         return JoinRecord.from_json(str(text)) if text else None
 
     def _repair_device(self, record: JoinRecord) -> list[str]:
         from fleetfed.cli.join.device import restore_public_files
 
         directory = self.service.directory
-        return list(as_owner(directory, lambda: restore_public_files(self._config, record), seconds=_WORK_SECONDS))
+        return list(
+            as_owner(directory, lambda: restore_public_files(self._config, record), seconds=_OWNER_TIMEOUT_SECONDS)
+        )
 
     def _check_intact(self) -> None:
         """Raise `ConfigError` if a file of the identity is missing or corrupt."""
@@ -245,9 +247,9 @@ class Installation:
         identity = self._config.identity
         # A device's identity has the same files as a gateway's.
         required = required_files("gateway" if name == "device" else name)
-        names = [each.removeprefix("identity/") for each in required]
-        damaged = as_owner(self.service.directory, lambda: repair.damaged_files(identity, names))
-        if not damaged:
+        names = [path.removeprefix("identity/") for path in required]
+        corrupt = as_owner(self.service.directory, lambda: repair.corrupt_files(identity, names))
+        if not corrupt:
             return
         if name == "device":
             remedy = (
@@ -255,7 +257,7 @@ class Installation:
             )
         else:
             remedy = "Join again with this machine's latest invitation, or with a new one from `fleetfed invite`"
-        raise ConfigError(f"{identity / str(damaged[0])} is missing or corrupt. {remedy}")
+        raise ConfigError(f"{identity / str(corrupt[0])} is missing or corrupt. {remedy}")
 
 
 def _files_for(service: LocalService, invitation: Invitation) -> ServiceFiles | None:
@@ -271,15 +273,15 @@ def _check_fleet(invitation: Invitation, joined: Mapping[LocalService, JoinRecor
             raise ConfigError(
                 f"this machine is a member of the fleet {record.fleet} (CA {record.ca[:8]}), but the invitation is for "
                 f"{invitation.fleet} (CA {invitation.ca.hex()[:8]}). To leave the first, stop its service and delete "
-                f"{service.places}"
+                f"{service.directories_text}"
             )
 
 
 def check_device_settings(device: LocalService, *, declared: Table, changes: Table) -> None:
     """Raise `ConfigError` if an `Installation` under systemd would reject these settings. It needs no invitation."""
-    table = tomllib.loads(_DEVICE_SETTINGS + _READERS)
-    for each in (declared, changes):
-        table = config.merge(device.schema(), table, each, keep_entries=True)
+    table = tomllib.loads(_DEVICE_SETTINGS_TOML + _RELEASE_GROUP_TOML)
+    for overrides in (declared, changes):
+        table = config.merge(device.schema(), table, overrides, keep_entries=True)
     device.validate(table)
 
 

@@ -1,4 +1,4 @@
-"""The trial of a server, ``python -m fleetfed.cli.join.load SERVICE``: import its program, and open no state."""
+"""The trial of a server, ``python -m fleetfed.cli.join.load SERVICE``. It imports the code but opens no state."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import importlib
 import sys
 from typing import Final
 
-_PROGRAMS: Final = {
+_SERVICE_MODULES: Final = {
     "enroller": ("cli.enroller", "cloud_coordinator.authority.enrollment.service"),
     "broker": ("broker.service",),
     "coordinator": ("cli.coordinator", "cloud_coordinator.coordinator.service"),
@@ -14,5 +14,5 @@ _PROGRAMS: Final = {
 }
 
 if __name__ == "__main__":
-    for module in _PROGRAMS[sys.argv[1]]:
+    for module in _SERVICE_MODULES[sys.argv[1]]:
         importlib.import_module(f"fleetfed.{module}")

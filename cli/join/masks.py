@@ -17,13 +17,13 @@ from fleetfed.shared.trust.store import peek_policy
 
 
 def warn(services: Iterable[LocalService]) -> None:
-    """Print a warning unless the newest policy that these services have requires masks."""
+    """Print a warning unless the latest policy of these services requires masks."""
     # A directory's owner may be unable to read the software.
     importlib.import_module("tuf.api.serialization.json")
-    members = [each for each in services if each.name != "broker"]
+    members = [service for service in services if service.name != "broker"]
     if not members:
         return
-    newest = -1
+    latest_version = -1
     warning = ""
     for service in members:
         try:
@@ -31,8 +31,8 @@ def warn(services: Iterable[LocalService]) -> None:
         except (FleetFedError, OSError) as error:
             version = 0
             text = f"cannot tell whether this fleet masks updates: {error}"
-        if version > newest:
-            newest = version
+        if version > latest_version:
+            latest_version = version
             warning = text
     if warning:
         console.print_lines(f"warning: {warning}", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""Find the paths that a service's sandbox must let through. Only root's settings and root's symlinks decide them."""
+"""Find the paths that a service's sandbox must expose. Only root's settings and symlinks determine them."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
 from fleetfed.shared.errors import ConfigError
 
-_HIDDEN: Final = ("/home", "/root", "/tmp", "/var/tmp")  # noqa: S108 - what ProtectHome and PrivateTmp hide
-_STORES: Final = ("/srv", "/mnt", "/media")
-_MAX_LINKS: Final = 40
+_HIDDEN_DIRECTORIES: Final = ("/home", "/root", "/tmp", "/var/tmp")  # noqa: S108 - what ProtectHome and PrivateTmp hide
+_BLOB_STORE_ROOTS: Final = ("/srv", "/mnt", "/media")
+_MAX_SYMLINKS: Final = 40
 
 
 def readable_paths(service: LocalService, settings: Table) -> list[Path]:
@@ -37,12 +37,12 @@ def readable_paths(service: LocalService, settings: Table) -> list[Path]:
     for directory in needed:
         target = _resolve(service, directory)
         if target is not None:
-            hidden |= {each for each in (directory, target) if _is_hidden(each)}
-    for each in hidden:
-        is_private = os.path.exists(each) and not each.stat().st_mode & stat.S_IXOTH
-        if str(each) in _HIDDEN or is_private:
+            hidden |= {candidate for candidate in (directory, target) if _is_hidden(candidate)}
+    for hidden_path in hidden:
+        is_private = os.path.exists(hidden_path) and not hidden_path.stat().st_mode & stat.S_IXOTH
+        if str(hidden_path) in _HIDDEN_DIRECTORIES or is_private:
             raise ConfigError(
-                f"the account {service.account} cannot use {each}. Put data in a readable directory of its own, "
+                f"the account {service.account} cannot use {hidden_path}. Put data in a readable directory of its own, "
                 "such as /srv/data, and software in /opt"
             )
     return sorted(hidden)
@@ -61,9 +61,10 @@ def writable_paths(service: LocalService, settings: Table) -> list[Path]:
     if path.is_relative_to(service.directory):
         return []
     target = _resolve(service, path)
-    if target is None or not any(Path(each) in target.parents for each in _STORES):
+    if target is None or not any(Path(root) in target.parents for root in _BLOB_STORE_ROOTS):
         raise ConfigError(
-            f"storage.blobs is {store!r}, but a service may write only to a directory below {', '.join(_STORES)}, "
+            f"storage.blobs is {store!r}, but a service may write only to a directory below "
+            f"{', '.join(_BLOB_STORE_ROOTS)}, "
             "whose parents it does not own. Move or mount the store there"
         )
     return [target]
@@ -80,7 +81,7 @@ def _data_paths(service: LocalService, settings: Table) -> list[Path]:
 
 
 def _is_hidden(path: Path) -> bool:
-    return any(path.is_relative_to(each) for each in _HIDDEN)
+    return any(path.is_relative_to(directory) for directory in _HIDDEN_DIRECTORIES)
 
 
 def _normalized(path: Path) -> Path:
@@ -88,14 +89,14 @@ def _normalized(path: Path) -> Path:
 
 
 def _resolve(service: LocalService, path: Path, links: int = 0) -> Path | None:
-    """Return a path without symlinks; None if the service could make it lead elsewhere."""
+    """Resolve a path's symlinks. Return None if the service could redirect the path."""
     current = Path("/")
     for part in path.parts[1:]:
         if current == service.directory or _is_owned(service, current):
             return None
         current = _normalized(current / part)
         if os.path.islink(current):
-            if _is_owned(service, current) or links == _MAX_LINKS:
+            if _is_owned(service, current) or links == _MAX_SYMLINKS:
                 return None
             target = _resolve(service, current.parent / current.readlink(), links + 1)
             if target is None:

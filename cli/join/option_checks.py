@@ -14,8 +14,10 @@ from fleetfed.shared.system import console
 from fleetfed.shared.system.files import other_owner
 from fleetfed.shared.trust.invitation import Invitation
 
-_SHARED_HOST: Final = "Whoever controls a host with the coordinator and the hub or a gateway can read single updates"
-_LONGEST_SOAK: Final = 86_400
+_SHARED_HOST_MESSAGE: Final = (
+    "Whoever controls a host with the coordinator and the hub or a gateway can read single updates"
+)
+_MAX_SOAK_SECONDS: Final = 86_400
 
 
 def check_options(options: argparse.Namespace, invitation: Invitation | None, services: list[LocalService]) -> None:
@@ -23,15 +25,17 @@ def check_options(options: argparse.Namespace, invitation: Invitation | None, se
     _check_device_options(options, invitation)
     if options.upgrade_from:
         _check_upgrade(options, invitation)
-    if not 0 <= options.soak <= _LONGEST_SOAK or (options.soak and options.dir):
-        raise ConfigError(f"--soak takes 0 to {_LONGEST_SOAK} seconds, and cannot be combined with --dir")
+    if not 0 <= options.soak <= _MAX_SOAK_SECONDS or (options.soak and options.dir):
+        raise ConfigError(f"--soak takes 0 to {_MAX_SOAK_SECONDS} seconds, and cannot be combined with --dir")
     if options.run:
         _check_run(options, services)
     if options.first_boot and (options.dir or options.hardware or options.request or options.response):
         raise ConfigError("--first-boot cannot be combined with --dir, --hardware, --request or --response")
     is_first_identity = options.first_boot or (options.request and not options.replace)
     if is_first_identity and services[0].record():
-        raise ConfigError(f"this machine already has an identity. Stop the device, and delete {services[0].places}")
+        raise ConfigError(
+            f"this machine already has an identity. Stop the device, and delete {services[0].directories_text}"
+        )
 
 
 def _check_device_options(options: argparse.Namespace, invitation: Invitation | None) -> None:
@@ -53,22 +57,23 @@ def _check_upgrade(options: argparse.Namespace, invitation: Invitation | None) -
 def _check_run(options: argparse.Namespace, services: list[LocalService]) -> None:
     if options.dir is None or services[0].name == "operator":
         raise ConfigError("--run needs --dir DIRECTORY, and the invitation of a server or a device")
-    for each in services:
-        if other_owner(each.directory):
+    for service in services:
+        if other_owner(service.directory):
             raise ConfigError(
-                f"--run would let root run the settings in {each.directory}, which another account controls. Run the "
+                f"--run would let root run the settings in {service.directory}, which another account controls. "
+                "Run the "
                 "command as that account"
             )
 
 
 def check_host(options: argparse.Namespace, services: list[LocalService], *, joined: Iterable[LocalService]) -> None:
     """Require ``--one-host`` when the coordinator first shares this machine with the hub or a gateway."""
-    before = {each.name for each in joined}
-    after = before | {each.name for each in services}
+    before = {service.name for service in joined}
+    after = before | {service.name for service in services}
     if _is_shared(after) and not _is_shared(before):
         if not options.one_host:
-            raise ConfigError(f"{_SHARED_HOST}. Use another host, or accept that with --one-host")
-        console.print_lines(f"warning: {_SHARED_HOST}.", file=sys.stderr)
+            raise ConfigError(f"{_SHARED_HOST_MESSAGE}. Use another host, or accept that with --one-host")
+        console.print_lines(f"warning: {_SHARED_HOST_MESSAGE}.", file=sys.stderr)
 
 
 def _is_shared(names: set[str]) -> bool:

@@ -18,11 +18,12 @@ class Check(StrEnum):
     HEALTH = "health"
     """The status of a connected service shows no problem, as for `fleetfed join --check`."""
     SENSOR_BROKER = "sensor_broker"
-    """A device can use its sensors' broker. An outage fails this under both releases, and so stops no upgrade."""
+    """A device can use its sensors' broker. An outage fails this under both releases, so it does not block an upgrade.
+    """
     NOTICE = "notice"
     """No sensor is silent, and no model is held back. Only `fleetfed join --check` has this, as a warning."""
     HUB = "hub"
-    """A broker gets its lists from the hub. This is a warning like `NOTICE`, because a site outlasts a hub's outage."""
+    """A broker gets its lists from the hub. This is a warning like `NOTICE`, because a site survives a hub outage."""
     PERSISTENCE = "persistence"
     """The state is neither in memory nor on an overlay. This is a warning like `NOTICE`."""
     TRIAL = "trial"
@@ -37,7 +38,7 @@ class Check(StrEnum):
     RESULTS = Job.RESULTS
 
 
-DRY_RUNS: Final = {
+DRY_RUN_JOBS: Final = {
     Check.MASKING: "mask and sign an update",
     Check.PATCHING: "apply a patch",
     Check.SERVING: "serve a release",
@@ -45,8 +46,8 @@ DRY_RUNS: Final = {
     Check.RESULTS: "publish results",
 }
 """The jobs that a trial runs against a scripted fleet and scripted sensors, as messages name them."""
-SELF_CONTAINED: Final = (Check.PROCESS, Check.TRIAL, Check.RUNTIME, Check.TRAINING, *DRY_RUNS)
-"""The checks that neither an outage nor missing data can fail."""
+SELF_CONTAINED_CHECKS: Final = (Check.PROCESS, Check.TRIAL, Check.RUNTIME, Check.TRAINING, *DRY_RUN_JOBS)
+"""Neither an outage nor missing data can make these checks fail."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,16 +73,16 @@ class Outcome:
 
     @property
     def failure(self) -> str:
-        """Why `fleetfed join` fails. It accepts problems that can pass unattended, such as data that arrives later."""
+        """Why `fleetfed join` fails. Problems that can resolve themselves, such as late data, are accepted."""
         # A device rightly holds back a model that does not suit its data or its personal layers.
-        required = [check for check in SELF_CONTAINED if check is not Check.SERVING]
+        required = [check for check in SELF_CONTAINED_CHECKS if check is not Check.SERVING]
         return self.problem_of(Check.CONNECTION, *required)
 
     @property
     def failed_job(self) -> str:
         """The job that a failed trial could not do, and why."""
         if not self.problem_of(Check.TRIAL, Check.RUNTIME, Check.TRAINING):
-            for check, job in DRY_RUNS.items():
+            for check, job in DRY_RUN_JOBS.items():
                 if problem := self.problem_of(check):
                     return f"cannot {job}: {problem}"
         return f"cannot train: {self.failure}"

@@ -1,7 +1,7 @@
 """Let root work in a service's directory without lending it root's permissions.
 
 A compromised service can fill its directory with symlinks, FIFOs and crafted files. So the work runs in a child process
-that has become the directory's owner for good. Only a bounded amount of JSON comes back.
+that has permanently become the directory's owner. Only a bounded amount of JSON comes back.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from fleetfed.shared.errors import ConfigError, FleetFedError, RemoteProtocolErr
 from fleetfed.shared.node.hub_client import NotReachedError
 from fleetfed.shared.system.files import other_owner
 
-_MAX_RESULT: Final = 4 << 20
-_MAX_MEMORY: Final = 2_000_000_000
+_MAX_RESULT_BYTES: Final = 4 << 20
+_MAX_MEMORY_BYTES: Final = 2_000_000_000
 """The child is outside the service's memory limit, and a file may be a symlink to /dev/zero."""
-_ERRORS: Final[dict[str, type[FleetFedError]]] = {"config": ConfigError, "not_reached": NotReachedError}
+_ERROR_TYPES: Final[dict[str, type[FleetFedError]]] = {"config": ConfigError, "not_reached": NotReachedError}
 
 
 def as_owner(directory: Path, work: Callable[[], Any], *, seconds: float = 20.0, limit_memory: bool = True) -> Any:
@@ -45,8 +45,8 @@ def as_owner(directory: Path, work: Callable[[], Any], *, seconds: float = 20.0,
     if not child:
         if limit_memory:
             with suppress(ValueError, OSError):
-                resource.setrlimit(resource.RLIMIT_DATA, (_MAX_MEMORY, _MAX_MEMORY))
-        _serve(owner, work, writer)
+                resource.setrlimit(resource.RLIMIT_DATA, (_MAX_MEMORY_BYTES, _MAX_MEMORY_BYTES))
+        _run_child(owner, work, writer)
     os.close(writer)
     try:
         kind, value = json.loads(_receive(reader, seconds))
@@ -61,14 +61,14 @@ def as_owner(directory: Path, work: Callable[[], Any], *, seconds: float = 20.0,
         os.waitpid(child, 0)
     if kind == "result":
         return value
-    error_type = _ERRORS.get(str(kind), StorageError)
+    error_type = _ERROR_TYPES.get(str(kind), StorageError)
     raise error_type(str(value))
 
 
-def _serve(owner: os.stat_result, work: Callable[[], Any], writer: int) -> NoReturn:
+def _run_child(owner: os.stat_result, work: Callable[[], Any], writer: int) -> NoReturn:
     try:
         try:
-            _become(owner)
+            _switch_user(owner)
             answer = ["result", work()]
         except NotReachedError as error:
             answer = ["not_reached", str(error)]
@@ -82,7 +82,7 @@ def _serve(owner: os.stat_result, work: Callable[[], Any], writer: int) -> NoRet
         os._exit(0)
 
 
-def _become(owner: os.stat_result) -> None:
+def _switch_user(owner: os.stat_result) -> None:
     # The directory's group may still be root's, so the account's own takes precedence.
     try:
         account = pwd.getpwuid(owner.st_uid)
@@ -93,8 +93,8 @@ def _become(owner: os.stat_result) -> None:
         groups = [group]
     # A process can type into its controlling terminal, which is root's.
     os.setsid()
-    with open(os.devnull) as nothing:
-        os.dup2(nothing.fileno(), 0)
+    with open(os.devnull) as devnull:
+        os.dup2(devnull.fileno(), 0)
     os.setgroups(groups)
     os.setgid(group)
     # For root, this also sets the real and the saved ID, so there is no way back.
@@ -102,10 +102,10 @@ def _become(owner: os.stat_result) -> None:
 
 
 def _receive(reader: int, seconds: float) -> bytes:
-    """Return what the child writes; nothing if that is too late or too long."""
+    """Return what the child writes, or empty bytes if it is too late or too long."""
     deadline = time.monotonic() + seconds
     data = b""
-    while len(data) <= _MAX_RESULT:
+    while len(data) <= _MAX_RESULT_BYTES:
         remaining = max(0.0, deadline - time.monotonic())
         readable, _, _ = select.select([reader], [], [], min(3600.0, remaining))
         if not readable:

@@ -6,9 +6,9 @@ import argparse
 from pathlib import Path
 from typing import Final
 
-from fleetfed.cli.join.services import KINDS
+from fleetfed.cli.join.services import SERVICE_KINDS
 
-VARIABLE: Final = "FLEETFED_INVITATION"
+INVITATION_VARIABLE: Final = "FLEETFED_INVITATION"
 _DESCRIPTION: Final = """\
 Make this machine a member of a fleet.
 
@@ -37,12 +37,17 @@ def make_parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("invitation", nargs="?", metavar="INVITATION", help=f"its text, a file, or - for stdin (default: ${VARIABLE})")
+    add(
+        "invitation",
+        nargs="?",
+        metavar="INVITATION",
+        help=f"its text, a file, or - for stdin (default: ${INVITATION_VARIABLE})",
+    )
     add("--set", action="append", default=[], metavar="SERVICE.KEY=VALUE", help="change a setting; repeatable")
     add("--settings", type=Path, metavar="FILE", help="replace your settings with this TOML file's [SERVICE] tables")
     add("--dir", type=Path, help="write below this directory, and install no systemd service")
     add("--run", action="store_true", help="with --dir: run the services in the foreground")
-    add("--only", action="append", choices=KINDS, metavar="SERVICE", help="limit to this service; repeatable")
+    add("--only", action="append", choices=SERVICE_KINDS, metavar="SERVICE", help="limit to this service; repeatable")
     add("--check", action="store_true", help="change nothing, and exit with 0 only if the services are healthy")
     add("--timeout", type=float, default=120.0, metavar="SECONDS", help="time to wait for a connection (default: 120)")
     add("--soak", type=float, default=0.0, metavar="SECONDS", help="then check the services again after this time")

@@ -7,22 +7,22 @@ from pathlib import Path
 from typing import Final
 
 _MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
-_MEMORY_TYPES: Final = ("tmpfs", "ramfs")
-_OVERLAY_TYPES: Final = ("overlay", "fuse.fuse-overlayfs")
+_MEMORY_FILE_SYSTEMS: Final = ("tmpfs", "ramfs")
+_OVERLAY_FILE_SYSTEMS: Final = ("overlay", "fuse.fuse-overlayfs")
 
 
 def is_in_memory(directory: Path) -> bool:
     """Return whether a reboot certainly erases the directory."""
-    return _file_system_type(directory) in _MEMORY_TYPES
+    return _file_system_type(directory) in _MEMORY_FILE_SYSTEMS
 
 
 def reboot_warning(directory: Path) -> str:
     """Return why a reboot may erase the directory, and the remedy; empty if nothing suggests that."""
     file_system = _file_system_type(directory)
     remedy = "Mount a persistent partition or volume there"
-    if file_system in _MEMORY_TYPES:
+    if file_system in _MEMORY_FILE_SYSTEMS:
         return f"{directory} is in memory ({file_system}), so a reboot erases it. {remedy}"
-    if file_system in _OVERLAY_TYPES:
+    if file_system in _OVERLAY_FILE_SYSTEMS:
         # The upper layer is often outside this mount namespace, so its file system is unknown.
         return f"{directory} is on an overlay, so a reboot may erase its changes. {remedy}"
     return ""

@@ -21,11 +21,11 @@ from fleetfed.shared.trust.keys import SigningKey, is_key_file
 from fleetfed.shared.trust.metadata import roots_of
 from fleetfed.shared.trust.verifier import Verifier
 
-_HUB_LIST: Final = "authority/revocations.bin"
-_PEM: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]+-----([^-]+)-----END [A-Z0-9 ]+-----")
+_REVOCATIONS_FILE: Final = "authority/revocations.bin"
+_PEM_BLOCK_PATTERN: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]+-----([^-]+)-----END [A-Z0-9 ]+-----")
 
 
-def damaged_files(directory: Path, names: Iterable[str]) -> list[str]:
+def corrupt_files(directory: Path, names: Iterable[str]) -> list[str]:
     """Return the names of those files that are missing or corrupt."""
     return [name for name in names if not _is_intact(directory / name)]
 
@@ -36,38 +36,38 @@ def restore(directory: Path, files: Mapping[str, bytes]) -> list[str]:
     Raises:
         ConfigError: That could undo a revocation.
     """
-    different = [name for name, data in files.items() if not _holds(directory / name, data)]
-    damaged = damaged_files(directory, different)
-    for name in set(different).difference(damaged):
+    different = [name for name, data in files.items() if not _has_content(directory / name, data)]
+    corrupt = corrupt_files(directory, different)
+    for name in set(different).difference(corrupt):
         if _was_altered(directory / name, files[name]):
-            damaged.append(name)
-    lost = [name for name in damaged if name.startswith("authority/")]
-    newer = [name for name in different if name.startswith("authority/") and name not in damaged]
+            corrupt.append(name)
+    lost = [name for name in corrupt if name.startswith("authority/")]
+    newer = [name for name in different if name.startswith("authority/") and name not in corrupt]
     if lost and newer:
         raise ConfigError(
             f"{directory / lost[0]} is missing or corrupt, and the invitation's copy may lack later revocations. "
             "Restore it from a backup, or join with a new invitation from `fleetfed invite hub`"
         )
-    for name in damaged:
+    for name in corrupt:
         write_atomic(directory / name, files[name], mode=0o600)
-    return sorted(damaged)
+    return sorted(corrupt)
 
 
 def without_stale_authority_files(directory: Path, files: Mapping[str, bytes]) -> Mapping[str, bytes]:
     """Return a new invitation's files, without the authority's if this hub already has a newer revocation list."""
-    stored = directory / _HUB_LIST
+    stored = directory / _REVOCATIONS_FILE
     if "identity/fleet.toml" not in files or not stored.is_file():
         return files
     fleet = tomllib.loads(files["identity/fleet.toml"].decode())
     verifier = Verifier(str(fleet.get("fleet")), bytes.fromhex(fleet["authority"]))
-    verifier.adopt(files.get(_HUB_LIST, b""), source="the invitation")
+    verifier.adopt(files.get(_REVOCATIONS_FILE, b""), source="the invitation")
     if not verifier.adopt(stored.read_bytes(), source=str(stored)):
         return files
-    kept = {name for name in files if name.startswith("authority/") and (directory / name).is_file()}
-    return {name: data for name, data in files.items() if name not in kept}
+    preserved = {name for name in files if name.startswith("authority/") and (directory / name).is_file()}
+    return {name: data for name, data in files.items() if name not in preserved}
 
 
-def _holds(path: Path, data: bytes) -> bool:
+def _has_content(path: Path, data: bytes) -> bool:
     return path.is_file() and path.stat().st_size == len(data) and path.read_bytes() == data
 
 
@@ -106,7 +106,7 @@ def _is_valid(path: Path, data: bytes) -> bool:
         # The inventory of a broker that serves no site is empty.
         return bool(tomllib.loads(data.decode("utf-8-sig"))) or path.name.startswith("inventory-")
     elif path.suffix in (".pem", ".crt"):
-        blocks = _PEM.findall(data)
+        blocks = _PEM_BLOCK_PATTERN.findall(data)
         for block in blocks:
             base64.b64decode(b"".join(block.split()), validate=True)
         return bool(blocks) and len(blocks) == data.count(b"-----BEGIN")

@@ -25,7 +25,7 @@ from fleetfed.shared.wire.codec import SPARSE, written_fields
 
 
 @dataclass(frozen=True, slots=True)
-class _Kind:
+class _ServiceKind:
     file: str
     schema: str
     extra: str
@@ -35,37 +35,41 @@ class _Kind:
 
 UNASSIGNED_HOST: Final = "broker.invalid"
 """In a device's checked settings, this takes the place of the host that the hub assigns."""
-_CLOUD: Final = ("aiohttp", "click", "cryptography", "sqlalchemy")
-KINDS: Final = {
-    "enroller": _Kind(
+_COORDINATOR_LIBRARIES: Final = ("aiohttp", "click", "cryptography", "sqlalchemy")
+SERVICE_KINDS: Final = {
+    "enroller": _ServiceKind(
         "enroll.toml",
         "cloud_coordinator.authority.enrollment.config:EnrollConfig",
         "coordinator",
-        _CLOUD,
+        _COORDINATOR_LIBRARIES,
         "fleetfed.cli enroller run --dir {directory}",
     ),
-    "broker": _Kind(
+    "broker": _ServiceKind(
         "mosquitto.toml", "broker.service:BrokerServiceConfig", "gateway", (), "fleetfed.broker.service {file}"
     ),
-    "coordinator": _Kind(
+    "coordinator": _ServiceKind(
         "coordinator.toml",
         "cloud_coordinator.coordinator.config:CoordinatorConfig",
         "coordinator",
-        _CLOUD,
+        _COORDINATOR_LIBRARIES,
         "fleetfed.cli coordinator run --config {file}",
     ),
-    "gateway": _Kind(
+    "gateway": _ServiceKind(
         "gateway.toml",
         "gateway.config:GatewayConfig",
         "gateway",
         ("prometheus_client",),
         "fleetfed.gateway run --config {file}",
     ),
-    "device": _Kind("device.toml", "device.config:DeviceConfig", "device", (), "fleetfed.device run --config {file}"),
-    "operator": _Kind("operator.toml", "sdk.client.control:OperatorConfig", "coordinator", _CLOUD, ""),
+    "device": _ServiceKind(
+        "device.toml", "device.config:DeviceConfig", "device", (), "fleetfed.device run --config {file}"
+    ),
+    "operator": _ServiceKind(
+        "operator.toml", "sdk.client.control:OperatorConfig", "coordinator", _COORDINATOR_LIBRARIES, ""
+    ),
 }
 """Services start in this order. A machine has only some roles' libraries, so each schema is imported on demand."""
-SERVERS_AND_DEVICE: Final = tuple(name for name in KINDS if name != "operator")
+SERVERS_AND_DEVICE: Final = tuple(name for name in SERVICE_KINDS if name != "operator")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +119,7 @@ class LocalService:
     """A service on this machine.
 
     Attributes:
-        name: A key of `KINDS`.
+        name: A key of `SERVICE_KINDS`.
         directory: The absolute directory that the service owns. It need not exist yet.
         control: Under systemd, root's directory for the service's settings and record. Root renders the unit from
             them, so the service must be unable to replace them. None if they are in ``directory``.
@@ -133,15 +137,15 @@ class LocalService:
     @property
     def config_file(self) -> Path:
         """The path at which the service reads its settings. With `control`, it is a symlink to `settings_file`."""
-        return self.directory / KINDS[self.name].file
+        return self.directory / SERVICE_KINDS[self.name].file
 
     @property
     def settings_file(self) -> Path:
         """The path at which `fleetfed join` reads and writes the settings."""
-        return (self.control or self.directory) / KINDS[self.name].file
+        return (self.control or self.directory) / SERVICE_KINDS[self.name].file
 
     @property
-    def places(self) -> str:
+    def directories_text(self) -> str:
         """The directories to delete in order to leave the fleet, for messages."""
         return f"{self.directory} and {self.control}" if self.control else str(self.directory)
 
@@ -172,7 +176,7 @@ class LocalService:
         Raises:
             ConfigError: The role's libraries are not installed.
         """
-        kind = KINDS[self.name]
+        kind = SERVICE_KINDS[self.name]
         extras.require(kind.extra, *kind.libraries, purpose=f"the {self.name}")
         return pkgutil.resolve_name(f"fleetfed.{kind.schema}")
 
@@ -191,7 +195,7 @@ class LocalService:
     def command(self) -> list[str]:
         """Return the command that runs the service."""
         words = [sys.executable, "-P", "-m"]
-        for word in KINDS[self.name].command.split():
+        for word in SERVICE_KINDS[self.name].command.split():
             words.append(word.format(file=self.config_file, directory=self.directory))
         record = self.record()
         if record is not None and record.standby:
@@ -200,26 +204,26 @@ class LocalService:
 
     def problem(self, pid: int | None = None) -> str:
         """Return why the service is unhealthy, or an empty string. With ``pid``, only that process's status counts."""
-        max_age = health.OLD
+        max_age = health.STALE_STATUS_SECONDS
         if self.name == "device":
-            from fleetfed.device.reporting.status import MAX_AGE
+            from fleetfed.device.reporting.status import MAX_AGE_SECONDS
 
-            max_age = MAX_AGE
+            max_age = MAX_AGE_SECONDS
 
-        def judge(status: dict[str, Any]) -> str:
+        def find_problem(status: dict[str, Any]) -> str:
             if not status or pid not in (None, status.get("pid")):
                 return "it has not reported its status yet"
-            return health.find_problem(status, now=unix_ms(), old=max_age)
+            return health.find_problem(status, now=unix_ms(), max_age_seconds=max_age)
 
         def search_disks() -> str:
             return next(filter(None, map(find_disk_problem, self._state_directories().values())), "")
 
-        # A device with sensors keeps running on a disk that cannot take its status.
+        # A device with sensors keeps running even if it cannot write its status to the disk.
         disk_problem = self._search_as_owner(search_disks) if self.name == "device" else ""
-        return disk_problem or self._find_in_statuses(judge)
+        return disk_problem or self._find_in_statuses(find_problem)
 
-    def waits_for(self) -> str:
-        """Return why a healthy device takes no part in rounds, such as missing data; empty if it does."""
+    def not_ready_reason(self) -> str:
+        """Return why a healthy device cannot take part in rounds, such as missing data, or an empty string."""
         if self.name != "device":
             return ""
         return self._find_in_statuses(lambda status: str(status.get("not_ready", "")))
@@ -234,7 +238,7 @@ class LocalService:
         def find(status: dict[str, Any]) -> str:
             release = status.get("release")
             held_back = release.get("detail", "") if isinstance(release, dict) else ""
-            return "; ".join(str(each) for each in (status.get("sensor_input"), held_back) if each)
+            return "; ".join(str(text) for text in (status.get("sensor_input"), held_back) if text)
 
         return self._find_in_statuses(find)
 

@@ -14,12 +14,12 @@ from fleetfed.shared import config, toml_text
 from fleetfed.shared.assignments import add_assignment, split_assignment
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
-from fleetfed.shared.trust.invitation_content import flattened
+from fleetfed.shared.trust.invitation_content import flatten
 
 Table = dict[str, Any]
 
-_HEADING: Final = "# See docs/reference/settings.md. After a change, run `fleetfed join` again.\n"
-_FORM: Final = "SERVICE.SETTING=VALUE, such as device.data.scale=0.5"
+_FILE_HEADER_COMMENT: Final = "# See docs/reference/settings.md. After a change, run `fleetfed join` again.\n"
+_ASSIGNMENT_SYNTAX: Final = "SERVICE.SETTING=VALUE, such as device.data.scale=0.5"
 
 
 def parse_changes(assignments: Iterable[str], *, data: Path | None) -> Table:
@@ -30,9 +30,9 @@ def parse_changes(assignments: Iterable[str], *, data: Path | None) -> Table:
     """
     changes: Table = {}
     for text in assignments:
-        key, _ = split_assignment(text, expected=_FORM)
+        key, _ = split_assignment(text, expected=_ASSIGNMENT_SYNTAX)
         if "." not in key:
-            raise ConfigError(f"{text}: expected {_FORM}")
+            raise ConfigError(f"{text}: expected {_ASSIGNMENT_SYNTAX}")
         add_assignment(changes, text)
     if data:
         table = changes.setdefault("device", {}).setdefault("data", {})
@@ -77,23 +77,23 @@ class SettingsFile:
         if declared is not None or not self.current:
             base = self._merge(invited, declared or {})
         else:
-            news = {key: value for key, value in invited.items() if earlier.get(key) != value}
-            base = self._merge(self.current, news, warn=True)
+            updated = {key: value for key, value in invited.items() if earlier.get(key) != value}
+            base = self._merge(self.current, updated, warn=True)
         return self._merge(base, changes, warn=True)
 
     def text_for(self, table: Table) -> bytes:
         """Return the file's new content, with the comments that it has now."""
         if self._text is None:
-            return (_HEADING + toml_text.dumps(table)).encode()
-        return toml_text.edited(self._text, table).encode()
+            return (_FILE_HEADER_COMMENT + toml_text.dumps(table)).encode()
+        return toml_text.edit(self._text, table).encode()
 
     def _merge(self, base: Table, changes: Table, *, warn: bool = False) -> Table:
         if not changes:
             return base
         merged = config.merge(self._service.schema(), base, changes, keep_entries=True)
-        kept = dict(flattened(merged))
-        for name, value in flattened(base):
-            if warn and name not in kept and value != {}:
+        remaining = dict(flatten(merged))
+        for name, value in flatten(base):
+            if warn and name not in remaining and value != {}:
                 message = f"warning: removing {self._service.name}.{name}, which the new settings do not allow."
                 console.print_lines(message, file=sys.stderr)
         return merged

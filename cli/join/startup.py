@@ -14,13 +14,13 @@ from fleetfed.shared.errors import FleetFedError
 
 def prepare_host(options: argparse.Namespace, installations: list[Installation], *, is_invited: bool) -> None:
     """Do everything that this machine may be unable to do, before an invitation is used up."""
-    for each in installations:
-        render_unit(each.service, each.table)
+    for installation in installations:
+        render_unit(installation.service, installation.table)
     if is_invited:
         systemd.require_writable()
         if not options.first_boot:
             systemd.require_persistent()
-    systemd.prepare([each.service for each in installations])
+    systemd.prepare([installation.service for installation in installations])
     systemd.warn_unless_memory_is_limited()
     # During an upgrade, a boot must still start the old release.
     systemd.enable_boot(replace=not options.upgrade_from)
@@ -33,65 +33,67 @@ def start(
     outcomes: ServiceOutcomes = {}
     timeout = options.timeout
     changed = False
-    for each, has_changed in zip(installations, changes, strict=True):
-        is_relinked = systemd.hand_over(each.service)
-        if systemd.is_masked(each.service):
-            outcomes[each.service] = Outcome(note="its unit is masked, so it was not started")
+    for installation, has_changed in zip(installations, changes, strict=True):
+        is_relinked = systemd.hand_over(installation.service)
+        if systemd.is_masked(installation.service):
+            outcomes[installation.service] = Outcome(note="its unit is masked, so it was not started")
             continue
-        changed |= systemd.start(each.service, each.table, restart=has_changed or is_relinked)
-        outcomes[each.service] = systemd.wait(each.service, timeout)
-        if outcomes[each.service].failure:
+        changed |= systemd.start(installation.service, installation.table, restart=has_changed or is_relinked)
+        outcomes[installation.service] = systemd.wait(installation.service, timeout)
+        if outcomes[installation.service].failure:
             # A service depends on the earlier ones, so waiting is futile after one has failed.
             timeout = 0
     if options.soak:
-        running = [each for each, outcome in outcomes.items() if outcome.checks.get(Check.PROCESS) == ""]
+        running = [service for service, outcome in outcomes.items() if outcome.checks.get(Check.PROCESS) == ""]
         outcomes |= systemd.soak(running, options.soak)
-    for each in installations:
-        if each.service.name == "device":
-            started = outcomes[each.service]
-            tried = trial.in_sandbox(each.service, each.table)
-            outcomes[each.service] = Outcome(started.checks | tried.checks, started.note or tried.note)
+    for installation in installations:
+        if installation.service.name == "device":
+            started = outcomes[installation.service]
+            trial_outcome = trial.in_sandbox(installation.service, installation.table)
+            outcomes[installation.service] = Outcome(
+                started.checks | trial_outcome.checks, started.note or trial_outcome.note
+            )
     return outcomes, changed
 
 
 def rejoin(options: argparse.Namespace, installations: list[Installation]) -> int:
-    """Apply settings or this release to the services that have joined. A damaged one holds up no other."""
+    """Apply settings or this release to the services that have joined. A corrupt one does not block the others."""
     intact = []
     changes = []
-    damaged: ServiceOutcomes = {}
-    for each in installations:
+    broken: ServiceOutcomes = {}
+    for installation in installations:
         try:
-            has_changed = each.apply()
-            has_changed |= systemd.hand_over(each.service)
+            has_changed = installation.apply()
+            has_changed |= systemd.hand_over(installation.service)
         except (FleetFedError, OSError) as error:
-            damaged[each.service] = Outcome({Check.PROCESS: str(error)})
+            broken[installation.service] = Outcome({Check.PROCESS: str(error)})
         else:
-            intact.append(each)
+            intact.append(installation)
             changes.append(has_changed)
     if options.upgrade_from:
-        return _upgrade(options, intact, changes, damaged)
+        return _upgrade(options, intact, changes, broken)
     outcomes, changed = start(options, intact, changes)
-    return report(options, outcomes | damaged, changed=changed)
+    return report(options, outcomes | broken, changed=changed)
 
 
 def _upgrade(
-    options: argparse.Namespace, installations: list[Installation], changes: list[bool], damaged: ServiceOutcomes
+    options: argparse.Namespace, installations: list[Installation], changes: list[bool], broken: ServiceOutcomes
 ) -> int:
-    """Switch the services to this release. A problem that the old one has too is reported, but is no failure."""
+    """Switch the services to this release. A problem that the old one also has is reported, but is not a failure."""
     only = [f"--only={name}" for name in options.only or ()]
 
     def try_new() -> upgrade.Outcomes:
-        tried = {service.name: outcome for service, outcome in damaged.items()}
-        for each in installations:
-            tried[each.service.name] = trial.in_sandbox(each.service, each.table)
-        return tried
+        trial_outcomes = {service.name: outcome for service, outcome in broken.items()}
+        for installation in installations:
+            trial_outcomes[installation.service.name] = trial.in_sandbox(installation.service, installation.table)
+        return trial_outcomes
 
     def start_new() -> upgrade.Outcomes:
         outcomes, _ = start(options, installations, changes)
-        return {service.name: outcome for service, outcome in (outcomes | damaged).items()}
+        return {service.name: outcome for service, outcome in (outcomes | broken).items()}
 
-    def start_old(is_patient: bool) -> upgrade.Outcomes:
-        if is_patient:
+    def start_old(should_wait: bool) -> upgrade.Outcomes:
+        if should_wait:
             waiting = [f"--timeout={options.timeout}", f"--soak={options.soak}"]
         else:
             waiting = ["--timeout=0"]
@@ -99,6 +101,6 @@ def _upgrade(
 
     outcomes = upgrade.upgrade(try_new, start_new, start_old)
     systemd.enable_boot(replace=True)
-    intact = {each.service: outcomes[each.service.name] for each in installations}
-    report(options, intact | damaged)
+    intact = {installation.service: outcomes[installation.service.name] for installation in installations}
+    report(options, intact | broken)
     return 0

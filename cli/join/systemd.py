@@ -30,20 +30,20 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console, health, layout
 from fleetfed.shared.system.files import other_owner, write_atomic
 
-_UNITS: Final = Path("/run/systemd/system")
+_RUNTIME_UNIT_DIRECTORY: Final = Path("/run/systemd/system")
 """Units last for one boot; `boot` explains why."""
-_STARTED: Final = Path("/run/fleetfed-started")
-_PERMANENT_UNITS: Final = Path("/etc/systemd/system")
-_SETTLE: Final = 10.0
-"""Seconds for which a connected service may still wait for the fleet's retained messages."""
-_STEADY: Final = 3.0
-"""Seconds that a connection must last. A broker accepts a member that its access list lacks, until that publishes."""
-_IDENTITY_BYTES: Final = 1 << 18
+_STARTED_MARKER_DIRECTORY: Final = Path("/run/fleetfed-started")
+_PERMANENT_UNIT_DIRECTORY: Final = Path("/etc/systemd/system")
+_SETTLE_SECONDS: Final = 10.0
+"""A connected service may wait this long for the fleet's retained messages."""
+_MIN_CONNECTED_SECONDS: Final = 3.0
+"""A broker accepts a member that is missing from its access list, but only until that member publishes."""
+_WRITE_TEST_BYTES: Final = 1 << 18
 
 
 def local_service(name: str) -> LocalService:
     """Return a service with the directories that it has under systemd."""
-    return LocalService(name, layout.STATE / name, layout.CONFIG / name)
+    return LocalService(name, layout.STATE_DIRECTORY / name, layout.CONFIG_DIRECTORY / name)
 
 
 def is_running() -> bool:
@@ -57,9 +57,9 @@ def require_root(*, booted: bool = True) -> None:
         raise ConfigError("this machine does not run systemd. To run in the foreground, add --dir DIRECTORY --run")
     if os.geteuid():
         raise ConfigError("installing a service needs root. Use sudo, or add --dir DIRECTORY --run")
-    if other_owner(layout.CONFIG):
-        raise ConfigError(f"{layout.STATE} must belong to root. Move that directory away, or use --dir")
-    if layout.CURRENT.exists() and not layout.is_packaged():
+    if other_owner(layout.CONFIG_DIRECTORY):
+        raise ConfigError(f"{layout.STATE_DIRECTORY} must belong to root. Move that directory away, or use --dir")
+    if layout.CURRENT_RELEASE_LINK.exists() and not layout.is_packaged():
         raise ConfigError("this machine has FleetFed's packages, but this command is from pip. Run /usr/bin/fleetfed")
 
 
@@ -73,19 +73,21 @@ def install_mosquitto() -> None:
 
 
 def prepare(services: Sequence[LocalService]) -> None:
-    """Create the accounts and root's directories. A machine that cannot do that has not used its invitation yet.
+    """Create the accounts and root's directories. If this fails, the invitation has not been used yet.
 
     Raises:
         ConfigError: A unit in ``/etc`` would hide the service's.
         CommandFailedError: A system command failed.
     """
-    for directory in (layout.STATE, layout.CONFIG):
+    for directory in (layout.STATE_DIRECTORY, layout.CONFIG_DIRECTORY):
         directory.mkdir(exist_ok=True)
         directory.chmod(0o755)
     for service in services:
-        hiding = _PERMANENT_UNITS / f"{service.account}.service"
-        if hiding.is_file():
-            raise ConfigError(f"{hiding} would hide the service's unit. Delete it, and use `systemctl edit` instead")
+        overriding_unit = _PERMANENT_UNIT_DIRECTORY / f"{service.account}.service"
+        if overriding_unit.is_file():
+            raise ConfigError(
+                f"{overriding_unit} would hide the service's unit. Delete it, and use `systemctl edit` instead"
+            )
         try:
             pwd.getpwnam(service.account)
         except KeyError:
@@ -96,20 +98,21 @@ def prepare(services: Sequence[LocalService]) -> None:
 def require_writable() -> None:
     """Raise `ConfigError` unless the machine can keep an identity."""
     try:
-        layout.STATE.mkdir(exist_ok=True)
-        with tempfile.TemporaryFile(dir=layout.STATE, buffering=0) as file:
-            file.write(bytes(_IDENTITY_BYTES))
+        layout.STATE_DIRECTORY.mkdir(exist_ok=True)
+        with tempfile.TemporaryFile(dir=layout.STATE_DIRECTORY, buffering=0) as file:
+            file.write(bytes(_WRITE_TEST_BYTES))
             os.fsync(file.fileno())
     except OSError as error:
         raise ConfigError(
-            f"cannot write to {layout.STATE}: {error.strerror}. Mount a writable partition there, and join again"
+            f"cannot write to {layout.STATE_DIRECTORY}: {error.strerror}. Mount a writable partition there, "
+            "and join again"
         ) from error
 
 
 def require_persistent() -> None:
     """Raise `ConfigError` if a reboot would delete the identity and the privacy ledger. Warn if it might."""
-    warning = reboot_warning(layout.STATE)
-    if is_in_memory(layout.STATE):
+    warning = reboot_warning(layout.STATE_DIRECTORY)
+    if is_in_memory(layout.STATE_DIRECTORY):
         raise ConfigError(f"{warning}, and join again")
     if warning:
         console.print_lines(f"warning: {warning}.", file=sys.stderr)
@@ -133,26 +136,26 @@ def warn_unless_memory_is_limited(cgroups: Path = Path("/sys/fs/cgroup")) -> Non
 
 def enable_boot(*, replace: bool) -> None:
     """Make a release from pip start the services at boot, unless another does and ``replace`` is false."""
-    path = _PERMANENT_UNITS / "fleetfed.service"
+    path = _PERMANENT_UNIT_DIRECTORY / "fleetfed.service"
     if layout.is_packaged() or (path.exists() and not replace):
         return
     if other_owner(Path(sys.prefix)):
         message = f"warning: root runs {sys.prefix} at each boot, but another account can change it. Install in /opt."
         console.print_lines(message, file=sys.stderr)
     text = render_boot(boot_program()).encode()
-    if not _holds(path, text):
+    if not _has_content(path, text):
         write_atomic(path, text)
     _run("systemctl", "enable", path.name)
 
 
 def was_started(service: LocalService) -> bool:
     """Return whether `start` has succeeded for the service since the boot."""
-    return (_STARTED / service.name).exists()
+    return (_STARTED_MARKER_DIRECTORY / service.name).exists()
 
 
 def is_masked(service: LocalService) -> bool:
     """Return whether the owner keeps the service off, for example to run it on a timer."""
-    return (_PERMANENT_UNITS / f"{service.account}.service").is_char_device()
+    return (_PERMANENT_UNIT_DIRECTORY / f"{service.account}.service").is_char_device()
 
 
 def hand_over(service: LocalService) -> bool:
@@ -203,26 +206,26 @@ def start(service: LocalService, settings: Table, *, restart: bool = False) -> b
     digest = hashlib.sha256(state.encode()).hexdigest()[:16]
     text = render_unit(service, settings, tpm=bool(record and record.tpm))
     text += f"# Identity and settings: {unit_word(digest)}\n"
-    path = _UNITS / f"{name}.service"
-    changed = restart or not _holds(path, text.encode())
+    path = _RUNTIME_UNIT_DIRECTORY / f"{name}.service"
+    changed = restart or not _has_content(path, text.encode())
     if changed and path.exists():
         _run("systemctl", "stop", name)
     start_unit(name, text)
-    write_atomic(_STARTED / service.name, b"")
+    write_atomic(_STARTED_MARKER_DIRECTORY / service.name, b"")
     return changed
 
 
 def start_unit(name: str, text: str) -> None:
     """Write a unit unless it is up to date, and start it without waiting."""
-    path = _UNITS / f"{name}.service"
-    if not _holds(path, text.encode()):
+    path = _RUNTIME_UNIT_DIRECTORY / f"{name}.service"
+    if not _has_content(path, text.encode()):
         write_atomic(path, text.encode())
     # The owner may also have changed a drop-in.
     _run("systemctl", "daemon-reload")
     _run("systemctl", "start", "--no-block", name)
 
 
-def _holds(path: Path, data: bytes) -> bool:
+def _has_content(path: Path, data: bytes) -> bool:
     return path.exists() and path.read_bytes() == data
 
 
@@ -242,7 +245,7 @@ def _link_releases(state: Path) -> None:
     """Link the released models to where applications look for them."""
     for name in ("release", "tasks"):
         with suppress(FileExistsError):
-            (layout.STATE / name).symlink_to(state / name)
+            (layout.STATE_DIRECTORY / name).symlink_to(state / name)
 
 
 def wait(service: LocalService, seconds: float) -> Outcome:
@@ -251,20 +254,20 @@ def wait(service: LocalService, seconds: float) -> Outcome:
     deadline = time.monotonic() + seconds
     connected_since = math.inf
     while True:
-        unit = _show(name, "ActiveState", "SubState", "MainPID")
+        unit = _unit_properties(name, "ActiveState", "SubState", "MainPID")
         # The service chooses this text, so it must not be parsed together with systemd's own values.
-        said = _run("systemctl", "show", "--property=StatusText", "--value", name).strip()
+        status_text = _run("systemctl", "show", "--property=StatusText", "--value", name).strip()
         if unit["SubState"] in ("auto-restart", "failed"):
-            return Outcome({Check.PROCESS: _last_words(name, "it exited")})
+            return Outcome({Check.PROCESS: _describe_exit(name, "it exited")})
         problem = service.problem(int(unit["MainPID"]))
-        if health.WAITS in said and service.name == "device" and health.WAITS not in problem:
+        if health.WAITING_MESSAGE in status_text and service.name == "device" and health.WAITING_MESSAGE not in problem:
             # The device cannot write its status file.
-            problem = console.printable(said)
-        if health.WAITS in problem:
-            # It tells systemd that it is ready, but it is as useless as one that has exited.
+            problem = console.printable(status_text)
+        if health.WAITING_MESSAGE in problem:
+            # The service tells systemd that it is ready, but it is as useless as one that has exited.
             return Outcome({Check.PROCESS: problem})
         # A service tells systemd that it is ready once it is connected.
-        is_connected = unit["ActiveState"] == "active" and said != "not connected"
+        is_connected = unit["ActiveState"] == "active" and status_text != "not connected"
         now = time.monotonic()
         if is_connected:
             connected_since = min(connected_since, now)
@@ -273,7 +276,7 @@ def wait(service: LocalService, seconds: float) -> Outcome:
         checks: dict[str, str] = {Check.PROCESS: "", Check.CONNECTION: "", Check.HEALTH: problem}
         if service.name == "device" and is_connected:
             checks[Check.SENSOR_BROKER] = service.sensor_broker_problem()
-        required_seconds = _SETTLE if any(checks.values()) else _STEADY
+        required_seconds = _SETTLE_SECONDS if any(checks.values()) else _MIN_CONNECTED_SECONDS
         if now >= min(deadline, connected_since + required_seconds):
             if is_connected:
                 return Outcome(checks)
@@ -284,16 +287,16 @@ def wait(service: LocalService, seconds: float) -> Outcome:
 
 def soak(services: Sequence[LocalService], seconds: float) -> dict[LocalService, Outcome]:
     """Let the services run, and check them again."""
-    before = {each: _show(each.account, "ActiveState", "InvocationID") for each in services}
+    before = {service: _unit_properties(service.account, "ActiveState", "InvocationID") for service in services}
     time.sleep(seconds)
     outcomes = {}
-    for each in services:
-        name = each.account
-        was_queued = before[each]["ActiveState"] == "inactive"
-        if was_queued or _show(name, "InvocationID")["InvocationID"] == before[each]["InvocationID"]:
-            outcomes[each] = wait(each, 0)
+    for service in services:
+        name = service.account
+        was_queued = before[service]["ActiveState"] == "inactive"
+        if was_queued or _unit_properties(name, "InvocationID")["InvocationID"] == before[service]["InvocationID"]:
+            outcomes[service] = wait(service, 0)
         else:
-            outcomes[each] = Outcome({Check.PROCESS: _last_words(name, f"it restarted within {seconds:g} s")})
+            outcomes[service] = Outcome({Check.PROCESS: _describe_exit(name, f"it restarted within {seconds:g} s")})
     return outcomes
 
 
@@ -301,7 +304,7 @@ def unit_text(service: LocalService, settings: Table) -> str:
     """Return the unit that this release gives a service, followed by its drop-ins. Only root can write those."""
     record = service.record()
     parts = [render_unit(service, settings, tpm=bool(record and record.tpm))]
-    drop_ins = _show(service.account, "DropInPaths").get("DropInPaths", "")
+    drop_ins = _unit_properties(service.account, "DropInPaths").get("DropInPaths", "")
     for path in shlex.split(drop_ins):
         with suppress(FileNotFoundError):
             parts.append(Path(path).read_text())
@@ -314,13 +317,13 @@ def run_once(name: str, text: str) -> tuple[int, str]:
     Raises:
         CommandFailedError: A system command failed.
     """
-    path = _UNITS / f"{name}.service"
+    path = _RUNTIME_UNIT_DIRECTORY / f"{name}.service"
     # A drop-in may hold secrets.
     write_atomic(path, text.encode(), mode=0o600)
     try:
         _run("systemctl", "start", path.name)
     except CommandFailedError:
-        unit = _show(path.name, "Result", "ExecMainStatus")
+        unit = _unit_properties(path.name, "Result", "ExecMainStatus")
         status = int(unit["ExecMainStatus"]) or 1
         return status, f"{unit['Result']}, status {status}: {_last_line(name)}"
     else:
@@ -332,12 +335,12 @@ def run_once(name: str, text: str) -> tuple[int, str]:
         path.unlink()
 
 
-def _show(name: str, *properties: str) -> dict[str, str]:
+def _unit_properties(name: str, *properties: str) -> dict[str, str]:
     shown = _run("systemctl", "show", f"--property={','.join(properties)}", name)
     return dict(split_assignment(line) for line in shown.splitlines())
 
 
-def _last_words(name: str, event: str) -> str:
+def _describe_exit(name: str, event: str) -> str:
     return f"{event}: {_last_line(name)}. See `journalctl -u {name}`"
 
 
@@ -348,7 +351,7 @@ def _last_line(name: str) -> str:
 def _run(*command: str) -> str:
     path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
     environment = os.environ | {"PATH": path, "DEBIAN_FRONTEND": "noninteractive"}
-    done = subprocess.run(
+    process = subprocess.run(
         command,
         env=environment,
         stdin=subprocess.DEVNULL,
@@ -357,6 +360,6 @@ def _run(*command: str) -> str:
         errors="replace",
         check=False,
     )
-    if done.returncode:
-        raise CommandFailedError(f"`{' '.join(command)}` failed: {done.stderr.strip()}. Fix that, and join again")
-    return done.stdout
+    if process.returncode:
+        raise CommandFailedError(f"`{' '.join(command)}` failed: {process.stderr.strip()}. Fix that, and join again")
+    return process.stdout

@@ -13,18 +13,18 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cli.join import systemd
-from fleetfed.cli.join.outcome import DRY_RUNS, Check, Outcome
+from fleetfed.cli.join.outcome import DRY_RUN_JOBS, Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
 from fleetfed.cli.join.unit import render_trial, unit_word
-from fleetfed.shared.wire.tasks import DEFAULT
+from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
-SECONDS: Final = 600
-"""Time limit of a trial. Most of it is for reading a large data set on a slow board."""
-_MAX_OUTPUT: Final = 1 << 16
-_INHERITED: Final = ("PATH", "LANG", "PYTHONPATH", "LD_LIBRARY_PATH")
-_CHECKS: Final = (Check.RUNTIME, Check.DATA, Check.TRAINING, *DRY_RUNS)
+TRIAL_TIMEOUT_SECONDS: Final = 600
+"""Most of this time is for reading a large data set on a slow board."""
+_MAX_OUTPUT_BYTES: Final = 1 << 16
+_INHERITED_VARIABLES: Final = ("PATH", "LANG", "PYTHONPATH", "LD_LIBRARY_PATH")
+_TRIAL_CHECKS: Final = (Check.RUNTIME, Check.DATA, Check.TRAINING, *DRY_RUN_JOBS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,11 +46,11 @@ def in_sandbox(service: LocalService, settings: Table) -> Outcome:
         CommandFailedError: A system command failed.
     """
     if service.name == "device":
-        done = run_in_sandbox(service, settings, _command(service))
-        return _parse(done.output, done.ending)
-    done = run_in_sandbox(service, settings, [sys.executable, "-P", "-m", "fleetfed.cli.join.load", service.name])
-    if done.status:
-        return Outcome({Check.PROCESS: f"its program does not load ({done.ending})"})
+        result = run_in_sandbox(service, settings, _command(service))
+        return _parse(result.output, result.ending)
+    result = run_in_sandbox(service, settings, [sys.executable, "-P", "-m", "fleetfed.cli.join.load", service.name])
+    if result.status:
+        return Outcome({Check.PROCESS: f"its program does not load ({result.ending})"})
     return Outcome({Check.PROCESS: ""})
 
 
@@ -62,7 +62,7 @@ def run_in_sandbox(
         output = Path(directory, "output")
         errors = Path(directory, "errors")
         unit = systemd.unit_text(service, settings)
-        text = render_trial(service, unit, command, output=output, seconds=SECONDS)
+        text = render_trial(service, unit, command, output=output, seconds=TRIAL_TIMEOUT_SECONDS)
         if read_errors:
             text += f"StandardError=file:{unit_word(errors)}\n"
         with _open_pipe(output) as output_pipe, _open_pipe(errors) as error_pipe:
@@ -70,13 +70,13 @@ def run_in_sandbox(
             return Completed(
                 status=status,
                 ending=f"{ending}. See `journalctl -t fleetfed-trial`",
-                output=output_pipe.read(_MAX_OUTPUT) or b"",
-                errors=error_pipe.read(_MAX_OUTPUT) or b"",
+                output=output_pipe.read(_MAX_OUTPUT_BYTES) or b"",
+                errors=error_pipe.read(_MAX_OUTPUT_BYTES) or b"",
             )
 
 
 def _open_pipe(path: Path) -> FileIO:
-    # Unlike a file, a pipe holds only so much. Its writer then waits until the time is up.
+    # Unlike a file, a pipe has a limited capacity. When it is full, its writer blocks until the timeout.
     os.mkfifo(path, 0o600)
     return FileIO(os.open(path, os.O_RDWR | os.O_NONBLOCK))
 
@@ -86,36 +86,39 @@ def without_systemd(device: LocalService) -> Outcome:
     if os.geteuid():
         return _run(device, dict(os.environ))
     # Root's environment may hold secrets.
-    environment = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+    environment = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
     environment["HOME"] = str(device.directory)
-    found = as_owner(
-        device.directory, lambda: asdict(_run(device, environment)), seconds=SECONDS + 20, limit_memory=False
+    outcome_fields = as_owner(
+        device.directory,
+        lambda: asdict(_run(device, environment)),
+        seconds=TRIAL_TIMEOUT_SECONDS + 20,
+        limit_memory=False,
     )
-    return Outcome(**found)
+    return Outcome(**outcome_fields)
 
 
 def _run(device: LocalService, environment: dict[str, str]) -> Outcome:
-    # An earlier check of the directory's owner would not do: that owner could move the directory away for a moment.
+    # Checking the directory's owner earlier is not enough, because that owner could briefly move the directory away.
     if not os.geteuid():
         return Outcome(
             note="no trial step was run, because the device would run as root. Give "
             f"{device.directory.parent} to another account with `chown -R`, and join again as that account"
         )
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             _command(device),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             env=environment,
-            timeout=SECONDS,
+            timeout=TRIAL_TIMEOUT_SECONDS,
             check=False,
         )
     except PermissionError:
         return Outcome(note=f"no trial step was run, because the device's account may not run {sys.executable}")
     except subprocess.TimeoutExpired:
-        return _parse(b"", f"it took more than {SECONDS} s")
-    last_words = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-    return _parse(done.stdout, f"exit code {done.returncode}: {last_words}")
+        return _parse(b"", f"it took more than {TRIAL_TIMEOUT_SECONDS} s")
+    last_line = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+    return _parse(process.stdout, f"exit code {process.returncode}: {last_line}")
 
 
 def _command(device: LocalService) -> list[str]:
@@ -127,12 +130,12 @@ def _parse(output: bytes, ending: str) -> Outcome:
     checks: dict[str, str] = {}
     note = ""
     try:
-        for task, found in json.loads(output).items():
-            prefix = "" if task == DEFAULT else f"{task}/"
-            for check in _CHECKS:
-                if check in found:
-                    checks[f"{prefix}{check}"] = str(found[check])
-            if Check.TRAINING not in found and not any(found.values()):
+        for task, results in json.loads(output).items():
+            prefix = "" if task == DEFAULT_TASK_NAME else f"{task}/"
+            for check in _TRIAL_CHECKS:
+                if check in results:
+                    checks[f"{prefix}{check}"] = str(results[check])
+            if Check.TRAINING not in results and not any(results.values()):
                 note = "there is no model yet, so no training step was tried"
     except (ValueError, TypeError, AttributeError, RecursionError):
         return Outcome({Check.TRIAL: f"the trial step ended without a result ({ending})"})

@@ -14,7 +14,7 @@ from fleetfed.cli.join.settings import Table
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import layout
 
-_UNIT: Final = """\
+_UNIT_TEMPLATE: Final = """\
 # Written by `fleetfed join`. Change it with `systemctl edit fleetfed-{name}`.
 [Unit]
 Description=FleetFed {name}
@@ -66,7 +66,7 @@ SystemCallErrorNumber=EPERM
 {own}
 """
 """It must not have ``ProcSubset=pid``: XNNPACK needs /proc/cpuinfo, and the process metrics need /proc/stat."""
-_OWN: Final = {
+_SERVICE_DIRECTIVES: Final = {
     "enroller": ("MemoryMax=512M",),
     "broker": ("MemoryMax=1G", "LimitNOFILE=65536"),
     # Its workers lower their own priority.
@@ -75,11 +75,12 @@ _OWN: Final = {
     # The device's other processes take priority. If the OOM killer ends training, that costs only one round.
     "device": ("MemoryMax=768M", "CPUWeight=50", "OOMScoreAdjust=500", "OOMPolicy=continue"),
 }
-_TPM: Final = ("DevicePolicy=closed", "DeviceAllow=/dev/tpmrm0 rw", "SupplementaryGroups=tss")
-_SAFE: Final = re.compile(r"[\w./@+=,-]([\w./@+=, -]*[\w./@+=,-])?")
-"""What means only itself in a unit: no line break, quote, backslash, specifier, variable, colon or semicolon."""
+_TPM_DIRECTIVES: Final = ("DevicePolicy=closed", "DeviceAllow=/dev/tpmrm0 rw", "SupplementaryGroups=tss")
+_SAFE_WORD_PATTERN: Final = re.compile(r"[\w./@+=,-]([\w./@+=, -]*[\w./@+=,-])?")
+"""Matches text that a unit reads literally: no line break, quote, backslash, specifier, variable, colon or semicolon.
+"""
 
-_TRIAL: Final = """
+_TRIAL_TEMPLATE: Final = """
 
 [Service]
 Type=oneshot
@@ -99,9 +100,9 @@ StandardOutput=file:{output}
 StandardError=journal
 SyslogIdentifier=fleetfed-trial
 """
-"""Follows a service's unit. It replaces what runs, and leaves the sandbox and the environment as they are."""
+"""Is appended to a service's unit. It replaces the command, and keeps the sandbox and the environment."""
 
-_FIRST_BOOT: Final = """\
+_FIRST_BOOT_TEMPLATE: Final = """\
 # Written by `fleetfed join --first-boot`.
 [Unit]
 Description=Join the FleetFed fleet
@@ -117,7 +118,7 @@ Restart=on-failure
 RestartSec=60
 """
 
-_BOOT: Final = """\
+_BOOT_TEMPLATE: Final = """\
 # Part of FleetFed. To keep one service off, use `systemctl mask`.
 [Unit]
 Description=Start the FleetFed services that have joined
@@ -141,25 +142,27 @@ def render_unit(service: LocalService, settings: Table, *, tpm: bool = False) ->
     Raises:
         ConfigError: A path is unsafe, or the service's account could not read the software or the data.
     """
-    own = list(_OWN[service.name])
+    directives = list(_SERVICE_DIRECTIVES[service.name])
     if tpm:
-        own.extend(_TPM)
+        directives.extend(_TPM_DIRECTIVES)
     else:
-        own.append("PrivateDevices=yes")
+        directives.append("PrivateDevices=yes")
     tasks = [settings, *settings.get("tasks", {}).values()]
     if any("sensors" in task.get("data", {}) for task in tasks):
         # The sensor process lowers its own priority.
-        own.append("SystemCallFilter=setpriority")
+        directives.append("SystemCallFilter=setpriority")
     for path in mounts.readable_paths(service, settings):
-        own.append(f"BindReadOnlyPaths={unit_word(f'-{path}')}")
+        directives.append(f"BindReadOnlyPaths={unit_word(f'-{path}')}")
     for path in mounts.writable_paths(service, settings):
-        own.append(f"ReadWritePaths={unit_word(path)}")
-    return _UNIT.format(name=unit_word(service.name), command=_command(service.command()), own="\n".join(own))
+        directives.append(f"ReadWritePaths={unit_word(path)}")
+    return _UNIT_TEMPLATE.format(
+        name=unit_word(service.name), command=_command(service.command()), own="\n".join(directives)
+    )
 
 
 def render_trial(service: LocalService, unit: str, command: Iterable[str], *, output: Path, seconds: int) -> str:
     """Return a unit that runs a command once, for at most ``seconds``, exactly as the service's ``unit`` would."""
-    return unit + _TRIAL.format(
+    return unit + _TRIAL_TEMPLATE.format(
         name=unit_word(service.name),
         command=_command(command),
         seconds=unit_word(str(seconds)),
@@ -170,19 +173,21 @@ def render_trial(service: LocalService, unit: str, command: Iterable[str], *, ou
 def render_first_boot(invitation: Path, settings: Path, arguments: Iterable[str]) -> str:
     """Return the unit that runs `fleetfed join` until it succeeds, and then deletes the settings that enable it."""
     join = [*boot_program(), "join", str(invitation), "--settings", str(settings)]
-    return _FIRST_BOOT.format(settings=unit_word(settings), command=_command([*join, *arguments]))
+    return _FIRST_BOOT_TEMPLATE.format(settings=unit_word(settings), command=_command([*join, *arguments]))
 
 
 def boot_program() -> list[str]:
     """Return the `fleetfed` that a unit runs later. For the packages, it follows their upgrades."""
     if layout.is_packaged():
-        return [str(layout.CURRENT / "bin/fleetfed")]
+        return [str(layout.CURRENT_RELEASE_LINK / "bin/fleetfed")]
     return [sys.executable, "-P", "-m", "fleetfed.cli"]
 
 
 def render_boot(program: Iterable[str]) -> str:
     """Return the only permanent unit, which lets ``program``, a `fleetfed`, write and start the others."""
-    return _BOOT.format(state=layout.STATE, config=layout.CONFIG, command=_command(program))
+    return _BOOT_TEMPLATE.format(
+        state=layout.STATE_DIRECTORY, config=layout.CONFIG_DIRECTORY, command=_command(program)
+    )
 
 
 def unit_word(value: str | Path) -> str:
@@ -192,7 +197,7 @@ def unit_word(value: str | Path) -> str:
         ConfigError: The value has a character that is not known to be safe. Nothing is ever escaped.
     """
     text = str(value)
-    if not _SAFE.fullmatch(text):
+    if not _SAFE_WORD_PATTERN.fullmatch(text):
         raise ConfigError(
             f"a systemd unit cannot name {text.removeprefix('-')!r}. Use a path with only letters, digits, inner "
             "spaces and ./@+=,-_"

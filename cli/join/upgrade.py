@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from fleetfed.cli.join.outcome import DRY_RUNS, SELF_CONTAINED, Check, Outcome
+from fleetfed.cli.join.outcome import DRY_RUN_JOBS, SELF_CONTAINED_CHECKS, Check, Outcome
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.system import console
 
@@ -29,64 +29,64 @@ def upgrade(
     Args:
         try_new: Runs the new release's trials, while the services still run from the old one.
         start_new: Runs the services from the new release, and checks them.
-        start_old: The same for the old release. Its argument is whether to wait as long as ``start_new`` does.
+        start_old: The same for the old release. Its argument specifies whether to wait as long as ``start_new`` does.
 
     Raises:
         CommandFailedError: The new release is worse. The services run from the old one again.
     """
     before = _problems(start_old(False))
-    worse = {}
+    regressions = {}
     for key, problem in _failed(try_new(), before).items():
         # A dry run needs nothing from outside, so only the same failure of the old release excuses one.
-        is_unexcused = _check_of(key) in DRY_RUNS and key not in before
+        is_unexcused = _check_of(key) in DRY_RUN_JOBS and key not in before
         if is_unexcused or (_is_self_contained(key) and before.get(key) == ""):
-            worse[key] = problem
-    if worse:
-        raise CommandFailedError(f"not switched, because {_describe(worse)}")
+            regressions[key] = problem
+    if regressions:
+        raise CommandFailedError(f"not switched, because {_describe(regressions)}")
 
     try:
-        outcomes, worse = _compare(before, start_new, start_old)
+        outcomes, regressions = _compare(before, start_new, start_old)
     except BaseException:
         start_old(False)
         raise
-    if worse:
-        raise CommandFailedError(f"rolled back, because {_describe(worse)}")
+    if regressions:
+        raise CommandFailedError(f"rolled back, because {_describe(regressions)}")
     return outcomes
 
 
-def _describe(worse: _Problems) -> str:
-    found = "; ".join(f"{service} {check}: {problem}" for (service, check), problem in worse.items())
-    return f"this release fails checks that the old one passes: {found}"
+def _describe(regressions: _Problems) -> str:
+    details = "; ".join(f"{service} {check}: {problem}" for (service, check), problem in regressions.items())
+    return f"this release fails checks that the old one passes: {details}"
 
 
 def _compare(
     before: _Problems, start_new: Callable[[], Outcomes], start_old: Callable[[bool], Outcomes]
 ) -> tuple[Outcomes, _Problems]:
-    """Return the new release's outcomes, and the checks in which it is worse. If there are any, the old one runs."""
+    """Return the new release's outcomes and its regressions. If there are any, the old release is running."""
     outcomes = start_new()
     failed = _failed(outcomes, before)
     if all(_is_excused(key, before) for key in failed):
         return outcomes, {}
 
-    # An outage may have begun since the first look.
+    # An outage may have begun since the first check.
     after = _problems(start_old(True)) or before
     required = _required_checks(before, after, failed)
-    worse = {key: problem for key, problem in failed.items() if key in required}
-    if any(map(_is_self_contained, worse)):
-        return outcomes, worse
+    regressions = {key: problem for key, problem in failed.items() if key in required}
+    if any(map(_is_self_contained, regressions)):
+        return outcomes, regressions
 
     # An outage may also have ended, so the new release gets a second chance.
     outcomes = start_new()
-    worse = {key: problem for key, problem in _failed(outcomes, before).items() if key in required}
-    if worse:
+    regressions = {key: problem for key, problem in _failed(outcomes, before).items() if key in required}
+    if regressions:
         start_old(False)
-    return outcomes, worse
+    return outcomes, regressions
 
 
 def _is_excused(key: tuple[str, str], before: _Problems) -> bool:
     """Return whether the new release may fail a check, because the old one failed it too."""
     _, check = key
-    # A machine without a connection is out of reach. So an outage before the switch is no excuse for that.
+    # A machine without a connection cannot be reached, so an earlier outage does not excuse this check.
     return check != Check.CONNECTION and bool(before.get(key))
 
 
@@ -113,16 +113,16 @@ def _problems(outcomes: Outcomes) -> _Problems:
 
 def _failed(outcomes: Outcomes, before: _Problems) -> _Problems:
     """Return the failed checks, and the jobs that the old release passed and the new one did not even try."""
-    found = _problems(outcomes)
-    failed = {key: problem for key, problem in found.items() if problem}
+    problems = _problems(outcomes)
+    failed = {key: problem for key, problem in problems.items() if problem}
     for (service, name), problem in before.items():
-        if problem or (service, name) in found:
+        if problem or (service, name) in problems:
             continue
         check = _check_of((service, name))
         task = name.removesuffix(check)
-        if check == Check.TRAINING and found.get((service, task + Check.DATA)) == "":
+        if check == Check.TRAINING and problems.get((service, task + Check.DATA)) == "":
             failed[service, name] = "the data is usable, but this release finds no model that it can read"
-        elif check in DRY_RUNS and found.get((service, task + Check.RUNTIME)) == "":
+        elif check in DRY_RUN_JOBS and problems.get((service, task + Check.RUNTIME)) == "":
             failed[service, name] = "this release did not try it"
     return failed
 
@@ -135,23 +135,23 @@ def _check_of(key: tuple[str, str]) -> str:
 
 
 def _is_self_contained(key: tuple[str, str]) -> bool:
-    return _check_of(key) in SELF_CONTAINED
+    return _check_of(key) in SELF_CONTAINED_CHECKS
 
 
 def run_join(program: Path, arguments: Sequence[str]) -> Outcomes:
     """Run another release's `fleetfed join`, and return its outcomes. One that is too broken to report has none."""
     command = [str(program), "join", "--json", *arguments]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
         )
     except OSError as error:
-        said = str(error)
+        detail = str(error)
     else:
         try:
-            rows = json.loads(done.stdout)["services"]
+            rows = json.loads(process.stdout)["services"]
             return {row["service"]: Outcome(row["checks"]) for row in rows}
         except (ValueError, KeyError, TypeError):
-            said = (done.stdout + done.stderr).strip()[-500:]
-    console.print_lines(f"warning: the old release could not start the services: {said}", file=sys.stderr)
+            detail = (process.stdout + process.stderr).strip()[-500:]
+    console.print_lines(f"warning: the old release could not start the services: {detail}", file=sys.stderr)
     return {}

@@ -10,11 +10,11 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.authority.enrollment.authority import public_files
 from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring, NewMember
-from fleetfed.cloud_coordinator.authority.keys.network import NETWORK, BrokerEntry, Network
+from fleetfed.cloud_coordinator.authority.keys.network import NETWORK_FILE, BrokerEntry, Network
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
 from fleetfed.shared import toml_text
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.node.hub_client import hub_address, hub_url
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import KEY_FILE, TRUST_DIRECTORY
@@ -23,26 +23,26 @@ from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
-LIFETIME: Final = 7 * DAY
-_LOCAL: Final = "localhost"
-"""The name by which services on one machine reach each other. Its public name may lead to a firewall."""
+INVITATION_LIFETIME_MS: Final = 7 * DAY_MS
+_LOCAL_HOSTNAME: Final = "localhost"
+"""Services on one machine reach each other by this name, because a firewall may block the public name."""
 
 
 def issue(keyring: Keyring, name: str, role: MemberRole, *, now: int, **fields: Any) -> IssuedIdentity:
     """Issue an identity as ``name``, or as ``name-2`` and so on. The errors are those of `Keyring.issue`."""
-    taken = {each.id for each in keyring.members}
+    used_ids = {member.id for member in keyring.members}
     names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
-    free = next(each for each in names if each not in taken)
-    return keyring.issue([NewMember(id=free, role=role, **fields)], now=now)[0]
+    unused_id = next(candidate for candidate in names if candidate not in used_ids)
+    return keyring.issue([NewMember(id=unused_id, role=role, **fields)], now=now)[0]
 
 
 def issue_broker(keyring: Keyring, site: str, hosts: Sequence[str], port: int, *, now: int) -> IssuedIdentity:
     """Issue the identity of a site's broker, and record that members reach it at the first of ``hosts``."""
     name = "broker" if site == CLOUD_SITE else f"b-{site}"
-    member = issue(keyring, name, MemberRole.BROKER, hosts=(*hosts, _LOCAL), now=now)
+    member = issue(keyring, name, MemberRole.BROKER, hosts=(*hosts, _LOCAL_HOSTNAME), now=now)
     key = SigningKey.generate()
     key.save(keyring.identity_directory(member.id) / KEY_FILE)
-    _record(keyring, {site: BrokerEntry(host=hosts[0], port=port, id=member.id, key=key.public.hex())})
+    _record_addresses(keyring, {site: BrokerEntry(host=hosts[0], port=port, id=member.id, key=key.public.hex())})
     return member
 
 
@@ -58,14 +58,16 @@ def issue_hub(
         broker: The host and port of an existing broker. With an empty host, the hub runs a broker on that port.
         now: Unix milliseconds.
     """
-    enroller = issue(keyring, "enroller", MemberRole.ENROLLER, hosts=(*hosts, _LOCAL), now=now)
-    _record(keyring, {CLOUD_SITE: BrokerEntry(host=broker[0], port=broker[1])}, hub=hub_url(hosts[0], port))
+    enroller = issue(keyring, "enroller", MemberRole.ENROLLER, hosts=(*hosts, _LOCAL_HOSTNAME), now=now)
+    _record_addresses(keyring, {CLOUD_SITE: BrokerEntry(host=broker[0], port=broker[1])}, hub=hub_url(hosts[0], port))
     return [enroller] if broker[0] else [enroller, issue_broker(keyring, CLOUD_SITE, hosts, broker[1], now=now)]
 
 
-def _record(keyring: Keyring, brokers: dict[str, BrokerEntry], hub: str = "") -> None:
+def _record_addresses(keyring: Keyring, brokers: dict[str, BrokerEntry], hub: str = "") -> None:
     old = Network.load(keyring.directory)
-    write_atomic(keyring.directory / NETWORK, replace(old, hub=hub or old.hub, brokers=old.brokers | brokers).to_toml())
+    write_atomic(
+        keyring.directory / NETWORK_FILE, replace(old, hub=hub or old.hub, brokers=old.brokers | brokers).to_toml()
+    )
 
 
 def write_invitation(
@@ -84,7 +86,7 @@ def make_invitation(
 
     Args:
         keyring: The key directory, whose trust metadata lists the members.
-        members: What the machine runs, in the order of starting.
+        members: The members that the machine runs, in start order.
         now: Unix milliseconds.
         inputs: A coordinator's ``model.*`` and ``validation.*`` files, by name.
     """
@@ -93,8 +95,8 @@ def make_invitation(
     services = []
     for member in members:
         directory = keyring.identity_directory(member.id)
-        paths = (each for each in directory.rglob("[!.]*") if each.is_file())
-        files = {f"identity/{each.relative_to(directory)}": each.read_bytes() for each in paths}
+        paths = (path for path in directory.rglob("[!.]*") if path.is_file())
+        files = {f"identity/{path.relative_to(directory)}": path.read_bytes() for path in paths}
         # A broker's file lists the CAs of its clients, but only this one may certify the hub.
         files["identity/tls/ca.pem"] = ca
         settings = member_settings(member, network, members)
@@ -107,13 +109,15 @@ def make_invitation(
             ServiceFiles(
                 service="operator" if member.role.is_operator else member.role.value,
                 id=member.id,
-                site=next((site for site, each in network.brokers.items() if each.id == member.id), member.site),
+                site=next((site for site, broker in network.brokers.items() if broker.id == member.id), member.site),
                 serial=member.serial,
                 files=files,
                 settings=toml_text.dumps(settings),
             )
         )
-    invitation = Invitation(fleet=keyring.fleet, ca=pin(ca), expires=now + LIFETIME, services=tuple(services))
+    invitation = Invitation(
+        fleet=keyring.fleet, ca=pin(ca), expires=now + INVITATION_LIFETIME_MS, services=tuple(services)
+    )
     return invitation.signed(keyring.signing_key)
 
 
@@ -134,7 +138,10 @@ def member_settings(member: IssuedIdentity, network: Network, machine: Sequence[
 
     def broker(site: str) -> dict[str, Any]:
         entry = network.brokers[network.broker_site(site)]
-        return {"host": _LOCAL if any(each.id == entry.id for each in machine) else entry.host, "port": entry.port}
+        return {
+            "host": _LOCAL_HOSTNAME if any(colocated.id == entry.id for colocated in machine) else entry.host,
+            "port": entry.port,
+        }
 
     base: dict[str, Any] = {"identity": "identity", "state": "state"}
     _, hub_port = hub_address(network.hub)
@@ -142,14 +149,21 @@ def member_settings(member: IssuedIdentity, network: Network, machine: Sequence[
         case MemberRole.ENROLLER:
             return base | {"authority": "authority", "port": hub_port}
         case MemberRole.BROKER:
-            site, entry = next(each for each in network.brokers.items() if each[1].id == member.id)
-            hub = {"hub": hub_url(_LOCAL, hub_port), "every": 3.0} if site == CLOUD_SITE else {"hub": network.hub}
+            site, entry = next(site_entry for site_entry in network.brokers.items() if site_entry[1].id == member.id)
+            hub = (
+                {"hub": hub_url(_LOCAL_HOSTNAME, hub_port), "every": 3.0}
+                if site == CLOUD_SITE
+                else {"hub": network.hub}
+            )
             return base | hub | {"port": entry.port}
         case MemberRole.GATEWAY:
-            own = broker(member.site)
-            above = broker(member.upstream)
-            upstream = {"site": member.upstream, **({} if above == own else {"broker": above})}
-            return base | {"broker": own, "upstream": upstream}
+            site_broker = broker(member.site)
+            upstream_broker = broker(member.upstream)
+            upstream = {
+                "site": member.upstream,
+                **({} if upstream_broker == site_broker else {"broker": upstream_broker}),
+            }
+            return base | {"broker": site_broker, "upstream": upstream}
         case MemberRole.COORDINATOR:
             return base | {"broker": broker(CLOUD_SITE)}
         case _:

@@ -15,10 +15,10 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.step import MAX_STEPS
 from fleetfed.shared.wire.blobs import publishable_card
 
-_POLL: Final = 0.5
+_POLL_INTERVAL_SECONDS: Final = 0.5
 
 
-class Given(NamedTuple):
+class CatchUpOverrides(NamedTuple):
     """What an operator knows about a task.
 
     Attributes:
@@ -36,7 +36,7 @@ class CatchUpOnce(Runtime):
 
     Args:
         config: The configuration.
-        given: The operator's values, by task; the default task has the empty name.
+        overrides: The operator's values, by task; the default task has the empty name.
         wait: The maximum run time, in seconds.
         task, shared: As for `Runtime`.
     """
@@ -47,21 +47,23 @@ class CatchUpOnce(Runtime):
         task: str = "",
         shared: SharedByTasks | None = None,
         *,
-        given: Mapping[str, Given],
+        overrides: Mapping[str, CatchUpOverrides],
         wait: float,
     ) -> None:
         super().__init__(config, task, shared)
         self.coordinator.lag.opens_rounds = False
-        if shared is None and (unknown := given.keys() - {"", *self.task_names}):
+        if shared is None and (unknown := overrides.keys() - {"", *self.task_names}):
             self._store.close()
             raise ConfigError(f"the fleet has no task {min(unknown)}. Add a [tasks.NAME] table to coordinator.toml.")
-        self._given = given
-        self._wait = wait
-        self._version, self._last, self._model = given.get(task, Given())
+        self._overrides = overrides
+        self._wait_seconds = wait
+        self._version, self._last, self._model = overrides.get(task, CatchUpOverrides())
 
     def make_task(self, name: str) -> Self:
         """Return the catch-up of a named task."""
-        return type(self)(self.config.for_task(name), name, self._shared, given=self._given, wait=self._wait)
+        return type(self)(
+            self.config.for_task(name), name, self._shared, overrides=self._overrides, wait=self._wait_seconds
+        )
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
         """Apply the operator's values, and return the tasks of a coordinator that stops automatically."""
@@ -93,14 +95,16 @@ class CatchUpOnce(Runtime):
 
     async def _stop_when_done(self) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._wait):
+            async with asyncio.timeout(self._wait_seconds):
                 # A gateway's messages arrive one at a time, so one quiet moment is not enough.
-                quiet = 0
-                while quiet < 2:
-                    await asyncio.sleep(_POLL)
-                    quiet = quiet + 1 if all(each._is_quiet() for each in self.every_task.values()) else 0
+                quiet_polls = 0
+                while quiet_polls < 2:
+                    await asyncio.sleep(_POLL_INTERVAL_SECONDS)
+                    quiet_polls = (
+                        quiet_polls + 1 if all(runtime._is_quiet() for runtime in self.every_task.values()) else 0
+                    )
         self.stop()
 
     def _is_quiet(self) -> bool:
-        heard = self.catch_up.report or self.coordinator.fleet.device_counts
-        return bool(heard) and not (self.coordinator.lag.reason or self._session.is_publishing)
+        has_news = self.catch_up.report or self.coordinator.fleet.device_counts
+        return bool(has_news) and not (self.coordinator.lag.reason or self._session.is_publishing)

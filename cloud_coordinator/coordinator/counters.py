@@ -47,12 +47,12 @@ class CoordinatorCounters:
 
     def _count(self, record: RoundRecord) -> None:
         self.outcomes[record.outcome] += 1
-        for found, name, label in (
+        for counter, name, label in (
             (self.declined, "declined", of_decline),
             (self.rejected, "rejected", of_rejection),
         ):
             for reason, count in record.report.get(name, {}).items():
-                found[label(reason)] += count
+                counter[label(reason)] += count
         expected = record.report["expected"]
         self.dropouts += max(0, expected - answered_devices(history_row(record)))
         if expected:

@@ -26,7 +26,7 @@ from fleetfed.cloud_coordinator.coordinator.monitoring import add_metrics
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import back_up_before_migration
 from fleetfed.cloud_coordinator.coordinator.recovery.catch_up import CatchUpStatus
-from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import PAUSED
+from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import PAUSED_AFTER_CATCH_UP_MESSAGE
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.cloud_coordinator.coordinator.settings.database_url import database_file
 from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
@@ -58,14 +58,11 @@ from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, Direction, SiteTo
 
 _log = logging.getLogger(__name__)
 
-_WINDOW: Final = 64
-"""Most packets that wait for the broker's confirmation at once."""
-_LOOK: Final = 30.0
-"""Longest time in seconds between two checks of the machine's clock."""
-_SHUTDOWN: Final = 5.0
-"""Seconds that a clean stop waits for the broker to confirm the last packets."""
-_JSON_PAUSE: Final = 1.0
-"""Seconds between two JSON statuses."""
+_MAX_UNCONFIRMED_PACKETS: Final = 64
+_CLOCK_CHECK_INTERVAL_SECONDS: Final = 30.0
+_SHUTDOWN_TIMEOUT_SECONDS: Final = 5.0
+"""A clean stop waits this long for the broker to confirm the last packets."""
+_JSON_STATUS_INTERVAL_SECONDS: Final = 1.0
 
 
 class PacketSender:
@@ -81,7 +78,7 @@ class PacketSender:
         self._arrived = asyncio.Event()
         self._empty = asyncio.Event()
         self._empty.set()
-        self._window = asyncio.Semaphore(_WINDOW)
+        self._window = asyncio.Semaphore(_MAX_UNCONFIRMED_PACKETS)
         self._sending: set[asyncio.Task[None]] = set()
 
     def put(self, packet: Outgoing) -> None:
@@ -104,11 +101,11 @@ class PacketSender:
                     await self._window.acquire()
                     task = group.create_task(self._publish(self._queue.popleft()))
                     self._sending.add(task)
-                    task.add_done_callback(self._sent)
+                    task.add_done_callback(self._on_sent)
                 self._arrived.clear()
                 await self._arrived.wait()
 
-    def _sent(self, task: asyncio.Task[None]) -> None:
+    def _on_sent(self, task: asyncio.Task[None]) -> None:
         self._sending.discard(task)
         self._window.release()
         if not self._sending and not self._queue:
@@ -172,7 +169,7 @@ class Runtime(Service):
         self._json_due = asyncio.Event()
         self._has_connected = asyncio.Event()
         # The coordinator's clock is the fleet's time, so no other clock corrects it.
-        self._clock = FleetClock(self.certificate, own=unix_ms, steady=steady_ms)
+        self._clock = FleetClock(self.certificate, wall_clock=unix_ms, steady=steady_ms)
         blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
         database = database_file(config.database_url)
         if database and database.exists() and not database.stat().st_size and any((config.state / "blobs").iterdir()):
@@ -210,9 +207,9 @@ class Runtime(Service):
                 task=task,
                 connection=shared.connection,
                 subscriptions=[*self.catch_up.subscriptions, *self._receiver.subscriptions],
-                on_connect=self._connected,
-                on_message=self._message,
-                on_disconnect=self._disconnected,
+                on_connect=self._on_connect,
+                on_message=self._on_message,
+                on_disconnect=self._on_disconnect,
                 will=WillMessage(
                     topic=self._topics.broadcast(Broadcast.NODE),
                     payload=self._presence(MemberState.LOST),
@@ -224,7 +221,7 @@ class Runtime(Service):
             self._store.close()
             raise
         self._sender = PacketSender(self._session)
-        shared.json_requests.add_task(control, self._in_turn)
+        shared.json_requests.add_task(control, self._run_in_order)
         self._session.route(f"/{Direction.UP}/{Verb.JSON_REQUEST}", shared.json_requests.message)
 
     def make_task(self, name: str) -> Self:
@@ -261,9 +258,9 @@ class Runtime(Service):
                 self._json_feed.clear()
             self._publish_json()
         with contextlib.suppress(TimeoutError, SessionLostError, PublishRejectedError):
-            async with asyncio.timeout(_SHUTDOWN):
+            async with asyncio.timeout(_SHUTDOWN_TIMEOUT_SECONDS):
                 await self._sender.drain()
-                await self._session.say_goodbye(self._presence(self.last_state), patience=_SHUTDOWN - 1)
+                await self._session.say_goodbye(self._presence(self.last_state), timeout=_SHUTDOWN_TIMEOUT_SECONDS - 1)
 
     async def close(self) -> None:
         """Close the database once no step uses it, and stop the workers."""
@@ -273,7 +270,7 @@ class Runtime(Service):
             updates.workers.close()
         self._store.close()
 
-    async def _connected(self, session_present: bool) -> None:
+    async def _on_connect(self, session_present: bool) -> None:
         self._publish_presence()
         self._has_connected.set()
         self._json_due.set()
@@ -282,10 +279,10 @@ class Runtime(Service):
     def _publish_presence(self) -> None:
         self._session.retain(self._topics.broadcast(Broadcast.NODE), self._presence(MemberState.READY))
 
-    async def _disconnected(self, reason: str) -> None:
+    async def _on_disconnect(self, reason: str) -> None:
         self.set_connected(False)
 
-    async def _message(self, topic: str, payload: bytes, retained: bool) -> None:
+    async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:
         if self.asleep:
             return
         if self.catch_up.is_for(topic):
@@ -296,7 +293,7 @@ class Runtime(Service):
         else:
             await self._receiver.message(topic, payload, live=not retained)
 
-    async def _in_turn(self, handle: Callable[[], Awaitable[None]]) -> None:
+    async def _run_in_order(self, handle: Callable[[], Awaitable[None]]) -> None:
         if not self.asleep:
             await self._session.deliver(handle)
 
@@ -305,7 +302,7 @@ class Runtime(Service):
             await self._json_due.wait()
             self._json_due.clear()
             self._publish_json()
-            await asyncio.sleep(_JSON_PAUSE)
+            await asyncio.sleep(_JSON_STATUS_INTERVAL_SECONDS)
 
     def _publish_json(self) -> None:
         # Otherwise `_send` would drop the packets.
@@ -313,14 +310,17 @@ class Runtime(Service):
             self._json_feed.publish()
 
     async def _run_timers(self) -> None:
-        written = (-1, 0, "", 0)
+        last_progress = (-1, 0, "", 0)
         while True:
             self._changed.clear()
             deadline = self.coordinator.next_deadline()
-            wait = min(_LOOK, _LOOK if deadline is None else max(0, deadline - self._clock()) / 1000)
+            wait_seconds = min(
+                _CLOCK_CHECK_INTERVAL_SECONDS,
+                _CLOCK_CHECK_INTERVAL_SECONDS if deadline is None else max(0, deadline - self._clock()) / 1000,
+            )
             # This is not wait_for, which in Python 3.11 loses a cancellation that coincides with the event.
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait):
+                async with asyncio.timeout(wait_seconds):
                     await self._changed.wait()
             if self.asleep:
                 return
@@ -337,20 +337,20 @@ class Runtime(Service):
                 self.coordinator.lag.reason,
                 len(self.catch_up.report),
             )
-            if progress != written:
-                written = progress
+            if progress != last_progress:
+                last_progress = progress
                 self.record_activity()
                 self.update_status()
 
     async def _watch_clocks(self) -> None:
         """Log if this machine's clock is wrong."""
-        before = ""
+        previous_problem = ""
         while True:
             problem = self._clock_problem()
-            if problem and not before:
+            if problem and not previous_problem:
                 _log.error("%s", problem)
-            before = problem
-            await asyncio.sleep(_LOOK)
+            previous_problem = problem
+            await asyncio.sleep(_CLOCK_CHECK_INTERVAL_SECONDS)
 
     async def _check_audit_log(self) -> None:
         self.coordinator.shared.write_audit()
@@ -393,7 +393,9 @@ class Runtime(Service):
             "catch_up": CatchUpStatus(
                 waiting_for=coordinator.lag.reason,
                 steps=self.catch_up.report,
-                paused=PAUSED if coordinator.machine.run.problem == PAUSED else "",
+                paused=PAUSED_AFTER_CATCH_UP_MESSAGE
+                if coordinator.machine.run.problem == PAUSED_AFTER_CATCH_UP_MESSAGE
+                else "",
             ),
             "wire": asdict(self._session.meter.snapshot()),
             "rejected": coordinator.context.rejected.snapshot(),
@@ -418,7 +420,7 @@ class Runtime(Service):
         return samples
 
     def _clock_problem(self) -> str:
-        return self._clock.describe() or self.coordinator.fleet.clock_doubt(self._clock())
+        return self._clock.describe() or self.coordinator.fleet.clock_warning(self._clock())
 
     def _presence(self, state: MemberState) -> bytes:
         since = 0 if state is MemberState.LOST else self._clock()
@@ -438,7 +440,8 @@ class Runtime(Service):
         if not packet.retain:
             self._sender.put(packet)
         elif self.catch_up.has_read:
-            # Earlier ones might replace newer ones; the catch-up publishes everything once it has read those.
+            # Before the catch-up has read the broker's retained messages, this packet might replace a newer one. The
+            # catch-up publishes everything afterwards.
             self._session.retain(packet.topic, packet.payload, done=packet.done)
 
 
@@ -447,19 +450,19 @@ def run_coordinator(
     make: Callable[[], Runtime],
     make_waiting: Callable[[UnreadableStateError], Service] | None = None,
 ) -> None:
-    """Run a coordinator in its state directory until it stops. ``make_waiting`` is that of `run_program`.
+    """Run a coordinator in its state directory until it stops. ``make_waiting`` is as in `run_program`.
 
     Raises:
         ConfigError, StorageError: As `run_program`.
     """
     # A full garbage collection stops the event loop. It need not visit the imported modules.
     gc.freeze()
-    with naming_remedy(config):
+    with explain_corrupt_state(config):
         run_program(config.state, make, replaceable=None, make_waiting=make_waiting)
 
 
 @contextlib.contextmanager
-def naming_remedy(config: CoordinatorConfig) -> Iterator[None]:
+def explain_corrupt_state(config: CoordinatorConfig) -> Iterator[None]:
     """Turn a `CorruptStateError` into a `StorageError` that names the file and the remedy."""
     try:
         yield

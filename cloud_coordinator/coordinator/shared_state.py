@@ -16,7 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import open_audit_log
-from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, decode_stored_message
 from fleetfed.shared.audit.log import AuditEntry
 from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError, TooOldError
 from fleetfed.shared.system.files import write_atomic
@@ -26,8 +26,7 @@ from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, SiteTopics
 
 _log = logging.getLogger(__name__)
 
-REVOCATIONS: Final = "revocations"
-"""Name of the stored document with the signed list."""
+REVOCATIONS_DOCUMENT: Final = "revocations"
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -87,7 +86,7 @@ class SharedState:
             config.state, identity, config.identity, self.verifier, clock=clock, publish=publish
         )
         self.quarantine = FleetQuarantine(store)
-        if (revocations := store.document(REVOCATIONS)) is not None:
+        if (revocations := store.document(REVOCATIONS_DOCUMENT)) is not None:
             self._restore_revocations(revocations)
         # A restore replaces the database, but leaves this file.
         self._list_copy = config.state / "revoked.bin"
@@ -97,9 +96,9 @@ class SharedState:
         copied = self._list_copy.read_bytes() if self._list_copy.exists() else b""
         for source, message in ((self.config.identity, self.identity.revocations), (self._list_copy, copied)):
             if self.verifier.adopt(message, source=str(source)):
-                self.store.put_document(REVOCATIONS, message)
+                self.store.put_document(REVOCATIONS_DOCUMENT, message)
         # A standby gets the list only through the shared database.
-        active = self.store.document(REVOCATIONS)
+        active = self.store.document(REVOCATIONS_DOCUMENT)
         if active is not None and active != copied:
             write_atomic(self._list_copy, active)
 
@@ -111,7 +110,7 @@ class SharedState:
             _log.error("%s", self.revocation_problem)
         except RemoteProtocolError as error:
             # This reports a corrupt message, or one of another format, with its own remedy.
-            own_message(message, Revocations)
+            decode_stored_message(message, Revocations)
             raise CorruptStateError(
                 f"the stored revocation list is not the authority's ({error}). Restore the database from a backup"
             ) from error
@@ -134,22 +133,22 @@ class SharedState:
     def publish(self) -> None:
         """Publish the trust metadata and the revocation list. Members need them to verify all other messages."""
         self.trust.publish()
-        if (revocations := self.store.document(REVOCATIONS)) is not None:
+        if (revocations := self.store.document(REVOCATIONS_DOCUMENT)) is not None:
             self._retain(Broadcast.REVOKED, revocations)
 
     def revoke(self, message: bytes, revocations: Revocations) -> None:
         """Activate a verified revocation list, store it, and publish it once it is durable."""
         self.verifier.revoke(revocations)
         with self.store.transaction():
-            self.store.put_document(REVOCATIONS, message)
+            self.store.put_document(REVOCATIONS_DOCUMENT, message)
             self.store.after_commit(partial(self._retain, Broadcast.REVOKED, message))
             self.store.after_commit(partial(write_atomic, self._list_copy, message))
 
     def write_audit(self, *entries: AuditEntry, anchor: bytes = b"") -> None:
         """Add entries as `AuditLog.append` does, and publish the new anchor, which the broker retains."""
-        before = self.audit.anchor
+        previous_anchor = self.audit.anchor
         self.audit.append(*entries, now=self._clock(), anchor=anchor)
-        for task in self.tasks if self.audit.anchor != before else ():
+        for task in self.tasks if self.audit.anchor != previous_anchor else ():
             task.announce()
 
     def refresh_tasks(self) -> None:
@@ -157,5 +156,5 @@ class SharedState:
         for task in self.tasks if len(self.tasks) > 1 else ():
             task.refresh()
 
-    def _retain(self, what: Broadcast, payload: bytes) -> None:
-        self._send(Outgoing(topic=self._topics.broadcast(what), payload=payload, retain=True))
+    def _retain(self, broadcast: Broadcast, payload: bytes) -> None:
+        self._send(Outgoing(topic=self._topics.broadcast(broadcast), payload=payload, retain=True))

@@ -1,7 +1,7 @@
 """Wait until no other coordinator uses the PostgreSQL database. Its lock decides, so there is no election.
 
-A standby holds a second lock, `_NEXT`, from the time it is next in line until it exits. So only one standby at a time
-tries to take over. A standby that is not ready gives up that lock.
+A standby holds a second lock, `_NEXT_IN_LINE_LOCK_ID`, from the time it is next in line until it exits. So only one
+standby at a time tries to take over. A standby that is not ready gives up that lock.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.recovery import readiness
-from fleetfed.cloud_coordinator.coordinator.storage.store import ALIVE, CLAIM, CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.storage.store import ADVISORY_LOCK_ID, KEEPALIVE_SQL, CoordinatorStore
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
@@ -29,20 +29,19 @@ from fleetfed.shared.trust.identity import Identity
 
 _log = logging.getLogger(__name__)
 
-_NEXT: Final = CLAIM + (1 << 32)
-_IS_FREE: Final = sa.text(
-    f"SELECT CASE WHEN NOT pg_try_advisory_lock({_NEXT}) THEN false "
-    f"WHEN pg_try_advisory_lock({CLAIM}) THEN pg_advisory_unlock({CLAIM}) ELSE false END"
+_NEXT_IN_LINE_LOCK_ID: Final = ADVISORY_LOCK_ID + (1 << 32)
+_IS_FREE_SQL: Final = sa.text(
+    f"SELECT CASE WHEN NOT pg_try_advisory_lock({_NEXT_IN_LINE_LOCK_ID}) THEN false "
+    f"WHEN pg_try_advisory_lock({ADVISORY_LOCK_ID}) THEN pg_advisory_unlock({ADVISORY_LOCK_ID}) ELSE false END"
 )
-_CHECKING: Final = "checking the database, the object store and the broker"
-_POLL: Final = 0.5
-"""Seconds between two checks of the lock, by the standby and by the active coordinator."""
-_FREE_POLLS: Final = 4
+_CHECKING_MESSAGE: Final = "checking the database, the object store and the broker"
+_LOCK_POLL_INTERVAL_SECONDS: Final = 0.5
+"""Both the standby and the active coordinator check the lock at this interval."""
+_FREE_POLLS_BEFORE_TAKEOVER: Final = 4
 """Consecutive checks that must find the lock free. Meanwhile, a coordinator that lost its lock notices and exits."""
-_PROBE_AGAIN: Final = 2.0
-"""Seconds until a failed readiness check is repeated."""
-_PROBE_EVERY: Final = 10.0
-"""Seconds between two readiness checks. A check that takes longer counts as failed until it ends."""
+_PROBE_RETRY_SECONDS: Final = 2.0
+_PROBE_INTERVAL_SECONDS: Final = 10.0
+"""A readiness check that takes longer than this counts as failed until it ends."""
 
 
 class Standby(Service):
@@ -58,7 +57,7 @@ class Standby(Service):
         self.takes_over = False
         self._config = config
         self._engine = engine
-        self._problem = self._probed = _CHECKING
+        self._problem = self._probe_problem = _CHECKING_MESSAGE
         readiness.check_settings(config)
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
@@ -69,10 +68,12 @@ class Standby(Service):
     async def _probe(self) -> None:
         while True:
             check = asyncio.ensure_future(asyncio.to_thread(self._find_problem))
-            if not (await asyncio.wait([check], timeout=_PROBE_EVERY))[0]:
-                self._probed = self._probed or "the database, the object store or the broker does not answer"
-            self._probed = await check
-            await asyncio.sleep(_PROBE_AGAIN if self._probed else _PROBE_EVERY)
+            if not (await asyncio.wait([check], timeout=_PROBE_INTERVAL_SECONDS))[0]:
+                self._probe_problem = (
+                    self._probe_problem or "the database, the object store or the broker does not answer"
+                )
+            self._probe_problem = await check
+            await asyncio.sleep(_PROBE_RETRY_SECONDS if self._probe_problem else _PROBE_INTERVAL_SECONDS)
 
     def _find_problem(self) -> str:
         try:
@@ -83,22 +84,22 @@ class Standby(Service):
         return ""
 
     def _is_free(self) -> bool:
-        if self._probed:
-            # Closing the connection releases `_NEXT` for a standby that is ready.
+        if self._probe_problem:
+            # Closing the connection releases `_NEXT_IN_LINE_LOCK_ID` for a standby that is ready.
             self._engine.dispose()
             return False
         with self._engine.begin() as connection:
-            connection.exec_driver_sql(ALIVE)
-            return bool(connection.scalar(_IS_FREE))
+            connection.exec_driver_sql(KEEPALIVE_SQL)
+            return bool(connection.scalar(_IS_FREE_SQL))
 
     async def _watch(self) -> None:
-        free = 0
-        while free < _FREE_POLLS:
+        free_polls = 0
+        while free_polls < _FREE_POLLS_BEFORE_TAKEOVER:
             try:
-                free = free + 1 if await asyncio.to_thread(self._is_free) else 0
-                problem = self._probed
+                free_polls = free_polls + 1 if await asyncio.to_thread(self._is_free) else 0
+                problem = self._probe_problem
             except SQLAlchemyError as error:
-                free = 0
+                free_polls = 0
                 problem = _describe(error)
             if problem != self._problem:
                 self._problem = problem
@@ -106,9 +107,9 @@ class Standby(Service):
                 if problem:
                     _log.error("%s", problem)
             self.systemd.ready(problem or "standby")
-            await asyncio.sleep(_POLL)
+            await asyncio.sleep(_LOCK_POLL_INTERVAL_SECONDS)
         _log.warning("no other coordinator uses the database; taking over")
-        # The process continues, so systemd must not hear that it is stopping.
+        # The process continues, so it must not tell systemd that it is stopping.
         self.takes_over, self.systemd = True, Notifier({})
         super().stop()
 
@@ -156,20 +157,21 @@ def stand_by(config: CoordinatorConfig, take_over: Callable[[], None]) -> None:
             "storage.blobs to an object store. See docs/how-to/standby.md"
         )
     try:
-        # The pool keeps its one connection, and so `_NEXT`, between the checks. It reconnects after a failure.
+        # The pool keeps its one connection, and so `_NEXT_IN_LINE_LOCK_ID`, between the checks. It reconnects after a
+        # failure.
         engine = sa.create_engine(config.database_url, pool_size=1, connect_args=readiness.DATABASE_TIMEOUTS)
     except (SQLAlchemyError, ModuleNotFoundError) as error:
         raise ConfigError(f"storage.database: {error}. Check the URL, and {how_to_install('postgres')}") from error
 
-    made: list[Standby] = []
+    standbys: list[Standby] = []
 
     def make() -> Standby:
-        made.append(Standby(config, engine))
-        return made[0]
+        standbys.append(Standby(config, engine))
+        return standbys[0]
 
     try:
         run_program(config.state, make, replaceable=None)
-        if made[0].takes_over:
+        if standbys[0].takes_over:
             take_over()
     finally:
         engine.dispose()
@@ -179,4 +181,4 @@ async def watch_lock(store: CoordinatorStore) -> None:
     """Fail with a `StorageError` as soon as a shared database's connection, which holds the lock, is lost."""
     while store.is_shared:
         store.ping()
-        await asyncio.sleep(_POLL)
+        await asyncio.sleep(_LOCK_POLL_INTERVAL_SECONDS)

@@ -1,7 +1,7 @@
 """Compute a round's expensive tasks outside the event loop: in a thread, in processes, or on a Dask cluster.
 
 Tasks are pure functions, so one whose worker fails is simply computed again. Workers receive the round's secret, and
-their results are not checked. They belong to the coordinator's trust (`docs/how-to/workers.md`).
+their results are not checked. They must be trusted as much as the coordinator (`docs/how-to/workers.md`).
 """
 
 from __future__ import annotations
@@ -30,20 +30,19 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_WORTH_PROCESSES: Final = 1.0
-"""Estimated seconds of work in a round from which processes pay for their start."""
-_MAX_PROCESSES: Final = 8
-"""Upper limit of the default number of processes. A container may see many more cores than it can use."""
-_ON_CLUSTER: Final = 32
-"""Tasks that are submitted to a cluster at a time. Each takes a thread, and a service may be limited to 64."""
-_ATTEMPTS: Final = 3
-"""Executors that may fail in one round before the coordinator computes the rest of it alone."""
-_PATIENCE: Final = 30.0
-"""Seconds that a task may take, in addition to ten times the round's estimated work, before it counts as lost."""
-_GAP: Final = 0.005
-"""Seconds between two results of workers, in which the event loop is free for commands."""
-_CONNECT: Final = 5.0
-"""Seconds to wait for a Dask scheduler."""
+_MIN_WORK_FOR_PROCESSES_SECONDS: Final = 1.0
+"""With less estimated work in a round, starting processes costs more time than it saves."""
+_MAX_DEFAULT_PROCESSES: Final = 8
+"""A container may see many more cores than it can use."""
+_MAX_CONCURRENT_CLUSTER_TASKS: Final = 32
+"""Each submitted task takes a thread, and a service may be limited to 64 threads."""
+_MAX_EXECUTOR_STARTS_PER_ROUND: Final = 3
+"""After this many executors have failed, the coordinator computes the rest of the round itself."""
+_BASE_TASK_TIMEOUT_SECONDS: Final = 30.0
+"""A task counts as lost after this time plus ten times the round's estimated work."""
+_RESULT_GAP_SECONDS: Final = 0.005
+"""This pause between two results leaves the event loop free for commands."""
+_DASK_CONNECT_TIMEOUT_SECONDS: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,11 +81,15 @@ class Workers:
 
     def __init__(self, config: WorkerConfig) -> None:
         self._config = config
-        self._size = _ON_CLUSTER if config.dask else config.processes or min(os.cpu_count() or 1, _MAX_PROCESSES)
-        self._seconds = 0.0
+        self._size = (
+            _MAX_CONCURRENT_CLUSTER_TASKS
+            if config.dask
+            else config.processes or min(os.cpu_count() or 1, _MAX_DEFAULT_PROCESSES)
+        )
+        self._estimated_seconds = 0.0
         self._attempts = 0
         self._closed = False
-        self._one_thread, self._one_result = asyncio.Lock(), asyncio.Lock()
+        self._thread_lock, self._result_lock = asyncio.Lock(), asyncio.Lock()
         # Starting, using and stopping an executor all block, so each task has a thread that waits for it.
         self._waiters = ThreadPoolExecutor(self._size, thread_name_prefix="workers")
         self._lock = threading.Lock()
@@ -104,21 +107,21 @@ class Workers:
             RemoteProtocolError: The task's own, or `LATE` if the round has ended.
         """
         self._check_open()
-        self._seconds += seconds
-        done = None
-        if self._config.dask or self._seconds >= _WORTH_PROCESSES:
-            done = await asyncio.get_running_loop().run_in_executor(self._waiters, self._delegate, task)
-        if done is None:
+        self._estimated_seconds += seconds
+        outcome = None
+        if self._config.dask or self._estimated_seconds >= _MIN_WORK_FOR_PROCESSES_SECONDS:
+            outcome = await asyncio.get_running_loop().run_in_executor(self._waiters, self._delegate, task)
+        if outcome is None:
             # More threads would only compete with the event loop for the interpreter's lock.
-            async with self._one_thread:
+            async with self._thread_lock:
                 self._check_open()
-                done = await asyncio.to_thread(task), 0.0
+                outcome = await asyncio.to_thread(task), 0.0
         else:
             # Storing a result blocks the event loop. The gap keeps a command from waiting behind many results.
-            async with self._one_result:
-                await asyncio.sleep(_GAP)
-        result, used = done
-        add_processor_time(used)
+            async with self._result_lock:
+                await asyncio.sleep(_RESULT_GAP_SECONDS)
+        result, cpu_seconds = outcome
+        add_processor_time(cpu_seconds)
         self._check_open()
         return result
 
@@ -140,13 +143,15 @@ class Workers:
         executor = None
         try:
             if (executor := self._start()) is not None and not self._closed:
-                return executor.submit(_Opaque(_timed, task)).result(_PATIENCE + 10 * self._seconds)
+                return executor.submit(_RedactedTask(_run_timed, task)).result(
+                    _BASE_TASK_TIMEOUT_SECONDS + 10 * self._estimated_seconds
+                )
         except RemoteProtocolError:
             raise
         except Exception as error:  # noqa: BLE001 - executors fail in many ways; a task's own error recurs in the thread
             if not self._closed:
-                where = self._config.dask or "a worker process"
-                _log.warning("%s failed, so the coordinator computes the task itself: %r", where, error)
+                worker = self._config.dask or "a worker process"
+                _log.warning("%s failed, so the coordinator computes the task itself: %r", worker, error)
             self._stop(executor)
         finally:
             # `close` misses an executor that was still starting.
@@ -157,10 +162,12 @@ class Workers:
     def _start(self) -> Executor | None:
         """Return the executor, which is started if necessary; None if there will be no other in this round."""
         with self._lock:
-            if self._executor is None and not self._closed and self._attempts < _ATTEMPTS:
+            if self._executor is None and not self._closed and self._attempts < _MAX_EXECUTOR_STARTS_PER_ROUND:
                 self._attempts += 1
                 address = self._config.dask
-                self._executor = self._stack.enter_context(_cluster(address) if address else _processes(self._size))
+                self._executor = self._stack.enter_context(
+                    _dask_executor(address) if address else _process_pool(self._size)
+                )
             return self._executor
 
     def _stop(self, executor: Executor | None) -> None:
@@ -172,29 +179,29 @@ class Workers:
         stack.close()
 
 
-class _Opaque(partial[T]):
+class _RedactedTask(partial[T]):
     """A task whose arguments are never printed. Dask logs the tasks that fail."""
 
     def __repr__(self) -> str:
         return "<fleetfed task>"
 
 
-def _timed(task: Callable[[], T]) -> tuple[T, float]:
-    began = time.thread_time()
-    return task(), time.thread_time() - began
+def _run_timed(task: Callable[[], T]) -> tuple[T, float]:
+    start = time.thread_time()
+    return task(), time.thread_time() - start
 
 
 @contextmanager
-def _processes(count: int) -> Iterator[Executor]:
+def _process_pool(count: int) -> Iterator[Executor]:
     # A forked process would inherit the coordinator's signing key, connections and locks.
-    pool = ProcessPoolExecutor(count, multiprocessing.get_context("spawn"), initializer=_become_worker)
+    pool = ProcessPoolExecutor(count, multiprocessing.get_context("spawn"), initializer=_init_worker)
     try:
         yield pool
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def _become_worker() -> None:
+def _init_worker() -> None:
     """Leave the processor and Ctrl-C to the coordinator, and exit if it is killed."""
     # Tasks use no linear algebra, and numpy would start a thread per core when they import it.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
@@ -203,16 +210,16 @@ def _become_worker() -> None:
     parent = multiprocessing.parent_process()
     assert parent is not None
 
-    def follow() -> None:
+    def exit_with_parent() -> None:
         parent.join()
         os._exit(1)
 
-    threading.Thread(target=follow, daemon=True).start()
+    threading.Thread(target=exit_with_parent, daemon=True).start()
 
 
 @contextmanager
-def _cluster(address: str) -> Iterator[Executor]:
+def _dask_executor(address: str) -> Iterator[Executor]:
     from distributed import Client
 
-    with Client(address, timeout=_CONNECT, set_as_default=False) as client:
+    with Client(address, timeout=_DASK_CONNECT_TIMEOUT_SECONDS, set_as_default=False) as client:
         yield client.get_executor(pure=False)

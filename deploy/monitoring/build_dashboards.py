@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from fleetfed.shared.monitoring.samples import OF_PROCESS
+from fleetfed.shared.monitoring.samples import PER_PROCESS_METRIC_PATTERN
 
 DIRECTORY: Final = Path(__file__).resolve().parent / "dashboards"
 _SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
@@ -282,7 +282,7 @@ def _of_task(query: str) -> str:
 
     def select(found: re.Match[str]) -> str:
         name, brace = found.groups()
-        return found[0] if OF_PROCESS.match(name) else f'{name}{{task="$task"{"," if brace else "}"}'
+        return found[0] if PER_PROCESS_METRIC_PATTERN.match(name) else f'{name}{{task="$task"{"," if brace else "}"}'
 
     return re.sub(r"(fleetfed_\w+)(\{)?", select, query)
 

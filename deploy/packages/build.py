@@ -66,7 +66,10 @@ def build_libraries(name: str, architecture: str, out: Path, *, fast: bool = Fal
             _add_interpreter(draft, architecture)
             # Python reads these files in alphabetical order, so the owner's libraries replace none of the locked ones.
             # Root ignores them, because a copied directory often still belongs to a user.
-            _write(site / "owner.pth", f"import os, sys; os.geteuid() and sys.path.append('{layout.LIBRARIES}')\n")
+            _write(
+                site / "owner.pth",
+                f"import os, sys; os.geteuid() and sys.path.append('{layout.LIBRARIES_DIRECTORY}')\n",
+            )
         else:
             draft.fields["Depends"] = f"fleetfed-{catalog.base_of(name)}"
             # Two extras may need the same library, and dpkg lets only one package own a path.
@@ -104,7 +107,7 @@ def build_code(source: Path, version: str, out: Path, *, fast: bool = False) -> 
         _write(draft.release / "VERSION", f"{version.replace('~', '-')}\n")
         for program, module in _PROGRAMS.items():
             _write(draft.release / "bin" / program, _LAUNCHER.format(module=module), mode=0o755)
-            _link(draft.root / "usr/bin" / program, f"{layout.CURRENT}/bin/{program}")
+            _link(draft.root / "usr/bin" / program, f"{layout.CURRENT_RELEASE_LINK}/bin/{program}")
         _add_system_files(draft.root)
         draft.fields["Depends"] = f"fleetfed-runtime (= {serial('runtime')}), systemd"
         optional = [name for name in catalog.LIBRARIES if name != "runtime"]
@@ -127,9 +130,11 @@ def _add_wheel(source: Path, site: Path) -> None:
 def _add_system_files(root: Path) -> None:
     """Add all that `fleetfed join` could not write to a read-only root, and the maintainer scripts."""
     units = root / "usr/lib/systemd/system"
-    _write(units / "fleetfed.service", render_boot([f"{layout.CURRENT}/bin/fleetfed"]))
+    _write(units / "fleetfed.service", render_boot([f"{layout.CURRENT_RELEASE_LINK}/bin/fleetfed"]))
     _link(units / "multi-user.target.wants/fleetfed.service", "../fleetfed.service")
-    accounts = [f'u fleetfed-{name} - "FleetFed {name}" {layout.STATE / name}\n' for name in SERVERS_AND_DEVICE]
+    accounts = [
+        f'u fleetfed-{name} - "FleetFed {name}" {layout.STATE_DIRECTORY / name}\n' for name in SERVERS_AND_DEVICE
+    ]
     _write(root / "usr/lib/sysusers.d/fleetfed.conf", "".join(accounts))
     for script in ("postinst", "prerm", "postrm"):
         _write(root / "DEBIAN" / script, (_FILES / script).read_text(), mode=0o755)

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 import zstandard
 
 from deploy.packages.catalog import MACHINES, PYTHON, ROOT, interpreter_archives
-from fleetfed.shared.system.layout import CURRENT
+from fleetfed.shared.system.layout import CURRENT_RELEASE_LINK
 
 STANDARD_LIBRARY: Final = f"lib/python{PYTHON}"
 _CHANNEL: Final = "https://conda.anaconda.org/conda-forge"
@@ -79,7 +79,7 @@ def _relocate(file: Path, placeholder: bytes, *, is_binary: bool) -> None:
     """Replace the prefix of conda-forge's build machine, in which OpenSSL would look for its configuration."""
 
     def replace(found: re.Match[bytes]) -> bytes:
-        text = found[0].replace(placeholder, bytes(CURRENT))
+        text = found[0].replace(placeholder, bytes(CURRENT_RELEASE_LINK))
         return text.ljust(len(found[0]), b"\0") if is_binary else text
 
     file.write_bytes(re.sub(re.escape(placeholder) + rb"[^\0]*", replace, file.read_bytes()))
@@ -135,7 +135,16 @@ def compile_sources(release: Path, *, exclude: str = "^$") -> None:
 
     ``exclude`` is a regular expression for the paths to leave out.
     """
-    options = ["-qq", "--invalidation-mode=unchecked-hash", "-s", str(release), "-p", str(CURRENT), "-x", exclude]
+    options = [
+        "-qq",
+        "--invalidation-mode=unchecked-hash",
+        "-s",
+        str(release),
+        "-p",
+        str(CURRENT_RELEASE_LINK),
+        "-x",
+        exclude,
+    ]
     subprocess.run([_native_python(), "-B", "-m", "compileall", *options, release], check=True)
 
 

@@ -22,18 +22,18 @@ from fleetfed.shared.version import VERSION
 
 _log = logging.getLogger(__name__)
 
-STABLE: Final = 60_000
-"""Milliseconds after which a new process is ready again, unless it trains. Rounds may not open without it.
+STABLE_UPTIME_MS: Final = 60_000
+"""A new process is ready again after this time, unless it is training. Rounds may not open without it.
 
-Each further error in a row makes this four times as long, up to `FORGOTTEN`.
+Each further error in a row makes this four times as long, up to `CRASH_RESET_UPTIME_MS`.
 """
-FORGOTTEN: Final = 3_600_000
-"""Milliseconds after which earlier crashes no longer count toward the next."""
-_ERRORS: Final = 2
-_KILLS: Final = 3
-"""The crashes in a row that make a loop, if the last was an error or a signal. A person may have sent a signal."""
-_LONGEST_CAUSE: Final = 300
-_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+CRASH_RESET_UPTIME_MS: Final = 3_600_000
+"""After this time, earlier crashes no longer count toward a crash loop."""
+_CRASH_LOOP_ERRORS: Final = 2
+_CRASH_LOOP_KILLS: Final = 3
+"""A loop needs more crashes in a row if the last one was a signal, because a person may have sent it."""
+_MAX_CAUSE_CHARACTERS: Final = 300
+_BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class CrashRecord:
@@ -51,18 +51,18 @@ class CrashRecord:
     def __init__(self, state: Path, tasks: Iterable[str], steady: Callable[[], int] = steady_ms) -> None:
         self._path = state / "crashes.json"
         self._steady = steady
-        self._began = steady()
+        self._began_ms = steady()
         self._lock = threading.Lock()
-        self._unstable = set(tasks)
-        self._unproven = set(self._unstable)
+        self._unstable_tasks = set(tasks)
+        self._unproven_tasks = set(self._unstable_tasks)
         self._origin = f"{VERSION} {Path(__file__).parent}"
         with suppress(OSError):
-            self._origin += f" {_BOOT_ID.read_text().strip()}"
+            self._origin += f" {_BOOT_ID_FILE.read_text().strip()}"
         self._count, cause = self._read()
-        further_errors = self._count - _ERRORS if cause else 0
-        self._stable = min(STABLE * 4 ** max(further_errors, 0), FORGOTTEN)
+        further_errors = self._count - _CRASH_LOOP_ERRORS if cause else 0
+        self._stable_uptime_ms = min(STABLE_UPTIME_MS * 4 ** max(further_errors, 0), CRASH_RESET_UPTIME_MS)
         self.problem = ""
-        if self._count >= (_ERRORS if cause else _KILLS):
+        if self._count >= (_CRASH_LOOP_ERRORS if cause else _CRASH_LOOP_KILLS):
             cause = cause or "it was killed, for example for lack of memory"
             self.problem = f"the device has crashed {self._count} times in a row: {cause}. See its log"
 
@@ -77,19 +77,19 @@ class CrashRecord:
             with suppress(OSError):
                 self._path.unlink()
         else:
-            self._write(f"{type(error).__name__}: {error}"[:_LONGEST_CAUSE])
+            self._write(f"{type(error).__name__}: {error}"[:_MAX_CAUSE_CHARACTERS])
 
     def on_idle(self, task: str, *, has_contributed: bool) -> None:
         """Record that a task is not training, and whether an update of this run was accepted."""
-        uptime = self._steady() - self._began
+        uptime_ms = self._steady() - self._began_ms
         with self._lock:
-            if has_contributed or uptime >= self._stable:
-                self._unstable.discard(task)
-            if has_contributed or uptime >= FORGOTTEN:
-                self._unproven.discard(task)
-            if not self._unstable:
+            if has_contributed or uptime_ms >= self._stable_uptime_ms:
+                self._unstable_tasks.discard(task)
+            if has_contributed or uptime_ms >= CRASH_RESET_UPTIME_MS:
+                self._unproven_tasks.discard(task)
+            if not self._unstable_tasks:
                 self.problem = ""
-            if self._count and not self._unproven:
+            if self._count and not self._unproven_tasks:
                 self._count = 0
                 self._write()
 

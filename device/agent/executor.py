@@ -15,7 +15,7 @@ from fleetfed.device.link.announcer import Announcer
 from fleetfed.device.link.answers import Answers
 from fleetfed.device.participation.readiness import Readiness, ReadinessTracker
 from fleetfed.device.purposes.jobs import EvaluationJob, QueryJob
-from fleetfed.device.reporting.round_log import Recorder
+from fleetfed.device.reporting.round_log import RoundRecorder
 from fleetfed.device.round import events
 from fleetfed.device.round.state_machine import DeviceMachine
 from fleetfed.device.storage.ledger import PrivacySpending
@@ -62,7 +62,7 @@ class InstructionExecutor:
         worker: TrainingWorker,
         answers: Answers,
         announcer: Announcer,
-        recorder: Recorder,
+        recorder: RoundRecorder,
         readiness: ReadinessTracker,
         on_declined: Callable[[events.TrainingDeclined], None],
     ) -> None:
@@ -95,7 +95,7 @@ class InstructionExecutor:
             result = self._execute(instruction)
             if result is not None:
                 self.handle(result)
-        if any(isinstance(each, events.SettleAnswer) for each in instructions):
+        if any(isinstance(instruction, events.SettleAnswer) for instruction in instructions):
             self.settle_examples()
 
     def settle_examples(self) -> None:
@@ -121,8 +121,8 @@ class InstructionExecutor:
             verdict = self._trust.receiver.check_plan(result.plan, self._trust.clock())
             result = dataclasses.replace(result, verdict=verdict)
         else:
-            about = {"reason": str(result.reason), "round": result.plan.plan.round}
-            _log.warning("the device sends no update: %s: %s", result.reason, result.detail, extra=about)
+            log_fields = {"reason": str(result.reason), "round": result.plan.plan.round}
+            _log.warning("the device sends no update: %s: %s", result.reason, result.detail, extra=log_fields)
         # Two tasks must not both spend the rest of the budget.
         with self._store.ledger.lock:
             self.handle(result)
@@ -199,40 +199,40 @@ class InstructionExecutor:
                 assert_never(instruction)
         return None
 
-    def _start_training(self, order: events.Train) -> None:
-        plan = order.plan.plan
-        if order.model is None:
+    def _start_training(self, instruction: events.Train) -> None:
+        plan = instruction.plan.plan
+        if instruction.model is None:
             self._recorder.on_training_started(plan)
-            self._worker.start(QueryJob(order.plan))
+            self._worker.start(QueryJob(instruction.plan))
             return
         policy = self._trust.verifier.policy
-        if not policy.allows_card(order.model.card):
+        if not policy.allows_card(instruction.model.card):
             detail = "the policy no longer allows this model card"
-            self._on_declined(events.TrainingDeclined(order.plan, DeclineReason.POLICY, detail))
+            self._on_declined(events.TrainingDeclined(instruction.plan, DeclineReason.POLICY, detail))
             return
         try:
-            release = self._store.release_to_score(plan.compare, order.model, policy) if plan.compare else None
+            release = self._store.release_to_score(plan.compare, instruction.model, policy) if plan.compare else None
         except RemoteProtocolError as error:
-            self._on_declined(events.TrainingDeclined(order.plan, DeclineReason.NO_MODEL, str(error)))
+            self._on_declined(events.TrainingDeclined(instruction.plan, DeclineReason.NO_MODEL, str(error)))
             return
         self._recorder.on_training_started(plan)
         # Examples stay new until they are trained on.
         if plan.trains:
             self._readiness.on_training_started(plan.round)
         kind: type[TrainingJob | EvaluationJob] = TrainingJob if plan.trains else EvaluationJob
-        job = kind.of(order, self._store, device=self._id, labels=self._config.labels, seed=self._config.run.seed)
+        job = kind.of(instruction, self._store, device=self._id, labels=self._config.labels, seed=self._config.run.seed)
         slack = (plan.deadline - self._trust.clock()) / 1000 - plan.seconds
         latest = time.monotonic() + job.seconds + max(slack, 0.0)
         job = dataclasses.replace(job, latest=latest, release=release, has_floor=self._trust.receiver.floor is not None)
         self._worker.start(job)
 
-    def _sign_update(self, order: events.SignUpdate) -> Answer:
-        self._readiness.on_update_made(order.plan.plan.round)
+    def _sign_update(self, instruction: events.SignUpdate) -> Answer:
+        self._readiness.on_update_made(instruction.plan.plan.round)
         usage = self._recorder.usage()
         answer = self._answers.sign_update(
-            order, usage=usage if self._config.run.telemetry else None, allowed=self._disclosure.allowed
+            instruction, usage=usage if self._config.run.telemetry else None, allowed=self._disclosure.allowed
         )
-        self._recorder.on_update_made(answer, order.update)
+        self._recorder.on_update_made(answer, instruction.update)
         self._announcer.report_speed(self._recorder.work_time)
         self._announcer.on_update_made()
         return answer

@@ -10,7 +10,7 @@ from fleetfed.device.link.sender import Sender
 from fleetfed.device.link.session import DeviceSession
 from fleetfed.device.modes.disclosure import redact
 from fleetfed.device.participation.readiness import ReadinessTracker
-from fleetfed.device.reporting.status import StatusFile, privacy
+from fleetfed.device.reporting.status import StatusFile, privacy_status
 from fleetfed.device.reporting.telemetry import TelemetryReporter
 from fleetfed.device.round.state_machine import DeviceState
 from fleetfed.device.sensors.supervisor import SensorProcess
@@ -77,7 +77,7 @@ class Reporter:
         self._sensors = sensors
         self._crashes = crashes
         self._crash_loop = crashes.problem if crashes else ""
-        self._next_write = 0
+        self._next_write_ms = 0
         self.stopped = False
         self.failure = ""
 
@@ -88,10 +88,10 @@ class Reporter:
         if report_at is not None and report_at <= now:
             self._send_telemetry(now)
             report_at = self._telemetry.next_deadline(now)
-        pause = self._next_write - steady_ms()
-        if self._status.urgent or (self._status.dirty and pause <= 0):
+        pause_ms = self._next_write_ms - steady_ms()
+        if self._status.urgent or (self._status.dirty and pause_ms <= 0):
             self.write_status()
-        status_at = now + pause if self._status.dirty else self._status.touch_if_due(now)
+        status_at = now + pause_ms if self._status.dirty else self._status.touch_if_due(now)
         return status_at if report_at is None else min(report_at, status_at)
 
     def check_crash_loops(self) -> str:
@@ -148,7 +148,7 @@ class Reporter:
             "model_version": models[0].version if models else 0,
             "model_sha256": models[0].sha256.hex() if models else "",
             "rejected_by_broker": self._sender.rejected,
-            "privacy": privacy(machine.spending, self._executor.total_spending, trust.verifier.policy.privacy),
+            "privacy": privacy_status(machine.spending, self._executor.total_spending, trust.verifier.policy.privacy),
             "trust": trust.status(),
             "policy_gaps": trust.receiver.policy_gaps(),
             "clock": trust.clock.describe(),
@@ -160,7 +160,7 @@ class Reporter:
             facts["sensor_input"] = self._sensors.health.input
             facts["sensor_store"] = self._sensors.health.store
         self._status.write(trust.clock(), self._session.meter.snapshot(), facts)
-        self._next_write = steady_ms() + round(1000 * health.PAUSE)
+        self._next_write_ms = steady_ms() + round(1000 * health.MIN_WRITE_INTERVAL_SECONDS)
 
     def _send_telemetry(self, now: int) -> None:
         models = self._store.models
@@ -170,7 +170,7 @@ class Reporter:
             model_version=models[0].version if models else 0,
             released_version=self._status.release.version,
             spending=self._executor.machine.spending,
-            cpu=processor_ms(),
+            cpu_ms=processor_ms(),
             memory=resident_bytes() + (self._process.resident if self._process else 0),
             peak=round(peak_mb() * 1e6) + (self._process.peak if self._process else 0),
         )

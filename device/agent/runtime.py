@@ -41,7 +41,7 @@ from fleetfed.device.link.watch import LinkWatch
 from fleetfed.device.modes.disclosure import Disclosure, redact
 from fleetfed.device.participation import consent
 from fleetfed.device.participation.readiness import Readiness, ReadinessTracker
-from fleetfed.device.reporting.round_log import Recorder
+from fleetfed.device.reporting.round_log import RoundRecorder
 from fleetfed.device.reporting.status import StatusFile
 from fleetfed.device.reporting.telemetry import TelemetryReporter
 from fleetfed.device.round import events
@@ -60,10 +60,10 @@ from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.node.presence import OwnPresence
-from fleetfed.shared.node.unknown_fields import CARD
+from fleetfed.shared.node.unknown_fields import CARD_SOURCE
 from fleetfed.shared.system.fatal import disk_remedy
 from fleetfed.shared.system.logs import make_thread
-from fleetfed.shared.system.on_demand import POLL, WAIT, IdleWatch, Workload
+from fleetfed.shared.system.on_demand import DEFAULT_WAIT_SECONDS, POLL_SECONDS, IdleWatch, Workload
 from fleetfed.shared.system.systemd import Notifier
 from fleetfed.shared.trust.expiry import is_limited
 from fleetfed.shared.trust.identity import Identity
@@ -71,7 +71,7 @@ from fleetfed.shared.wire.topics import DEVICE_BROADCASTS, MemberKind, SiteTopic
 
 _log = logging.getLogger(__name__)
 
-_SHORTEST_WAIT: Final = 0.001
+_MIN_WAIT_SECONDS: Final = 0.001
 
 _Item = (
     ReceivedMessage
@@ -91,7 +91,7 @@ _Item = (
     | SensorHealth
     | None
 )
-"""An item of the queue. None wakes the loop, so that it sees what is due or that it shall stop."""
+"""An item of the queue. None wakes the loop, so that it checks its timers and whether to stop."""
 
 
 class DeviceRuntime:
@@ -145,7 +145,7 @@ class DeviceRuntime:
             self._clock,
             software=software,
             labels=config.labels,
-            redact=lambda each: redact(each, self._disclosure.allowed),
+            redact=lambda presence: redact(presence, self._disclosure.allowed),
             unknown=self._receiver.unknown,
         )
         self._session = self._make_session(open_session or DeviceSession)
@@ -153,7 +153,7 @@ class DeviceRuntime:
         self._sender = Sender(self._session, self._topics, self._id)
         self._announcer = Announcer(self._presence, self._sender)
         on_upload = partial(self._announcer.report_transfer, "upload")
-        self._uploader = Uploader(self._sender, clock=steady, on_progress=on_upload, chunk=config.broker.chunk)
+        self._uploader = Uploader(self._sender, clock=steady, on_progress=on_upload, chunk_bytes=config.broker.chunk)
         self._answers = Answers(identity, store, self._sender, self._uploader, self._clock)
 
         process = self._process = trainer if isinstance(trainer, TrainerProcess) else None
@@ -177,8 +177,8 @@ class DeviceRuntime:
         self._telemetry = TelemetryReporter(started=self._clock(), enabled=config.run.telemetry)
         traffic = self._session.meter.snapshot
         delays = Delays if process is None else process.delays.total
-        recorder = Recorder(
-            self._status, self._telemetry, traffic=traffic, clock=self._clock, steady=steady, delays=delays
+        recorder = RoundRecorder(
+            self._status, self._telemetry, traffic=traffic, clock=self._clock, steady_clock=steady, delays=delays
         )
         self._executor = InstructionExecutor(
             config,
@@ -196,7 +196,7 @@ class DeviceRuntime:
         self._sync = ModelSync(
             store,
             self._sender,
-            largest=config.run.max_model_mib << 20,
+            max_model_bytes=config.run.max_model_mib << 20,
             policy=lambda: self._trust.verifier.policy,
             on_rejection=self._executor.count_rejection,
             on_progress=partial(self._announcer.report_transfer, "download"),
@@ -254,7 +254,7 @@ class DeviceRuntime:
         self._stopping = True
         self._queue.put(None)
 
-    def run(self, *, once: bool = False, wait: float = WAIT) -> None:
+    def run(self, *, once: bool = False, wait: float = DEFAULT_WAIT_SECONDS) -> None:
         """Run until `request_stop`.
 
         Args:
@@ -389,11 +389,11 @@ class DeviceRuntime:
             idle_until = self._reporter.report_if_due()
         deadline = self.next_deadline()
         until = idle_until if deadline is None else min(deadline, idle_until)
-        wait = min(max((until - self._clock()) / 1000, _SHORTEST_WAIT), consent.INTERVAL)
+        wait = min(max((until - self._clock()) / 1000, _MIN_WAIT_SECONDS), consent.POLL_INTERVAL_SECONDS)
         if self._systemd.interval is not None:
             wait = min(wait, self._systemd.interval)
         if self._idle_watch is not None:
-            wait = min(wait, POLL)
+            wait = min(wait, POLL_SECONDS)
         try:
             return self._queue.get(timeout=wait)
         except queue.Empty:
@@ -426,7 +426,7 @@ class DeviceRuntime:
     def next_deadline(self) -> int | None:
         """Return when the next timer is due, in unix milliseconds; None for never."""
         deadlines = (part.next_deadline() for part in (self._executor.machine, self._sync, self._applications))
-        return min((each for each in deadlines if each is not None), default=None)
+        return min((deadline for deadline in deadlines if deadline is not None), default=None)
 
     def _fire_timers(self) -> None:
         deadline = self.next_deadline()
@@ -463,15 +463,15 @@ class DeviceRuntime:
 
     def _on_connect_failed(self) -> None:
         self._status.mark_changed()
-        own = self._receiver.certificate
-        if is_limited(own.not_before, own.not_after):
+        certificate = self._receiver.certificate
+        if is_limited(certificate.not_before, certificate.not_after):
             # A stale clock may hide that the certificate has expired.
-            self._shared.renewal.doubt()
+            self._shared.renewal.request_check()
 
     def _check_certificate(self) -> None:
         # The authority also revokes the certificate of a device that it moves to another site.
         if not self._trust.trusts_issuer or self._receiver.is_revoked:
-            self._shared.renewal.doubt()
+            self._shared.renewal.request_check()
 
     def _on_renewed(self, identity: Identity) -> None:
         if identity.certificate.site != self._receiver.certificate.site:
@@ -492,8 +492,8 @@ class DeviceRuntime:
         except RemoteProtocolError as error:
             self._executor.count_rejection(error.reason, f"{topic}: {error.detail}")
             return
-        for each in messages:
-            self._on_message(*each, retained=retained)
+        for message in messages:
+            self._on_message(*message, retained=retained)
         if missing := self._receiver.take_missing():
             self._session.subscribe(*map(self._topics.broadcast, missing))
         before = self._presence.node_serial
@@ -532,8 +532,8 @@ class DeviceRuntime:
                 self._executor.handle(message)
             case _:
                 self._executor.handle(message)
-        for waiting, kept in self._receiver.take_ready():
-            self._on_message(waiting, kept, retained=True)
+        for waiting_topic, waiting_payload in self._receiver.take_ready():
+            self._on_message(waiting_topic, waiting_payload, retained=True)
 
     def _on_trust_changes(self, changes: set[TrustChange]) -> None:
         if TrustChange.STORED in changes:
@@ -550,19 +550,19 @@ class DeviceRuntime:
         # A plan may have waited for this model, and training takes priority over idle work.
         self._executor.handle(event)
         if isinstance(event, events.ModelInstalled):
-            self._receiver.unknown.forget(CARD)
+            self._receiver.unknown.forget(CARD_SOURCE)
             self._status.mark_changed()
             self._telemetry.report_soon()
             self._use_latest_model()
         elif event.too_old:
-            self._receiver.unknown.record(CARD, event.too_old)
+            self._receiver.unknown.record(CARD_SOURCE, event.too_old)
 
     def _use_latest_model(self) -> None:
         """Check whether the data fits the latest model, and whether there is another one for applications."""
         models = self._store.models
         self._worker.latest = (self._store.card(models[0]), self._store.model_path(models[0])) if models else None
         if self._sensors is not None:
-            self._sensors.use(self._worker.latest[0] if self._worker.latest else None)
+            self._sensors.set_model(self._worker.latest[0] if self._worker.latest else None)
         if self._executor.machine.state is not DeviceState.TRAINING:
             self._worker.check_data()
         self._update_applications()
@@ -575,7 +575,11 @@ class DeviceRuntime:
 
     def _fetch_compared_release(self) -> None:
         plan = self._executor.machine.plan
-        if plan and self._executor.machine.awaits_release and self._applications.fetch_compared(plan, self._clock()):
+        if (
+            plan
+            and self._executor.machine.awaits_release
+            and self._applications.fetch_compared_release(plan, self._clock())
+        ):
             self._executor.handle(events.ReleaseSettled(plan.round))
 
     def _on_release_state(self, release: ReleaseState) -> None:

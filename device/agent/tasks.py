@@ -33,7 +33,7 @@ class SharedByTasks:
         self._listeners: list[Callable[[CertificateRenewed], None]] = []
         self._lock = threading.Lock()
         self._is_started = False
-        self._left = 0
+        self._departed_tasks = 0
         self.renewal = Renewal(config.identity, clock=self._now, on_renewed=self._notify, via=config.broker)
 
     def join(self, clock: Callable[[], int], on_renewed: Callable[[CertificateRenewed], None]) -> None:
@@ -56,8 +56,8 @@ class SharedByTasks:
     def leave(self) -> None:
         """Remove a task. The renewal stops with the last one."""
         with self._lock:
-            self._left += 1
-            if self._left == len(self._listeners):
+            self._departed_tasks += 1
+            if self._departed_tasks == len(self._listeners):
                 self.renewal.stop()
 
     def _now(self) -> int:

@@ -9,7 +9,7 @@ from fleetfed.device.config import DeviceConfig
 from fleetfed.shared.errors import UnreadableStateError
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.node.waiting import Uplink, WaitingService
-from fleetfed.shared.system.on_demand import POLL
+from fleetfed.shared.system.on_demand import POLL_SECONDS
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
@@ -18,10 +18,10 @@ def wait_until_changed(
     error: UnreadableStateError, config: DeviceConfig, identity: Identity, stopping: threading.Event
 ) -> None:
     """Report the error until it is worth another try, or until ``stopping`` is set."""
-    own = identity.certificate
+    certificate = identity.certificate
     uplink = Uplink(
-        config.broker.connection(client_id=own.id, identity=config.identity, session_expiry=0),
-        SiteTopics(fleet=own.fleet, site=own.site).up(MemberKind.DEVICE, own.id, Verb.STATE),
+        config.broker.connection(client_id=certificate.id, identity=config.identity, session_expiry=0),
+        SiteTopics(fleet=certificate.fleet, site=certificate.site).up(MemberKind.DEVICE, certificate.id, Verb.STATE),
         tuple(config.joined()),
     )
 
@@ -31,7 +31,7 @@ def wait_until_changed(
         while not running.done():
             if stopping.is_set():
                 service.stop()
-            await asyncio.wait([running], timeout=POLL)
+            await asyncio.wait([running], timeout=POLL_SECONDS)
         await running
 
     asyncio.run(wait())

@@ -1,11 +1,11 @@
 """The part of a trial that runs the device's real code against a scripted fleet and scripted sensors.
 
-Keys, state, updates and readings are made up, and are thrown away. Nothing leaves the machine.
+Keys, state, updates and readings are synthetic, and are discarded. Nothing leaves the machine.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-NAME: Final = "trial"
+TRIAL_NAME: Final = "trial"
 """The name of the fleet and of its site."""

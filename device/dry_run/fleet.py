@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.device.dry_run import NAME
+from fleetfed.device.dry_run import TRIAL_NAME
 from fleetfed.device.dry_run.session import MemorySession
 from fleetfed.device.dry_run.watch import Watch, describe_error
 from fleetfed.device.storage.store import DeviceStore
@@ -24,16 +24,16 @@ from fleetfed.shared.system.state_directory import task_directory
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.trust.store import import_tuf
 from fleetfed.shared.wire.blobs import Publishable, make_publishable, part_count, publishable_card
-from fleetfed.shared.wire.bulletin import TOPIC_OF, TOPICS, MessageCache
+from fleetfed.shared.wire.bulletin import BULLETIN_TOPICS, TOPIC_BY_KIND, MessageCache
 from fleetfed.shared.wire.chunks import Assembler
 from fleetfed.shared.wire.delta import encode_reply
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader
 from fleetfed.shared.wire.messages import BlobRef, Decline, Manifest, Receipt
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
-_START: Final = 1_800_000_000_000
-"""The fleet's time at its start, in Unix milliseconds. The machine's clock may be wrong, or may jump."""
-_STOP_SECONDS: Final = 20.0
+_START_TIME_MS: Final = 1_800_000_000_000
+"""The fleet starts at this fixed Unix time, because the machine's clock may be wrong or may jump."""
+_STOP_TIMEOUT_SECONDS: Final = 20.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,30 +83,36 @@ class ScriptedFleet:
         from fleetfed.device.dry_run.keys import ThrowawayKeys
 
         self._began = steady_ms()
-        self.keys = ThrowawayKeys(store.task, _START)
+        self.keys = ThrowawayKeys(store.task, _START_TIME_MS)
         self.store = store
         self.watch = watch
         self._device = self.keys.device.certificate.id
         self._verifier = self.keys.device.verifier()
-        self._topics = SiteTopics(fleet=NAME, site=NAME)
+        self._topics = SiteTopics(fleet=TRIAL_NAME, site=TRIAL_NAME)
         self._bulletins = MessageCache()
         self._broadcasts: dict[Broadcast, bytes] = {}
         self._assembler = Assembler(self._verify_update)
         self._runtime = DeviceRuntime(
-            config, self.keys.device, store, trainer, software=NAME, clock=self.now, open_session=self._open_session
+            config,
+            self.keys.device,
+            store,
+            trainer,
+            software=TRIAL_NAME,
+            clock=self.now,
+            open_session=self._open_session,
         )
         self._session.deliver(self._topics.broadcast(Broadcast.TRUST), self.keys.device.bundle)
-        self._thread = make_thread(self._run, name=NAME)
+        self._thread = make_thread(self._run, name=TRIAL_NAME)
         self._thread.start()
 
     def now(self) -> int:
         """Return the fleet's time, in Unix milliseconds."""
-        return _START + steady_ms() - self._began
+        return _START_TIME_MS + steady_ms() - self._began
 
     def close(self) -> None:
         """Stop the device."""
         self._runtime.request_stop()
-        self._thread.join(_STOP_SECONDS)
+        self._thread.join(_STOP_TIMEOUT_SECONDS)
 
     def retain(self, blob: Publishable) -> BlobRef:
         """Offer an object for download."""
@@ -117,10 +123,12 @@ class ScriptedFleet:
     def broadcast(self, *messages: SignedMessage) -> None:
         """Send messages in one bulletin."""
         for message in messages:
-            what = TOPIC_OF[message.header.fields.kind]
-            self._broadcasts[what] = message.encode()
-            self._session.retained[self._topics.broadcast(what)] = message.encode()
-        bulletin = self._bulletins.write(self._broadcasts[what] for what in TOPICS if what in self._broadcasts)
+            broadcast = TOPIC_BY_KIND[message.header.fields.kind]
+            self._broadcasts[broadcast] = message.encode()
+            self._session.retained[self._topics.broadcast(broadcast)] = message.encode()
+        bulletin = self._bulletins.write(
+            self._broadcasts[broadcast] for broadcast in BULLETIN_TOPICS if broadcast in self._broadcasts
+        )
         self._session.deliver(self._topics.broadcast(Broadcast.BULLETIN), bulletin.encode())
 
     def install_first(self, subject: Subject) -> Manifest:
@@ -158,7 +166,9 @@ class ScriptedFleet:
 
     def _install(self, manifest: Manifest) -> None:
         self.broadcast(self.keys.coordinator.sign(MessageKind.MANIFEST, manifest, now=self.now()))
-        self.watch.wait(lambda: any(each.version == manifest.version for each in self.store.models), "install a model")
+        self.watch.wait(
+            lambda: any(model.version == manifest.version for model in self.store.models), "install a model"
+        )
 
     def _take_update(self) -> tuple[SignedHeader, memoryview] | None:
         while not self._session.published.empty():

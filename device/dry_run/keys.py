@@ -6,8 +6,8 @@ import itertools
 import os
 from typing import Any, Final
 
-from fleetfed.device.dry_run import NAME
-from fleetfed.shared.clock import DAY
+from fleetfed.device.dry_run import TRIAL_NAME
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
@@ -16,7 +16,7 @@ from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.trust import TrustBundle
 
-_POLICY: Final = b'modes = ["plain", "secure"]\nminimum_cohort = 2\n'
+_POLICY_TOML: Final = b'modes = ["plain", "secure"]\nminimum_cohort = 2\n'
 
 
 class ThrowawayKeys:
@@ -34,7 +34,7 @@ class ThrowawayKeys:
     def __init__(self, task: str, now: int) -> None:
         self._task = task
         self._now = now
-        self._expires = tuf.moment(now + DAY)
+        self._expires = tuf.to_datetime(now + DAY_MS)
         self._serials = itertools.count(1)
         self._authority = SigningKey.generate()
         self._owner = SigningKey.generate()
@@ -49,11 +49,11 @@ class ThrowawayKeys:
         certificate = Certificate(
             serial=next(self._serials),
             role=role,
-            fleet=NAME,
-            id=f"{NAME}-{role.name.lower()}",
-            site=NAME,
-            not_before=self._now - DAY,
-            not_after=self._now + DAY,
+            fleet=TRIAL_NAME,
+            id=f"{TRIAL_NAME}-{role.name.lower()}",
+            site=TRIAL_NAME,
+            not_before=self._now - DAY_MS,
+            not_after=self._now + DAY_MS,
             public_key=key.public,
         )
         return Identity(
@@ -69,26 +69,28 @@ class ThrowawayKeys:
     def _make_root(self) -> bytes:
         root = tuf.Root(expires=self._expires, consistent_snapshot=False)
         for role in root.roles:
-            root.add_key(tuf.Ed25519Key.of(self._owner.public, NAME), role)
+            root.add_key(tuf.Ed25519Key.of(self._owner.public, TRIAL_NAME), role)
         return self._sign(root)
 
     def _make_bundle(self, coordinator: SigningKey) -> bytes:
         roles = [role.name.lower() for role in Role]
-        authorities = f'[[authority]]\nname = "{NAME}"\nkey = "{self._authority.public.hex()}"\nroles = {roles}\n'
-        named = {files.POLICY: _POLICY, files.AUTHORITIES: authorities.encode()}
-        hashes = {path: tuf.TargetFile.from_data(path, data, ["sha256"]) for path, data in named.items()}
-        key = tuf.Ed25519Key.of(coordinator.public, NAME)
-        rounds = tuf.DelegatedRole(tuf.ROUNDS, [key.keyid], threshold=1, terminating=True, paths=["rounds/*"])
-        delegations = tuf.Delegations({key.keyid: key}, {tuf.ROUNDS: rounds})
+        authorities = f'[[authority]]\nname = "{TRIAL_NAME}"\nkey = "{self._authority.public.hex()}"\nroles = {roles}\n'
+        contents = {files.POLICY_FILE: _POLICY_TOML, files.AUTHORITIES_FILE: authorities.encode()}
+        hashes = {path: tuf.TargetFile.from_data(path, data, ["sha256"]) for path, data in contents.items()}
+        key = tuf.Ed25519Key.of(coordinator.public, TRIAL_NAME)
+        rounds = tuf.DelegatedRole(tuf.ROUNDS_ROLE, [key.keyid], threshold=1, terminating=True, paths=["rounds/*"])
+        delegations = tuf.Delegations({key.keyid: key}, {tuf.ROUNDS_ROLE: rounds})
         targets = self._sign(tuf.Targets(expires=self._expires, targets=hashes, delegations=delegations))
-        snapshot = self._sign(tuf.Snapshot(expires=self._expires, meta={tuf.TARGETS_META: _reference_to(targets)}))
+        snapshot = self._sign(
+            tuf.Snapshot(expires=self._expires, meta={tuf.TARGETS_METADATA_FILE: _reference_to(targets)})
+        )
         timestamp = tuf.Timestamp(
             expires=self._expires,
             snapshot_meta=_reference_to(snapshot),
-            unrecognized_fields={tuf.ISSUED: self._now, tuf.REVOCATIONS: 0},
+            unrecognized_fields={tuf.ISSUED_AT_FIELD: self._now, tuf.REVOCATIONS_VERSION_FIELD: 0},
         )
         bundle = TrustBundle(
-            roots=(self._root,), targets=targets, snapshot=snapshot, timestamp=self._sign(timestamp), files=named
+            roots=(self._root,), targets=targets, snapshot=snapshot, timestamp=self._sign(timestamp), files=contents
         )
         return codec.encode(bundle)
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from fleetfed.device.config import ReleaseConfig
 from fleetfed.device.dry_run.fleet import ScriptedFleet, Subject, scripted_fleet
-from fleetfed.device.dry_run.rounds import MadeUpTrainer
+from fleetfed.device.dry_run.rounds import SyntheticTrainer
 from fleetfed.device.dry_run.watch import JobFailedError
 from fleetfed.device.serving.current_model import CurrentModel
 from fleetfed.device.training.supervisor import AnyTrainer
@@ -25,13 +25,13 @@ from fleetfed.shared.system import health
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Manifest, PatchRef, Release
 
-_STEP: Final = 1e-4
-_MAX_VALUES: Final = 1024
+_PATCH_SCALE: Final = 1e-4
+_MAX_VALUES_PER_TENSOR: Final = 1024
 """A larger tensor is patched with a sketch."""
-_RELEASE_SECONDS: Final = 300.0
+_RELEASE_TIMEOUT_SECONDS: Final = 300.0
 """A release runs the real model on up to a hundred examples."""
-_ANY_SCORE: Final = 100.0
-"""The tolerance that accepts every version. A custom trainer may score the same file differently each time."""
+_ACCEPT_ALL_TOLERANCE: Final = 100.0
+"""Every version must pass, because a custom trainer may score the same file differently each time."""
 
 
 def try_patching(subject: Subject) -> None:
@@ -44,11 +44,11 @@ def try_patching(subject: Subject) -> None:
     tensors = []
     for index, slot in enumerate(card.tensors):
         # A moving variance must not become negative.
-        scale = np.float32(0 if index in card.statistics else _STEP)
-        values = np.arange(min(slot.size, _MAX_VALUES), dtype=np.int16) % 7 - 3
+        scale = np.float32(0 if index in card.statistics else _PATCH_SCALE)
+        values = np.arange(min(slot.size, _MAX_VALUES_PER_TENSOR), dtype=np.int16) % 7 - 3
         tensors.append((scale, values))
     patch, target = assemble_patch(subject.file.read_bytes(), card.table, tensors)
-    with scripted_fleet(subject, MadeUpTrainer()) as fleet:
+    with scripted_fleet(subject, SyntheticTrainer()) as fleet:
         manifest = _patch(fleet, fleet.install_first(subject), patch, target)
         # The device would reuse a file that it still has, so the last version must be a third file.
         base = bytes(target)
@@ -82,7 +82,7 @@ def try_serving(subject: Subject, trainer: AnyTrainer) -> None:
     # The owner's command could restart an application, so one that does nothing takes its place.
     command = shlex.join([sys.executable, "-S", "-c", "pass"]) if config.release.on_model else ""
     # There is no group, because no other account may enter the temporary directory.
-    release = ReleaseConfig(on_model=command, tolerance=_ANY_SCORE)
+    release = ReleaseConfig(on_model=command, tolerance=_ACCEPT_ALL_TOLERANCE)
     personal = replace(config.personal, batches=1) if config.personal else None
     with scripted_fleet(subject, trainer, release=release, personal=personal, trainer=config.trainer) as fleet:
         directory = fleet.store.directory / "release"
@@ -115,7 +115,9 @@ def _use(application: CurrentModel, card: ModelCard, version: int) -> None:
         raise JobFailedError(f"applications do not get the latest release. {application.problem}")
     # Loading has run the graph. Models for readings accept only a calibrated machine's values.
     if card.signatures and card.series is None and not card.scales_on_device:
-        application.predict({each.name: np.zeros(each.shape, each.dtype) for each in card.inputs})
+        application.predict(
+            {model_input.name: np.zeros(model_input.shape, model_input.dtype) for model_input in card.inputs}
+        )
 
 
 def _release(fleet: ScriptedFleet, before: Manifest) -> Manifest:
@@ -123,5 +125,7 @@ def _release(fleet: ScriptedFleet, before: Manifest) -> Manifest:
     release = Release(version=version, sha256=before.sha256, card=before.card, file=before.full, decided=fleet.now())
     manifest = fleet.install_next(before, releases=(release,))
     status = fleet.store.directory / "status.json"
-    fleet.watch.wait(lambda: health.read(status)["release"]["version"] == version, "release a model", _RELEASE_SECONDS)
+    fleet.watch.wait(
+        lambda: health.read(status)["release"]["version"] == version, "release a model", _RELEASE_TIMEOUT_SECONDS
+    )
     return manifest

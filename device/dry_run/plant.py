@@ -14,9 +14,9 @@ from paho.mqtt.properties import VariableByteIntegers
 from fleetfed.shared.data.sensor_config import SensorBroker
 from fleetfed.shared.system.logs import make_thread
 
-_LARGEST_PACKET: Final = 1 << 16
+_MAX_PACKET_BYTES: Final = 1 << 16
 _NO_PROPERTIES: Final = b"\0"
-_QOS_1: Final = 0b10
+_QOS_1_FLAGS: Final = 0b10
 
 
 class ScriptedPlant:
@@ -59,9 +59,9 @@ class ScriptedPlant:
             case PacketTypes.SUBSCRIBE:
                 return self._subscribe(body)
             case PacketTypes.PUBLISH:
-                topic, rest = _take_string(body)
-                self.received[topic] = _skip_properties(rest[2:])
-                return _packet(PacketTypes.PUBACK, rest[:2])
+                topic, after_topic = _take_string(body)
+                self.received[topic] = _skip_properties(after_topic[2:])
+                return _packet(PacketTypes.PUBACK, after_topic[:2])
             case PacketTypes.PUBACK:
                 self.unconfirmed -= 1
             case PacketTypes.PINGREQ:
@@ -70,16 +70,16 @@ class ScriptedPlant:
 
     def _subscribe(self, body: bytes) -> bytes:
         filters = []
-        rest = _skip_properties(body[2:])
-        while rest:
-            topic_filter, with_options = _take_string(rest)
+        unread = _skip_properties(body[2:])
+        while unread:
+            topic_filter, with_options = _take_string(unread)
             filters.append(topic_filter)
-            rest = with_options[1:]
+            unread = with_options[1:]
         packets = [_packet(PacketTypes.SUBACK, body[:2] + _NO_PROPERTIES + b"\1" * len(filters))]
         for number, (topic, payload) in enumerate(self._messages, start=1):
-            if any(topic_matches_sub(each, topic) for each in filters):
-                head = len(topic).to_bytes(2) + topic.encode("ascii") + number.to_bytes(2) + _NO_PROPERTIES
-                packets.append(_packet(PacketTypes.PUBLISH, head + payload, flags=_QOS_1))
+            if any(topic_matches_sub(topic_filter, topic) for topic_filter in filters):
+                header = len(topic).to_bytes(2) + topic.encode("ascii") + number.to_bytes(2) + _NO_PROPERTIES
+                packets.append(_packet(PacketTypes.PUBLISH, header + payload, flags=_QOS_1_FLAGS))
         return b"".join(packets)
 
 
@@ -95,7 +95,7 @@ def _read_packet(stream: IO[bytes]) -> tuple[int, bytes]:
     for shift in (0, 7, 14):
         (byte,) = _read(stream, 1)
         size |= (byte & 0x7F) << shift
-        if byte < 0x80 and size <= _LARGEST_PACKET:
+        if byte < 0x80 and size <= _MAX_PACKET_BYTES:
             return kind, _read(stream, size)
     raise EOFError
 

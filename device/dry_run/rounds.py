@@ -10,10 +10,10 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.device.dry_run import NAME
+from fleetfed.device.dry_run import TRIAL_NAME
 from fleetfed.device.dry_run.fleet import ScriptedFleet, Subject, scripted_fleet
 from fleetfed.device.dry_run.watch import JobFailedError
-from fleetfed.device.modes.plan import mode_of
+from fleetfed.device.modes.plan import select_mode
 from fleetfed.device.training.trainer import Floats, Trained, TrainingTask
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import Values
@@ -27,16 +27,15 @@ from fleetfed.shared.wire.messages import Mode, Outcome, Plan, Quantization, Quo
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 from fleetfed.shared.wire.results import Results, RoundResult, short_id
 
-_ROUND_TIME: Final = 3_600_000
-"""Milliseconds for which a round stays open."""
+_ROUND_DURATION_MS: Final = 3_600_000
 _SKETCH_SLOTS: Final = 64
-_MIN_SIMILARITY: Final = 0.8
-"""The cosine between a delta and its update. Rounding leaves more than 0.95."""
-_ENOUGH_VALUES: Final = 16
-"""The values from which on the noise is certain to be longer than the update."""
+_MIN_COSINE_SIMILARITY: Final = 0.8
+"""Between a delta and its update. Rounding leaves a similarity above 0.95."""
+_MIN_VALUES_FOR_NOISE_CHECK: Final = 16
+"""With at least this many values, the noise is certain to have a larger norm than the update."""
 
 
-def made_up_delta(card: ModelCard) -> Floats:
+def synthetic_delta(card: ModelCard) -> Floats:
     """Return the same values between -0.25 and 0.25 each time, of shape (parameters,)."""
     delta = np.random.default_rng(0).random(card.parameters, dtype=np.float32)
     delta -= 0.5
@@ -44,7 +43,7 @@ def made_up_delta(card: ModelCard) -> Floats:
     return delta
 
 
-class MadeUpTrainer:
+class SyntheticTrainer:
     """A trainer that needs no data. So a dry run also works without any, and its updates reveal none."""
 
     def prepare(self, card: ModelCard) -> str:
@@ -52,8 +51,8 @@ class MadeUpTrainer:
         return "made up"
 
     def train(self, task: TrainingTask) -> Trained:
-        """Return `made_up_delta`."""
-        return Trained(delta=made_up_delta(task.card), examples=1, seen=1, steps=1, training_loss=1.0)
+        """Return `synthetic_delta`."""
+        return Trained(delta=synthetic_delta(task.card), examples=1, seen=1, steps=1, training_loss=1.0)
 
 
 def plain_plan(card: ModelCard, *, sha256: bytes = bytes(32), now: int = 0) -> Plan:
@@ -62,7 +61,7 @@ def plain_plan(card: ModelCard, *, sha256: bytes = bytes(32), now: int = 0) -> P
     purpose = TrainPurpose(
         model_version=1, model_sha256=sha256, dimension=card.parameters, metric=card.metric, quantization=quantization
     )
-    end = now + _ROUND_TIME
+    end = now + _ROUND_DURATION_MS
     return Plan(
         round=0, purpose=purpose, quorum=Quorum(cohort_cap=2), opened=now, deadline=end, expires=end, nonce=bytes(16)
     )
@@ -77,14 +76,14 @@ def try_masking(subject: Subject) -> None:
     card = subject.card
     coordinator = SealSecret.from_bytes(os.urandom(32))
     gateway = SealSecret.from_bytes(os.urandom(32))
-    with scripted_fleet(subject, MadeUpTrainer()) as fleet:
+    with scripted_fleet(subject, SyntheticTrainer()) as fleet:
         plain = plain_plan(card, sha256=fleet.install_first(subject).sha256, now=fleet.now())
-        for number, variant in enumerate(_each_mode(plain, card, coordinator.public), start=1):
+        for number, variant in enumerate(_plan_variants(plain, card, coordinator.public), start=1):
             plan = replace(variant, round=number)
             plan_hash = _open_round(fleet, plan, gateway.public)
             header, body = fleet.accept_update()
             scheme = derive_scheme(plan, tuple(slot.size for slot in card.tensors))
-            if not mode_of(plan).secrecy.is_masked:
+            if not select_mode(plan).secrecy.is_masked:
                 grid = scheme.grid
                 values, _ = decode_body(
                     body, dimension=grid.dimension, limit=grid.limit, meta_words=scheme.ring.meta.words
@@ -98,7 +97,7 @@ def try_masking(subject: Subject) -> None:
             _end_round(fleet, number, plan_hash)
 
 
-def _each_mode(plain: Plan, card: ModelCard, seal_key: bytes) -> Iterator[Plan]:
+def _plan_variants(plain: Plan, card: ModelCard, seal_key: bytes) -> Iterator[Plan]:
     secure = replace(plain, mode=Mode.SECURE, secure=SecureAggregation(seal_key=seal_key))
     yield secure
     yield plain
@@ -118,12 +117,12 @@ def _each_mode(plain: Plan, card: ModelCard, seal_key: bytes) -> Iterator[Plan]:
 
 def _open_round(fleet: ScriptedFleet, plan: Plan, gateway_key: bytes) -> Digest:
     now = fleet.now()
-    signed = fleet.keys.coordinator.sign(MessageKind.PLAN, plan, now=now, round=plan.round, lifetime=_ROUND_TIME)
+    signed = fleet.keys.coordinator.sign(MessageKind.PLAN, plan, now=now, round=plan.round, lifetime=_ROUND_DURATION_MS)
     fleet.broadcast(signed)
-    if mode_of(plan).secrecy.is_masked:
+    if select_mode(plan).secrecy.is_masked:
         cosign = Cosign(plan=signed.header.hash, seal_key=gateway_key)
         fleet.broadcast(
-            fleet.keys.gateway.sign(MessageKind.COSIGN, cosign, now=now, round=plan.round, lifetime=_ROUND_TIME)
+            fleet.keys.gateway.sign(MessageKind.COSIGN, cosign, now=now, round=plan.round, lifetime=_ROUND_DURATION_MS)
         )
     return signed.header.hash
 
@@ -136,7 +135,8 @@ def _end_round(fleet: ScriptedFleet, number: int, plan_hash: Digest) -> None:
         fleet.keys.coordinator.sign(MessageKind.ROUND_END, end, now=fleet.now(), round=number),
     )
     fleet.watch.wait(
-        lambda: any(each.round == number and each.version for each in fleet.store.outcomes()), "record a round's result"
+        lambda: any(answer.round == number and answer.version for answer in fleet.store.outcomes()),
+        "record a round's result",
     )
 
 
@@ -154,14 +154,14 @@ def _unmask(
 
 
 def _check_values(values: Values, scheme: Scheme, card: ModelCard) -> None:
-    expected = scheme.sketch(made_up_delta(card))
-    found = values.astype(np.float32)
-    if not np.dot(found, expected) > _MIN_SIMILARITY * np.linalg.norm(found) * np.linalg.norm(expected):
+    expected = scheme.sketch(synthetic_delta(card))
+    actual = values.astype(np.float32)
+    if not np.dot(actual, expected) > _MIN_COSINE_SIMILARITY * np.linalg.norm(actual) * np.linalg.norm(expected):
         raise JobFailedError("an opened update differs from the result of its training")
 
 
 def _check_privacy(values: Values, privacy: Privacy, fleet: ScriptedFleet) -> None:
-    if values.size >= _ENOUGH_VALUES and np.linalg.norm(values) <= privacy.clip:
+    if values.size >= _MIN_VALUES_FOR_NOISE_CHECK and np.linalg.norm(values) <= privacy.clip:
         raise JobFailedError("an update with differential privacy has no noise")
-    if fleet.store.spending(NAME).participations != 1:
+    if fleet.store.spending(TRIAL_NAME).participations != 1:
         raise JobFailedError("an update with differential privacy is missing from the privacy ledger")

@@ -1,4 +1,4 @@
-"""Try the real sensor process on the made-up readings of one machine, which end with a fault."""
+"""Try the real sensor process on synthetic readings of one machine, which end with a fault."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.device.dry_run import NAME
+from fleetfed.device.dry_run import TRIAL_NAME
 from fleetfed.device.dry_run.plant import ScriptedPlant
 from fleetfed.device.dry_run.watch import JobFailedError, Watch
 from fleetfed.device.sensors.messages import ResultState, iso_time
@@ -29,11 +29,11 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings.store import read_recording
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.series import ANOMALY_MARGIN, ENOUGH_WINDOWS, Channel, Series
+from fleetfed.shared.model.series import DEFAULT_ANOMALY_MARGIN_FACTOR, MIN_NORMAL_WINDOWS, Channel, Series
 
-_PERIOD: Final = 600.0
-"""Seconds between readings, in place of the model's. They then stay valid, however slowly the process starts."""
-_ANY_CHANNEL: Final = Channel(name="value", range=(0.0, 1.0), max_gap=_PERIOD)
+_PERIOD_SECONDS: Final = 600.0
+"""This replaces the model's period, so that the readings stay valid however slowly the process starts."""
+_DEFAULT_CHANNEL: Final = Channel(name="value", range=(0.0, 1.0), max_gap=_PERIOD_SECONDS)
 _ROWS_PER_MESSAGE: Final = 20
 
 
@@ -43,21 +43,21 @@ class SensorDryRun:
     Both raise `FleetFedError` if the process fails. A broken release may also raise anything else.
 
     Args:
-        owners: The real settings. Only whether their topics name several machines is used.
+        real_sensors: The real settings. Only whether their topics name several machines is used.
         card: The latest model's card; None without one.
         directory: An empty directory for the state.
     """
 
-    def __init__(self, owners: SensorConfig, card: ModelCard | None, directory: Path) -> None:
-        series = card.series if card and card.series else Series(period=_PERIOD, channels=(_ANY_CHANNEL,))
-        channels = tuple(replace(each, max_gap=3 * _PERIOD) for each in series.channels)
-        self._series = replace(series, period=_PERIOD, channels=channels)
+    def __init__(self, real_sensors: SensorConfig, card: ModelCard | None, directory: Path) -> None:
+        series = card.series if card and card.series else Series(period=_PERIOD_SECONDS, channels=(_DEFAULT_CHANNEL,))
+        channels = tuple(replace(channel, max_gap=3 * _PERIOD_SECONDS) for channel in series.channels)
+        self._series = replace(series, period=_PERIOD_SECONDS, channels=channels)
         self._card = replace(card, series=self._series) if card and card.series else None
         window = self._card.input_shape[0] if self._card else 1
         self._faulty_rows = window + 2
-        self._rows = 2 * ENOUGH_WINDOWS + window + self._faulty_rows
-        self._machine = "machine" if owners.has_wildcard else ""
-        topic = "readings/+" if owners.has_wildcard else "readings/machine"
+        self._rows = 2 * MIN_NORMAL_WINDOWS + window + self._faulty_rows
+        self._machine = "machine" if real_sensors.has_wildcard else ""
+        topic = "readings/+" if real_sensors.has_wildcard else "readings/machine"
         sources = {}
         for index, channel in enumerate(channels):
             field = f"fields.c{index}"
@@ -69,7 +69,7 @@ class SensorDryRun:
             broker=DeviceEndpoint(host="localhost"),
             data=DataConfig(sensors=sensors),
         )
-        self._setup = Setup.of(self._config.data, directory, device=NAME, task="")
+        self._setup = Setup.for_task(self._config.data, directory, device=TRIAL_NAME, task="")
 
     def try_reading(self) -> None:
         """Send readings and a label, and find them in the store."""
@@ -96,15 +96,15 @@ class SensorDryRun:
         result = json.loads(payload)
         if result["state"] != expected:
             raise JobFailedError(f"the state of a result is {result['state']}, expected {expected}")
-        # Any other detector may find the made-up normal readings as strange as the fault.
+        # Any other detector may find the synthetic normal readings as anomalous as the fault.
         if card is not None and card.is_detector and card.scales_on_device and not result.get("alarm"):
             raise JobFailedError("readings far outside the machine's normal range raised no alarm")
 
     def _release(self, card: ModelCard, file: Path) -> None:
         model = HeldModel(version=1, sha256=hashlib.sha256(file.read_bytes()).digest(), card=bytes(32))
-        calibration = Calibrate(card, file, ANOMALY_MARGIN)(TfliteTrainer(self._config), Signals())
-        about = describe(model, card, np.empty(0)) | calibration
-        ReleaseDirectory(self._setup.release).put(file, card.encode(), about)
+        calibration = Calibrate(card, file, DEFAULT_ANOMALY_MARGIN_FACTOR)(TfliteTrainer(self._config), Signals())
+        release_info = describe(model, card, np.empty(0)) | calibration
+        ReleaseDirectory(self._setup.release).put(file, card.encode(), release_info)
 
     @contextmanager
     def _running(self, messages: Sequence[tuple[str, bytes]]) -> Iterator[tuple[ScriptedPlant, Watch]]:
@@ -115,7 +115,7 @@ class SensorDryRun:
         with Watch() as watch, closing(ScriptedPlant(messages)) as plant:
             setup = replace(self._setup, sensors=replace(self._setup.sensors, broker=plant.address))
             with closing(SensorProcess(setup, on_event)) as process:
-                process.use(self._card)
+                process.set_model(self._card)
                 process.start()
                 yield plant, watch
 
@@ -127,8 +127,8 @@ class SensorDryRun:
         faulty += rng.choice([-0.45, 0.45], faulty.shape)
         low, high = np.array([channel.range for channel in self._series.channels]).T
         values = low + shares * (high - low)
-        last = time.time() // _PERIOD * _PERIOD
-        times = [round(last - age * _PERIOD) for age in reversed(range(self._rows))]
+        last = time.time() // _PERIOD_SECONDS * _PERIOD_SECONDS
+        times = [round(last - age * _PERIOD_SECONDS) for age in reversed(range(self._rows))]
         for number, start in enumerate(range(0, self._rows, _ROWS_PER_MESSAGE)):
             part = slice(start, start + _ROWS_PER_MESSAGE)
             encode = _as_lines if number % 2 else _as_json
@@ -139,14 +139,14 @@ class SensorDryRun:
 
 def _as_json(rows: dict[int, list[float]]) -> str:
     metrics = []
-    for at, row in rows.items():
-        metrics.append({"timestamp": at, "fields": {f"c{index}": value for index, value in enumerate(row)}})
+    for timestamp, row in rows.items():
+        metrics.append({"timestamp": timestamp, "fields": {f"c{index}": value for index, value in enumerate(row)}})
     return json.dumps({"metrics": metrics})
 
 
 def _as_lines(rows: dict[int, list[float]]) -> str:
     lines = []
-    for at, row in rows.items():
+    for timestamp, row in rows.items():
         fields = ",".join(f"c{index}={value}" for index, value in enumerate(row))
-        lines.append(f"machine {fields} {at}")
+        lines.append(f"machine {fields} {timestamp}")
     return "\n".join(lines)

@@ -11,9 +11,9 @@ from fleetfed.shared.errors import FleetFedError
 
 _T = TypeVar("_T")
 
-_STEP_SECONDS: Final = 120.0
-"""The time limit of one step. Only a fault that raises no error takes that long to show."""
-_POLL: Final = 0.01
+_STEP_TIMEOUT_SECONDS: Final = 120.0
+"""Only a fault that raises no error takes this long to show."""
+_POLL_SECONDS: Final = 0.01
 _DEVICE_LOG: Final = logging.getLogger("fleetfed.device")
 
 
@@ -29,7 +29,7 @@ def describe_error(error: BaseException) -> str:
 
 
 class Watch(logging.Handler):
-    """A context that collects failures. A device survives most of them, and then tells only its log."""
+    """A context that collects failures. A device survives most of them, and only logs them."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -59,7 +59,7 @@ class Watch(logging.Handler):
         """Record a failure. Any thread may call this."""
         self._failures.append(problem)
 
-    def wait(self, find: Callable[[], _T | None], action: str, seconds: float = _STEP_SECONDS) -> _T:
+    def wait(self, find: Callable[[], _T | None], action: str, seconds: float = _STEP_TIMEOUT_SECONDS) -> _T:
         """Return the first true result of ``find``. ``action`` completes the sentence "the device did not".
 
         Raises:
@@ -67,11 +67,11 @@ class Watch(logging.Handler):
         """
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
-            found = find()
+            result = find()
             self._raise_first()
-            if found:
-                return found
-            time.sleep(_POLL)
+            if result:
+                return result
+            time.sleep(_POLL_SECONDS)
         raise JobFailedError(f"the device did not {action} within {seconds:g} s")
 
     def _raise_first(self) -> None:

@@ -6,7 +6,7 @@ import argparse
 from typing import Final
 
 from fleetfed.device.enrollment.enroll import accept_answer, renew, renewal_request
-from fleetfed.device.enrollment.renewal import due
+from fleetfed.device.enrollment.renewal import renewal_time
 from fleetfed.shared.clock import to_datetime, unix_ms
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.config import parse_proxy
@@ -15,7 +15,7 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 
-_ADVICE: Final = {
+_REMEDY_BY_REASON: Final = {
     RejectReason.SPENT_TOKEN: ". Ask the operator for a new invitation",
     RejectReason.BAD_TOKEN: ". Ask the operator for a new invitation",
     RejectReason.EXPIRED: ". Ask the operator for a new invitation",
@@ -29,8 +29,8 @@ def renew_device(options: argparse.Namespace) -> int:
         return _accept_file(options)
     certificate = Identity.load(options.identity, role=Role.DEVICE).certificate
     now = unix_ms()
-    if not options.force and options.request is None and now < due(certificate):
-        hours = (due(certificate) - now) // 3_600_000
+    if not options.force and options.request is None and now < renewal_time(certificate):
+        hours = (renewal_time(certificate) - now) // 3_600_000
         print(f"{certificate.id}: renewal is due in {hours // 24} days {hours % 24} hours")
         return 0
     if options.request is not None:
@@ -49,7 +49,7 @@ def _proxy(options: argparse.Namespace) -> ProxyConfig:
 
 def explain_rejection(error: RemoteProtocolError) -> ConfigError:
     """Return the service's rejection with its remedy."""
-    return ConfigError(f"the enrollment service rejected the request: {error}{_ADVICE.get(error.reason, '')}")
+    return ConfigError(f"the enrollment service rejected the request: {error}{_REMEDY_BY_REASON.get(error.reason, '')}")
 
 
 def _write_request(options: argparse.Namespace, request: bytes) -> int:

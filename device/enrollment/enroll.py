@@ -32,28 +32,28 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.keystore import tpm
 from fleetfed.shared.mqtt.assignment import assign_broker
 from fleetfed.shared.mqtt.network import ProxyConfig
-from fleetfed.shared.mqtt.tls import NO_CHECK_TIME, allow_unset_clock
-from fleetfed.shared.node.hub_client import TIMEOUT, HubClient, hub_address
+from fleetfed.shared.mqtt.tls import NO_CHECK_TIME_FLAG, allow_unset_clock
+from fleetfed.shared.node.hub_client import TIMEOUT_SECONDS, HubClient, hub_address
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import admission, certificates, x509
 from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.trust.device_names import safe_name
-from fleetfed.shared.trust.enrollment import ANSWER, REQUEST
+from fleetfed.shared.trust.enrollment import ANSWER_SEAL, REQUEST_SEAL
 from fleetfed.shared.trust.identity import FLEET_FILE, KEY_FILE, TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.invitation import Invitation, pin, trust_pin
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.enrollment import (
-    TOKEN_SIZE,
+    TOKEN_BYTES,
     EnrollAnswer,
     EnrollRequest,
     Purpose,
 )
 from fleetfed.shared.wire.envelope import digest
 
-PENDING: Final = "request.bin"
-_LAST_DATE: Final = 1 << 47
-"""A day in the year 6429, in unix milliseconds. With much later dates, the device's clock would overflow."""
-PATHS: Final = {Purpose.ENROLL: "/v1/enroll", Purpose.RENEW: "/v1/renew"}
+PENDING_REQUEST_FILE: Final = "request.bin"
+_MAX_EXPIRY_MS: Final = 1 << 47
+"""A day in the year 6429. With much later dates, the device's clock would overflow."""
+URL_PATH_BY_PURPOSE: Final = {Purpose.ENROLL: "/v1/enroll", Purpose.RENEW: "/v1/renew"}
 
 
 # --- Requests --------------------------------------------------------------------------------------------------------
@@ -79,20 +79,24 @@ def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now:
     invitation = admission.invitation_key(_open_token(token))
     hardware = config.hardware or hardware_name(directory.parent)
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    kept = _pending(directory)
-    if kept is None or kept.invitation != invitation.public:
+    pending = _read_pending(directory)
+    if pending is None or pending.invitation != invitation.public:
         # The hub may have kept an earlier request. It would then hold two admissions of one key, for two sites.
-        for name in (PENDING, KEY_FILE, f"{TLS_DIRECTORY}/key.pem"):
+        for name in (PENDING_REQUEST_FILE, KEY_FILE, f"{TLS_DIRECTORY}/key.pem"):
             (directory / name).unlink(missing_ok=True)
-    if seal or tpm.TOKEN_MARK in token:
-        key, _ = _keys(directory)
+    if seal or tpm.TOKEN_SEPARATOR in token:
+        key, _ = _load_or_create_keys(directory)
         key.sealed().save(directory / KEY_FILE)
-    withholds_now = kept is not None and kept.name and not config.name
-    if kept is not None and (kept.invitation, kept.hardware) == (invitation.public, hardware) and not withholds_now:
+    withholds_now = pending is not None and pending.name and not config.name
+    if (
+        pending is not None
+        and (pending.invitation, pending.hardware) == (invitation.public, hardware)
+        and not withholds_now
+    ):
         # The answer to this request was lost; the same bytes get the same answer.
-        return (directory / PENDING).read_bytes()
-    key, tls_seed = _keys(directory)
-    request = REQUEST.close(
+        return (directory / PENDING_REQUEST_FILE).read_bytes()
+    key, tls_seed = _load_or_create_keys(directory)
+    request = REQUEST_SEAL.close(
         EnrollRequest(
             purpose=Purpose.ENROLL,
             hardware=hardware,
@@ -106,7 +110,7 @@ def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now:
         key,
     )
     config.save(directory)
-    write_atomic(directory / PENDING, request, mode=0o600)
+    write_atomic(directory / PENDING_REQUEST_FILE, request, mode=0o600)
     return request
 
 
@@ -125,8 +129,8 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
         )
     config = EnrollmentConfig.load(directory)
     hardware = config.hardware or hardware_name(directory.parent)
-    _, tls_seed = _keys(directory)
-    request = REQUEST.close(
+    _, tls_seed = _load_or_create_keys(directory)
+    request = REQUEST_SEAL.close(
         EnrollRequest(
             purpose=Purpose.RENEW,
             fleet=certificate.fleet,
@@ -139,35 +143,35 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
         ),
         identity.key,
     )
-    write_atomic(directory / PENDING, request, mode=0o600)
+    write_atomic(directory / PENDING_REQUEST_FILE, request, mode=0o600)
     return request
 
 
 def _open_token(token: str) -> bytes:
     """Return the secret of a token, which may be encrypted for this TPM."""
     try:
-        secret = base64.urlsafe_b64decode(token.removeprefix(tpm.TOKEN_MARK) + "==")
+        secret = base64.urlsafe_b64decode(token.removeprefix(tpm.TOKEN_SEPARATOR) + "==")
     except ValueError:
         secret = b""
-    if secret and token.startswith(tpm.TOKEN_MARK):
+    if secret and token.startswith(tpm.TOKEN_SEPARATOR):
         secret = tpm.unwrap(secret)
-    if len(secret) != TOKEN_SIZE:
+    if len(secret) != TOKEN_BYTES:
         raise ConfigError("the invitation has no valid token. Ask the operator for a new one")
     return secret
 
 
-def _pending(directory: Path) -> EnrollRequest | None:
+def _read_pending(directory: Path) -> EnrollRequest | None:
     try:
-        data = (directory / PENDING).read_bytes()
+        data = (directory / PENDING_REQUEST_FILE).read_bytes()
     except FileNotFoundError:
         return None
     try:
-        return REQUEST.open(data).body
+        return REQUEST_SEAL.open(data).body
     except RemoteProtocolError:
         return None
 
 
-def _keys(directory: Path) -> tuple[SigningKey, bytes]:
+def _load_or_create_keys(directory: Path) -> tuple[SigningKey, bytes]:
     """Return the signing key and the seed of the TLS key; make them if they are missing."""
     path = directory / KEY_FILE
     tls_path = directory / TLS_DIRECTORY / "key.pem"
@@ -186,7 +190,13 @@ def _keys(directory: Path) -> tuple[SigningKey, bytes]:
 
 
 def send(
-    url: str, purpose: Purpose, request: bytes, *, ca: Path, via: ProxyConfig | None = None, timeout: float = TIMEOUT
+    url: str,
+    purpose: Purpose,
+    request: bytes,
+    *,
+    ca: Path,
+    via: ProxyConfig | None = None,
+    timeout: float = TIMEOUT_SECONDS,
 ) -> bytes:
     """Send a request to the enrollment service and return its answer.
 
@@ -212,8 +222,8 @@ def send(
         allow_unset_clock(context, ca.with_name("cert.pem"))
     else:
         # A board's clock may be unset at its first boot. The service checks the invitation's date.
-        context.verify_flags |= NO_CHECK_TIME
-    return HubClient(url, context, via, timeout).request(PATHS[purpose], request)
+        context.verify_flags |= NO_CHECK_TIME_FLAG
+    return HubClient(url, context, via, timeout).request(URL_PATH_BY_PURPOSE[purpose], request)
 
 
 # --- Answers ---------------------------------------------------------------------------------------------------------
@@ -232,14 +242,14 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
         RemoteProtocolError: the answer is to another request, or is not valid.
     """
     try:
-        request = (directory / PENDING).read_bytes()
+        request = (directory / PENDING_REQUEST_FILE).read_bytes()
     except OSError as error:
         raise ConfigError(f"{directory} has no pending request. Run `fleetfed join` first") from error
-    sealed = ANSWER.open(data)
+    sealed = ANSWER_SEAL.open(data)
     answer = sealed.body
     if answer.request != digest(request):
         raise RemoteProtocolError(RejectReason.WRONG_SENDER, "the response does not match the pending request")
-    key, _ = _keys(directory)
+    key, _ = _load_or_create_keys(directory)
     certificate = _checked_certificate(answer, sealed.key, key.public)
     pins = pin(answer.tls_authorities), trust_pin(answer.authority, answer.root, answer.bundle, answer.revocations)
     if invitation is not None and pins != (invitation.ca, invitation.root):
@@ -272,7 +282,7 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
     if not tls_file.is_file() or tls_file.read_bytes() != answer.tls_certificate:
         write_atomic(tls_file, answer.tls_certificate)
     if before is not None and before.encoded_certificate == answer.certificate:
-        (directory / PENDING).unlink()
+        (directory / PENDING_REQUEST_FILE).unlink()
         return before
     identity = Identity(
         key=key,
@@ -288,7 +298,7 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
     if before is not None and before.issuer_key != identity.issuer_key:
         before.save(directory, next_issuer=identity.issuer_key)
     identity.save(directory)
-    (directory / PENDING).unlink()
+    (directory / PENDING_REQUEST_FILE).unlink()
     return identity
 
 
@@ -302,7 +312,7 @@ def _checked_certificate(answer: EnrollAnswer, signer: bytes, own_key: bytes) ->
         raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the certificate does not match the request")
     if not admission.is_admitted(admission.claimed_by(certificate), certificate.fleet, answer.authority):
         raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the authority did not admit this certificate")
-    if not certificate.not_before < certificate.not_after < _LAST_DATE:
+    if not certificate.not_before < certificate.not_after < _MAX_EXPIRY_MS:
         raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the certificate has impossible dates")
     return certificate
 

@@ -18,13 +18,13 @@ def hardware_name(directory: Path, *, root: Path = Path("/")) -> str:
         directory: The device's directory, which tells several devices on one board apart.
         root: The root of the file system.
     """
-    interfaces = sorted(each.parent for each in root.glob("sys/class/net/*/device"))
-    addresses = (each / "address" for each in interfaces if _read(each / "addr_assign_type") == "0")
+    interfaces = sorted(device_link.parent for device_link in root.glob("sys/class/net/*/device"))
+    addresses = (interface / "address" for interface in interfaces if _read(interface / "addr_assign_type") == "0")
     candidates = map(_read, (root / "sys/firmware/devicetree/base/serial-number", *addresses))
-    board = next((each for each in candidates if each.strip("0:")), "")
+    board = next((candidate for candidate in candidates if candidate.strip("0:")), "")
     name = board or f"{_read(root / 'etc/machine-id')} {socket.gethostname()}"
-    hashed = hashlib.blake2b(name.encode() + bytes(directory.resolve()), digest_size=16, person=b"ff-machine")
-    return ("" if board else IMAGE_PREFIX) + hashed.hexdigest()
+    hasher = hashlib.blake2b(name.encode() + bytes(directory.resolve()), digest_size=16, person=b"ff-machine")
+    return ("" if board else IMAGE_PREFIX) + hasher.hexdigest()
 
 
 def _read(path: Path) -> str:

@@ -1,4 +1,4 @@
-"""Enroll a device with an invitation. The identity is made beside its final place, and moves there when complete."""
+"""Enroll a device with an invitation. The identity is built in a sibling directory, and moved when complete."""
 
 from __future__ import annotations
 

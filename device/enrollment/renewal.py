@@ -3,7 +3,7 @@
 Rounds do not wait for it. After a failure the thread logs a warning and tries again, with growing pauses of up to six
 hours; half of the certificate's lifetime is left for that.
 
-A device that has reason to doubt its certificate asks earlier. The service then decides by its own clock.
+A device whose certificate may be invalid asks earlier. The service then decides by its own clock.
 Every device also asks once a day, because the gateway that would report a move may be gone.
 """
 
@@ -30,14 +30,14 @@ from fleetfed.shared.trust.identity import Identity
 _log = logging.getLogger(__name__)
 
 
-_FIRST: Final = 60.0
-_RAREST: Final = 6 * 3600.0
-_LOOK: Final = 3600.0
-"""Seconds between two checks of the clock, which may be corrected in the meantime."""
-_CHECK_IN: Final = 86_400.0
-_SPREAD: Final = 0.1
-"""Part of a certificate's lifetime over which the renewals of devices that were enrolled together are spread."""
-_FINAL: Final = frozenset({RejectReason.REVOKED, RejectReason.NOT_ENROLLED, RejectReason.CLONED_KEY})
+_FIRST_RETRY_SECONDS: Final = 60.0
+_MAX_RETRY_SECONDS: Final = 6 * 3600.0
+_CLOCK_CHECK_INTERVAL_SECONDS: Final = 3600.0
+"""The clock is checked repeatedly, because it may be corrected in the meantime."""
+_CHECK_IN_INTERVAL_SECONDS: Final = 86_400.0
+_JITTER_LIFETIME_FRACTION: Final = 0.1
+"""The renewals of devices that enrolled together are spread over this fraction of the certificate's lifetime."""
+_PERMANENT_REJECTIONS: Final = frozenset({RejectReason.REVOKED, RejectReason.NOT_ENROLLED, RejectReason.CLONED_KEY})
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,11 +47,11 @@ class CertificateRenewed:
     identity: Identity
 
 
-def due(certificate: Certificate) -> int:
+def renewal_time(certificate: Certificate) -> int:
     """Return when to renew a certificate, in unix milliseconds: at half of its lifetime, plus a delay by device id."""
     lifetime = certificate.not_after - certificate.not_before
     share = int.from_bytes(hashlib.blake2b(certificate.id.encode(), digest_size=4).digest()) / 2**32
-    return certificate.not_before + lifetime // 2 + int(lifetime * _SPREAD * share)
+    return certificate.not_before + lifetime // 2 + int(lifetime * _JITTER_LIFETIME_FRACTION * share)
 
 
 class Renewal:
@@ -81,10 +81,10 @@ class Renewal:
         self._rng = rng or random.Random()  # noqa: S311 - it spreads load, nothing secret
         self._via = via
         self._ask = ask
-        self._check_in = _CHECK_IN * self._rng.uniform(0.5, 1.0)
+        self._check_in = _CHECK_IN_INTERVAL_SECONDS * self._rng.uniform(0.5, 1.0)
         self._failures = 0
         self._stopped = threading.Event()
-        self._doubted = threading.Event()
+        self._check_requested = threading.Event()
 
     def start(self) -> None:
         """Start the thread."""
@@ -94,18 +94,18 @@ class Renewal:
     def stop(self) -> None:
         """End the thread after a request in progress; if its answer is lost, the next start sends the request again."""
         self._stopped.set()
-        self._doubted.set()
+        self._check_requested.set()
 
-    def doubt(self) -> None:
+    def request_check(self) -> None:
         """Ask the service even if no renewal is due by this device's clock."""
-        self._doubted.set()
+        self._check_requested.set()
 
     def _run(self) -> None:
         while not self._stopped.is_set():
-            is_early = self._doubted.is_set()
+            is_early = self._check_requested.is_set()
             wait = self.step()
-            # A doubt does not shorten the pause after a request, so that a flapping link cannot flood the service.
-            (self._stopped if is_early or self._failures else self._doubted).wait(wait)
+            # A requested check does not shorten the pause after a request, so a flapping link cannot flood the service.
+            (self._stopped if is_early or self._failures else self._check_requested).wait(wait)
 
     def step(self) -> float:
         """Renew the certificate if it is due; return the seconds until the next step."""
@@ -119,31 +119,33 @@ class Renewal:
             now = self._clock()
             # The file's time is that of the last answer, and survives a power cut.
             is_recent = abs(time.time() - (self._directory / CONFIG_FILE).stat().st_mtime) < self._check_in
-            if now < due(certificate) and is_recent and not self._doubted.is_set():
-                return min(_LOOK, max(1.0, (due(certificate) - now) / 1000))
+            if now < renewal_time(certificate) and is_recent and not self._check_requested.is_set():
+                return min(_CLOCK_CHECK_INTERVAL_SECONDS, max(1.0, (renewal_time(certificate) - now) / 1000))
             identity = enroll.renew(self._directory, now=now, via=self._via, ask=self._ask)
             (self._directory / CONFIG_FILE).touch()
         except RemoteProtocolError as error:
-            what = (
-                "Run `fleetfed join --replace` with a new invitation" if error.reason in _FINAL else "Ask the operator"
+            remedy = (
+                "Run `fleetfed join --replace` with a new invitation"
+                if error.reason in _PERMANENT_REJECTIONS
+                else "Ask the operator"
             )
-            return self._failed(f"the service rejected the request: {error}. {what}")
+            return self._record_failure(f"the service rejected the request: {error}. {remedy}")
         except (NotReachedError, ConfigError, OSError) as error:
-            return self._failed(str(error))
-        self._doubted.clear()
+            return self._record_failure(str(error))
+        self._check_requested.clear()
         if identity.encoded_certificate == before.encoded_certificate:
-            if now < due(certificate):
+            if now < renewal_time(certificate):
                 self._failures = 0
-                return _FIRST
-            return self._failed("the service returned the old certificate. Check this machine's clock")
+                return _FIRST_RETRY_SECONDS
+            return self._record_failure("the service returned the old certificate. Check this machine's clock")
         self._failures = 0
         _log.info("certificate renewed until %s", format_time(identity.certificate.not_after))
         self._on_renewed(CertificateRenewed(identity))
-        return _LOOK
+        return _CLOCK_CHECK_INTERVAL_SECONDS
 
-    def _failed(self, why: str) -> float:
-        bound = min(_RAREST, _FIRST * 2 ** min(self._failures, 16))
+    def _record_failure(self, reason: str) -> float:
+        bound = min(_MAX_RETRY_SECONDS, _FIRST_RETRY_SECONDS * 2 ** min(self._failures, 16))
         self._failures += 1
         wait = self._rng.uniform(bound / 2, bound)
-        _log.warning("the certificate was not renewed; retrying in %.0f min: %s", wait / 60, why)
+        _log.warning("the certificate was not renewed; retrying in %.0f min: %s", wait / 60, reason)
         return wait

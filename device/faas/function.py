@@ -17,7 +17,7 @@ from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.purposes.evaluate import evaluate_model
 from fleetfed.device.training.faas_messages import (
     CONTENT_TYPE,
-    MAX_TEXT,
+    MAX_TEXT_CHARS,
     SECRET_HEADER,
     Action,
     Call,
@@ -37,8 +37,8 @@ from fleetfed.shared.wire.topics import check_id
 
 _log = logging.getLogger(__name__)
 
-_MAX_CALL: Final = limits.MAX_BLOB + limits.MIB
-_TEXT: Final = "text/plain"
+_MAX_CALL_BYTES: Final = limits.MAX_BLOB_BYTES + limits.MIB
+_TEXT_CONTENT_TYPE: Final = "text/plain"
 
 
 class TrainingFunction:
@@ -68,7 +68,7 @@ class TrainingFunction:
         status, kind, body = self.answer(event.headers.get(SECRET_HEADER, ""), event.body)
         # The template leaves a body as bytes only if the header has exactly this spelling.
         headers = {"Content-type": kind}
-        return {"statusCode": status, "headers": headers, "body": body.decode() if kind == _TEXT else body}
+        return {"statusCode": status, "headers": headers, "body": body.decode() if kind == _TEXT_CONTENT_TYPE else body}
 
     def openwhisk(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Answer the arguments of a raw web action of OpenWhisk, which has binary bodies in base64."""
@@ -77,7 +77,7 @@ class TrainingFunction:
         except ValueError:
             call = b""
         status, kind, body = self.answer(arguments.get("__ow_headers", {}).get(SECRET_HEADER, ""), call)
-        text = (body if kind == _TEXT else base64.b64encode(body)).decode()
+        text = (body if kind == _TEXT_CONTENT_TYPE else base64.b64encode(body)).decode()
         return {"statusCode": status, "headers": {"Content-Type": kind}, "body": text}
 
     def answer(self, secret: str, body: bytes) -> tuple[int, str, bytes]:
@@ -89,16 +89,16 @@ class TrainingFunction:
         """
         began = time.monotonic()
         if not hmac.compare_digest(secret.encode(errors="replace"), self._secret):
-            return int(HTTPStatus.UNAUTHORIZED), _TEXT, b"the secret is missing or wrong"
+            return int(HTTPStatus.UNAUTHORIZED), _TEXT_CONTENT_TYPE, b"the secret is missing or wrong"
         try:
-            call = codec.decode(Call, body, limit=_MAX_CALL)
+            call = codec.decode(Call, body, limit=_MAX_CALL_BYTES)
             card = ModelCard.decode(call.card)
             # The id becomes a part of a path.
             check_id(call.device)
         except (RemoteProtocolError, LocalProtocolError) as error:
             return (
                 int(HTTPStatus.BAD_REQUEST),
-                _TEXT,
+                _TEXT_CONTENT_TYPE,
                 f"the request is not a valid call from a device: {error}".encode(),
             )
         try:
@@ -110,11 +110,12 @@ class TrainingFunction:
             _log.warning("%s: %s", call.device, error)
             problem = error.problem if isinstance(error, DataError) else DataProblem.UNREADABLE
             reply = Reply(figures=Figures(), problem=problem, text=str(error))
-        return int(HTTPStatus.OK), CONTENT_TYPE, codec.encode(replace(reply, text=reply.text[:MAX_TEXT]))
+        return int(HTTPStatus.OK), CONTENT_TYPE, codec.encode(replace(reply, text=reply.text[:MAX_TEXT_CHARS]))
 
     def _reply(self, call: Call, card: ModelCard, directory: Path, *, until: float) -> Reply:
         path, labels = (
-            each and Path(str(each).replace("{device}", call.device)) for each in (self._data.path, self._data.labels)
+            template and Path(str(template).replace("{device}", call.device))
+            for template in (self._data.path, self._data.labels)
         )
         config = DeviceConfig(
             identity=directory / call.device,
@@ -140,16 +141,18 @@ class TrainingFunction:
             time_is_up=lambda needed: time.monotonic() + needed >= until,
         )
         if call.action is Action.EVALUATE:
-            found = evaluate_model(trainer, task)
-            examples = int(found.examples)
-            score = float(found.score)
-            loss = float(found.loss)
+            evaluated = evaluate_model(trainer, task)
+            examples = int(evaluated.examples)
+            score = float(evaluated.score)
+            loss = float(evaluated.loss)
             return Reply(figures=Figures(holdout_examples=examples, holdout_score=score, holdout_loss=loss))
         trained = trainer.train(task)
-        numbers: dict[str, Any] = {each.name: _plain(getattr(trained, each.name)) for each in fields(Figures)}
+        numbers: dict[str, Any] = {
+            figure.name: _to_python_number(getattr(trained, figure.name)) for figure in fields(Figures)
+        }
         return Reply(figures=Figures(**numbers), delta=trained.delta.astype("<f4").tobytes())
 
 
-def _plain(number: Any) -> Any:
+def _to_python_number(number: Any) -> Any:
     """Convert a NumPy number to a Python one, because msgpack does not accept it."""
     return number.item() if hasattr(number, "item") else number

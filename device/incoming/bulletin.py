@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-from fleetfed.shared.wire.bulletin import TOPIC_OF, TOPICS, Bulletin, Entry, MessageCache, tag_of
+from fleetfed.shared.wire.bulletin import BULLETIN_TOPICS, TOPIC_BY_KIND, Bulletin, Entry, MessageCache, tag_of
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 
-MAX_FETCHED: Final = 3
-"""Topics fetched at a time: what a device's other subscriptions and a download leave of `limits.MAX_SUBSCRIPTIONS`."""
-FETCH_AGAIN: Final = 60_000
-"""Milliseconds after which a bulletin renews a subscription that brought nothing. The broker may have rejected it."""
+MAX_FETCHED_TOPICS: Final = 3
+"""A device's other subscriptions and a download leave this many of `limits.MAX_SUBSCRIPTIONS` free."""
+RESUBSCRIBE_AFTER_MS: Final = 60_000
+"""A bulletin renews a subscription that delivered nothing for this long. The broker may have rejected it."""
 
 
 class Subscriber(Protocol):
@@ -35,7 +35,7 @@ class BulletinReader:
     def __init__(self, session: Subscriber, topics: SiteTopics, cache: MessageCache) -> None:
         self._session = session
         self._topics = topics
-        self._fetchable = [topics.broadcast(what) for what in TOPICS]
+        self._fetchable = [topics.broadcast(broadcast) for broadcast in BULLETIN_TOPICS]
         self.cache = cache
         self._latest = Bulletin()
         self._delivered: dict[str, bytes] = {}
@@ -91,20 +91,20 @@ class BulletinReader:
         return new
 
     def _topic(self, entry: Entry) -> str:
-        return self._topics.broadcast(TOPIC_OF[entry.kind])
+        return self._topics.broadcast(TOPIC_BY_KIND[entry.kind])
 
     def _fetch_missing(self, now: int) -> None:
         unanswered = [topic for topic in self._fetchable if topic in self._unanswered]
         missing = [self._topic(entry) for entry in self._latest.entries if not self.cache.has(entry)]
-        wanted = list(dict.fromkeys(unanswered + missing))[:MAX_FETCHED]
-        done = [topic for topic in self._subscribed if topic not in wanted]
-        if done:
-            self._session.unsubscribe(*done)
+        needed_topics = list(dict.fromkeys(unanswered + missing))[:MAX_FETCHED_TOPICS]
+        finished_topics = [topic for topic in self._subscribed if topic not in needed_topics]
+        if finished_topics:
+            self._session.unsubscribe(*finished_topics)
         subscribed = {}
         new = []
-        for topic in wanted:
+        for topic in needed_topics:
             since = self._subscribed.get(topic)
-            if since is not None and 0 <= now - since < FETCH_AGAIN:
+            if since is not None and 0 <= now - since < RESUBSCRIBE_AFTER_MS:
                 subscribed[topic] = since
             else:
                 subscribed[topic] = now

@@ -24,16 +24,16 @@ from fleetfed.shared.node.unknown_fields import UnknownFields
 from fleetfed.shared.trust.certificates import Certificate, Role, claimed_end
 from fleetfed.shared.trust.policy import Policy, PrivacyFloor, check_own_policy, policy_gaps, stricter_floor
 from fleetfed.shared.trust.verifier import Verifier
-from fleetfed.shared.trust.waiting import RETRYABLE, PendingBroadcasts
+from fleetfed.shared.trust.waiting import RETRYABLE_REASONS, PendingBroadcasts
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.delta import decode_reply
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, parse_header
 from fleetfed.shared.wire.masking import Cosign
-from fleetfed.shared.wire.messages import NO_MESSAGE, Manifest, MemberState, Plan, Presence, Receipt, RoundEnd
+from fleetfed.shared.wire.messages import NO_MESSAGE_ID, Manifest, MemberState, Plan, Presence, Receipt, RoundEnd
 from fleetfed.shared.wire.presence import read_presence
 from fleetfed.shared.wire.results import Results
 from fleetfed.shared.wire.revocations import parse_revoked_header
-from fleetfed.shared.wire.selection import inviting, site_limit, split_fraction
+from fleetfed.shared.wire.selection import site_limit, split_fraction, with_site_fraction
 from fleetfed.shared.wire.topics import BlobTopic, Broadcast, BroadcastTopic, MemberTopic, Topic, Verb, parse
 
 Message = Event | ManifestArrived | ChunkArrived
@@ -41,7 +41,7 @@ Message = Event | ManifestArrived | ChunkArrived
 
 @dataclass(frozen=True, slots=True)
 class _RevocationNotice:
-    """A gateway's word that list ``version`` revokes ``serial``; ``gateway`` is its own serial number."""
+    """A gateway's notice that list ``version`` revokes ``serial``. ``gateway`` is the gateway's serial number."""
 
     serial: int
     version: int
@@ -106,22 +106,22 @@ class DeviceReceiver:
         Raises:
             RemoteProtocolError: the message is rejected.
         """
-        where = parse(topic)
-        if where.fleet != self.certificate.fleet:
-            raise RemoteProtocolError(RejectReason.WRONG_FLEET, f"the topic belongs to fleet {where.fleet}")
-        if where.site != self.certificate.site:
-            raise RemoteProtocolError(RejectReason.WRONG_SITE, f"the topic belongs to site {where.site}")
+        parsed_topic = parse(topic)
+        if parsed_topic.fleet != self.certificate.fleet:
+            raise RemoteProtocolError(RejectReason.WRONG_FLEET, f"the topic belongs to fleet {parsed_topic.fleet}")
+        if parsed_topic.site != self.certificate.site:
+            raise RemoteProtocolError(RejectReason.WRONG_SITE, f"the topic belongs to site {parsed_topic.site}")
         # An empty payload clears a retained message.
-        if not payload and not isinstance(where, BlobTopic):
+        if not payload and not isinstance(parsed_topic, BlobTopic):
             return None
-        if len(payload) > limits.MAX_PACKET:
+        if len(payload) > limits.MAX_PACKET_BYTES:
             raise RemoteProtocolError(
                 RejectReason.TOO_LARGE, f"the packet on {topic} is too large ({len(payload)} bytes)"
             )
-        if isinstance(where, BroadcastTopic) and where.what is not Broadcast.TRUST:
+        if isinstance(parsed_topic, BroadcastTopic) and parsed_topic.what is not Broadcast.TRUST:
             try:
-                with self._waiting.defer_if_premature(topic, payload), self.unknown.reading(where.what):
-                    event = self._verify(where, payload, now, retained=retained)
+                with self._waiting.defer_if_premature(topic, payload), self.unknown.reading(parsed_topic.what):
+                    event = self._verify(parsed_topic, payload, now, retained=retained)
             except RemoteProtocolError as error:
                 if retained and error.reason is RejectReason.EXPIRED:
                     # This is normal: brokers retain the plan of a round that is over.
@@ -135,12 +135,12 @@ class DeviceReceiver:
                 if verdict.undecided or verdict.reason is RejectReason.STALE_TRUST:
                     self._waiting.rejected(topic, payload, verdict.reason)
             return event
-        if isinstance(where, MemberTopic):
-            awaited = (Receipt(message_id=each.message_id, header=each.header) for each in answers)
+        if isinstance(parsed_topic, MemberTopic):
+            awaited = (Receipt(message_id=answer.message_id, header=answer.header) for answer in answers)
             if (reply := decode_reply(payload, self._node_header, awaited)) is None:
                 return None
             payload = reply
-        return self._verify(where, payload, now, retained=retained)
+        return self._verify(parsed_topic, payload, now, retained=retained)
 
     @property
     def node_serial(self) -> int:
@@ -183,9 +183,9 @@ class DeviceReceiver:
             RemoteProtocolError: it is corrupt.
         """
         issued = parse_header(payload).fields.issued_at
-        receipt, _, by = self._verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=issued)
+        receipt, _, signer = self._verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=issued)
         serial, version = parse_revoked_header(receipt.header)
-        self._notice = _RevocationNotice(serial, version, by.serial)
+        self._notice = _RevocationNotice(serial, version, signer.serial)
 
     def take_ready(self) -> list[tuple[str, bytes]]:
         """Return topic and payload of broadcasts to check again, since trust metadata or revocations arrived."""
@@ -199,9 +199,9 @@ class DeviceReceiver:
         """Expect trust metadata again: the broker sends it on every new connection."""
         self._trust_received = False
 
-    def _verify(self, where: Topic, payload: bytes, now: int, *, retained: bool) -> Message | None:
+    def _verify(self, parsed_topic: Topic, payload: bytes, now: int, *, retained: bool) -> Message | None:
         verifier = self._verifier
-        match where:
+        match parsed_topic:
             case BlobTopic(digest=digest, index=index):
                 return ChunkArrived(digest, index, payload)
             case BroadcastTopic(what=Broadcast.MODEL):
@@ -215,18 +215,18 @@ class DeviceReceiver:
             case MemberTopic(member=self.certificate.id, verb=Verb.RECEIPT) if (
                 parse_header(payload).fields.kind is not MessageKind.RESULTS
             ):
-                receipt, header, by = verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=now)
-                self._check_node(by, header, "a receipt")
-                if receipt.message_id == NO_MESSAGE and receipt.reason is RejectReason.REVOKED:
-                    self._receive_revoked(receipt, by, payload)
+                receipt, header, signer = verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=now)
+                self._check_node(signer, header, "a receipt")
+                if receipt.message_id == NO_MESSAGE_ID and receipt.reason is RejectReason.REVOKED:
+                    self._receive_revoked(receipt, signer, payload)
                     return None
                 return ReceiptArrived(receipt, header.fields.issued_at)
             case (
                 BroadcastTopic(what=Broadcast.RESULTS_SHORT)
                 | MemberTopic(member=self.certificate.id, verb=Verb.RECEIPT)
             ):
-                results, header, by = verifier.open(payload, Results, kind=MessageKind.RESULTS, now=now)
-                self._check_node(by, header, "results")
+                results, header, signer = verifier.open(payload, Results, kind=MessageKind.RESULTS, now=now)
+                self._check_node(signer, header, "results")
                 return ResultsArrived(results)
             case BroadcastTopic(what=Broadcast.NODE):
                 self.node = read_presence(payload)
@@ -243,11 +243,11 @@ class DeviceReceiver:
                     self._on_trust_bundle(payload)
         return None
 
-    def _receive_revoked(self, receipt: Receipt, by: Certificate, payload: bytes) -> None:
+    def _receive_revoked(self, receipt: Receipt, signer: Certificate, payload: bytes) -> None:
         serial, version = parse_revoked_header(receipt.header)
         before = self._valid_notice()
         if serial == self.certificate.serial and (before is None or version > before.version):
-            self._notice = _RevocationNotice(serial, version, by.serial)
+            self._notice = _RevocationNotice(serial, version, signer.serial)
             self._on_revoked(payload)
 
     def _receive_plan(self, payload: bytes, now: int) -> PlanArrived | RoundEnded:
@@ -272,13 +272,13 @@ class DeviceReceiver:
         if fraction is not None:
             # A device may always decline, so the gateway's invitation needs no limit then.
             limit = 1.0 if verdict else site_limit(plan, header.hash, self.certificate.site)
-            plan = inviting(plan, min(fraction, limit))
+            plan = with_site_fraction(plan, min(fraction, limit))
         signed = SignedPlan(plan, header.hash, header.fields.sender)
         return PlanArrived(signed, verdict or self.check_plan(signed, now))
 
     def _receive_cosign(self, payload: bytes, now: int) -> CosignArrived:
-        cosign, header, by = self._verifier.open(payload, Cosign, kind=MessageKind.COSIGN, now=now)
-        self._check_node(by, header, "a cosignature")
+        cosign, header, signer = self._verifier.open(payload, Cosign, kind=MessageKind.COSIGN, now=now)
+        self._check_node(signer, header, "a cosignature")
         # Imported late, so that a device in plain rounds does not hold it in memory.
         from fleetfed.device.modes.secure import check_key
         from fleetfed.shared.secure.box import Recipient
@@ -302,7 +302,7 @@ class DeviceReceiver:
 
     def check_plan(self, signed: SignedPlan, now: int) -> PlanVerdict:
         """Check a verified plan against the fleet's policy and the owner's, and the keys that it names."""
-        own = self.own_policy
+        own_policy = self.own_policy
         floor = self.floor
         try:
             if self.is_revoked:
@@ -310,20 +310,22 @@ class DeviceReceiver:
                 raise RemoteProtocolError(RejectReason.REVOKED, detail)
             self.unknown.require(Broadcast.TRUST, Broadcast.REVOKED_SHORT, Broadcast.MODEL)
             self._verifier.check_plan(signed.plan, now=now)
-            if own is not None:
-                check_own_policy(signed.plan, own)
+            if own_policy is not None:
+                check_own_policy(signed.plan, own_policy)
             signed.mode.privacy.check()
             self._last_plan = signed.plan
             signed.mode.secrecy.check_keys()
             return PlanVerdict(floor=floor)
         except RemoteProtocolError as error:
-            undecided = (error.reason in RETRYABLE or isinstance(error, TooOldError)) and not self._trust_received
+            undecided = (
+                error.reason in RETRYABLE_REASONS or isinstance(error, TooOldError)
+            ) and not self._trust_received
             # Brokers deliver topics in any order, so the list that the timestamp names may follow the plan.
             if error.reason is RejectReason.STALE_TRUST and self._verifier.lacks_list:
                 undecided = True
             return PlanVerdict(reason=error.reason, detail=error.detail, floor=floor, undecided=undecided)
 
-    def _check_node(self, certificate: Certificate, header: SignedHeader, what: str) -> None:
+    def _check_node(self, certificate: Certificate, header: SignedHeader, description: str) -> None:
         """Reject a message that only the gateway of the device's own site may send, or remember its certificate.
 
         Raises:
@@ -331,11 +333,12 @@ class DeviceReceiver:
         """
         if certificate.role is not Role.GATEWAY:
             raise RemoteProtocolError(
-                RejectReason.WRONG_ROLE, f"received {what} from {certificate.id}, which is not a gateway"
+                RejectReason.WRONG_ROLE, f"received {description} from {certificate.id}, which is not a gateway"
             )
         if certificate.site != self.certificate.site:
             raise RemoteProtocolError(
-                RejectReason.WRONG_SITE, f"received {what} from a gateway at a different site ({certificate.site})"
+                RejectReason.WRONG_SITE,
+                f"received {description} from a gateway at a different site ({certificate.site})",
             )
         self._node_serial = certificate.serial
         self._node_header = header

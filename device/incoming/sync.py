@@ -34,9 +34,9 @@ from fleetfed.shared.wire.progress import Progress
 
 _log = logging.getLogger(__name__)
 
-_FIRST_PAUSE: Final = 60_000
-_LONGEST_PAUSE: Final = 3_600_000
-_LARGE_STEP: Final = (
+_FIRST_RETRY_MS: Final = 60_000
+_MAX_RETRY_MS: Final = 3_600_000
+_LARGE_STEP_MESSAGE: Final = (
     "the new version differs from the current one by more than the policy allows, so the current one stays in use. "
     "To accept it, the policy's owners must run `fleetfed keys policy allow-model` on the new model file"
 )
@@ -67,13 +67,13 @@ class ModelSync:
     Args:
         store: holds models, cards and the chunks of a download.
         sender: subscribes to chunks.
-        largest: bytes of the largest model file that this device accepts.
+        max_model_bytes: the size of the largest model file that this device accepts.
         policy: returns the current policy.
         on_rejection: counts a message or an object that cannot be used.
         on_progress: called during a long download, and with None at its end.
 
     Attributes:
-        releases: those of the last valid manifest; empty before the first.
+        releases: the releases in the last valid manifest; empty before the first.
         unknown_in_release: a field in the wanted release's card that this version does not understand, or empty.
     """
 
@@ -82,7 +82,7 @@ class ModelSync:
         store: DeviceStore,
         sender: Sender,
         *,
-        largest: int,
+        max_model_bytes: int,
         policy: Callable[[], Policy],
         on_rejection: Callable[[RejectReason, str], None],
         on_progress: Callable[[Progress | None], None],
@@ -90,7 +90,7 @@ class ModelSync:
         self._on_progress = on_progress
         self._store = store
         self._sender = sender
-        self._largest = largest
+        self._max_model_bytes = max_model_bytes
         self._policy = policy
         self._on_rejection = on_rejection
         self.releases: tuple[Release, ...] = ()
@@ -102,7 +102,7 @@ class ModelSync:
         self._fetched: set[bytes] = set()
         self._download: Download | None = None
         self._online = False
-        self._pause = _FIRST_PAUSE
+        self._retry_pause_ms = _FIRST_RETRY_MS
         self._retry_at: int | None = None
 
     @property
@@ -160,20 +160,20 @@ class ModelSync:
         """Follow a verified manifest, unless its version is held or being fetched. ``patch`` came with the bulletin."""
         manifest = event.manifest
         try:
-            held = self._check(manifest)
+            is_known = self._check(manifest)
             self.releases = manifest.releases
             self._store.keep_active(self.active_release)
-            if held:
+            if is_known:
                 return None
         except RemoteProtocolError as error:
             self._on_rejection(error.reason, f"manifest {manifest.version}: {error.detail}")
-            lasting = error.reason in (RejectReason.TOO_LARGE, RejectReason.MALFORMED)
-            return ModelUnavailable(manifest.version, str(error)[:200]) if lasting else None
+            is_permanent = error.reason in (RejectReason.TOO_LARGE, RejectReason.MALFORMED)
+            return ModelUnavailable(manifest.version, str(error)[:200]) if is_permanent else None
         self._retry_at = None
         self._fetched.clear()
         self._store.raise_floor(manifest.version, event.signer)
         self._manifest = manifest
-        self._pause = _FIRST_PAUSE
+        self._retry_pause_ms = _FIRST_RETRY_MS
         self._choose_chain(manifest)
         self._collect(self._objects(manifest))
         if self._chain and is_chunk(self._chain[-1].blob, 0, patch):
@@ -195,40 +195,41 @@ class ModelSync:
         floor = self._store.floor
         if version < floor:
             raise RemoteProtocolError(RejectReason.REPLAYED, f"the manifest is older than version {floor}")
-        for known in (*self._store.models[:1], self._manifest):
-            if known is not None and known.version == version:
-                if known.sha256 != manifest.sha256:
+        for model_or_manifest in (*self._store.models[:1], self._manifest):
+            if model_or_manifest is not None and model_or_manifest.version == version:
+                if model_or_manifest.sha256 != manifest.sha256:
                     raise RemoteProtocolError(
                         RejectReason.CONFLICT, "this version was already announced with a different file"
                     )
                 return True
-        if max(manifest.size, manifest.full.raw_size) > self._largest:
+        if max(manifest.size, manifest.full.raw_size) > self._max_model_bytes:
             raise RemoteProtocolError(
                 RejectReason.TOO_LARGE,
-                f"the model is {manifest.size} bytes, but run.max_model_mib allows only {self._largest} bytes",
+                f"the model is {manifest.size} bytes, but run.max_model_mib allows only {self._max_model_bytes} bytes",
             )
         if manifest.full.raw_size != manifest.size:
             raise RemoteProtocolError(
                 RejectReason.MALFORMED, "the manifest declares two different sizes for the model file"
             )
-        if manifest.full_sha256 != manifest.sha256 and not _chain(manifest, manifest.full_sha256):
+        if manifest.full_sha256 != manifest.sha256 and not _find_chain(manifest, manifest.full_sha256):
             raise RemoteProtocolError(
                 RejectReason.MALFORMED, "the manifest has no patch chain from the full model file to this version"
             )
         released = (ref for release in manifest.releases for ref in (release.card, release.file))
         for ref in (manifest.card, manifest.full, *(patch.blob for patch in manifest.patches), *released):
             check_ref(ref)
-            if ref.raw_size > self._largest:
+            if ref.raw_size > self._max_model_bytes:
                 raise RemoteProtocolError(
                     RejectReason.TOO_LARGE,
-                    f"the manifest lists a file of {ref.raw_size} bytes, but the limit is {self._largest} bytes",
+                    f"the manifest lists a file of {ref.raw_size} bytes, "
+                    f"but the limit is {self._max_model_bytes} bytes",
                 )
         return False
 
     def _choose_chain(self, manifest: Manifest) -> None:
         """Choose the base and the patches that need the fewest bytes; without a base they begin at the full file."""
-        self._base, self._chain = None, _chain(manifest, manifest.full_sha256)
-        best = manifest.full.size + _size(self._chain)
+        self._base, self._chain = None, _find_chain(manifest, manifest.full_sha256)
+        fewest_bytes = manifest.full.size + _chain_bytes(self._chain)
         for model in self._store.models:
             if model.card != manifest.card.digest:
                 continue
@@ -236,9 +237,9 @@ class ModelSync:
                 self._base = model
                 self._chain = ()
                 return
-            chain = _chain(manifest, model.sha256)
-            if chain and _size(chain) < best:
-                self._base, self._chain, best = model, chain, _size(chain)
+            chain = _find_chain(manifest, model.sha256)
+            if chain and _chain_bytes(chain) < fewest_bytes:
+                self._base, self._chain, fewest_bytes = model, chain, _chain_bytes(chain)
 
     def _objects(self, manifest: Manifest) -> list[BlobRef]:
         """Return the objects that must be on disk before the model can be installed, in order."""
@@ -250,7 +251,7 @@ class ModelSync:
         """Fetch the next object that is missing, or install the model once all objects are here."""
         try:
             for ref in self._objects(manifest):
-                if not self._is_here(ref, now):
+                if not self._ensure_downloaded(ref, now):
                     return None
                 if ref is manifest.card:
                     self._store.install_card(ref, self._policy())
@@ -273,8 +274,8 @@ class ModelSync:
 
     def cancel_release(self, *, unless: Release | None = None) -> None:
         """Stop fetching a release and delete its chunks, unless it has the file and card of the given one."""
-        wanted = self._release
-        if wanted is None or (unless is not None and (unless.file, unless.card) == (wanted.file, wanted.card)):
+        release = self._release
+        if release is None or (unless is not None and (unless.file, unless.card) == (release.file, release.card)):
             return
         self._release = None
         self.unknown_in_release = ""
@@ -287,7 +288,7 @@ class ModelSync:
         try:
             card = [] if self._store.has_card(release.card.digest) else [release.card]
             for ref in (*card, release.file):
-                if not self._is_here(ref, now):
+                if not self._ensure_downloaded(ref, now):
                     return None
                 if ref is release.card:
                     self._store.install_card(ref, self._policy())
@@ -296,8 +297,8 @@ class ModelSync:
             self._on_rejection(error.reason, error.detail)
             self.unknown_in_release = error.unknown if isinstance(error, TooOldError) else ""
             self._fetched.clear()
-            self._retry_at = now + self._pause
-            self._pause = min(2 * self._pause, _LONGEST_PAUSE)
+            self._retry_at = now + self._retry_pause_ms
+            self._retry_pause_ms = min(2 * self._retry_pause_ms, _MAX_RETRY_MS)
             return None
         self._release = None
         self.unknown_in_release = ""
@@ -311,7 +312,7 @@ class ModelSync:
             return self._continue(self._manifest, now)
         return None if self._release is None else self._continue_release(self._release, now)
 
-    def _is_here(self, ref: BlobRef, now: int) -> bool:
+    def _ensure_downloaded(self, ref: BlobRef, now: int) -> bool:
         """Return whether an object is on disk as a whole; fetch its missing chunks if it is not."""
         # A newer manifest often needs the same file. Starting again would request the chunks that are on their way.
         if self._download is not None and self._download.ref == ref:
@@ -333,7 +334,7 @@ class ModelSync:
         Raises:
             RemoteProtocolError: an object cannot be used, or the policy forbids the step.
         """
-        size = _size(self._chain) + (manifest.full.size if self._base is None else 0)
+        size = _chain_bytes(self._chain) + (manifest.full.size if self._base is None else 0)
         model = self._store.install(manifest, base=self._base, patches=self._chain, policy=self._policy())
         _log.info(
             "installed model version %d (%s) from a download of %d bytes", model.version, model.sha256.hex()[:12], size
@@ -347,15 +348,15 @@ class ModelSync:
         self._end_download()
         if error.reason is RejectReason.LARGE_STEP:
             # Every path leads to the same file. The objects are kept for a retry: the owners may change the policy.
-            _log.error("%s", _LARGE_STEP)
+            _log.error("%s", _LARGE_STEP_MESSAGE)
         else:
             self._fetched.clear()
             self._collect()
             if self._base is not None and self._store.has_card(manifest.card.digest):
-                self._base, self._chain = None, _chain(manifest, manifest.full_sha256)
+                self._base, self._chain = None, _find_chain(manifest, manifest.full_sha256)
                 return self._continue(manifest, now)
-        self._retry_at = now + self._pause
-        self._pause = min(2 * self._pause, _LONGEST_PAUSE)
+        self._retry_at = now + self._retry_pause_ms
+        self._retry_pause_ms = min(2 * self._retry_pause_ms, _MAX_RETRY_MS)
         too_old = error.unknown if isinstance(error, TooOldError) else ""
         return ModelUnavailable(manifest.version, f"{error.reason}: {error.detail}"[:200], too_old)
 
@@ -395,12 +396,12 @@ class ModelSync:
         return None
 
 
-def _size(chain: tuple[PatchRef, ...]) -> int:
+def _chain_bytes(chain: tuple[PatchRef, ...]) -> int:
     """Return the bytes to fetch for a chain of patches."""
     return sum(patch.blob.size for patch in chain)
 
 
-def _chain(manifest: Manifest, start: bytes) -> tuple[PatchRef, ...]:
+def _find_chain(manifest: Manifest, start: bytes) -> tuple[PatchRef, ...]:
     """Return the patches from the file with SHA-256 ``start`` to the manifest's file; empty if they do not connect."""
     if start == manifest.sha256:
         return ()

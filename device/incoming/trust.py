@@ -55,12 +55,12 @@ class DeviceTrust:
         steady: Callable[[], int],
     ) -> None:
         self._store = store
-        self._invited_list = identity.revocations
+        self._identity_revocations = identity.revocations
         self._changes: set[TrustChange] = set()
         self.issuer = identity.issuer_key
         self.verifier = identity.verifier()
         self._metadata = TrustStore(store.shared / "trust.bin", identity, self.verifier)
-        self.clock = FleetClock(identity.certificate, own=clock, steady=steady, last=self._metadata.issued)
+        self.clock = FleetClock(identity.certificate, wall_clock=clock, steady=steady, last=self._metadata.issued)
         self.verifier.expiry_lead = lambda: self.clock.expiry_lead
         self.receiver = DeviceReceiver(
             self.verifier,
@@ -76,7 +76,7 @@ class DeviceTrust:
     @property
     def trusts_issuer(self) -> bool:
         """Whether the fleet still trusts the `issuer`. If not, its successor must certify this device."""
-        return not self.issuer or any(each.public_key == self.issuer for each in self.verifier.authorities)
+        return not self.issuer or any(authority.public_key == self.issuer for authority in self.verifier.authorities)
 
     def load_revocations(self) -> None:
         """Apply the revocations that an earlier process stored, or the identity's if they are newer."""
@@ -85,11 +85,11 @@ class DeviceTrust:
                 self.receiver.restore_revoked(receipt)
         except RemoteProtocolError as error:
             _log.warning("ignored the stored revocation receipt (%s). The gateway will send it again", error)
-        kept = self._store.revocations()
-        if kept is not None and not self.verifier.restore_or_wait(kept, now=self.clock(), short=True):
+        stored_list = self._store.revocations()
+        if stored_list is not None and not self.verifier.restore_or_wait(stored_list, now=self.clock(), short=True):
             _log.warning("%s", self.verifier.list_problem or "ignored the revocation list of another authority")
-        if self.verifier.adopt(self._invited_list, short=True):
-            self._store.save_revocations(self._invited_list)
+        if self.verifier.adopt(self._identity_revocations, short=True):
+            self._store.save_revocations(self._identity_revocations)
 
     def take_changes(self) -> set[TrustChange]:
         """Return the changes since the last call. Call this after each message, even a rejected one."""
@@ -114,7 +114,7 @@ class DeviceTrust:
 
     def _on_trust_bundle(self, data: bytes) -> None:
         try:
-            if self._metadata.take(data, now=self.clock()):
+            if self._metadata.apply_bundle(data, now=self.clock()):
                 self._changes.add(TrustChange.STORED)
         finally:
             # A bundle in which only the root is new may also remove a coordinator.

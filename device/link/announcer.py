@@ -14,13 +14,13 @@ from fleetfed.shared.wire.topics import Verb
 
 _log = logging.getLogger(__name__)
 
-_DISK_PROBLEM: Final = "disk_unwritable"
+_DISK_PROBLEM_LABEL: Final = "disk_unwritable"
 """Label in the last presence of a device that stopped because its disk is full or broken."""
-_FORGET_FAILURE_AFTER: Final = 10
-"""Updates after which the presence no longer names the last failure of the training process."""
-_TIMING_NOISE: Final = 1000
-"""Milliseconds by which a training's duration varies on a busy device, which is not worth a presence in every round."""
-_LAST_STATE: Final = {StopAs.SLEEPING: MemberState.SLEEPING, StopAs.DISCONNECTED: MemberState.DISCONNECTED}
+_UPDATES_TO_FORGET_FAILURE: Final = 10
+"""After this many, the presence no longer names the last failure of the training process."""
+_TIMING_NOISE_MS: Final = 1000
+"""A training's duration varies this much on a busy device, which is not worth a presence in every round."""
+_STATE_BY_STOP_AS: Final = {StopAs.SLEEPING: MemberState.SLEEPING, StopAs.DISCONNECTED: MemberState.DISCONNECTED}
 
 
 class Announcer:
@@ -84,13 +84,13 @@ class Announcer:
     def on_update_made(self) -> None:
         """Count an update, and stop announcing the last failure after enough of them."""
         self._updates_since_failure += 1
-        if self._presence.failure and self._updates_since_failure >= _FORGET_FAILURE_AFTER:
+        if self._presence.failure and self._updates_since_failure >= _UPDATES_TO_FORGET_FAILURE:
             self.report_failure("", 0)
 
     def report_speed(self, work_time: int) -> None:
         """Announce the milliseconds that training takes, if they changed by more than a quarter and a second."""
         before = self._presence.work_time
-        if abs(work_time - before) > (max(before / 4, _TIMING_NOISE) if before and work_time else 0):
+        if abs(work_time - before) > (max(before / 4, _TIMING_NOISE_MS) if before and work_time else 0):
             self._presence.work_time = work_time
             self.announce_changes()
 
@@ -107,7 +107,7 @@ class Announcer:
         presence = self._presence
         if progress is None and presence.transfer != transfer:
             return
-        if progress is not None and progress.elapsed:
+        if progress is not None and progress.elapsed_ms:
             _log.info("%s: %s", transfer, progress)
         state = ("", 0) if progress is None else (transfer, progress.percent)
         if state != (presence.transfer, presence.transfer_percent):
@@ -120,9 +120,9 @@ class Announcer:
         # A device that could not take part keeps reporting that. Rounds would wait for it if it were sleeping.
         if self._presence.content().problem:
             return self._presence.ready()
-        return self._presence.say(_LAST_STATE[stop_as])
+        return self._presence.for_state(_STATE_BY_STOP_AS[stop_as])
 
     def goodbye_after_disk_failure(self) -> bytes:
         """Return a last presence that tells operators about the failed disk, and for which no round waits."""
-        self._presence.problem = _DISK_PROBLEM
+        self._presence.problem = _DISK_PROBLEM_LABEL
         return self._presence.ready()

@@ -44,21 +44,26 @@ class Answers:
         """Sign future answers with this identity. Stored answers keep their old certificate."""
         self._signer = identity.signer(sequence=self._sequence, randomness=os.urandom)
 
-    def sign_update(self, order: SignUpdate, *, usage: Usage | None, allowed: Disclosure) -> Answer:
+    def sign_update(self, instruction: SignUpdate, *, usage: Usage | None, allowed: Disclosure) -> Answer:
         """Sign an update and make it durable. The arguments are those of `update.sign`."""
         message = update.sign(
-            order, signer=self._signer, now=self._clock(), hedge=self._store.hedge, usage=usage, allowed=allowed
+            instruction, signer=self._signer, now=self._clock(), hedge=self._store.hedge, usage=usage, allowed=allowed
         )
-        answer = update.pending_answer(message, AnswerKind.UPDATE, order.plan)
+        answer = update.pending_answer(message, AnswerKind.UPDATE, instruction.plan)
         self._store.store_answer(answer, message.header.encode(), message.body)
         return answer
 
-    def sign_decline(self, order: SignDecline, *, allowed: Disclosure) -> Answer:
+    def sign_decline(self, instruction: SignDecline, *, allowed: Disclosure) -> Answer:
         """Sign a decline that reveals no more than ``allowed``, and make it durable."""
         message = update.sign_decline(
-            order.plan, order.reason, order.detail, signer=self._signer, now=self._clock(), allowed=allowed
+            instruction.plan,
+            instruction.reason,
+            instruction.detail,
+            signer=self._signer,
+            now=self._clock(),
+            allowed=allowed,
         )
-        answer = update.pending_answer(message, AnswerKind.DECLINE, order.plan, reason=str(order.reason))
+        answer = update.pending_answer(message, AnswerKind.DECLINE, instruction.plan, reason=str(instruction.reason))
         self._store.store_answer(answer, message.header.encode(), message.body)
         return answer
 

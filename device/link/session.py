@@ -102,7 +102,7 @@ class SessionThread:
         self._thread = make_thread(self._run, name=name)
         self._stop = asyncio.Event()
         self._lock = threading.Lock()
-        self._left = 0
+        self._departed_tasks = 0
 
     @property
     def is_alive(self) -> bool:
@@ -119,8 +119,8 @@ class SessionThread:
     def leave(self) -> None:
         """End one task's use of the thread."""
         with self._lock:
-            self._left += 1
-            if self._left == len(self.connection.tasks) and self.is_alive:
+            self._departed_tasks += 1
+            if self._departed_tasks == len(self.connection.tasks) and self.is_alive:
                 self.loop.call_soon_threadsafe(self._stop.set)
                 self._thread.join()
 
@@ -132,8 +132,8 @@ class SessionThread:
         async with asyncio.TaskGroup() as group:
             running = [group.create_task(session.run()) for session in self.connection.tasks.values()]
             await self._stop.wait()
-            for each in running:
-                each.cancel()
+            for task in running:
+                task.cancel()
 
 
 class DeviceSession:

@@ -9,12 +9,12 @@ from typing import Final
 from fleetfed.device.link.sender import Sender
 from fleetfed.device.link.session import PublishDone
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.chunks import FRAME_SIZE, inquiry, split
-from fleetfed.shared.wire.progress import LONG, Progress
+from fleetfed.shared.wire.chunks import FRAME_BYTES, inquiry, split
+from fleetfed.shared.wire.progress import FIRST_REPORT_DELAY_MS, Progress
 from fleetfed.shared.wire.topics import Verb
 
-_WINDOW: Final = 2
-"""Chunks handed to the session and not confirmed. They cannot be recalled, and other messages wait behind them."""
+_MAX_CHUNKS_IN_FLIGHT: Final = 2
+"""Chunks that the session has cannot be recalled, and other messages wait behind them."""
 
 
 class Uploader:
@@ -26,7 +26,7 @@ class Uploader:
         sender: publishes the chunks.
         clock: milliseconds of a monotonic clock.
         on_progress: called during an upload that is or may be long, and with None at its end.
-        chunk: bytes of an update in one message.
+        chunk_bytes: bytes of an update in one message.
     """
 
     def __init__(
@@ -35,9 +35,9 @@ class Uploader:
         *,
         clock: Callable[[], int],
         on_progress: Callable[[Progress | None], None],
-        chunk: int = limits.CHUNK_DATA,
+        chunk_bytes: int = limits.CHUNK_DATA_BYTES,
     ) -> None:
-        self._chunk = chunk
+        self._chunk_bytes = chunk_bytes
         self._sender = sender
         self._clock = clock
         self._on_progress = on_progress
@@ -55,9 +55,9 @@ class Uploader:
             return
         self._message_id = message_id
         self._asked = False
-        self._waiting_chunks = deque(split(message_id, message, chunk=self._chunk)[start // self._chunk :])
+        self._waiting_chunks = deque(split(message_id, message, chunk=self._chunk_bytes)[start // self._chunk_bytes :])
         self._progress = Progress(len(message), done=min(start, len(message)), now=self._clock())
-        if self._may_be_slow and len(message) > limits.SHORT_MESSAGE:
+        if self._may_be_slow and len(message) > limits.MAX_SHORT_MESSAGE_BYTES:
             # A later report would wait behind the chunks.
             self._on_progress(self._progress)
         self._fill_window()
@@ -103,12 +103,12 @@ class Uploader:
         if progress.advance(size, self._clock()):
             self._on_progress(progress)
         if not self._unconfirmed:
-            self._may_be_slow = progress.elapsed >= LONG
+            self._may_be_slow = progress.elapsed_ms >= FIRST_REPORT_DELAY_MS
             self._progress = None
             self._on_progress(None)
 
     def _fill_window(self) -> None:
-        while self._waiting_chunks and len(self._unconfirmed) < _WINDOW:
+        while self._waiting_chunks and len(self._unconfirmed) < _MAX_CHUNKS_IN_FLIGHT:
             frame = self._waiting_chunks.popleft()
             if (token := self._sender.send(Verb.UPDATE, frame)) is not None:
-                self._unconfirmed[token] = len(frame) - FRAME_SIZE
+                self._unconfirmed[token] = len(frame) - FRAME_BYTES

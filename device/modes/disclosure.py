@@ -26,7 +26,7 @@ class Disclosure(IntEnum):
     """What a field reveals about a device's examples; each level includes those before it."""
 
     PARTICIPATION = 0
-    """Who the device is, when it is connected, whether it takes part, and a fixed label for why it does not."""
+    """Who the device is, when it is connected, whether it takes part, and if not, a fixed label for the reason."""
     AMOUNT = 1
     """Roughly how many examples it has."""
     CONTENT = 2
@@ -45,7 +45,7 @@ def _classify(participation: str, amount: str = "", content: str = "") -> dict[s
     return {name: level for level, names in lists for name in names.split()}
 
 
-FIELDS: Final[dict[type, dict[str, Disclosure]]] = {
+FIELD_DISCLOSURES: Final[dict[type, dict[str, Disclosure]]] = {
     Presence: _classify(
         "state since software clock_offset problem failure failure_round transfer transfer_percent labels "
         "session connection serial until node_serial on_demand tasks format too_old release",
@@ -71,17 +71,17 @@ def redact(message: _Message, allowed: Disclosure) -> _Message:
     """Return a message in which each field that reveals more than ``allowed`` has its default value."""
     if allowed is Disclosure.CONTENT:
         return message
-    levels = FIELDS[type(message)]
+    levels = FIELD_DISCLOSURES[type(message)]
     hidden: dict[str, Any] = {
-        each.name: each.default
-        for each in fields(message)
-        if levels[each.name] > allowed and not _is_harmless(message, each.name)
+        field.name: field.default
+        for field in fields(message)
+        if levels[field.name] > allowed and not _is_harmless(message, field.name)
     }
     return replace(message, **hidden)
 
 
 def _is_harmless(message: object, name: str) -> bool:
-    """Return whether a field's current value was made without the device's examples."""
+    """Return whether a field's current value is independent of the device's examples."""
     if isinstance(message, Decline):
         return name == "detail" and message.reason not in DATA_REASONS
     if isinstance(message, Presence):

@@ -1,4 +1,4 @@
-"""What a round's mode decides on a device. No code outside this package depends on the mode.
+"""Define what a round's mode decides on a device. No code outside this package depends on the mode.
 
 A plan makes two independent choices: who can read an update (`SecrecyRules`), and whether noise limits what updates
 reveal about the device (`PrivacyRules`). No method has a default, so a mode cannot fall back to plain behavior.
@@ -121,7 +121,7 @@ class PrivacyRules(ABC):
         Args:
             spending: the device's privacy spending.
             plan_hash: header hash of the plan.
-            floor: the policy's bounds, which count where they are stricter than the plan's.
+            floor: the policy's bounds, which apply where they are stricter than the plan's.
             others: the spending in the fleet's other tasks, which counts toward the policy's bounds.
         """
 
@@ -133,7 +133,7 @@ class PrivacyRules(ABC):
     def debit(
         self, spending: PrivacySpending, plan_hash: Digest, floor: PrivacyFloor | None, signer: bytes
     ) -> PrivacySpending | None:
-        """Return the spending after one more participation; None if the plan costs nothing. Call `rejection` before.
+        """Return the spending after one more participation; None if the plan is free. Call `rejection` first.
 
         Args:
             spending, plan_hash, floor: as for `rejection`.

@@ -31,7 +31,7 @@ class SignedPlan:
     mode: DeviceMode = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "mode", mode_of(self.plan))
+        object.__setattr__(self, "mode", select_mode(self.plan))
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,9 @@ class DeviceMode:
     privacy: PrivacyRules
 
     def needs_cohort(self, *, has_floor: bool) -> bool:
-        """Return whether only the cohort is sure to hide an update from the coordinator, so that none may be zeros.
+        """Return whether only the cohort reliably hides an update from the coordinator.
+
+        Then no update may be all zeros.
 
         Args:
             has_floor: whether the policy has a privacy floor. Without one, a plan's noise may be negligible.
@@ -58,7 +60,7 @@ class DeviceMode:
         return self.privacy.has_noise and (has_floor or not self.secrecy.is_masked)
 
 
-def mode_of(plan: Plan) -> DeviceMode:
+def select_mode(plan: Plan) -> DeviceMode:
     """Return the mode of a plan."""
     secrecy: SecrecyRules = NoSecrecy(plan)
     privacy: PrivacyRules = NoPrivacy(plan)

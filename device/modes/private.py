@@ -1,7 +1,7 @@
-"""Rules of rounds with differential privacy: updates have a bounded norm, noise and no exact metrics, and cost budget.
+"""Rules of DP rounds: updates have a bounded norm, carry noise, omit exact metrics and cost privacy budget.
 
-Differential privacy is guaranteed for a number of participations with a number of rounds between them. Only the device
-can enforce both. Rules (docs/reference/protocol.md, "Privacy ledger"):
+The guarantee holds for a maximum number of participations, with a minimum number of rounds between them. Only the
+device can enforce these limits. Rules (docs/reference/protocol.md, "Privacy ledger"):
 
 1. A participation is debited, and durable, before its update is on disk or sent. After a crash an update may be debited
    and never sent; no update is sent that was not debited.
@@ -40,7 +40,7 @@ from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import DeclineReason, Plan
 from fleetfed.shared.wire.privacy import Privacy
 
-_NOISE_KEY: Final = 32
+_NOISE_KEY_BYTES: Final = 32
 
 
 class DifferentialPrivacy(PrivacyRules):
@@ -65,11 +65,11 @@ class DifferentialPrivacy(PrivacyRules):
 
     def _bounds(self, floor: PrivacyFloor | None) -> tuple[int, int]:
         """Return the maximum participations and minimum separation in rounds that both plan and policy allow."""
-        most = self._privacy.max_participations
-        apart = self._privacy.min_separation
+        max_participations = self._privacy.max_participations
+        min_separation = self._privacy.min_separation
         if floor is None:
-            return most, apart
-        return min(most, floor.max_participations), max(apart, floor.min_separation)
+            return max_participations, min_separation
+        return min(max_participations, floor.max_participations), max(min_separation, floor.min_separation)
 
     def _cost_after(self, spending: PrivacySpending) -> tuple[float, ...]:
         return add_costs(spending.cost, participation_cost(self._privacy, self._plan.train.noised_coordinates))
@@ -81,20 +81,21 @@ class DifferentialPrivacy(PrivacyRules):
         floor: PrivacyFloor | None,
         others: PrivacySpending = NO_SPENDING,
     ) -> tuple[DeclineReason, str] | None:
-        """Reject what would exceed the budget, or comes too soon after the last DP round."""
+        """Reject a plan that would exceed the budget, or that comes too soon after the last DP round."""
         if plan_hash == spending.last_plan:
             return None
-        most, apart = self._bounds(floor)
-        if spending.participations >= most:
+        max_participations, min_separation = self._bounds(floor)
+        if spending.participations >= max_participations:
             return (
                 DeclineReason.PRIVACY_BUDGET,
-                f"the device has used {spending.participations} of {most} participations",
+                f"the device has used {spending.participations} of {max_participations} participations",
             )
-        since = self._plan.round - spending.last_round
-        if spending.rounds and since < apart:
+        rounds_since = self._plan.round - spending.last_round
+        if spending.rounds and rounds_since < min_separation:
             return (
                 DeclineReason.TOO_SOON,
-                f"only {since} rounds have passed since round {spending.last_round}; {apart} are required",
+                f"only {rounds_since} rounds have passed since round {spending.last_round}; "
+                f"{min_separation} are required",
             )
         total = spending.plus(others)
         if floor is not None and total.participations >= floor.max_participations:
@@ -106,7 +107,7 @@ class DifferentialPrivacy(PrivacyRules):
         return DeclineReason.PRIVACY_BUDGET, detail
 
     def allow(self, spending: PrivacySpending, floor: PrivacyFloor | None) -> PrivacySpending:
-        """Return the spending with the most participations that plan and policy allow."""
+        """Return the spending with the maximum number of participations that plan and policy allow."""
         return replace(spending, most=self._bounds(floor)[0])
 
     def debit(
@@ -115,7 +116,7 @@ class DifferentialPrivacy(PrivacyRules):
         """Return the spending after this plan, which is debited once."""
         if plan_hash == spending.last_plan:
             return spending
-        latest = sorted(spending.rounds.items(), key=lambda each: each[1])[1 - MAX_SIGNERS :]
+        latest = sorted(spending.rounds.items(), key=lambda item: item[1])[1 - MAX_SIGNERS :]
         return PrivacySpending(
             participations=spending.participations + 1,
             rounds={**dict(latest), signer.hex(): self._plan.round},
@@ -129,18 +130,18 @@ class DifferentialPrivacy(PrivacyRules):
         ring = scheme.ring
         grid = scheme.grid
         vector = scheme.sketch(trained.delta)
-        beyond = False
+        was_clipped = False
         if (query := self._plan.counts) is not None:
             norm = unrounded_norm(self._privacy.clip, grid.dimension) * grid.clips[0] / grid.limit
-            vector, beyond = append_counts(vector, query, trained.counts, norm=norm)
+            vector, was_clipped = append_counts(vector, query, trained.counts, norm=norm)
         clipped = clip_and_round(vector, grid, clip=self._privacy.clip, rng=rng)
-        beyond |= clipped.beyond
+        was_clipped |= clipped.was_clipped
         # The key comes from the operating system and not from ``rng``: anyone who guessed it could remove the noise.
-        values = add_device_noise(clipped.values, self._privacy, os.urandom(_NOISE_KEY))
+        values = add_device_noise(clipped.values, self._privacy, os.urandom(_NOISE_KEY_BYTES))
         return QuantizedUpdate(
             values=values,
             meta=private_meta(),
             limit=ring.own_limit,
             weight=1,
-            clipped=float(beyond),
+            clipped=float(was_clipped),
         )

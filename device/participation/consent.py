@@ -17,9 +17,9 @@ from fleetfed.shared.clock import format_time
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire.codec import written_fields
 
-INTERVAL: Final = 5.0
-"""Seconds between two reads of the file by an idle device. A busy one reads it before it handles each event."""
-_RESUME: Final = "Run `fleetfed-device resume` to take part"
+POLL_INTERVAL_SECONDS: Final = 5.0
+"""An idle device reads the file at this interval. A busy one reads it before it handles each event."""
+_RESUME_HINT: Final = "Run `fleetfed-device resume` to take part"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,19 +38,19 @@ class _Decision:
 
 
 def pause(path: Path, *, until: int = 0) -> None:
-    """Pause the device until a time in unix milliseconds, or with 0 until `resume`. The end of a pause is no consent.
+    """Pause the device until a Unix time, or with 0 until `resume`. The end of a pause does not count as consent.
 
     Raises:
         OSError: The file cannot be written.
     """
-    before = _Decision()
+    previous = _Decision()
     with suppress(ValueError, schema.SchemaError):
-        before = _read(path)
-    _write(path, replace(before, paused=True, until=until))
+        previous = _read(path)
+    _write(path, replace(previous, paused=True, until=until))
 
 
 def resume(path: Path, *, now: int) -> None:
-    """End a pause, and record the owner's consent at a time in unix milliseconds.
+    """End a pause, and record the owner's consent at this Unix time.
 
     Raises:
         OSError: The file cannot be written.
@@ -58,7 +58,7 @@ def resume(path: Path, *, now: int) -> None:
     _write(path, _Decision(consented=now))
 
 
-def why_paused(path: Path, *, required: bool, now: int) -> str:
+def pause_reason(path: Path, *, required: bool, now: int) -> str:
     """Return why the device may not take part; empty if it may. A file that cannot be read pauses the device.
 
     Args:
@@ -69,11 +69,11 @@ def why_paused(path: Path, *, required: bool, now: int) -> str:
     try:
         decision = _read(path)
     except (OSError, ValueError, schema.SchemaError) as error:
-        return f"cannot read {path} ({error}). {_RESUME}"
+        return f"cannot read {path} ({error}). {_RESUME_HINT}"
     if required and not decision.consented:
-        return f"the owner has not consented yet. {_RESUME}"
+        return f"the owner has not consented yet. {_RESUME_HINT}"
     if decision.paused and not decision.until:
-        return f"the owner has paused this device. {_RESUME}"
+        return f"the owner has paused this device. {_RESUME_HINT}"
     return f"the owner has paused this device until {format_time(decision.until)}" if now < decision.until else ""
 
 

@@ -22,7 +22,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.config import DeviceConfig, PowerSource, ReadyConfig
-from fleetfed.device.participation.consent import why_paused
+from fleetfed.device.participation.consent import pause_reason
 from fleetfed.device.participation.used_examples import UsedExamples
 from fleetfed.device.storage.records import Answer
 from fleetfed.shared.clock import processor_seconds, unix_ms
@@ -33,13 +33,11 @@ from fleetfed.shared.system.logs import make_thread
 
 _log = logging.getLogger(__name__)
 
-INTERVAL: Final = 30.0
-"""Seconds between two checks."""
-_FIRST_LOOK: Final = 0.5
-"""Seconds over which the load is measured before the first check."""
-_COMMAND_SECONDS: Final = 10.0
-_DEFAULT_ROUTE: Final = "00000000"
-_NONE: Final[Fingerprints] = np.empty(0, dtype=np.uint32)
+CHECK_INTERVAL_SECONDS: Final = 30.0
+_FIRST_LOAD_SAMPLE_SECONDS: Final = 0.5
+_COMMAND_TIMEOUT_SECONDS: Final = 10.0
+_DEFAULT_ROUTE_HEX: Final = "00000000"
+_NO_FINGERPRINTS: Final[Fingerprints] = np.empty(0, dtype=np.uint32)
 
 
 class Condition(StrEnum):
@@ -62,7 +60,7 @@ class Readiness:
 
     Attributes:
         missing: the first condition that does not hold; None if the device is ready.
-        detail: the reason for the person at the device.
+        detail: the reason, for the person at the device.
     """
 
     missing: Condition | None = None
@@ -86,7 +84,7 @@ class Hardware:
     def __init__(self, root: Path = Path("/")) -> None:
         self._sys = root / "sys/class"
         self._proc = root / "proc"
-        self._last: tuple[float, float, float] | None = None
+        self._last_cpu_times: tuple[float, float, float] | None = None
 
     def battery(self) -> float | None:
         """Return the charge of the battery, 0 to 1; None on external power, and on a machine without a battery.
@@ -114,19 +112,19 @@ class Hardware:
         Raises:
             OSError, ValueError: it cannot be read.
         """
-        if self._last is None:
-            self._last = self._processor_time()
-            time.sleep(_FIRST_LOOK)
-        before = self._last
-        self._last = self._processor_time()
-        busy, whole, own = (new - old for new, old in zip(self._last, before, strict=True))
-        return min(max((busy - own) / whole, 0.0), 1.0) if whole > 0 else 0.0
+        if self._last_cpu_times is None:
+            self._last_cpu_times = self._processor_time()
+            time.sleep(_FIRST_LOAD_SAMPLE_SECONDS)
+        previous = self._last_cpu_times
+        self._last_cpu_times = self._processor_time()
+        busy, total, this_process = (new - old for new, old in zip(self._last_cpu_times, previous, strict=True))
+        return min(max((busy - this_process) / total, 0.0), 1.0) if total > 0 else 0.0
 
     def _processor_time(self) -> tuple[float, float, float]:
-        """Return the seconds that all processors were busy, that they ran, and that they ran this process."""
-        first = (self._proc / "stat").read_text().partition("\n")[0].split()
+        """Return the processors' busy time, their total time, and the time spent on this process, in seconds."""
+        cpu_fields = (self._proc / "stat").read_text().partition("\n")[0].split()
         # proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal; guests are in user and nice.
-        times = [int(field) / os.sysconf("SC_CLK_TCK") for field in first[1:9]]
+        times = [int(field) / os.sysconf("SC_CLK_TCK") for field in cpu_fields[1:9]]
         return sum(times) - sum(times[3:5]), sum(times), processor_seconds()
 
     def celsius(self) -> float:
@@ -135,14 +133,14 @@ class Hardware:
         Raises:
             OSError, ValueError: there is none.
         """
-        found = []
+        temperatures = []
         for zone in (self._sys / "thermal").glob("thermal_zone*"):
             # Sensors of devices that are turned off cannot be read.
             if value := _read(zone / "temp", ""):
-                found.append(int(value) / 1000)
-        if not found:
+                temperatures.append(int(value) / 1000)
+        if not temperatures:
             raise ValueError("this machine has no temperature sensor")
-        return max(found)
+        return max(temperatures)
 
     def network(self) -> str:
         """Return the interface through which the machine reaches other networks.
@@ -151,13 +149,15 @@ class Hardware:
             OSError, ValueError: there is none.
         """
         routes = [line.split() for line in (self._proc / "net/route").read_text().splitlines()[1:]]
-        found = [(int(route[6]), route[0]) for route in routes if route[1] == route[7] == _DEFAULT_ROUTE]
-        if not found:
+        default_routes = [(int(route[6]), route[0]) for route in routes if route[1] == route[7] == _DEFAULT_ROUTE_HEX]
+        if not default_routes:
             routes = [line.split() for line in _read(self._proc / "net/ipv6_route", "").splitlines()]
-            found = [(int(route[5], 16), route[9]) for route in routes if route[1] == "00" and route[9] != "lo"]
-        if not found:
+            default_routes = [
+                (int(route[5], 16), route[9]) for route in routes if route[1] == "00" and route[9] != "lo"
+            ]
+        if not default_routes:
             raise ValueError("this machine has no default route")
-        return min(found)[1]
+        return min(default_routes)[1]
 
 
 def _read(path: Path, default: str | None = None) -> str:
@@ -195,10 +195,10 @@ class Conditions:
         self._clock = clock
         self._hardware = hardware or Hardware()
         self._stamp: object = None
-        self._examples = self._used = _NONE
-        self._new = 0
-        self._counting = threading.Lock()
-        self._trained = 0, _NONE
+        self._examples = self._used = _NO_FINGERPRINTS
+        self._new_count = 0
+        self._count_lock = threading.Lock()
+        self._trained = 0, _NO_FINGERPRINTS
 
     def check(self) -> Readiness:
         """Return whether all conditions hold."""
@@ -215,7 +215,7 @@ class Conditions:
         return Readiness()
 
     def _checks(self) -> Iterator[tuple[Condition, Callable[[], None]]]:
-        """Return the conditions that are set, with what checks each. `ReadinessTracker.settle` needs this order."""
+        """Yield each configured condition with its check. `ReadinessTracker.settle` relies on this order."""
         config = self._config
         if config.power is not None:
             yield Condition.POWER, self._check_power
@@ -234,13 +234,13 @@ class Conditions:
 
     def _check_power(self) -> None:
         charge = self._hardware.battery()
-        wanted = self._config.power
+        required = self._config.power
         if charge is None:
             return
-        if isinstance(wanted, PowerSource):
+        if isinstance(required, PowerSource):
             raise _UnmetError("the machine is running on battery")
-        if charge < (wanted or 0):
-            raise _UnmetError(f"the battery is at {charge:.0%}, below the required {wanted:.0%}")
+        if charge < (required or 0):
+            raise _UnmetError(f"the battery is at {charge:.0%}, below the required {required:.0%}")
 
     def _check_load(self) -> None:
         load = self._hardware.load()
@@ -273,40 +273,44 @@ class Conditions:
             assert self._data.path is not None
             self._examples = sources.read_fingerprints(self._data, self._data.path)[-self._data.max_examples :]
             self._stamp = stamp
-            self._count()
+            self._count_new_examples()
         self._check_known_examples()
 
-    def _count(self) -> None:
-        """Compare by content: a window of the latest examples has a constant length."""
-        with self._counting:
-            self._new = count_new(self._examples, self._used)
+    def _count_new_examples(self) -> None:
+        """Count the new examples by content, because a window of the latest examples has a constant length."""
+        with self._count_lock:
+            self._new_count = count_new(self._examples, self._used)
 
     def _check_known_examples(self) -> None:
-        if (new := self._new) < self._config.new_examples:
+        if (new_count := self._new_count) < self._config.new_examples:
             raise _UnmetError(
-                f"too few new examples since the last update (found {new}, need {self._config.new_examples})"
+                f"too few new examples since the last update (found {new_count}, need {self._config.new_examples})"
             )
 
     def _check_command(self) -> None:
         import subprocess  # Imported late, to keep a device's memory use low.
 
-        words = self._config.words
+        command = self._config.words
         try:
             # The user chose the command in the device's own settings.
-            done = subprocess.run(
-                words, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, timeout=_COMMAND_SECONDS, check=False
+            process = subprocess.run(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                timeout=_COMMAND_TIMEOUT_SECONDS,
+                check=False,
             )
         except subprocess.TimeoutExpired:
-            raise _UnmetError(f"{words[0]} took more than {_COMMAND_SECONDS:.0f} s") from None
-        if done.returncode:
-            raise _UnmetError(f"{words[0]} exited with status {done.returncode}")
+            raise _UnmetError(f"{command[0]} took more than {_COMMAND_TIMEOUT_SECONDS:.0f} s") from None
+        if process.returncode:
+            raise _UnmetError(f"{command[0]} exited with status {process.returncode}")
 
     def on_training_started(self, round_: int) -> None:
         """Remember which examples a round trains on."""
         self._trained = round_, self._examples
 
     def on_update_made(self, round_: int) -> None:
-        """Make durable which examples this round has trained on."""
+        """Durably record which examples this round has trained on."""
         if self._config.new_examples and self._trained[0] == round_:
             self._records.offer(*self._trained)
 
@@ -316,11 +320,11 @@ class Conditions:
             self._used = self._records.settle(answers)
         if self._stamp is None:
             return None
-        self._count()
+        self._count_new_examples()
         return self._first_unmet([(Condition.FEW_NEW_EXAMPLES, self._check_known_examples)])
 
 
-class Watcher:
+class ReadinessWatcher:
     """Checks the conditions in a separate thread.
 
     Args:
@@ -341,26 +345,26 @@ class Watcher:
         make_thread(self._run, name="readiness").start()
         return self._current
 
-    def assume(self, known: Readiness) -> None:
+    def assume(self, readiness: Readiness) -> None:
         """Accept a state that is certain, without waiting for a second check."""
-        self._current = self._last = known
+        self._current = self._last = readiness
 
     def stop(self) -> None:
         """End the thread."""
         self._stop.set()
 
     def _run(self) -> None:
-        while not self._stop.wait(INTERVAL):
-            self.look()
+        while not self._stop.wait(CHECK_INTERVAL_SECONDS):
+            self.poll()
 
-    def look(self) -> None:
-        """Check once; a change counts if the check before found the same."""
-        found = self._check()
-        agreed = found.missing == self._last.missing
-        self._last = found
-        if agreed and found.missing != self._current.missing:
-            self._current = found
-            self._on_change(found)
+    def poll(self) -> None:
+        """Check once. A change counts only if the previous check had the same result."""
+        readiness = self._check()
+        agreed = readiness.missing == self._last.missing
+        self._last = readiness
+        if agreed and readiness.missing != self._current.missing:
+            self._current = readiness
+            self._on_change(readiness)
 
 
 class ReadinessTracker:
@@ -369,7 +373,7 @@ class ReadinessTracker:
     Args:
         config: The device's configuration.
         state, clock: The same as for `Conditions`.
-        on_change: The same as for `Watcher`.
+        on_change: The same as for `ReadinessWatcher`.
 
     Attributes:
         conditions: The state of the ``[ready]`` conditions that the device's loop acts on. The loop sets it.
@@ -381,7 +385,7 @@ class ReadinessTracker:
     ) -> None:
         self._config = config
         self._conditions = Conditions(config.ready, config.data, state, clock=clock)
-        self._watcher = Watcher(self._conditions.check, on_change)
+        self._watcher = ReadinessWatcher(self._conditions.check, on_change)
         self.conditions = Readiness()
         self.paused = ""
 
@@ -393,9 +397,9 @@ class ReadinessTracker:
     def check_consent(self) -> bool:
         """Read the owner's decision; return whether `paused` has changed."""
         config = self._config
-        before = self.paused
-        self.paused = why_paused(config.consent_file, required=config.consent.required, now=unix_ms())
-        return self.paused != before
+        previous = self.paused
+        self.paused = pause_reason(config.consent_file, required=config.consent.required, now=unix_ms())
+        return self.paused != previous
 
     def start(self) -> Readiness | None:
         """Start checking, and return the first result; None if there are no conditions."""
@@ -410,15 +414,15 @@ class ReadinessTracker:
         self._conditions.on_training_started(round_)
 
     def on_update_made(self, round_: int) -> None:
-        """Make durable which examples this round has trained on."""
+        """Durably record which examples this round has trained on."""
         self._conditions.on_update_made(round_)
 
     def settle(self, answers: Iterable[Answer]) -> Readiness | None:
         """Apply the outcomes of all known answers; return the readiness if that changes it."""
-        found = self._conditions.settle(answers)
+        readiness = self._conditions.settle(answers)
         # The examples are checked last, so all other conditions hold in both of these states.
-        if found is None or {found.missing, self.conditions.missing} != {None, Condition.FEW_NEW_EXAMPLES}:
+        if readiness is None or {readiness.missing, self.conditions.missing} != {None, Condition.FEW_NEW_EXAMPLES}:
             return None
         # The next plan may arrive long before the next check.
-        self._watcher.assume(found)
-        return found
+        self._watcher.assume(readiness)
+        return readiness

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 
 from fleetfed.device.training.trainer import (
-    LACKS_EVALUATE,
+    LACKS_EVALUATE_MESSAGE,
     Evaluated,
     EvaluatingTrainer,
     Signals,
@@ -28,15 +28,17 @@ class Evaluate(ModelWork):
         task = self.task(Training(), signals)
         with self.same_examples(trainer):
             scores = evaluate_model(trainer, task)
-            held = Contribution(holdout_examples=scores.examples, holdout_score=scores.score, holdout_loss=scores.loss)
-            return self.with_analytics(held, trainer, task, scores)
+            contribution = Contribution(
+                holdout_examples=scores.examples, holdout_score=scores.score, holdout_loss=scores.loss
+            )
+            return self.with_analytics(contribution, trainer, task, scores)
 
 
 def evaluate_model(trainer: Trainer, task: TrainingTask) -> Evaluated:
     """Measure the plan's model on the held-out examples, or raise as `Trainer.train`."""
     if not isinstance(trainer, EvaluatingTrainer):
-        raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, f"{type(trainer).__name__} {LACKS_EVALUATE}")
-    measured = trainer.evaluate(task)
-    if not math.isfinite(measured.loss + measured.score):
+        raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, f"{type(trainer).__name__} {LACKS_EVALUATE_MESSAGE}")
+    scores = trainer.evaluate(task)
+    if not math.isfinite(scores.loss + scores.score):
         raise TrainingDeclinedError(DeclineReason.DIVERGED, "the holdout loss is not finite")
-    return measured
+    return scores

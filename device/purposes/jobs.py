@@ -12,7 +12,7 @@ import numpy as np
 from fleetfed.device.modes.interface import QuantizedUpdate
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.purposes.evaluate import Evaluate
-from fleetfed.device.purposes.statistics import Describe
+from fleetfed.device.purposes.statistics import ComputeStatistics
 from fleetfed.device.round.events import PreparedUpdate
 from fleetfed.device.training.contribution import check_evaluation
 from fleetfed.device.training.supervisor import AnyTrainer, run_on
@@ -22,7 +22,7 @@ from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.round_scheme import derive_ring
 from fleetfed.shared.system import memory
 
-QUERY_WORK: Final[Mapping[str, Callable[[Any], Work[tuple[int, ...]]]]] = {"statistics": Describe}
+QUERY_WORK: Final[Mapping[str, Callable[[Any], Work[tuple[int, ...]]]]] = {"statistics": ComputeStatistics}
 """The work that answers a `DataQuery`, by the query's ``kind``. It runs in the training process."""
 
 
@@ -47,11 +47,11 @@ class EvaluationJob(ModelJob):
         """Return the update that carries the measurements. Raises like `update.make_update`."""
         plan = self.plan.plan
         check_plan(plan, self.card)
-        measured = run_on(trainer, self.work(), Signals(cancelled, self.finish.is_set))
+        contribution = run_on(trainer, self.work(), Signals(cancelled, self.finish.is_set))
         memory.trim(self.card.parameters)
         if self.plan.mode.needs_cohort(has_floor=False):
-            check_evaluation(measured, plan)
-        return _pack(measured, self.plan)
+            check_evaluation(contribution, plan)
+        return _pack(contribution, self.plan)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ RoundJob = TrainingJob | EvaluationJob | QueryJob
 
 def _pack(contribution: Contribution, signed: SignedPlan) -> PreparedUpdate:
     ring = derive_ring(signed.plan)
-    words = QuantizedUpdate(
+    quantized = QuantizedUpdate(
         values=np.empty(0, np.int8),
         meta=ring.meta.encode(contribution),
         limit=0,
@@ -83,7 +83,7 @@ def _pack(contribution: Contribution, signed: SignedPlan) -> PreparedUpdate:
         clipped=0.0,
     )
     return PreparedUpdate(
-        body=signed.mode.secrecy.pack(words, ring),
+        body=signed.mode.secrecy.pack(quantized, ring),
         dimension=0,
         meta_words=ring.meta.words,
         weight=1,

@@ -12,7 +12,7 @@ from fleetfed.shared.wire.messages import DeclineReason
 
 
 @dataclass(frozen=True, slots=True)
-class Describe:
+class ComputeStatistics:
     """Compute the device's part of the fleet's statistics."""
 
     query: StatisticsQuery

@@ -19,7 +19,7 @@ from fleetfed.shared.wire.update import Usage
 _log = logging.getLogger(__name__)
 
 
-class Recorder:
+class RoundRecorder:
     """Records trainings, outcomes of rounds, and rejected messages.
 
     Args:
@@ -27,7 +27,7 @@ class Recorder:
         telemetry: The counts for the gateway.
         traffic: Returns the bytes on the connections of this process.
         clock: The fleet's time, in unix milliseconds.
-        steady: A monotonic clock, in milliseconds.
+        steady_clock: A monotonic clock, in milliseconds.
         delays: Returns the total time so far that does not count as training time.
     """
 
@@ -38,14 +38,14 @@ class Recorder:
         *,
         traffic: Callable[[], ByteCount],
         clock: Callable[[], int],
-        steady: Callable[[], int],
+        steady_clock: Callable[[], int],
         delays: Callable[[], Delays] = Delays,
     ) -> None:
         self._status = status
         self._telemetry = telemetry
         self._traffic = traffic
         self._clock = clock
-        self._steady = steady
+        self._steady_clock = steady_clock
         self._delays = delays
         self._delays_at_start = Delays()
 
@@ -67,13 +67,13 @@ class Recorder:
         self._delays_at_start = self._delays()
         self._status.on_training_started(plan.round, self._clock(), purpose=plan.purpose.kind)
         self._telemetry.on_training_started(self._clock())
-        self._status.usage.on_training_started(self._steady())
+        self._status.usage.on_training_started(self._steady_clock())
 
     def on_training_ended(self) -> None:
         """Stop measuring the training time, whatever the result."""
-        delay = sum(self._delays().since(self._delays_at_start))
-        self._telemetry.on_training_ended(self._clock() - delay)
-        self._status.usage.on_training_ended(self._steady() - delay)
+        delay_ms = sum(self._delays().since(self._delays_at_start))
+        self._telemetry.on_training_ended(self._clock() - delay_ms)
+        self._status.usage.on_training_ended(self._steady_clock() - delay_ms)
 
     def on_update_made(self, answer: Answer, update: PreparedUpdate) -> None:
         """Record an update that was signed and stored."""
@@ -83,7 +83,7 @@ class Recorder:
         _log.info("round %d: update of %d bytes%s", answer.round, answer.size, work)
 
     def on_update_accepted(self, answer: Answer) -> None:
-        """Record that the gateway has the usage that this update reported."""
+        """Record that the gateway has received the usage that this update reported."""
         self._status.usage.on_accepted(answer.size)
 
     def on_round_lost(self, lost: RoundLost) -> None:
@@ -105,7 +105,7 @@ class Recorder:
 
     def count_rejection(self, reason: RejectReason, detail: str, plan: Plan | None) -> None:
         """Count and log a message that was rejected while ``plan`` was the latest."""
-        about = {"reason": str(reason)} | ({} if plan is None else {"round": plan.round})
-        _log.warning("message rejected: %s: %s", reason, detail[:300], extra=about)
+        log_fields = {"reason": str(reason)} | ({} if plan is None else {"round": plan.round})
+        _log.warning("message rejected: %s: %s", reason, detail[:300], extra=log_fields)
         self._status.count_rejection(str(reason))
         self._telemetry.count_rejection(str(reason))

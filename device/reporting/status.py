@@ -28,22 +28,24 @@ from fleetfed.shared.trust.policy import PrivacyFloor
 
 _log = logging.getLogger(__name__)
 
-TOUCH_INTERVAL: Final = 60.0
-"""Seconds between two changes of the file's time at most; they show that the device runs."""
-MAX_AGE: Final = 3 * TOUCH_INTERVAL
-"""Seconds without a change after which the device counts as not running."""
+TOUCH_INTERVAL_SECONDS: Final = 60.0
+"""The file's modification time changes at least this often, which shows that the device is running."""
+MAX_AGE_SECONDS: Final = 3 * TOUCH_INTERVAL_SECONDS
+"""If the file has not changed for this long, the device counts as not running."""
 _NO_DELAYS: Final = Delays()
 _MAX_ROUNDS: Final = 50
-"""Rounds in the file, 400 bytes each: every change rewrites the whole file, often to flash memory."""
-_MAX_BYTES: Final = 4 << 20
-_encode: Final = json.JSONEncoder(separators=(",", ":")).encode
-_DELTA: Final = 1e-6
+"""Each round takes 400 bytes, and every change rewrites the whole file, often on flash memory."""
+_MAX_FILE_BYTES: Final = 4 << 20
+_encode_json: Final = json.JSONEncoder(separators=(",", ":")).encode
+_DEFAULT_PRIVACY_DELTA: Final = 1e-6
 """The delta at which epsilon is reported if the policy has none."""
 
 
-def privacy(spending: PrivacySpending, total: PrivacySpending, floor: PrivacyFloor | None = None) -> dict[str, float]:
+def privacy_status(
+    spending: PrivacySpending, total: PrivacySpending, floor: PrivacyFloor | None = None
+) -> dict[str, float]:
     """Return the state of the privacy ledger for ``status.json``: one task's participations, and all tasks' cost."""
-    delta = floor.max_delta if floor and floor.max_delta else _DELTA
+    delta = floor.max_delta if floor and floor.max_delta else _DEFAULT_PRIVACY_DELTA
     return {
         "participations": spending.participations,
         "most": spending.most,
@@ -61,7 +63,7 @@ def _epsilon(cost: tuple[float, ...], delta: float) -> float:
 
 
 def privacy_line(status: dict[str, float]) -> str:
-    """Describe the state of the privacy ledger, as `privacy` returns it, in one line."""
+    """Describe the state of the privacy ledger, as `privacy_status` returns it, in one line."""
     cost = f"; epsilon {status['epsilon']:g} at delta {status['delta']:g} in total" if "epsilon" in status else ""
     if not status.get("most"):
         return f"no round with differential privacy yet{cost}"
@@ -80,7 +82,7 @@ class StatusFile:
 
     Attributes:
         release: the version that applications on this device use.
-        usage: what the device has used; the file keeps it over restarts.
+        usage: the resources that the device has used. The file keeps them across restarts.
         dirty: whether something changed since the file was written.
         urgent: whether a round's outcome is among these changes. Readers attribute the traffic so far to that round.
     """
@@ -92,7 +94,7 @@ class StatusFile:
         self._rounds: OrderedDict[int, dict[str, Any]] = OrderedDict()
         self._encoded: dict[int, str] = {}
         self._rejected = Counters()
-        self._before = ByteCount()
+        self._earlier_traffic = ByteCount()
         self._touched_at = 0
         self.dirty = True
         self.urgent = False
@@ -114,11 +116,11 @@ class StatusFile:
         self._row(round_).update(train_started=started, train_ended=now, update_bytes=size, outcome="sent")
         if (training := update.training) is None:
             return
-        # The steps that are missing would not read the examples again.
-        trained = max(0, now - started - delays.reading)
-        missing = trained * max(training.planned - training.steps, 0) / max(training.steps, 1)
+        # Extrapolate to the planned steps. The remaining steps would not read the examples again.
+        trained_ms = max(0, now - started - delays.reading)
+        remaining_ms = trained_ms * max(training.planned - training.steps, 0) / max(training.steps, 1)
         self._row(round_).update(
-            work_time=now - started + round(missing),
+            work_time=now - started + round(remaining_ms),
             steps=training.steps,
             loss=round(training.training_loss, 6),
             weight=update.weight,
@@ -130,7 +132,7 @@ class StatusFile:
 
     @property
     def work_time(self) -> int:
-        """Milliseconds that the whole work of the last plan takes on this device; 0 before the first."""
+        """How long the full work of the last plan takes on this device; 0 before the first plan."""
         return next((row["work_time"] for row in reversed(self._rounds.values()) if row.get("work_time")), 0)
 
     def record_outcome(self, round_: int, outcome: str, detail: str = "") -> None:
@@ -157,8 +159,8 @@ class StatusFile:
         if answer.version:
             purpose = self._row(answer.round).get("purpose", "train")
             version = f"version {answer.version}"
-            where = {"train": version, "evaluate": f"the evaluation of {version}"}.get(purpose, f"the {purpose}")
-            text = f"counted in {where}"
+            target = {"train": version, "evaluate": f"the evaluation of {version}"}.get(purpose, f"the {purpose}")
+            text = f"counted in {target}"
         elif answer.outcome is AnswerOutcome.VOID:
             text = f"not counted: {answer.reason}"
         else:
@@ -177,15 +179,15 @@ class StatusFile:
 
     def total_traffic(self, wire: ByteCount) -> ByteCount:
         """Return the bytes on the connections of this run and of all earlier ones."""
-        return self._before + wire
+        return self._earlier_traffic + wire
 
     def touch_if_due(self, now: int) -> int:
         """Update the file's time if that is due; return when it is due again, in unix milliseconds."""
-        if not 0 <= now - self._touched_at < TOUCH_INTERVAL * 1000:
+        if not 0 <= now - self._touched_at < TOUCH_INTERVAL_SECONDS * 1000:
             self._touched_at = now
             with contextlib.suppress(OSError):
                 health.touch(self._path)
-        return self._touched_at + round(TOUCH_INTERVAL * 1000)
+        return self._touched_at + round(TOUCH_INTERVAL_SECONDS * 1000)
 
     def write(self, now: int, wire: ByteCount, facts: Mapping[str, Any]) -> None:
         """Replace the file atomically.
@@ -213,8 +215,8 @@ class StatusFile:
             "rejected": self._rejected.snapshot(),
         }
         # Most of the file is old rounds, which are encoded only once.
-        self._encoded = {key: self._encoded.get(key) or _encode(row) for key, row in self._rounds.items()}
-        text = f'{_encode(status)[:-1]},"rounds":[{",".join(self._encoded.values())}]}}\n'
+        self._encoded = {key: self._encoded.get(key) or _encode_json(row) for key, row in self._rounds.items()}
+        text = f'{_encode_json(status)[:-1]},"rounds":[{",".join(self._encoded.values())}]}}\n'
         write_unsynced(self._path, text.encode())
         self._touched_at = now
         self.dirty = self.urgent = False
@@ -238,17 +240,17 @@ class StatusFile:
         return row
 
     def _load(self) -> None:
-        """Load the rounds and counts of earlier runs; without them if the file is missing or corrupt."""
+        """Load the rounds and counts of earlier runs. Start empty if the file is missing or corrupt."""
         try:
-            if self._path.stat().st_size > _MAX_BYTES:
+            if self._path.stat().st_size > _MAX_FILE_BYTES:
                 raise ValueError("it is too large")
             status = json.loads(self._path.read_text())
             self._rounds.update((int(row["round"]), dict(row)) for row in status["rounds"][-_MAX_ROUNDS:])
             for reason, count in status["rejected"].items():
                 self._rejected.add(str(reason), int(count))
-            # Traffic without the part that was reported would be reported again.
+            # Load the usage first: without it, traffic that was already reported would be reported again.
             self.usage = UsageMeter(status["usage"])
-            self._before = ByteCount(int(status["wire"]["sent"]), int(status["wire"]["received"]))
+            self._earlier_traffic = ByteCount(int(status["wire"]["sent"]), int(status["wire"]["received"]))
             # The next check of the release may come after a long training, and the coordinator may judge before that.
             if status["release"]["held_back"]:
                 version, reason, detail = (status["release"][key] for key in ("version", "held_back", "detail"))

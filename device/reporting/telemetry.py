@@ -9,8 +9,8 @@ from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.wire.telemetry import Telemetry
 
-MINUTE: Final = 60_000
-HOUR: Final = 3_600_000
+MINUTE_MS: Final = 60_000
+HOUR_MS: Final = 3_600_000
 
 
 class TelemetryReporter:
@@ -21,22 +21,24 @@ class TelemetryReporter:
     Args:
         started: start of the process, in unix milliseconds.
         enabled: whether to report at all.
-        shortest: minimum milliseconds between two reports.
-        longest: maximum milliseconds between two reports.
+        min_interval_ms: minimum time between two reports.
+        max_interval_ms: maximum time between two reports.
     """
 
-    def __init__(self, *, started: int, enabled: bool = True, shortest: int = MINUTE, longest: int = HOUR) -> None:
+    def __init__(
+        self, *, started: int, enabled: bool = True, min_interval_ms: int = MINUTE_MS, max_interval_ms: int = HOUR_MS
+    ) -> None:
         self._started = started
         self._enabled = enabled
-        self._shortest = shortest
-        self._longest = longest
-        self._last: int | None = None
+        self._min_interval_ms = min_interval_ms
+        self._max_interval_ms = max_interval_ms
+        self._last_report_at: int | None = None
         self._changed = True
         self._rounds: Counter[str] = Counter()
         self._reasons: Counter[str] = Counter()
         self._rejected: Counter[str] = Counter()
         self._training_since: int | None = None
-        self._trained = 0
+        self._trained_ms = 0
 
     def count_outcome(self, outcome: str) -> None:
         """Count a round that ended as ``outcome``, or ``outcome:reason``."""
@@ -57,12 +59,12 @@ class TelemetryReporter:
         self._changed = True
 
     def report_soon(self) -> None:
-        """Report soon: something changed that telemetry contains."""
+        """Report soon, because a value in the telemetry has changed."""
         self._changed = True
 
     def report_at_once(self) -> None:
         """Report at the next opportunity: the gateway restarted and knows nothing of this device."""
-        self._last = None
+        self._last_report_at = None
 
     def on_training_started(self, now: int) -> None:
         """Start to measure the time of a training."""
@@ -71,7 +73,7 @@ class TelemetryReporter:
     def on_training_ended(self, now: int) -> None:
         """Add the time of the training that ended."""
         if self._training_since is not None:
-            self._trained += max(0, now - self._training_since)
+            self._trained_ms += max(0, now - self._training_since)
             self._training_since = None
 
     def next_deadline(self, now: int) -> int | None:
@@ -79,9 +81,9 @@ class TelemetryReporter:
         if not self._enabled:
             return None
         # The last report lies in the future if the clock was set back.
-        if self._last is None or self._last > now:
+        if self._last_report_at is None or self._last_report_at > now:
             return now
-        return self._last + (self._shortest if self._changed else self._longest)
+        return self._last_report_at + (self._min_interval_ms if self._changed else self._max_interval_ms)
 
     def report(
         self,
@@ -91,7 +93,7 @@ class TelemetryReporter:
         model_version: int,
         released_version: int,
         spending: PrivacySpending,
-        cpu: int,
+        cpu_ms: int,
         memory: int,
         peak: int,
     ) -> Telemetry:
@@ -103,19 +105,19 @@ class TelemetryReporter:
             model_version: the latest version on the device.
             released_version: the version that applications use.
             spending: privacy spending in the fleet.
-            cpu: milliseconds of CPU time.
+            cpu_ms: CPU time used.
             memory, peak: current and peak memory use, in bytes.
         """
-        self._last = now
+        self._last_report_at = now
         self._changed = False
         return Telemetry(
             started=self._started,
             sent=wire.sent,
             received=wire.received,
-            cpu=cpu,
+            cpu=cpu_ms,
             memory=memory,
             memory_peak=peak,
-            trained=self._trained,
+            trained=self._trained_ms,
             model_version=model_version,
             released_version=released_version,
             rounds=dict(self._rounds.most_common(16)),

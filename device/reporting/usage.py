@@ -11,20 +11,20 @@ from fleetfed.shared.wire.update import Usage
 
 
 class UsageMeter:
-    """Totals since the state directory was made, and how much of them accepted updates have reported.
+    """Tracks total usage since the state directory was created, and how much of it was already reported.
 
-    An update reports all that was used since the last accepted one: also downloads, idle time and cancelled trainings.
+    An update reports all usage since the last accepted update, including downloads, idle time and cancelled trainings.
 
     Args:
-        stored: what `state` returned in the process before; None for a new device.
+        stored: what `state` returned in the previous process; None for a new device.
 
     Raises:
         KeyError, TypeError, ValueError: ``stored`` is corrupt.
     """
 
     def __init__(self, stored: Mapping[str, Any] | None = None) -> None:
-        self._earlier_processor = int(stored["processor"]) if stored else 0
-        self._training = int(stored["training"]) if stored else 0
+        self._earlier_processor_ms = int(stored["processor"]) if stored else 0
+        self._training_ms = int(stored["training"]) if stored else 0
         self._reported = Usage(*map(int, stored["reported"])) if stored else Usage()
         self._offered = Usage(*map(int, stored["offered"])) if stored else Usage()
         self._training_since: int | None = None
@@ -36,23 +36,25 @@ class UsageMeter:
     def on_training_ended(self, now: int) -> None:
         """Stop counting training time, whatever the result."""
         if self._training_since is not None:
-            self._training += max(0, now - self._training_since)
+            self._training_ms += max(0, now - self._training_since)
             self._training_since = None
 
     def report(self, traffic: ByteCount) -> Usage:
-        """Return the usage for the next update; ``traffic`` is that of all runs of the process."""
-        self._offered = Usage(traffic.sent, traffic.received, self._earlier_processor + processor_ms(), self._training)
-        return Usage(*(max(total - known, 0) for total, known in zip(self._offered, self._reported, strict=True)))
+        """Return the usage for the next update. ``traffic`` is the total over all runs of the process."""
+        self._offered = Usage(
+            traffic.sent, traffic.received, self._earlier_processor_ms + processor_ms(), self._training_ms
+        )
+        return Usage(*(max(total - reported, 0) for total, reported in zip(self._offered, self._reported, strict=True)))
 
     def on_accepted(self, size: int) -> None:
         """Note that the update with the last report was accepted; the coordinator adds its ``size`` itself."""
         self._reported = self._offered._replace(sent=self._offered.sent + size)
 
     def state(self) -> dict[str, Any]:
-        """Return what the next process needs, for JSON."""
+        """Return the state that the next process needs, in a form for JSON."""
         return {
-            "processor": self._earlier_processor + processor_ms(),
-            "training": self._training,
+            "processor": self._earlier_processor_ms + processor_ms(),
+            "training": self._training_ms,
             "reported": self._reported,
             "offered": self._offered,
         }

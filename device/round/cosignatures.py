@@ -17,7 +17,7 @@ class Cosignatures:
     """
 
     def __init__(self) -> None:
-        # None marks a round in which they contradict each other.
+        # None marks a round whose cosignatures contradict each other.
         self._rounds: dict[int, CosignArrived | None] = {}
 
     def add(self, cosign: CosignArrived, *, current: int) -> bool:
@@ -25,28 +25,28 @@ class Cosignatures:
 
         Args:
             cosign: the verified cosignature.
-            current: number of the current round; of all others only the latest cosignature is remembered.
+            current: number of the current round. Of all other rounds, only the latest cosignature is remembered.
         """
-        self._rounds = {round_: kept for round_, kept in self._rounds.items() if round_ in (current, cosign.round)}
+        self._rounds = {round_: stored for round_, stored in self._rounds.items() if round_ in (current, cosign.round)}
         if cosign.round not in self._rounds:
             self._rounds[cosign.round] = cosign
             return True
-        kept = self._rounds[cosign.round]
-        if kept is not None and (kept.plan, kept.seal_key) == (cosign.plan, cosign.seal_key):
+        stored = self._rounds[cosign.round]
+        if stored is not None and (stored.plan, stored.seal_key) == (cosign.plan, cosign.seal_key):
             return True
         self._rounds[cosign.round] = None
         return False
 
     def find(self, plan: SignedPlan, now: int) -> CosignArrived | None:
         """Return the valid cosignature of a plan; None if there is none."""
-        kept = self._rounds.get(plan.plan.round)
-        if kept is None or kept.plan != plan.hash or (kept.expires and now > kept.expires):
+        cosign = self._rounds.get(plan.plan.round)
+        if cosign is None or cosign.plan != plan.hash or (cosign.expires and now > cosign.expires):
             return None
-        return kept
+        return cosign
 
     def has_conflict(self, round_: int, plan_hash: Digest) -> bool:
         """Return whether the gateway cosigned another plan of the round, or more than one."""
         if round_ not in self._rounds:
             return False
-        kept = self._rounds[round_]
-        return kept is None or kept.plan != plan_hash
+        cosign = self._rounds[round_]
+        return cosign is None or cosign.plan != plan_hash

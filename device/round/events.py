@@ -45,13 +45,13 @@ class PreparedUpdate:
     """An update without its signature.
 
     Attributes:
-        body: values and meta words: as `aggregate.body` encodes them, or in secure rounds as the ring packs them; then
-            `sign` masks them in place.
+        body: the values and meta words, encoded by `aggregate.body`. In secure rounds the ring packs them, and `sign`
+            masks them in place.
         dimension: number of values.
         meta_words: number of meta words.
         weight: weight of the update in the mean.
         clipped: as in `QuantizedUpdate`.
-        training: the figures of the training; its delta is left out. None in a round without training.
+        training: the metrics of the training, without its delta. None in a round without training.
     """
 
     body: bytes | Words
@@ -92,7 +92,7 @@ class CosignArrived:
 
 @dataclass(frozen=True, slots=True)
 class ModelInstalled:
-    """A new model is checked and on disk; ``models`` are all that are, latest first."""
+    """A new model is verified and on disk. ``models`` lists all models on disk, latest first."""
 
     models: tuple[HeldModel, ...]
 
@@ -102,7 +102,7 @@ class ModelUnavailable:
     """This device cannot get a version for now; ``detail`` gives the reason.
 
     Attributes:
-        too_old: the field of its card that this version must understand and does not, or empty.
+        too_old: the field of the model card that this software must understand but does not; otherwise empty.
     """
 
     version: int
@@ -134,7 +134,7 @@ class TrainingDone:
 
 @dataclass(frozen=True, slots=True)
 class TrainingDeclined:
-    """Training for the plan ended without a result. With ``is_fault``, neither the plan nor the data explains that."""
+    """Training ended without a result. ``is_fault`` means that neither the plan nor the data is the cause."""
 
     plan: SignedPlan
     reason: DeclineReason
@@ -243,12 +243,12 @@ class Train:
     Attributes:
         plan: the plan.
         model: the model to start from; None in a statistics round.
-        time: milliseconds after which to stop training and return what is done; 0 for no limit.
+        time_limit_ms: stop training after this long, and return the partial work; 0 for no limit.
     """
 
     plan: SignedPlan
     model: HeldModel | None
-    time: int = 0
+    time_limit_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,7 +315,7 @@ class AskForResult:
 
 @dataclass(frozen=True, slots=True)
 class ResumeSending:
-    """Publish an update from the byte ``start`` on, since the gateway has the bytes before it."""
+    """Publish an update from offset ``start``, because the gateway already has the earlier bytes."""
 
     answer: Answer
     start: int
@@ -343,7 +343,7 @@ class RecordRound:
         round: its number.
         outcome: ``accepted``, ``rejected:REASON``, ``unanswered``, ``cancelled``, ``missed`` (the model or the
             gateway's cosignature did not arrive in time) or ``conflict`` (the gateway cosigned another plan).
-        detail: why the update was rejected, for people.
+        detail: a human-readable reason for the rejection.
     """
 
     round: int

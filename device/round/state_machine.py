@@ -16,7 +16,7 @@ Rules (`docs/reference/protocol.md`, "Device"):
    end, the device asks for the receipt after every connect, whenever the gateway announces itself, and with back-off.
    It sends the same bytes again where the gateway lacks them.
 2. A plan waits for its model, which may be the latest one or the one before it. A plan that newer trust metadata may
-   allow waits for that metadata, until the link has been idle for `TRUST_WAIT`. A plan that compares its model with
+   allow waits for that metadata, until the link has been idle for `TRUST_WAIT_MS`. A plan that compares its model with
    the release waits for that, too.
 3. A later plan, the end of the round, its close at the gateway, or the plan's deadline stops training; the device then
    does not answer the plan.
@@ -82,27 +82,28 @@ from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import MessageId
-from fleetfed.shared.wire.messages import NO_MESSAGE, DeclineReason, Outcome, Plan, Receipt, RoundEnd
+from fleetfed.shared.wire.messages import NO_MESSAGE_ID, DeclineReason, Outcome, Plan, Receipt, RoundEnd
 from fleetfed.shared.wire.results import KEPT_ROUNDS, Results, short_id
 from fleetfed.shared.wire.selection import is_selected
 
-TRUST_WAIT: Final = 30_000
-"""Milliseconds that a plan waits for trust metadata. The broker sends both on every connect, so that is long enough,
-and a device that declines late holds up its round."""
-TOO_SLOW: Final = "the round ended before the training finished"
-SLOW_CLOCK: Final = 300_000
-"""Milliseconds by which this device's clock may be behind the coordinator's. A plan that opens within that time counts
-as open: otherwise the device would hold up every round by the error of its clock."""
-FIRST_RESEND: Final = 20_000
-"""Milliseconds without a receipt until the device asks for it; the interval doubles each time.
+TRUST_WAIT_MS: Final = 30_000
+"""How long a plan waits for trust metadata. The broker sends both on every connect, so this is long enough. A longer
+wait would hold up the round if the device then declines."""
+TOO_SLOW_MESSAGE: Final = "the round ended before the training finished"
+MAX_CLOCK_LAG_MS: Final = 300_000
+"""How far this device's clock may lag behind the coordinator's. A plan that opens within this time counts as open.
+Otherwise the device would hold up every round by its clock error."""
+FIRST_RESEND_INTERVAL_MS: Final = 20_000
+"""The device asks for a missing receipt after this long. The interval doubles each time.
 
-After a reconnect, or a restart of the gateway, the device asks at once; this interval is for messages that got
-lost unnoticed. When a thousand devices answer at the same moment, a slow gateway needs ten seconds for their receipts:
-devices that repeated themselves earlier would double its work."""
-LONGEST_RESEND: Final = 300_000
-_RESULT_EXPIRED: Final = "result_expired"
-"""Reason of an accepted update whose result is unknown: the device was away for longer than results are kept."""
-_ROUND_UNKNOWN: Final = (RejectReason.EXPIRED, RejectReason.WRONG_ROUND, RejectReason.WRONG_PLAN)
+After a reconnect or a restart of the gateway, the device asks at once. This interval is for messages that were lost
+unnoticed. When a thousand devices answer at the same moment, a slow gateway needs ten seconds for their receipts, and
+earlier retries would double its work.
+"""
+MAX_RESEND_INTERVAL_MS: Final = 300_000
+_RESULT_EXPIRED_REASON: Final = "result_expired"
+"""Marks an accepted update whose result is unknown, because the device was away for longer than results are kept."""
+_UNKNOWN_ROUND_REASONS: Final = (RejectReason.EXPIRED, RejectReason.WRONG_ROUND, RejectReason.WRONG_PLAN)
 """Reasons given by a gateway that no longer knows the update's round: it may have accepted the update or not."""
 
 
@@ -146,22 +147,22 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self._labels = labels
         self._models = durable.models
         self._unavailable = ModelUnavailable(0, "")
-        self._release_settled_in = 0
-        self._older = {each.plan: each for each in durable.undecided}
+        self._release_settled_round = 0
+        self._older_answers = {older.plan: older for older in durable.undecided}
         self._results = Results()
         self._plan: SignedPlan | None = None
         self._verdict = PlanVerdict()
         self._trust_deadline = 0
-        self._quarantined_in = b""
-        self._training_done = 0
-        self._delivery_time = 0
+        self._quarantined_plan = b""
+        self._training_done_at = 0
+        self._delivery_time_ms = 0
         self._cosignatures = Cosignatures()
         self._last_ended_round = 0
         self._online = False
         self._resting = False
         self._paused = False
         self._resend_at: int | None = None
-        self._resend_interval = FIRST_RESEND
+        self._resend_interval_ms = FIRST_RESEND_INTERVAL_MS
 
     @property
     def plan(self) -> Plan | None:
@@ -174,7 +175,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         plan = self.plan
         if plan is None or plan.compare is None or self._defers_plans:
             return False
-        return self.state is DeviceState.WAITING and plan.round != self._release_settled_in
+        return self.state is DeviceState.WAITING and plan.round != self._release_settled_round
 
     def _decide(self, event: Event, now: int) -> list[Instruction]:
         match event:
@@ -189,7 +190,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 self._unavailable = event
                 return self._start_if_waiting(now)
             case ReleaseSettled(round_):
-                self._release_settled_in = round_
+                self._release_settled_round = round_
                 return self._start_if_waiting(now)
             case TrainingDone():
                 return self._on_trained(event, now) if self._is_training_for(event.plan) else []
@@ -197,7 +198,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 return self._decline(plan, reason, detail) if self._is_training_for(plan) else []
             case AnswerStored(answer):
                 return self._on_stored(answer, now)
-            case ReceiptArrived(receipt) if receipt.message_id == NO_MESSAGE:
+            case ReceiptArrived(receipt) if receipt.message_id == NO_MESSAGE_ID:
                 return self._on_quarantined(receipt.header) if receipt.reason is RejectReason.QUARANTINED else []
             case ReceiptArrived(receipt):
                 return self._on_receipt(receipt, now)
@@ -212,7 +213,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 self._online = False
                 return []
             case LinkBusy():
-                self._trust_deadline = now + TRUST_WAIT
+                self._trust_deadline = now + TRUST_WAIT_MS
                 return []
             case NodeReady(retained):
                 # The retained copy arrives after each connect, when the device has just sent everything. A live message
@@ -256,7 +257,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return []
         if current is not None and current.hash == signed.hash:
             undecided = self.state is DeviceState.WAITING and self._verdict.undecided
-            return self._consider(current, verdict, now) if undecided and not verdict.undecided else []
+            return self._consider_plan(current, verdict, now) if undecided and not verdict.undecided else []
         latest = self._latest_round
         if round_ <= latest:
             if self.answer is not None and self.answer.plan == signed.hash:
@@ -265,10 +266,10 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return [
                 CountRejection(reason, f"received a plan for round {round_}, but the latest round is already {latest}")
             ]
-        out = self._end_current_plan(now)
+        instructions = self._end_current_plan(now)
         self._plan = signed
-        self._trust_deadline = now + TRUST_WAIT
-        return out + self._consider(signed, verdict, now)
+        self._trust_deadline = now + TRUST_WAIT_MS
+        return instructions + self._consider_plan(signed, verdict, now)
 
     @property
     def _latest_round(self) -> int:
@@ -280,31 +281,31 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return self._stop_sending(now)
         return [] if self.state is DeviceState.IDLE else self._abandon_plan()
 
-    def _consider(self, signed: SignedPlan, verdict: PlanVerdict, now: int) -> list[Instruction]:
+    def _consider_plan(self, signed: SignedPlan, verdict: PlanVerdict, now: int) -> list[Instruction]:
         """Take part in the current plan, decline it, or wait for trust metadata."""
         plan = signed.plan
         self._verdict = verdict
         selected = is_selected(signed.hash, self._device, plan.eligibility.fraction)
-        selected = selected and signed.hash != self._quarantined_in
+        selected = selected and signed.hash != self._quarantined_plan
         if verdict.undecided and selected and now < min(self._trust_deadline, plan.deadline):
             self.state = DeviceState.WAITING
             return []
         self.state = DeviceState.IDLE
-        out = self._count_policy_rejection(plan)
+        instructions = self._count_policy_rejection(plan)
         if not selected:
-            return out
+            return instructions
         declined = self._reason_to_decline(signed)
         if declined is not None:
-            return out if now >= plan.deadline else [*out, *self._decline(signed, *declined)]
+            return instructions if now >= plan.deadline else [*instructions, *self._decline(signed, *declined)]
         self.spending = signed.mode.privacy.allow(self.spending, verdict.floor)
         if self._cosignatures.has_conflict(plan.round, signed.hash):
-            return [*out, self._count_conflict(plan.round), RecordRound(plan.round, "conflict")]
+            return [*instructions, self._count_conflict(plan.round), RecordRound(plan.round, "conflict")]
         self.state = DeviceState.WAITING
-        return out + self._start_if_ready(now)
+        return instructions + self._start_if_ready(now)
 
     def _on_quarantined(self, plan: bytes) -> list[Instruction]:
         """Take no part in the plan with this hash; the gateway's notice may arrive before the plan or after it."""
-        self._quarantined_in = plan
+        self._quarantined_plan = plan
         if self._is_working and self._plan is not None and self._plan.hash == plan:
             return self._abandon_plan(
                 "cancelled", "this device is quarantined, or is left out after an invalid sum at its site"
@@ -341,20 +342,20 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return [CountRejection(RejectReason.WRONG_ROUND, detail)]
         if round_ <= self._last_ended_round or round_ < self._latest_round:
             return []
-        mine: bytes | None = None
+        own_plan_hash: bytes | None = None
         if plan is not None and plan.plan.round == round_:
-            mine = plan.hash
+            own_plan_hash = plan.hash
         elif answer is not None and answer.round == round_:
-            mine = answer.plan
-        if self._cosignatures.add(event, current=self._latest_round) and mine in (None, event.plan):
+            own_plan_hash = answer.plan
+        if self._cosignatures.add(event, current=self._latest_round) and own_plan_hash in (None, event.plan):
             return self._start_if_waiting(now)
         # The gateway's cosignatures of the round contradict each other: no update is made or sent.
-        out: list[Instruction] = [self._count_conflict(round_)]
+        instructions: list[Instruction] = [self._count_conflict(round_)]
         if self.state is DeviceState.SENDING and answer is not None and answer.round == round_:
-            return out + self._set_outcome(answer, AnswerOutcome.UNANSWERED, str(RejectReason.CONFLICT))
-        if self._is_working and mine is not None:
-            return out + self._abandon_plan("conflict")
-        return out
+            return instructions + self._set_outcome(answer, AnswerOutcome.UNANSWERED, str(RejectReason.CONFLICT))
+        if self._is_working and own_plan_hash is not None:
+            return instructions + self._abandon_plan("conflict")
+        return instructions
 
     def _count_conflict(self, round_: int) -> CountRejection:
         return CountRejection(RejectReason.CONFLICT, f"the gateway cosigned a different plan for round {round_}")
@@ -365,8 +366,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         return signed.mode.secrecy.gateway_key(cosign.seal_key if cosign else None)
 
     def _find_model(self, plan: Plan) -> HeldModel | None:
-        wanted = plan.model and (plan.model_version, plan.model.model_sha256)
-        return next((model for model in self._models if (model.version, model.sha256) == wanted), None)
+        model_key = plan.model and (plan.model_version, plan.model.model_sha256)
+        return next((model for model in self._models if (model.version, model.sha256) == model_key), None)
 
     def _start_if_waiting(self, now: int) -> list[Instruction]:
         return self._start_if_ready(now) if self.state is DeviceState.WAITING else []
@@ -380,8 +381,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return self._abandon_plan("missed")
         if self._verdict.undecided:
             final = dataclasses.replace(self._verdict, undecided=False)
-            return self._consider(signed, final, now) if now >= self._trust_deadline else []
-        if self._defers_plans or now < plan.opened - SLOW_CLOCK or self._gateway_key(signed, now) is None:
+            return self._consider_plan(signed, final, now) if now >= self._trust_deadline else []
+        if self._defers_plans or now < plan.opened - MAX_CLOCK_LAG_MS or self._gateway_key(signed, now) is None:
             return []
         model = self._find_model(plan)
         if (model is not None and not self.awaits_release) or plan.model is None:
@@ -393,11 +394,11 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         return []
 
     def _training_time(self, plan: Plan, now: int) -> int:
-        """Return the milliseconds for a training that starts now, less the time for its upload; 0 for no limit."""
-        given = round(1000 * plan.seconds)
-        if not given:
+        """Return the time limit of a training that starts now, minus the time for its upload; 0 for no limit."""
+        budget_ms = round(1000 * plan.seconds)
+        if not budget_ms:
             return 0
-        until = min(now + given, plan.deadline) - min(self._delivery_time, given // 2)
+        until = min(now + budget_ms, plan.deadline) - min(self._delivery_time_ms, budget_ms // 2)
         return max(until - now, 1)
 
     # --- Training ends ------------------------------------------------------------------------------------------------
@@ -414,30 +415,30 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         signed = event.plan
         verdict = event.verdict
         self._verdict = verdict
-        self._training_done = now
+        self._training_done_at = now
         declined = self._reason_to_decline(signed)
         if declined is not None:
             return [*self._count_policy_rejection(signed.plan), *self._decline(signed, *declined)]
         gateway_key = self._gateway_key(signed, now)
         if gateway_key is None:
             return self._abandon_plan("missed")
-        order = SignUpdate(signed, event.update, gateway_key)
+        sign_update = SignUpdate(signed, event.update, gateway_key)
         spending = signed.mode.privacy.debit(self.spending, signed.hash, verdict.floor, signed.signer)
         if spending is None:
-            return [order]
+            return [sign_update]
         self.spending = spending
-        return [Debit(spending), order]
+        return [Debit(spending), sign_update]
 
     def _decline(self, signed: SignedPlan, reason: DeclineReason, detail: str) -> list[Instruction]:
         self.state = DeviceState.IDLE
         return [SignDecline(signed, reason, detail)]
 
     def _abandon_plan(self, outcome: str = "", detail: str = "") -> list[Instruction]:
-        """Give up the plan without an answer; without an ``outcome`` the reason is that its time is over."""
+        """Give up the plan without an answer. An empty ``outcome`` means that its time is over."""
         assert self._plan is not None
         was_training = self.state is DeviceState.TRAINING
         if not outcome:
-            outcome, detail = ("cancelled", TOO_SLOW) if was_training else ("missed", "")
+            outcome, detail = ("cancelled", TOO_SLOW_MESSAGE) if was_training else ("missed", "")
         self.state = DeviceState.IDLE
         cancel: list[Instruction] = [CancelTraining()] if was_training else []
         return [*cancel, RecordRound(self._plan.plan.round, outcome, detail)]
@@ -446,36 +447,42 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     def _on_stored(self, answer: Answer, now: int) -> list[Instruction]:
         if self.answer is not None:
-            self._keep(self.answer)
+            self._keep_if_undecided(self.answer)
         self.answer = answer
         if answer.kind is AnswerKind.UPDATE:
             self.state = DeviceState.SENDING
         return self._resend_answer(now, first=True)
 
     def _resend_answer(self, now: int, *, first: bool = False) -> list[Instruction]:
-        """Send the latest answer if it is new or short, and ask for the receipts that all others lack."""
+        """Send the latest answer if it is new or short, and ask for all other missing receipts."""
         answer = self.answer
         # Even the request for a receipt has the update's header, with its size and hash.
         if answer is None or not self._online or self._paused:
             return []
-        asked: list[Instruction] = [AskForReceipt(each) for each in self.answers if _lacks_receipt(each)]
+        requests: list[Instruction] = [
+            AskForReceipt(unconfirmed) for unconfirmed in self.answers if _lacks_receipt(unconfirmed)
+        ]
         # A decline needs no receipt: it is sent again only while its round may be open.
         if answer.outcome is not AnswerOutcome.PENDING or (
             self.state is not DeviceState.SENDING and now >= answer.expires
         ):
-            return asked
-        self._resend_at = now + FIRST_RESEND
-        self._resend_interval = FIRST_RESEND
-        whole = first or answer.size <= limits.SHORT_MESSAGE
-        return [*asked, SendAnswer(answer) if whole else AskForReceipt(answer)]
+            return requests
+        self._resend_at = now + FIRST_RESEND_INTERVAL_MS
+        self._resend_interval_ms = FIRST_RESEND_INTERVAL_MS
+        send_in_full = first or answer.size <= limits.MAX_SHORT_MESSAGE_BYTES
+        return [*requests, SendAnswer(answer) if send_in_full else AskForReceipt(answer)]
 
     def _schedule_resend(self, now: int) -> None:
-        self._resend_at = now + self._resend_interval
-        self._resend_interval = min(2 * self._resend_interval, LONGEST_RESEND)
+        self._resend_at = now + self._resend_interval_ms
+        self._resend_interval_ms = min(2 * self._resend_interval_ms, MAX_RESEND_INTERVAL_MS)
 
     def _on_receipt(self, receipt: Receipt, now: int) -> list[Instruction]:
-        waiting = (each for each in self.answers if each.outcome is AnswerOutcome.PENDING or _lacks_receipt(each))
-        answer = next((each for each in waiting if each.message_id == receipt.message_id), None)
+        waiting = (
+            candidate
+            for candidate in self.answers
+            if candidate.outcome is AnswerOutcome.PENDING or _lacks_receipt(candidate)
+        )
+        answer = next((candidate for candidate in waiting if candidate.message_id == receipt.message_id), None)
         if answer is None:
             return []
         if receipt.header != answer.header:
@@ -487,14 +494,14 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             self._schedule_resend(now)
             return [ResumeSending(answer, receipt.held)] if receipt.reason is RejectReason.INCOMPLETE else []
         if receipt.reason is None:
-            if answer is self.answer and self.state is DeviceState.SENDING and self._training_done:
-                self._delivery_time = now - self._training_done
+            if answer is self.answer and self.state is DeviceState.SENDING and self._training_done_at:
+                self._delivery_time_ms = now - self._training_done_at
             return [
                 *self._set_outcome(answer, AnswerOutcome.ACCEPTED, ""),
                 *self._record_results(),
                 *self._ask_for_results(),
             ]
-        unknown = answer.kind is AnswerKind.UPDATE and receipt.reason in _ROUND_UNKNOWN
+        unknown = answer.kind is AnswerKind.UPDATE and receipt.reason in _UNKNOWN_ROUND_REASONS
         outcome = AnswerOutcome.UNANSWERED if unknown else AnswerOutcome.REJECTED
         return self._set_outcome(answer, outcome, str(receipt.reason), receipt.detail[:300])
 
@@ -506,13 +513,13 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     def _set_outcome(self, answer: Answer, outcome: AnswerOutcome, reason: str, detail: str = "") -> list[Instruction]:
         """Record the outcome of an answer, which makes the device free for the next plan."""
         answer = dataclasses.replace(answer, outcome=outcome, reason=reason or answer.reason)
-        out: list[Instruction] = [self._save_answer(answer)]
+        instructions: list[Instruction] = [self._save_answer(answer)]
         if outcome is not AnswerOutcome.ACCEPTED:
-            out.append(AbandonSending(MessageId(answer.message_id)))
+            instructions.append(AbandonSending(MessageId(answer.message_id)))
         if answer.kind is AnswerKind.UPDATE:
             result = f"rejected:{reason}" if outcome is AnswerOutcome.REJECTED else str(outcome)
-            out.append(RecordRound(answer.round, result, detail))
-        return out
+            instructions.append(RecordRound(answer.round, result, detail))
+        return instructions
 
     def _save_answer(self, answer: Answer) -> SettleAnswer:
         if self.answer is not None and answer.plan == self.answer.plan:
@@ -521,19 +528,19 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             if self.state is DeviceState.SENDING:
                 self.state = DeviceState.IDLE
         else:
-            self._keep(answer)
+            self._keep_if_undecided(answer)
         return SettleAnswer(answer)
 
     @property
     def answers(self) -> tuple[Answer, ...]:
         """The older updates whose result is not known yet, and the latest answer."""
-        return (*self._older.values(), *(() if self.answer is None else (self.answer,)))
+        return (*self._older_answers.values(), *(() if self.answer is None else (self.answer,)))
 
-    def _keep(self, answer: Answer) -> None:
+    def _keep_if_undecided(self, answer: Answer) -> None:
         """Remember an older update for as long as its result is not known."""
-        self._older.pop(answer.plan, None)
+        self._older_answers.pop(answer.plan, None)
         if answer.undecided:
-            self._older = dict([*self._older.items(), (answer.plan, answer)][-KEPT_ROUNDS:])
+            self._older_answers = dict([*self._older_answers.items(), (answer.plan, answer)][-KEPT_ROUNDS:])
 
     # --- The round ends, and its result becomes known -----------------------------------------------------------------
 
@@ -544,7 +551,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         answer = self.answer
         if answer is not None and answer.round == end.round and answer.plan == end.plan:
             if answer.outcome is AnswerOutcome.ACCEPTED and answer.undecided and end.outcome is Outcome.ABORTED:
-                void = _void(answer, end.reason or "aborted")
+                void = _mark_void(answer, end.reason or "aborted")
                 return [self._save_answer(void), RecordResult(void)]
             return self._stop_sending(now) if answer.outcome is AnswerOutcome.PENDING else []
         return self._end_current_plan(now) if self._latest_round <= end.round else []
@@ -552,13 +559,13 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     def _on_results(self, results: Results) -> list[Instruction]:
         broadcast = self._results
         self._results = results
-        out = self._record_results()
+        instructions = self._record_results()
         if results.about:
             # An answer to this device may be older than the last broadcast.
             self._results = broadcast
-            return out
-        out += self._ask_for_results()
-        return out + self._abandon_plan() if self._is_working and self._is_closed else out
+            return instructions
+        instructions += self._ask_for_results()
+        return instructions + self._abandon_plan() if self._is_working and self._is_closed else instructions
 
     @property
     def _is_closed(self) -> bool:
@@ -567,22 +574,22 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     def _ask_for_results(self) -> list[Instruction]:
         """Ask about the accepted updates that are still undecided, although their rounds have results."""
-        undecided = (each for each in self.answers if each.outcome is AnswerOutcome.ACCEPTED and each.undecided)
-        return [AskForResult(each) for each in undecided if self._results.of(each.plan)]
+        undecided = (answer for answer in self.answers if answer.outcome is AnswerOutcome.ACCEPTED and answer.undecided)
+        return [AskForResult(answer) for answer in undecided if self._results.of(answer.plan)]
 
     def _record_results(self) -> list[Instruction]:
         """Record which accepted updates are counted, as far as that has become known.
 
         The gateway publishes a round's results before the next plan, so they are nearly always known by then.
         """
-        out: list[Instruction] = []
+        instructions: list[Instruction] = []
         for answer in self.answers:
             decided = (
                 self._with_result(answer) if answer.outcome is AnswerOutcome.ACCEPTED and answer.undecided else None
             )
             if decided is not None:
-                out += [self._save_answer(decided), RecordResult(decided)]
-        return out
+                instructions += [self._save_answer(decided), RecordResult(decided)]
+        return instructions
 
     def _with_result(self, answer: Answer) -> Answer | None:
         """Return an accepted update with its result; None if that is not known yet."""
@@ -592,9 +599,9 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             reason = result.reason_against(answer.message_id)
             if result.abridged and not reason and self._results.about != short_id(answer.message_id):
                 return None
-            return _void(answer, reason) if reason else dataclasses.replace(answer, version=result.version)
+            return _mark_void(answer, reason) if reason else dataclasses.replace(answer, version=result.version)
         if len(rounds) == KEPT_ROUNDS and answer.round < rounds[0].round:
-            return dataclasses.replace(answer, reason=_RESULT_EXPIRED)
+            return dataclasses.replace(answer, reason=_RESULT_EXPIRED_REASON)
         return None
 
     # --- Time ---------------------------------------------------------------------------------------------------------
@@ -612,9 +619,9 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         if self._verdict.undecided:
             return min(self._trust_deadline, plan.deadline)
         # The arrival of model or cosignature is a separate event.
-        begins = plan.opened - SLOW_CLOCK
-        complete = self._find_model(plan) is not None and self._gateway_key(self._plan, begins) is not None
-        return begins if complete and not self._defers_plans and not self.awaits_release else plan.deadline
+        opens_at = plan.opened - MAX_CLOCK_LAG_MS
+        complete = self._find_model(plan) is not None and self._gateway_key(self._plan, opens_at) is not None
+        return opens_at if complete and not self._defers_plans and not self.awaits_release else plan.deadline
 
     def _on_timer(self, now: int) -> list[Instruction]:
         if self.state is DeviceState.SENDING and self.answer is not None:
@@ -648,6 +655,6 @@ def _lacks_receipt(answer: Answer) -> bool:
     return answer.outcome is AnswerOutcome.UNANSWERED and answer.undecided
 
 
-def _void(answer: Answer, reason: str) -> Answer:
-    """Return an accepted update that no version counts."""
+def _mark_void(answer: Answer, reason: str) -> Answer:
+    """Return an accepted update, marked as not counted in any version."""
     return dataclasses.replace(answer, outcome=AnswerOutcome.VOID, reason=reason[:100])

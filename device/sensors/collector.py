@@ -16,7 +16,7 @@ from fleetfed.device.sensors.decoder import Decoder, Reading, decode_label
 from fleetfed.device.sensors.earlier_days import EarlierDays
 from fleetfed.device.sensors.monitor import Monitor
 from fleetfed.device.sensors.sharing import LabelRelay
-from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS, Cause, SkippedError, machine_of
+from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS_CHANNEL, Cause, SkippedError, machine_of
 from fleetfed.shared.data.readings.recording import Recording, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore
 from fleetfed.shared.data.readings.windows import Grid, join_days
@@ -28,17 +28,17 @@ from fleetfed.shared.mqtt.message import Message
 
 _log = logging.getLogger(__name__)
 
-MAX_LABELS: Final = 2000
-"""The labels of one machine's ordinary readings."""
-_MAX_KEPT_LABELS: Final = 10_000
-"""Those, and the labels that outlast them."""
-MAX_UNSAVED: Final = 20_000
-_FIRST_PAUSE: Final = 2.0
-_LONGEST_PAUSE: Final = 600.0
-"""Seconds between writes. The pause grows, so that a new device trains soon and an old one spares its flash."""
-_GROWTH: Final = 1.25
-_FORGET_SECONDS: Final = 3600.0
-_RETRY_SECONDS: Final = 60.0
+MAX_LABELS_PER_MACHINE: Final = 2000
+"""Limits the labels within the retention period of ordinary readings."""
+_MAX_STORED_LABELS_PER_MACHINE: Final = 10_000
+"""Limits all stored labels, including those that outlast the retention period."""
+MAX_UNSAVED_RECORDS: Final = 20_000
+_FIRST_SAVE_INTERVAL_SECONDS: Final = 2.0
+_MAX_SAVE_INTERVAL_SECONDS: Final = 600.0
+"""The interval grows, so that a new device trains soon and an old one spares its flash memory."""
+_SAVE_INTERVAL_GROWTH_FACTOR: Final = 1.25
+_EXPIRY_INTERVAL_SECONDS: Final = 3600.0
+_SAVE_RETRY_SECONDS: Final = 60.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -46,10 +46,10 @@ class Machine:
     """One machine in memory.
 
     Attributes:
-        monitor: makes its results.
+        monitor: computes its results.
         buffers: its readings, by channel.
         days: its readings on earlier days, for a forecaster.
-        labels: how much of `MAX_LABELS` it has used.
+        labels: how much of `MAX_LABELS_PER_MACHINE` it has used.
         unsaved: the labels and alarms that are not stored yet.
     """
 
@@ -65,7 +65,7 @@ class Machine:
 
 
 class Collector:
-    """Takes messages and fills the store. All times are Unix seconds.
+    """Receives messages and fills the store. All times are Unix seconds.
 
     Args:
         config: the owner's settings.
@@ -80,7 +80,7 @@ class Collector:
         classes: the classes of the released model, if any. The caller sets them.
         has_news: whether a new machine or a label was stored. The caller resets it.
         history: `ReadingStore.shortest_history`, at most an hour old.
-        write_problem: why the last write has failed, or an empty string.
+        write_problem: why the last write failed, or an empty string.
         erased: the serials of the latest machines that `forget` has erased.
 
     Raises:
@@ -104,10 +104,10 @@ class Collector:
         self._unremoved: set[str] = set()
         self._unrelayed: set[str] = set()
         self.erased: deque[int] = deque(maxlen=2 * MAX_MACHINES)
-        self._unsaved = 0
+        self._unsaved_count = 0
         self._saved_at = now
-        self._pause = _FIRST_PAUSE
-        self._forgot_at = 0.0
+        self._save_interval = _FIRST_SAVE_INTERVAL_SECONDS
+        self._expired_at = 0.0
         self._clock = store.read_clock(now)
         for name, state in store.machines().items():
             if bool(name) == config.has_wildcard:
@@ -127,12 +127,12 @@ class Collector:
         days = EarlierDays(self._store, name, self._config.keep_seconds)
         self.machines[name] = Machine(monitor=monitor, buffers=buffers, days=days, labels=labels)
         self._has_unsaved_news = True
-        self._pause = _FIRST_PAUSE
+        self._save_interval = _FIRST_SAVE_INTERVAL_SECONDS
 
-    def use(self, windows: Sequence[Window], now: float) -> None:
+    def set_windows(self, windows: Sequence[Window], now: float) -> None:
         """Collect for these models. Their first windows come from the store, so results have no gap."""
         self.save(now)
-        self._decoder.use(windows)
+        self._decoder.set_windows(windows)
         demands = self._decoder.demands
         self._store.period = max(demand.period for demand in demands.values())
         since = now - max(demand.span for demand in demands.values())
@@ -149,7 +149,7 @@ class Collector:
                 del recording.readings[channel]
         windows = Grid(series, recording).spans(np.array([row], np.int64), size - series.day_rows)
         if series.earlier_days:
-            windows = join_days(machine.days.at(row, series, machine.buffers), windows)
+            windows = join_days(machine.days.rows_at(row, series, machine.buffers), windows)
         return windows.squeeze(axis=0)
 
     def on_message(self, message: Message, now: float) -> None:
@@ -159,13 +159,13 @@ class Collector:
             if labeled is not None:
                 self._on_label(labeled, decode_label(message, now), now)
         except SkippedError as error:
-            self.skipped[LABELS, error.cause] += 1
+            self.skipped[LABELS_CHANNEL, error.cause] += 1
         for reading in self._decoder.readings(message, now):
             try:
                 self._add_reading(reading, now)
             except SkippedError as error:
                 self.skipped[reading.channel, error.cause] += 1
-        if self._unsaved >= MAX_UNSAVED:
+        if self._unsaved_count >= MAX_UNSAVED_RECORDS:
             self.save(now)
 
     def _add_reading(self, reading: Reading, now: float) -> None:
@@ -174,7 +174,7 @@ class Collector:
                 raise SkippedError(Cause.TOO_MANY_MACHINES)
             self._add_machine(reading.machine)
         machine = self.machines[reading.machine]
-        self._unsaved += machine.buffers[reading.channel].add(reading.time, reading.value, now)
+        self._unsaved_count += machine.buffers[reading.channel].add(reading.time, reading.value, now)
         machine.days.on_reading(reading.time)
 
     def _on_label(self, name: str, label: Stretch | None, now: float) -> None:
@@ -182,17 +182,17 @@ class Collector:
         self._take_relayed(now)
         if label is None:
             # Another task may still have a machine that has expired in this one.
-            self._pass_on(name, None)
+            self._relay_label(name, None)
             self._remove_machine(name)
         else:
             self._add_label(name, label)
-            self._pass_on(name, label)
+            self._relay_label(name, label)
 
-    def _pass_on(self, name: str, label: Stretch | None) -> None:
+    def _relay_label(self, name: str, label: Stretch | None) -> None:
         if label is None:
             self._unrelayed.discard(name)
         if self._relay is not None and not self._relay.send(name, label):
-            self.skipped[LABELS, Cause.NOT_STORED] += 1
+            self.skipped[LABELS_CHANNEL, Cause.NOT_STORED] += 1
             if label is None and (name in self.machines or len(self._unrelayed) < MAX_MACHINES):
                 self._unrelayed.add(name)
 
@@ -202,7 +202,7 @@ class Collector:
             try:
                 self._add_label(name, label)
             except SkippedError as error:
-                self.skipped[LABELS, error.cause] += 1
+                self.skipped[LABELS_CHANNEL, error.cause] += 1
         if received:
             self.save(now)
 
@@ -213,7 +213,7 @@ class Collector:
         machine = self.machines.get(name)
         if machine is None:
             raise SkippedError(Cause.BAD_MACHINE)
-        if machine.labels >= MAX_LABELS:
+        if machine.labels >= MAX_LABELS_PER_MACHINE:
             raise SkippedError(Cause.FLOOD)
         _log.info("machine %r: %.0f s are labeled %r", name, label.before - label.since, label.label)
         if self.classes and label.find_class(self.classes) is None:
@@ -221,11 +221,11 @@ class Collector:
             _log.warning(
                 "label %r is not one of the classes %r, so its stretch does not train", label.label, self.classes
             )
-            self.skipped[LABELS, Cause.BAD_LABEL] += 1
+            self.skipped[LABELS_CHANNEL, Cause.BAD_LABEL] += 1
         machine.labels += 1
         machine.unsaved.append(label)
         machine.monitor.on_label(label)
-        self._unsaved += 1
+        self._unsaved_count += 1
         self._has_unsaved_news = True
 
     def _remove_machine(self, name: str) -> None:
@@ -249,33 +249,33 @@ class Collector:
         self.has_news = True
 
     def save_if_due(self, now: float) -> None:
-        """Take the other tasks' labels, write after a pause, and erase old readings every hour."""
+        """Apply the other tasks' labels, write once the save interval has passed, and erase old readings hourly."""
         self._take_relayed(now)
-        self._forget_if_due(now)
-        pause = _FIRST_PAUSE if self._has_unsaved_news else self._pause
+        self._expire_if_due(now)
+        interval = _FIRST_SAVE_INTERVAL_SECONDS if self._has_unsaved_news else self._save_interval
         if self.write_problem or self.unerased:
-            pause = _RETRY_SECONDS
-        if (self._unsaved or self.write_problem or self.unerased) and abs(now - self._saved_at) >= pause:
-            self._pause = min(_GROWTH * self._pause, _LONGEST_PAUSE)
-            if self.save(now) and self._pause < _LONGEST_PAUSE:
+            interval = _SAVE_RETRY_SECONDS
+        if (self._unsaved_count or self.write_problem or self.unerased) and abs(now - self._saved_at) >= interval:
+            self._save_interval = min(_SAVE_INTERVAL_GROWTH_FACTOR * self._save_interval, _MAX_SAVE_INTERVAL_SECONDS)
+            if self.save(now) and self._save_interval < _MAX_SAVE_INTERVAL_SECONDS:
                 self.history = self._store.shortest_history()
 
-    def _forget_if_due(self, now: float) -> None:
-        before = self._clock
-        self._clock = before.after(now)
-        has_jumped = self._clock.jumps != before.jumps
+    def _expire_if_due(self, now: float) -> None:
+        previous_clock = self._clock
+        self._clock = previous_clock.after(now)
+        has_jumped = self._clock.jumps != previous_clock.jumps
         if has_jumped and any(self._clock.jumps):
             _log.warning("the clock has jumped, or the device was off. Readings expire by the new time in an hour")
-        if has_jumped or abs(now - self._forgot_at) >= _FORGET_SECONDS:
-            self._forgot_at = now
+        if has_jumped or abs(now - self._expired_at) >= _EXPIRY_INTERVAL_SECONDS:
+            self._expired_at = now
             if self.save(now):
-                self._forget(now)
+                self._expire_readings(now)
             self.history = self._store.shortest_history()
 
     def save(self, now: float) -> bool:
         """Write everything, and return whether that worked. After a failure, only labels and alarms are kept."""
         for name in list(self._unrelayed):
-            self._pass_on(name, None)
+            self._relay_label(name, None)
         for name in list(self._unremoved):
             with suppress(SkippedError):
                 self._remove_machine(name)
@@ -285,10 +285,12 @@ class Collector:
             machine.recent(now)
             machine.unsaved += machine.monitor.take_alarms()
             readings = {channel: buffer.take_unsaved() for channel, buffer in machine.buffers.items()}
-            filled = {channel: each for channel, each in readings.items() if len(each)}
+            filled = {
+                channel: channel_readings for channel, channel_readings in readings.items() if len(channel_readings)
+            }
             changes[name] = Changes(filled, machine.unsaved, machine.monitor.encode(), machine.monitor.serial)
-        count = self._unsaved
-        self._unsaved = 0
+        count = self._unsaved_count
+        self._unsaved_count = 0
         self._saved_at = now
         has_news = self._has_unsaved_news and count > 0
         if has_news:
@@ -312,9 +314,11 @@ class Collector:
         self.has_news |= has_news
         return True
 
-    def _forget(self, now: float) -> None:
+    def _expire_readings(self, now: float) -> None:
         try:
-            self._store.forget(self._clock, self._config.keep_seconds, now, keeps_faults=self._config.keeps_faults)
+            self._store.erase_expired(
+                self._clock, self._config.keep_seconds, now, keeps_faults=self._config.keeps_faults
+            )
         except CorruptStateError:
             raise
         except StorageError as error:
@@ -328,5 +332,7 @@ class Collector:
                 del self.machines[name]
             else:
                 recent = self._store.count_labels(name, now - self._config.keep_seconds)
-                room = min(MAX_LABELS - recent, _MAX_KEPT_LABELS - self._store.count_labels(name))
-                self.machines[name].labels = MAX_LABELS - room
+                room = min(
+                    MAX_LABELS_PER_MACHINE - recent, _MAX_STORED_LABELS_PER_MACHINE - self._store.count_labels(name)
+                )
+                self.machines[name].labels = MAX_LABELS_PER_MACHINE - room

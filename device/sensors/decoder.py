@@ -1,4 +1,4 @@
-"""Turn MQTT messages into readings and labels, and count what is skipped. Pure."""
+"""Decode MQTT messages into readings and labels, and count skipped input. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from fleetfed.device.sensors.senders import Senders
 from fleetfed.shared.data.readings import payloads, selection
 from fleetfed.shared.data.readings.payloads import Cause, Skipped, SkippedError
 from fleetfed.shared.data.readings.recording import Stretch
-from fleetfed.shared.data.retention import EARLIEST
+from fleetfed.shared.data.retention import EARLIEST_VALID_UNIX_SECONDS
 from fleetfed.shared.data.sensor_config import SensorConfig
 from fleetfed.shared.mqtt.message import Message
 
-AHEAD: Final = 60.0
-"""Seconds by which a sensor's clock may be ahead."""
+MAX_CLOCK_LEAD_SECONDS: Final = 60.0
+"""How far a sensor's clock may be ahead of the device's."""
 
 
 class Reading(NamedTuple):
@@ -44,9 +44,9 @@ class Decoder:
         self.senders = {name: Senders() for name in config.channels}
         self._fields = {source.field or name for name, source in config.channels.items()}
 
-    def use(self, windows: Sequence[Window]) -> None:
-        """Follow the channels of these models."""
-        self.demands = {name: Demand.of(name, windows) for name in self._config.channels}
+    def set_windows(self, windows: Sequence[Window]) -> None:
+        """Adopt the demands of these models."""
+        self.demands = {name: Demand.from_windows(name, windows) for name in self._config.channels}
 
     def readings(self, message: Message, now: float) -> Iterator[Reading]:
         """Yield the readings in a message that arrived at this Unix time."""
@@ -76,24 +76,24 @@ class Decoder:
 
     def _candidates(self, machine: str, name: str, documents: list[Any], now: float) -> Iterator[Reading]:
         """Yield the readings of the selected records. In a batch, only some records need to have the field."""
-        lacking = others = 0
+        missing_field = unselected = 0
         for document in documents:
             try:
                 selected = selection.select(document, self._config.channels[name].where, machine)
                 if selected is not None:
-                    yield self._reading(selected, name, document, now)
+                    yield self._decode_reading(selected, name, document, now)
                 else:
-                    others += 1
+                    unselected += 1
             except SkippedError as error:
                 if error.cause is Cause.NO_FIELD:
-                    lacking += 1
+                    missing_field += 1
                 else:
                     self.skipped[name, error.cause] += 1
-        if lacking and lacking + others == len(documents):
-            self.skipped[name, Cause.NO_FIELD] += lacking
+        if missing_field and missing_field + unselected == len(documents):
+            self.skipped[name, Cause.NO_FIELD] += missing_field
 
-    def _unselected(self, name: str, document: Any, field: str) -> dict[str, str]:
-        """Return the names in a record that ``where`` leaves open. Raise `SkippedError` if it may be any tag."""
+    def _unselected_fields(self, name: str, document: Any, field: str) -> dict[str, str]:
+        """Return the sender fields that ``where`` does not constrain. Raise `SkippedError` if the tag is ambiguous."""
         where = self._config.channels[name].where
         sender = selection.sender_of(document, field)
         unselected = {path: text for path, text in sender.items() if path not in where and path not in self._fields}
@@ -105,22 +105,26 @@ class Decoder:
                 raise SkippedError(Cause.AMBIGUOUS)
         return unselected
 
-    def _reading(self, machine: str, name: str, document: Any, now: float) -> Reading:
+    def _decode_reading(self, machine: str, name: str, document: Any, now: float) -> Reading:
         source = self._config.channels[name]
         demand = self.demands[name]
         # Without a `field`, the value is bare or has the channel's name.
         field = source.field or (name if isinstance(document, dict) else "")
-        sender = self._unselected(name, document, field)
+        sender = self._unselected_fields(name, document, field)
         if selection.has_bad_quality(document, field):
             raise SkippedError(Cause.BAD_QUALITY)
         value = payloads.number_of(payloads.pick(document, field), source.scale, source.offset)
         time = payloads.time_of(document, source.time) if source.time else now
-        if not max(EARLIEST, now - self._config.keep_seconds) <= time <= now + AHEAD:
+        if (
+            not max(EARLIEST_VALID_UNIX_SECONDS, now - self._config.keep_seconds)
+            <= time
+            <= now + MAX_CLOCK_LEAD_SECONDS
+        ):
             raise SkippedError(Cause.BAD_TIME)
         if not demand.low <= value <= demand.high:
             raise SkippedError(Cause.OUT_OF_RANGE)
         # A message that is not stored must not make the real sender ambiguous.
-        self.senders[name].note(machine, sender, now)
+        self.senders[name].record_sender(machine, sender, now)
         return Reading(machine, name, time, value)
 
 
@@ -132,8 +136,8 @@ def decode_label(message: Message, now: float) -> Stretch | None:
     """
     if message.retain:
         raise SkippedError(Cause.RETAINED)
-    document, *others = payloads.parse(message.payload)
-    if others:
+    document, *extra_documents = payloads.parse(message.payload)
+    if extra_documents:
         raise SkippedError(Cause.BAD_LABEL)
     if document == {"label": "forget"}:
         return None
@@ -146,6 +150,6 @@ def decode_label(message: Message, now: float) -> Stretch | None:
         raise SkippedError(Cause.BAD_LABEL)
     since = payloads.time_of(document, "since")
     before = now if document.get("before") is None else payloads.time_of(document, "before")
-    if not since < before <= now + AHEAD:
+    if not since < before <= now + MAX_CLOCK_LEAD_SECONDS:
         raise SkippedError(Cause.BAD_TIME)
     return Stretch(since, before, label)

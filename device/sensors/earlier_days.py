@@ -1,4 +1,4 @@
-"""Look up what a machine read at the same time on earlier days. A week of readings would not fit into the memory."""
+"""Look up a machine's readings at the same time on earlier days. A week of readings would not fit in memory."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ class EarlierDays:
         self._latest_needed = -math.inf
 
     def on_reading(self, time: float) -> None:
-        """Drop the block if a new reading with this Unix time may belong into it."""
+        """Drop the cached block if a new reading with this Unix time may belong in it."""
         if time < self._latest_needed:
             self._rows = range(0)
 
-    def at(self, row: int, series: Series, buffers: Mapping[str, Buffer]) -> Array:
+    def rows_at(self, row: int, series: Series, buffers: Mapping[str, Buffer]) -> Array:
         """Return the rows for one window, of shape (1, 6, channels). Raise `StorageError` as the store does."""
         if row not in self._rows or series is not self._series:
             self._load(row, series, buffers)

@@ -1,6 +1,6 @@
 """The connection to the sensors' broker.
 
-Messages are handled as they are read, without a queue. So a flood waits in the broker and not in this process.
+Messages are handled as they are read, without a queue, so a flood waits in the broker and not in this process.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from fleetfed.shared.mqtt.tls import TlsFiles
 
 _log = logging.getLogger(__name__)
 
-_LONGEST_PAUSE: Final = 10.0
-_LARGEST_PACKET: Final = 1 << 20
+_MAX_RECONNECT_DELAY_SECONDS: Final = 10.0
+_MAX_PACKET_BYTES: Final = 1 << 20
 
 
 class SensorLink:
@@ -61,38 +61,38 @@ class SensorLink:
         self._unsent: dict[str, bytes] = {}
         self._has_unsent = asyncio.Event()
         self._error: Exception | None = None
-        self._logged = ""
+        self._logged_problem = ""
         self._status = b""
         self.problem = f"{self._config.host}:{self._config.port} has not answered"
         self.subscribed = asyncio.Event()
         self.version5 = True
 
     def publish(self, topic: str, payload: bytes) -> None:
-        """Have the broker retain a message. A later one replaces it if it has not been sent by then."""
+        """Publish a retained message. A later message on the topic replaces it if it has not been sent yet."""
         if self._will is not None and topic == self._will.topic:
             self._status = payload
         self._unsent[topic] = payload
         self._has_unsent.set()
 
     async def run(self) -> None:
-        """Connect again after every loss, until cancelled."""
-        backoff = Backoff(random.Random(), cap=_LONGEST_PAUSE)  # noqa: S311
+        """Connect, and reconnect after every lost connection, until cancelled."""
+        backoff = Backoff(random.Random(), cap=_MAX_RECONNECT_DELAY_SECONDS)  # noqa: S311
         while True:
-            began = time.monotonic()
+            started_at = time.monotonic()
             try:
                 await self._connect_once()
             except ConnectError as error:
-                if self._tries_older_protocol(error):
+                if self._should_try_older_protocol(error):
                     continue
                 self._report(error)
             except (SessionLostError, BrokerRejectedError) as error:
                 self._report(error)
             if self._error is not None:
                 raise self._error
-            backoff.connected_for(time.monotonic() - began)
+            backoff.connected_for(time.monotonic() - started_at)
             await asyncio.sleep(backoff.delay())
 
-    def _tries_older_protocol(self, error: ConnectError) -> bool:
+    def _should_try_older_protocol(self, error: ConnectError) -> bool:
         if error.code is not None:
             return self._version.rejected(error.code)
         if error.closed:
@@ -103,15 +103,15 @@ class SensorLink:
     def _report(self, error: Exception) -> None:
         reason = str(error).replace("[broker] ", "data.sensors.broker.")
         self.problem = f"{self._config.host}:{self._config.port}: {reason}"
-        if self.problem != self._logged:
-            self._logged = self.problem
+        if self.problem != self._logged_problem:
+            self._logged_problem = self.problem
             _log.warning("the sensors' broker at %s", self.problem)
 
     async def _connect_once(self) -> None:
         def handle(message: Message) -> None:
             try:
                 self._on_message(message)
-            # The connection would take any error for an invalid packet.
+            # The connection would mistake any error for an invalid packet.
             except Exception as error:  # noqa: BLE001
                 self._error = error
                 connection.abort(str(error))
@@ -140,7 +140,7 @@ class SensorLink:
             await self._send_until_lost(connection)
         finally:
             self.subscribed.clear()
-            await connection.close(goodbye=self._will is None)
+            await connection.close(graceful=self._will is None)
 
     async def _send_until_lost(self, connection: BrokerConnection) -> None:
         while not connection.lost.done():
@@ -163,16 +163,16 @@ class SensorLink:
 
 def connection_config(broker: SensorBroker, client_id: str) -> ConnectionConfig:
     """Return the configuration of a connection that keeps no session."""
-    nothing = Path(os.devnull)
+    null_path = Path(os.devnull)
     return ConnectionConfig(
         host=broker.host,
         port=broker.port or (8883 if broker.tls else 1883),
         client_id=client_id,
-        tls=TlsFiles(ca=broker.ca or nothing, cert=nothing, key=nothing) if broker.tls else None,
+        tls=TlsFiles(ca=broker.ca or null_path, cert=null_path, key=null_path) if broker.tls else None,
         system_ca=broker.ca is None,
         client_certificate=False,
         username=broker.username,
         password_file=broker.password_file,
         session_expiry=0,
-        max_packet=_LARGEST_PACKET,
+        max_packet=_MAX_PACKET_BYTES,
     )

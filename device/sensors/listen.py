@@ -19,8 +19,8 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.mqtt.message import Message
 
-_CONNECT_SECONDS: Final = 5.0
-_SHOWN_BYTES: Final = 200
+_CONNECT_TIMEOUT_SECONDS: Final = 5.0
+_MAX_SHOWN_PAYLOAD_BYTES: Final = 200
 _REMEDIES: Final = {
     Cause.TOO_LARGE: "A payload may have 64 KiB and 1,000 readings",
     Cause.NOT_JSON: "For a bare number, omit `field`",
@@ -42,27 +42,27 @@ def listen_to_sensors(config: SensorConfig, card: ModelCard | None, seconds: flo
         ConfigError: the broker cannot be used, a unit is wrong, or a channel's messages are unusable or mixed.
     """
     yield f"sensors    listening for {seconds:g} s"
-    survey = _Survey(config, card)
-    version5 = asyncio.run(survey.run(seconds))
+    listener = _ChannelListener(config, card)
+    version5 = asyncio.run(listener.run(seconds))
     for name in config.channels:
-        yield from survey.describe(name)
+        yield from listener.describe(name)
     assert config.broker is not None
     outcome = asyncio.run(probe_broker(config.broker, config.results.rstrip("/") or "fleetfed", version5=version5))
     yield f"sensors    {outcome}"
     if card and card.series and (problem := config.find_mismatch(card.series.units)):
         raise ConfigError(problem)
-    if mixed := survey.mixed():
+    if mixed := listener.mixed_channels():
         raise ConfigError(f"the messages for {', '.join(mixed)} are ambiguous. Set `where` in data.sensors.channels")
-    if unusable := survey.unusable():
+    if unusable := listener.unusable_channels():
         raise ConfigError(f"no message for {', '.join(unusable)} was usable. Correct data.sensors.channels")
 
 
-class _Survey:
+class _ChannelListener:
     def __init__(self, config: SensorConfig, card: ModelCard | None) -> None:
         self._config = config
         self._decoder = Decoder(config)
         if card is not None and card.series is not None:
-            self._decoder.use([(card.series, card.input_shape[0])])
+            self._decoder.set_windows([(card.series, card.input_shape[0])])
         self._counts: Counter[str] = Counter()
         self._latest: dict[str, dict[str, tuple[Reading, float]]] = {name: {} for name in config.channels}
         self._examples: dict[tuple[str, Cause], bytes] = {}
@@ -73,16 +73,16 @@ class _Survey:
         assert self._config.broker is not None
         topics = [source.topic for source in self._config.channels.values()]
         link = SensorLink(self._config.broker, f"fleetfed-check-{os.urandom(4).hex()}", topics, self._on_message)
-        running = asyncio.create_task(link.run())
+        link_task = asyncio.create_task(link.run())
         try:
-            await asyncio.wait_for(link.subscribed.wait(), max(seconds, _CONNECT_SECONDS))
+            await asyncio.wait_for(link.subscribed.wait(), max(seconds, _CONNECT_TIMEOUT_SECONDS))
             await asyncio.sleep(seconds)
         except TimeoutError:
             raise ConfigError(f"the sensors' broker at {link.problem}. Check data.sensors.broker") from None
         finally:
-            running.cancel()
+            link_task.cancel()
             with suppress(asyncio.CancelledError):
-                await running
+                await link_task
         return link.version5
 
     def _on_message(self, message: Message) -> None:
@@ -90,14 +90,14 @@ class _Survey:
         for name, source in self._config.channels.items():
             with suppress(SkippedError):
                 if machine_of(source.topic, message.topic) is not None:
-                    self._payloads[name] = message.payload[:_SHOWN_BYTES]
+                    self._payloads[name] = message.payload[:_MAX_SHOWN_PAYLOAD_BYTES]
         for reading in self._decoder.readings(message, now):
             self._counts[reading.channel] += 1
             latest = self._latest[reading.channel]
             if reading.machine in latest or len(latest) < MAX_MACHINES:
                 latest[reading.machine] = reading, now - reading.time
         for key in self._decoder.skipped:
-            self._examples.setdefault(key, message.payload[:_SHOWN_BYTES])
+            self._examples.setdefault(key, message.payload[:_MAX_SHOWN_PAYLOAD_BYTES])
 
     def describe(self, name: str) -> Iterator[str]:
         source = self._config.channels[name]
@@ -106,8 +106,8 @@ class _Survey:
         for machine, (reading, age) in sorted(self._latest[name].items()):
             delay = f", {age:.1f} s old on arrival" if source.time else ""
             yield f"           {machine or 'latest'}: {reading.value:g} {source.unit}{delay}"
-        heard = {machine for latest in self._latest.values() for machine in latest if machine}
-        for machine in sorted(heard - self._latest[name].keys()):
+        all_machines = {machine for latest in self._latest.values() for machine in latest if machine}
+        for machine in sorted(all_machines - self._latest[name].keys()):
             yield f"           {machine}: no reading"
         for cause, count in skipped.items():
             example = self._examples[name, cause].decode(errors="replace")
@@ -122,9 +122,9 @@ class _Survey:
         else:
             yield "           No message arrived. Check the topic and the broker's ACL, or raise --listen"
 
-    def mixed(self) -> list[str]:
+    def mixed_channels(self) -> list[str]:
         return [name for name, senders in self._decoder.senders.items() if senders.fields]
 
-    def unusable(self) -> list[str]:
+    def unusable_channels(self) -> list[str]:
         faulty = {name for name, cause in self._decoder.skipped if cause is not Cause.RETAINED}
         return sorted(faulty - self._counts.keys())

@@ -8,12 +8,12 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Final
 
-_NULLABLE: Final = ("score", "channel")
+_NULLABLE_FIELDS: Final = ("score", "channel")
 """A detector's results always have the same keys, because a consumer's template fails on a missing one."""
 
 
 class ResultState(StrEnum):
-    """Whether a result has the model's output, and why not."""
+    """Whether a result has the model's output, and if not, why."""
 
     OK = "ok"
     LEARNING = "learning"
@@ -77,8 +77,8 @@ class SensorStatus:
 
     Attributes:
         online: Whether the device publishes results. Otherwise, its retained results are stale.
-        problem: Why its settings do not fit the model, that the latest release does not load, or that it cannot store
-            or erase readings.
+        problem: Reports that the settings do not fit the model, that the latest release does not load, or that the
+            device cannot store or erase readings.
         skipped: The amount of skipped input since it started, by channel and cause.
     """
 
@@ -89,7 +89,7 @@ class SensorStatus:
 
 @dataclass(frozen=True, slots=True)
 class SensorTopics:
-    """The topics of one device. The level of the machine is omitted if its name is empty."""
+    """The topics of one device. The machine's topic level is omitted if its name is empty."""
 
     prefix: str
 
@@ -109,8 +109,8 @@ class SensorTopics:
 
 def encode(message: SensorResult | SensorStatus) -> bytes:
     """Return a message as JSON."""
-    values = {each.name: getattr(message, each.name) for each in fields(message)}
-    present = {name: value for name, value in values.items() if value is not None or name in _NULLABLE}
+    values = {entry.name: getattr(message, entry.name) for entry in fields(message)}
+    present = {name: value for name, value in values.items() if value is not None or name in _NULLABLE_FIELDS}
     return json.dumps(present, allow_nan=False).encode()
 
 

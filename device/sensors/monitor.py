@@ -19,7 +19,7 @@ from fleetfed.device.sensors.messages import ResultState, SensorResult, iso_time
 from fleetfed.device.serving import calibration
 from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.device.training.anomaly import Anomaly, detect_during_outage
-from fleetfed.shared.data.readings.recording import ALARM, NO_END, Stretch
+from fleetfed.shared.data.readings.recording import ALARM_LABEL, OPEN_END_UNIX_SECONDS, Stretch
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Series, find_normal_class
@@ -27,10 +27,10 @@ from fleetfed.shared.wire import codec
 
 _log = logging.getLogger(__name__)
 
-_URGENT_SCORE: Final = 10.0
+_URGENT_ANOMALY_SCORE: Final = 10.0
 """A score that skips the on-delay. Scores are squares, so this is about three times the deviation that scores 1."""
-_LARGEST_STATE: Final = 2 << 20
-_NOT_FINITE: Final = "its output is not finite"
+_MAX_STATE_BYTES: Final = 2 << 20
+_NOT_FINITE_MESSAGE: Final = "its output is not finite"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +39,7 @@ class OpenAlarm:
 
     Attributes:
         since: the Unix time of its first window's first row.
-        time: that of its latest window above 1.
+        time: the Unix time of its latest window with a score above 1.
         is_dismissed: whether the owner has declared it normal.
     """
 
@@ -54,8 +54,8 @@ class _State:
 
     Attributes:
         alarm: the open alarm, or None.
-        rows_above, rows_below: how many scores in a row were above 1, or were not.
-        values, repeats: each channel's last value, and its number of rows.
+        rows_above, rows_below: how many consecutive scores were above 1, or were not.
+        values, repeats: each channel's last value, and for how many rows it has lasted.
         stuck: the stuck channels.
     """
 
@@ -69,7 +69,7 @@ class _State:
 
 def _restore(machine: str, state: bytes, alarm_since: float | None) -> _State:
     try:
-        return codec.decode(_State, state, limit=_LARGEST_STATE)
+        return codec.decode(_State, state, limit=_MAX_STATE_BYTES)
     except RemoteProtocolError as error:
         _log.error(
             "the stored state of machine %r cannot be read: %s. Stuck sensors are detected anew, and an open alarm "
@@ -93,7 +93,7 @@ class Monitor:
 
     Attributes:
         serial: as given.
-        learned_at: the Unix time at which an alarm has last ended by being learned as normal, or None.
+        learned_at: the Unix time at which an alarm last ended because it was learned as normal, or None.
         failure: the cause of the last result in the state `failed`.
     """
 
@@ -117,13 +117,16 @@ class Monitor:
         return codec.encode(self._state)
 
     def take_alarms(self) -> list[Stretch]:
-        """Return the stretches that have changed since the last call. That of an open alarm has no end."""
-        taken = self._unsaved
+        """Return the stretches that have changed since the last call. An open alarm's stretch has no end."""
+        stretches = self._unsaved
         self._unsaved = {}
-        return list(taken.values())
+        return list(stretches.values())
 
     def on_label(self, label: Stretch) -> None:
-        """Let the next calibration end an alarm whose later half the owner declares normal, and judge pauses anew."""
+        """Apply a label. A normal one resets stuck channels, and dismisses an alarm if it reaches its later half.
+
+        The next calibration can then end that alarm.
+        """
         if label.is_normal:
             self._state.stuck = ()
         alarm = self._state.alarm
@@ -131,7 +134,7 @@ class Monitor:
             self._state.alarm = replace(alarm, is_dismissed=label.is_normal)
 
     def result(
-        self, time: float, window: Array, series: Series, model: LoadedModel | None, found: Any = None
+        self, time: float, window: Array, series: Series, model: LoadedModel | None, precomputed: Any = None
     ) -> SensorResult:
         """Return the result for the next row.
 
@@ -139,7 +142,7 @@ class Monitor:
             time: the row's Unix time.
             window: the rows up to it, of shape (rows, channels).
             series, model: the released model's series, and that model; None before the first release.
-            found: the window's `LoadedModel.anomaly` or its outputs, if the caller has computed it in a batch.
+            precomputed: the window's `LoadedModel.anomaly` or its outputs, if the caller has computed it in a batch.
         """
         entry = model.about.get("machines", {}).get(self._machine) if model else None
         if entry and self.serial and entry.get("serial", self.serial) != self.serial:
@@ -149,24 +152,24 @@ class Monitor:
         if model is not None and not has_alarms:
             self._end_alarm(time)
         stuck = self._find_stuck(window[-1], series, entry)
-        # The first windows are incomplete anyway, so only a sensor that is silent now is news.
+        # The first windows are incomplete anyway, so only a sensor that is silent now is reported.
         is_missing = np.isnan(window[-1:] if is_learning else window)
         missing = {series.names[index] for index in np.flatnonzero(is_missing.any(axis=0))}
         detector = entry if entry and entry.get("anomaly") and not is_learning else None
         if detector:
             window, stuck = self._hide_stuck_rows(time, window, series, stuck)
-            # A dead sensor's outage lasts until it is calibrated again, because it is not scored before.
+            # A dead sensor counts as missing until it is calibrated again, because it is not scored until then.
             missing |= set(detector.get("dead", ())) - set(stuck)
         fields: dict[str, Any]
         if missing or stuck:
             broken = tuple(name for name in series.names if name in missing or name in stuck)
             fields = {"state": ResultState.MISSING if missing else ResultState.STUCK, "channels": broken}
             if detector and (anomaly := detect_during_outage(window, detector["anomaly"])) is not None:
-                fields |= self._judge(time, len(window), series, anomaly, detector)
+                fields |= self._score_anomaly(time, len(window), series, anomaly, detector)
         elif model is None or is_learning:
             fields = {"state": ResultState.LEARNING}
         else:
-            fields = {"state": ResultState.OK} | self._output(time, window, series, model, found)
+            fields = {"state": ResultState.OK} | self._output_fields(time, window, series, model, precomputed)
         if fields["state"] is not ResultState.OK and "score" not in fields:
             self._state.rows_above = self._state.rows_below = 0
         version = model.about["version"] if model else 0
@@ -192,7 +195,7 @@ class Monitor:
     def _hide_stuck_rows(
         self, time: float, window: Array, series: Series, stuck: tuple[str, ...]
     ) -> tuple[Array, tuple[str, ...]]:
-        """Return the window with NaN for stuck values, and their channels. The jump at a repair is then no alarm."""
+        """Return the window with NaN for stuck values, and their channels, so that a repair raises no alarm."""
         self._stuck_at |= dict.fromkeys(stuck, time)
         for name, stuck_at in list(self._stuck_at.items()):
             rows_since = round((time - stuck_at) / series.period)
@@ -203,16 +206,20 @@ class Monitor:
                 del self._stuck_at[name]
         return window, tuple(self._stuck_at)
 
-    def _output(self, time: float, window: Array, series: Series, model: LoadedModel, found: Any) -> dict[str, Any]:
+    def _output_fields(
+        self, time: float, window: Array, series: Series, model: LoadedModel, model_output: Any
+    ) -> dict[str, Any]:
         """Return the fields of the result that come from the model."""
         try:
             if "anomaly" in model.about:
-                if found is None:
-                    found = model.anomaly(window, machine=self._machine)
-                return self._judge(time, len(window), series, found, model.about["machines"][self._machine])
-            outputs = model.predict(window, self._machine) if found is None else found
+                if model_output is None:
+                    model_output = model.anomaly(window, machine=self._machine)
+                return self._score_anomaly(
+                    time, len(window), series, model_output, model.about["machines"][self._machine]
+                )
+            outputs = model.predict(window, self._machine) if model_output is None else model_output
             if not np.isfinite(outputs).all():
-                raise ValueError(_NOT_FINITE)
+                raise ValueError(_NOT_FINITE_MESSAGE)
             if series.horizon:
                 forecast = dict(zip(series.names, outputs.tolist(), strict=True))
                 return {"forecast": forecast, "forecast_time": iso_time(time + series.horizon * series.period)}
@@ -220,7 +227,7 @@ class Monitor:
             probability = float(max(outputs.max(), 1 - outputs.sum())) if model.about["probabilities"] else None
             if model.names_faults:
                 is_fault = bool(outputs.argmax() != find_normal_class(model.classes))
-                self._follow(time, len(window), series.period, is_fault=is_fault)
+                self._update_alarm(time, len(window), series.period, is_fault=is_fault)
             return {"label": model.name_classes(outputs), "probability": probability}
         # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
         except (ConfigError, ValueError, RuntimeError) as error:
@@ -229,15 +236,15 @@ class Monitor:
                 _log.error("model version %d gives no result: %s", model.about["version"], error)
             return {"state": ResultState.FAILED}
 
-    def _judge(
+    def _score_anomaly(
         self, time: float, rows: int, series: Series, anomaly: Anomaly, entry: Mapping[str, Any]
     ) -> dict[str, Any]:
         """Update the alarm, and return a detector's fields of the result."""
         score: float = anomaly.error / anomaly.threshold
         if not math.isfinite(score):
-            raise ValueError(_NOT_FINITE)
+            raise ValueError(_NOT_FINITE_MESSAGE)
         alarm = self._state.alarm
-        self._follow(time, rows, series.period, is_fault=score > 1, is_urgent=score >= _URGENT_SCORE)
+        self._update_alarm(time, rows, series.period, is_fault=score > 1, is_urgent=score >= _URGENT_ANOMALY_SCORE)
         learned_until = entry["time"] if entry.get("includes_alarms") else -math.inf
         if alarm is not None and not self.has_alarm and alarm.since < learned_until:
             self.learned_at = time
@@ -249,7 +256,7 @@ class Monitor:
             )
         return {"score": score, "channel": series.channels[anomaly.channel].name}
 
-    def _follow(self, time: float, rows: int, period: float, *, is_fault: bool, is_urgent: bool = False) -> None:
+    def _update_alarm(self, time: float, rows: int, period: float, *, is_fault: bool, is_urgent: bool = False) -> None:
         """Begin, continue or end the alarm after a window of this many rows."""
         state = self._state
         state.rows_above = state.rows_above + 1 if is_fault else 0
@@ -267,10 +274,10 @@ class Monitor:
         """Open a stretch and return its start. It continues the last one if they overlap."""
         if self._stretch is not None and self._stretch.since <= since <= self._stretch.before:
             since = self._stretch.since
-        self._unsaved[since] = Stretch(since, NO_END, ALARM)
+        self._unsaved[since] = Stretch(since, OPEN_END_UNIX_SECONDS, ALARM_LABEL)
         return since
 
     def _end_alarm(self, time: float) -> None:
         if (alarm := self._state.alarm) is not None:
-            self._unsaved[alarm.since] = self._stretch = Stretch(alarm.since, time, ALARM)
+            self._unsaved[alarm.since] = self._stretch = Stretch(alarm.since, time, ALARM_LABEL)
             self._state.alarm = None

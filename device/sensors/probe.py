@@ -15,7 +15,7 @@ from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.meter import ByteMeter
 from fleetfed.shared.mqtt.reasons import ReasonCode
 
-_ANSWER_SECONDS: Final = 10.0
+_REPLY_TIMEOUT_SECONDS: Final = 10.0
 
 
 async def probe_broker(broker: SensorBroker, prefix: str, *, version5: bool) -> str:
@@ -43,9 +43,9 @@ async def probe_broker(broker: SensorBroker, prefix: str, *, version5: bool) -> 
         await connection.open()
         failure = "rejects a retained message"
         try:
-            await asyncio.wait_for(connection.publish(topic, b"", qos=1, retain=True), _ANSWER_SECONDS)
+            await asyncio.wait_for(connection.publish(topic, b"", qos=1, retain=True), _REPLY_TIMEOUT_SECONDS)
         finally:
-            await connection.close(goodbye=True)
+            await connection.close(graceful=True)
     except (ConnectError, PublishRejectedError, SessionLostError, TimeoutError) as error:
         # An ACL may list the service's exact topics.
         if isinstance(error, ConnectError | PublishRejectedError) and error.code == ReasonCode.NOT_AUTHORIZED:

@@ -8,14 +8,14 @@ from typing import Final
 
 from fleetfed.shared.data.sensor_config import MAX_MACHINES
 
-_SETTLE_SECONDS: Final = 3600.0
-"""A sender that is alone for this long has replaced the other."""
-_MAX_REMEMBERED: Final = 4 * MAX_MACHINES
-_MAX_FIELDS: Final = 32
+_SENDER_CHANGE_SECONDS: Final = 3600.0
+"""A sender that has been the only one for this long has replaced the previous one."""
+_MAX_TRACKED_MACHINES: Final = 4 * MAX_MACHINES
+_MAX_SENDER_FIELDS: Final = 32
 
 
 @dataclass(slots=True)
-class _Latest:
+class _LatestSender:
     names: dict[int, int]
     """The hashes of paths and values, so that long names take no memory."""
     changed_at: float = -math.inf
@@ -32,27 +32,27 @@ class Senders:
 
     def __init__(self) -> None:
         self.fields: list[str] = []
-        self._latest: dict[str, _Latest] = {}
+        self._latest: dict[str, _LatestSender] = {}
 
-    def note(self, machine: str, sender: dict[str, str], now: float) -> None:
+    def record_sender(self, machine: str, sender: dict[str, str], now: float) -> None:
         """Remember the fields that name a record's sender."""
-        latest = self._latest.pop(machine, None) or _Latest({})
+        latest = self._latest.pop(machine, None) or _LatestSender({})
         self._latest[machine] = latest
-        if len(self._latest) > _MAX_REMEMBERED:
+        if len(self._latest) > _MAX_TRACKED_MACHINES:
             del self._latest[next(iter(self._latest))]
         if changed := [path for path, text in sender.items() if latest.names.get(hash(path)) not in (None, hash(text))]:
             self.fields = changed
             latest.changed_at = now
         if sender:
-            latest.names = {hash(path): hash(sender[path]) for path in list(sender)[:_MAX_FIELDS]}
+            latest.names = {hash(path): hash(sender[path]) for path in list(sender)[:_MAX_SENDER_FIELDS]}
 
     def are_mixed(self, machine: str, now: float) -> bool:
         """Return whether the sender has changed recently."""
-        return machine in self._latest and abs(now - self._latest[machine].changed_at) < _SETTLE_SECONDS
+        return machine in self._latest and abs(now - self._latest[machine].changed_at) < _SENDER_CHANGE_SECONDS
 
     def contradicts(self, machine: str, time: float, value: float) -> bool:
         """Remember a reading, and return whether the previous one had another value for the same time."""
-        latest = self._latest.get(machine, _Latest({}))
+        latest = self._latest.get(machine, _LatestSender({}))
         if time != latest.time:
             latest.time = time
             latest.value = value

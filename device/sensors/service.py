@@ -42,17 +42,17 @@ from fleetfed.shared.system import priority
 
 _log = logging.getLogger("fleetfed.device.sensors.service")
 
-_LONGEST_SLEEP: Final = 1.0
-_GRACE: Final = 2.0
-"""The most seconds that a result waits for readings that are on their way."""
-_IDLE_PERIOD: Final = 10.0
-"""Seconds between results while no model gives a period."""
-_STATUS_SECONDS: Final = 10.0
-_HANG_SECONDS: Final = 300
-_LONGEST_PROBLEM: Final = 500
-_REPORT_SECONDS: Final = 60.0
-"""The time between reports of silent sensors. Each report rewrites the status file, often on flash memory."""
-_NICENESS: Final = 10
+_MAX_SLEEP_SECONDS: Final = 1.0
+_MAX_GRACE_SECONDS: Final = 2.0
+"""A result waits at most this long for readings that are still in transit."""
+_IDLE_PERIOD_SECONDS: Final = 10.0
+"""The time between results while no model specifies a period."""
+_MIN_STATUS_INTERVAL_SECONDS: Final = 10.0
+_HANG_TIMEOUT_SECONDS: Final = 300
+_MAX_PROBLEM_CHARS: Final = 500
+_SILENCE_REPORT_INTERVAL_SECONDS: Final = 60.0
+"""Each report of silent sensors rewrites the status file, often on flash memory."""
+_PROCESS_NICE_INCREMENT: Final = 10
 
 
 class SensorService:
@@ -100,7 +100,7 @@ class SensorService:
         self._on_health = on_health
         self._health: SensorHealth | None = None
         self._results: dict[str, SensorResult] = {}
-        self._silence_at = -math.inf
+        self._silence_reported_at = -math.inf
         self._last_time = 0.0
         self._published: set[str] = set()
         self._status = SensorStatus(online=False)
@@ -112,7 +112,7 @@ class SensorService:
         try:
             while keeps_running() and not link.done():
                 due = self._step(time.time())
-                await asyncio.sleep(min(due - time.time(), _LONGEST_SLEEP))
+                await asyncio.sleep(min(due - time.time(), _MAX_SLEEP_SECONDS))
         finally:
             link.cancel()
             self._collector.save(time.time())
@@ -122,14 +122,14 @@ class SensorService:
     def _step(self, now: float) -> float:
         """Do what is due, and return the time of the next results."""
         self._follow_models(now)
-        period = self._windows[0][0].period if self._windows else _IDLE_PERIOD
-        grace = min(period / 2, _GRACE)
+        period = self._windows[0][0].period if self._windows else _IDLE_PERIOD_SECONDS
+        grace = min(period / 2, _MAX_GRACE_SECONDS)
         row = math.floor((now - grace) / period)
         if row * period != self._last_time:
             self._last_time = row * period
             self._results = {}
             for name in self._collector.machines:
-                result = self._result(name, row, now)
+                result = self._compute_result(name, row, now)
                 if self._release_problem and self._model is None and result.state is ResultState.LEARNING:
                     result = replace(result, state=ResultState.FAILED)
                 self._results[name] = result
@@ -165,22 +165,24 @@ class SensorService:
         if problem and problem != self._release_problem:
             _log.error("the latest release does not load, so it gives no results: %s", problem)
         self._release_problem = problem
-        windows = list(dict.fromkeys(each for each in (self._released, self.training) if each))
+        windows = list(dict.fromkeys(window for window in (self._released, self.training) if window))
         if windows != self._windows:
             self._windows = windows
-            self._collector.use(windows, now)
+            self._collector.set_windows(windows, now)
 
-    def _result(self, name: str, row: int, now: float) -> SensorResult:
+    def _compute_result(self, name: str, row: int, now: float) -> SensorResult:
         if not self._windows:
             alarm = self._collector.machines[name].monitor.has_alarm
-            return SensorResult(time=iso_time(row * _IDLE_PERIOD), state=ResultState.LEARNING, version=0, alarm=alarm)
+            return SensorResult(
+                time=iso_time(row * _IDLE_PERIOD_SECONDS), state=ResultState.LEARNING, version=0, alarm=alarm
+            )
         series, size = self._windows[0]
         window = self._collector.window(name, row, series, size, now)
         monitor = self._collector.machines[name].monitor
         return monitor.result(row * series.period, window, series, self._model if self._released else None)
 
     def _publish_status(self, now: float) -> None:
-        if abs(now - self._status_at) < _STATUS_SECONDS:
+        if abs(now - self._status_at) < _MIN_STATUS_INTERVAL_SECONDS:
             return
         skipped: dict[str, dict[str, int]] = {}
         for (channel, cause), count in sorted(self._collector.skipped.items()):
@@ -201,22 +203,22 @@ class SensorService:
         broker = ""
         silence = ""
         if self._link.problem:
-            broker = f"cannot use the sensors' broker at {self._link.problem}"[:_LONGEST_PROBLEM]
+            broker = f"cannot use the sensors' broker at {self._link.problem}"[:_MAX_PROBLEM_CHARS]
         else:
-            silence = self._find_silence()[:_LONGEST_PROBLEM]
+            silence = self._find_silence()[:_MAX_PROBLEM_CHARS]
         reported = self._health.input if self._health else ""
         if silence and silence != reported:
-            if abs(now - self._silence_at) < _REPORT_SECONDS:
+            if abs(now - self._silence_reported_at) < _SILENCE_REPORT_INTERVAL_SECONDS:
                 silence = reported
             else:
-                self._silence_at = now
+                self._silence_reported_at = now
         seconds, span = self._collector.history
         history = f"the shortest history has {seconds / 3600:.1f} hours of readings from {span / 86_400:.1f} days"
         health = SensorHealth(
             broker=broker,
             input=silence,
-            store=self._find_storage_problem()[:_LONGEST_PROBLEM] or history,
-            fault=self._find_fault()[:_LONGEST_PROBLEM],
+            store=self._find_storage_problem()[:_MAX_PROBLEM_CHARS] or history,
+            fault=self._find_fault()[:_MAX_PROBLEM_CHARS],
         )
         if health != self._health:
             self._health = health
@@ -274,7 +276,7 @@ def _window_of(model: LoadedModel) -> Window | None:
     return build(Series, model.about["series"]), model.about["inputs"][0]["shape"][0]
 
 
-def _follow_device(pipe: IO[bytes], service: SensorService, stop: threading.Event) -> None:
+def _read_training_windows(pipe: IO[bytes], service: SensorService, stop: threading.Event) -> None:
     try:
         with suppress(EOFError):
             while True:
@@ -296,18 +298,18 @@ def main() -> int:
 
     def keeps_running() -> bool:
         # The device restarts this process if the model never returns.
-        faulthandler.dump_traceback_later(_HANG_SECONDS, exit=True)
+        faulthandler.dump_traceback_later(_HANG_TIMEOUT_SECONDS, exit=True)
         return not stop.is_set()
 
     units = {name: source.unit for name, source in setup.sensors.channels.items()}
     try:
         inherit_readings(setup.store, setup.same_readings)
-        with closing(ReadingStore(setup.store, units, most_bytes=setup.most_bytes)) as store:
+        with closing(ReadingStore(setup.store, units, max_bytes=setup.max_bytes)) as store:
             service = SensorService(setup, store, lambda: os.write(1, b"\n"), _send_health)
             service.training = pickle.load(pipe)  # noqa: S301 - from the device
-            threading.Thread(target=_follow_device, args=(pipe, service, stop), daemon=True).start()
+            threading.Thread(target=_read_training_windows, args=(pipe, service, stop), daemon=True).start()
             # A flood then takes little of the CPU time that a training needs.
-            priority.lower(_NICENESS)
+            priority.lower(_PROCESS_NICE_INCREMENT)
             asyncio.run(service.run(keeps_running))
     except (FleetFedError, OSError) as error:
         _log.error("the sensor process has failed: %s", error)

@@ -21,9 +21,9 @@ from fleetfed.shared.system.files import write_atomic
 
 _log = logging.getLogger(__name__)
 
-MAX_WAITING: Final = 2000
-"""The labels in one inbox. `forget` may fill as many places again, so that other labels cannot block it."""
-_DIGITS: Final = 12
+MAX_INBOX_LABELS: Final = 2000
+"""`forget` may fill an inbox to twice this number, so that other labels cannot block it."""
+_SEQUENCE_DIGITS: Final = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,28 +46,28 @@ class LabelRelay:
         if label is None:
             for store in filter(Path.exists, self.abandoned):
                 _log.warning("`forget` does not reach a task that the device has left. Delete %s*", store)
-        most = 2 * MAX_WAITING if label is None else MAX_WAITING
+        max_labels = 2 * MAX_INBOX_LABELS if label is None else MAX_INBOX_LABELS
         is_complete = True
         for store in self.others:
             try:
-                self._deliver(_inbox(store), json.dumps([machine, label]).encode(), most)
+                self._deliver(_inbox(store), json.dumps([machine, label]).encode(), max_labels)
             except OSError as error:
                 _log.error("a label for machine %r does not reach %s: %s. Send it again later", machine, store, error)
                 is_complete = False
         return is_complete
 
-    def _deliver(self, inbox: Path, content: bytes, most: int) -> None:
+    def _deliver(self, inbox: Path, content: bytes, max_labels: int) -> None:
         inbox.mkdir(mode=0o700, exist_ok=True)
-        waiting = _waiting(inbox)
-        if len(waiting) >= most:
-            raise OSError(f"{most} labels are already waiting for that task's sensor process")
+        waiting = _list_inbox(inbox)
+        if len(waiting) >= max_labels:
+            raise OSError(f"{max_labels} labels are already waiting for that task's sensor process")
         # The number keeps the order, whatever the clock does. Two senders may choose the same one.
-        number = int(waiting[-1].name[:_DIGITS]) + 1 if waiting else 0
-        write_atomic(inbox / f"{number:0{_DIGITS}}-{os.getpid()}.json", content, mode=0o600)
+        number = int(waiting[-1].name[:_SEQUENCE_DIGITS]) + 1 if waiting else 0
+        write_atomic(inbox / f"{number:0{_SEQUENCE_DIGITS}}-{os.getpid()}.json", content, mode=0o600)
 
     def receive(self) -> Iterator[tuple[str, Stretch | None]]:
-        """Yield each new label with its machine, oldest first. It comes again after a restart, until `confirm`."""
-        for path in _waiting(_inbox(self.store)):
+        """Yield each new label with its machine, oldest first. A restart repeats the labels until `confirm`."""
+        for path in _list_inbox(_inbox(self.store)):
             if path in self._received:
                 continue
             self._received.add(path)
@@ -90,8 +90,8 @@ def _inbox(store: Path) -> Path:
     return store.with_name(f"{store.name}-labels")
 
 
-def _waiting(inbox: Path) -> list[Path]:
-    return sorted(inbox.glob("[0-9]" * _DIGITS + "-*.json"))
+def _list_inbox(inbox: Path) -> list[Path]:
+    return sorted(inbox.glob("[0-9]" * _SEQUENCE_DIGITS + "-*.json"))
 
 
 def inherit_readings(store: Path, sources: Iterable[Path]) -> None:

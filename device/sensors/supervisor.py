@@ -29,15 +29,16 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_FIRST_PAUSE: Final = 1.0
-_LONGEST_PAUSE: Final = 60.0
-_STOP_SECONDS: Final = 10.0
-STABLE_SECONDS = 60.0
-"""The time that a process must last after a crash until it is healthy. In a loop, it must also outlast the last one."""
-_FORGOTTEN_SECONDS: Final = 900.0
-"""The time after which earlier crashes no longer count. A process that hangs is ended well before that."""
-_LONGEST_LINE: Final = 1 << 16
-_LONGEST_CAUSE: Final = 300
+_FIRST_RESTART_DELAY_SECONDS: Final = 1.0
+_MAX_RESTART_DELAY_SECONDS: Final = 60.0
+_STOP_TIMEOUT_SECONDS: Final = 10.0
+STABLE_UPTIME_SECONDS = 60.0
+"""After a crash, a process is healthy once it has run this long. In a crash loop, the uptime of the previous process is
+added."""
+_CRASH_RESET_UPTIME_SECONDS: Final = 900.0
+"""After this uptime, earlier crashes no longer count. A process that hangs is ended well before that."""
+_MAX_LINE_BYTES: Final = 1 << 16
+_MAX_CAUSE_CHARS: Final = 300
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +48,7 @@ class Setup:
     Attributes:
         sensors: the owner's settings.
         topics, client_id: its topics and its name on the sensors' broker.
-        store, most_bytes: the file for readings, and its largest size.
+        store, max_bytes: the file for readings, and its maximum size.
         release: the directory of the released model.
         configure_logging: makes the process log like the device.
         same_machines: the stores of the device's other tasks that watch the same machines.
@@ -59,7 +60,7 @@ class Setup:
     topics: SensorTopics
     client_id: str
     store: Path
-    most_bytes: int
+    max_bytes: int
     release: Path
     configure_logging: Callable[[], None]
     same_machines: tuple[Path, ...] = ()
@@ -67,7 +68,7 @@ class Setup:
     abandoned: tuple[Path, ...] = ()
 
     @classmethod
-    def of(cls, data: DataConfig, state: Path, *, device: str, task: str) -> Setup:
+    def for_task(cls, data: DataConfig, state: Path, *, device: str, task: str) -> Setup:
         """Return the setup for a task whose readings come from topics."""
         assert data.sensors is not None
         assert data.readings is not None
@@ -77,7 +78,7 @@ class Setup:
             topics=SensorTopics(data.sensors.results.rstrip("/") or f"fleetfed/{name}"),
             client_id=f"fleetfed-sensors-{name}",
             store=data.readings,
-            most_bytes=data.readings_bytes,
+            max_bytes=data.readings_bytes,
             release=state / "release",
             configure_logging=logs.current_configuration(),
         )
@@ -92,8 +93,10 @@ class Setup:
         existing = {*device.state.glob(self.store.name), *device.state.glob(f"tasks/*/{self.store.name}")}
         return replace(
             self,
-            same_machines=tuple(store for store, each in others.items() if each.has_same_machines(self.sensors)),
-            same_readings=tuple(store for store, each in others.items() if (each.broker, each.channels) == sources),
+            same_machines=tuple(store for store, config in others.items() if config.has_same_machines(self.sensors)),
+            same_readings=tuple(
+                store for store, config in others.items() if (config.broker, config.channels) == sources
+            ),
             abandoned=tuple(existing - {self.store, *others}),
         )
 
@@ -148,19 +151,19 @@ class SensorProcess:
 
     @property
     def fault(self) -> str:
-        """Why this software reads no sensors or publishes no results; empty if it does, or lacks only its input."""
+        """Why the process reads no sensors or publishes no results; empty if it works, or lacks only input."""
         return self._last_crash or self.health.fault
 
     @property
     def keeps_crashing(self) -> bool:
-        """Whether a restart has not helped."""
+        """Whether the process has crashed again after a restart."""
         return self._crashes > 1 and bool(self._last_crash)
 
     def start(self) -> None:
         """Start the process."""
         self._thread.start()
 
-    def use(self, card: ModelCard | None) -> None:
+    def set_model(self, card: ModelCard | None) -> None:
         """Collect the readings that this model needs, before it is released."""
         window = (card.series, card.input_shape[0]) if card and card.series else None
         with self._lock:
@@ -175,7 +178,7 @@ class SensorProcess:
             process = self._process
         if process is not None:
             process.terminate()
-            self._thread.join(_STOP_SECONDS)
+            self._thread.join(_STOP_TIMEOUT_SECONDS)
             process.kill()
 
     def _send(self, message: object) -> None:
@@ -186,11 +189,11 @@ class SensorProcess:
                 self._process.stdin.flush()
 
     def _keep_running(self) -> None:
-        pause = _FIRST_PAUSE
-        to_outlast = 0.0
+        delay = _FIRST_RESTART_DELAY_SECONDS
+        previous_uptime = 0.0
         while True:
-            began = time.monotonic()
-            recovery = threading.Timer(to_outlast + STABLE_SECONDS, self._on_stable)
+            started_at = time.monotonic()
+            recovery = threading.Timer(previous_uptime + STABLE_UPTIME_SECONDS, self._on_stable)
             recovery.daemon = True
             recovery.start()
             status = None
@@ -202,18 +205,18 @@ class SensorProcess:
             except OSError as error:
                 outcome = f"cannot run: {error}"
             recovery.cancel()
-            # A service manager sends SIGTERM to all processes of the service: the device's own is about to arrive.
-            if status in (0, -signal.SIGTERM) and self._closed.wait(_FIRST_PAUSE):
+            # A service manager sends SIGTERM to all processes of the service, so the device is about to get one too.
+            if status in (0, -signal.SIGTERM) and self._closed.wait(_FIRST_RESTART_DELAY_SECONDS):
                 return
-            lasted = time.monotonic() - began
-            if lasted >= _FORGOTTEN_SECONDS:
+            uptime = time.monotonic() - started_at
+            if uptime >= _CRASH_RESET_UPTIME_SECONDS:
                 self._crashes = 0
-            to_outlast = lasted if self._crashes else 0.0
-            pause = min(2 * pause, _LONGEST_PAUSE) if self._crashes else _FIRST_PAUSE
+            previous_uptime = uptime if self._crashes else 0.0
+            delay = min(2 * delay, _MAX_RESTART_DELAY_SECONDS) if self._crashes else _FIRST_RESTART_DELAY_SECONDS
             self._crashes += 1
             self._last_crash = f"the sensor process {outcome}"
             self.on_event(self.health)
-            if self._closed.wait(pause):
+            if self._closed.wait(delay):
                 return
             _log.error("%s. It is restarted", self._last_crash)
 
@@ -242,7 +245,7 @@ class SensorProcess:
         # Closing stdin fails if the process has ended before it read its setup.
         with suppress(BrokenPipeError), process:
             assert process.stdout is not None
-            while line := process.stdout.readline(_LONGEST_LINE):
+            while line := process.stdout.readline(_MAX_LINE_BYTES):
                 self._on_report(line)
             relay.join()
         return process.returncode
@@ -254,13 +257,13 @@ class SensorProcess:
         try:
             self.health = SensorHealth(**json.loads(line))
         except (ValueError, TypeError):
-            _log.warning("the sensor process printed %r", line[:_LONGEST_CAUSE])
+            _log.warning("the sensor process printed %r", line[:_MAX_CAUSE_CHARS])
         else:
             self.on_event(self.health)
 
     def _relay_log(self, pipe: IO[bytes]) -> None:
-        """Pass the process's log on. Its last line names the cause of a crash, even of one during the imports."""
-        while line := pipe.readline(_LONGEST_LINE):
-            self._last_line = line.decode(errors="replace").strip()[-_LONGEST_CAUSE:]
+        """Forward the process's log. Its last line names the cause of a crash, even a crash during the imports."""
+        while line := pipe.readline(_MAX_LINE_BYTES):
+            self._last_line = line.decode(errors="replace").strip()[-_MAX_CAUSE_CHARS:]
             with suppress(OSError):
                 os.write(2, line)

@@ -15,7 +15,7 @@ from fleetfed.shared.wire.selection import release_for
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class ReleaseChoice:
     """The version for applications.
 
     Attributes:
@@ -31,7 +31,7 @@ class Choice:
     release: Release
 
 
-def choose(
+def choose_release(
     releases: tuple[Release, ...],
     store: DeviceStore,
     directory: ReleaseDirectory,
@@ -40,7 +40,7 @@ def choose(
     site: str,
     labels: Mapping[str, str],
     reuse: bool = True,
-) -> Choice | None:
+) -> ReleaseChoice | None:
     """Return the version for applications; None to leave the one that they use.
 
     Args:
@@ -48,8 +48,8 @@ def choose(
         store: holds the models on this device.
         directory: holds the version that applications use, and those before it.
         device, site, labels: this device's id, site and labels.
-        reuse: whether earlier releases in the directory may save a download. Which are there depends on the device's
-            examples, so a download would show that it held a version back.
+        reuse: whether earlier releases in the directory may save a download. Which ones are there depends on the
+            device's examples, so a download would reveal that the device held a version back.
     """
     release = release_for(releases, device, site=site, labels=labels)
     if release is None or not store.models:
@@ -59,9 +59,9 @@ def choose(
     current = directory.current()
     is_here = store.has_files(model)
     # A replayed manifest names an older decision.
-    if (reuse or is_here) and directory.decided() > release.decided:
+    if (reuse or is_here) and directory.decided_at() > release.decided:
         return None
-    for held in current.kept() if reuse and current is not None else ():
-        if held.fleet_sha256 == release.sha256.hex():
-            return Choice(model, ModelCard.decode(held.card.read_bytes()), held.fleet_model, release)
-    return Choice(model, store.card(model) if is_here else None, path, release)
+    for released in current.retained_versions() if reuse and current is not None else ():
+        if released.fleet_sha256 == release.sha256.hex():
+            return ReleaseChoice(model, ModelCard.decode(released.card.read_bytes()), released.fleet_model, release)
+    return ReleaseChoice(model, store.card(model) if is_here else None, path, release)

@@ -1,4 +1,4 @@
-"""Decide when a new calibration replaces the one in use. Pure.
+"""Decide when a new calibration replaces the one in use. This module does no I/O.
 
 A calibration is the entries ``anomaly`` and ``machines`` of ``model.json``. Each release renews it. Between releases it
 changes about weekly, because applications see every change as a new release.
@@ -9,40 +9,40 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from fleetfed.shared.model.series import ENOUGH_WINDOWS
+from fleetfed.shared.model.series import MIN_NORMAL_WINDOWS
 
 Entry = Mapping[str, Any]
 
-KEYS: Final = ("anomaly", "machines")
+ENTRY_KEYS: Final = ("anomaly", "machines")
 RENEWAL_SECONDS: Final = 7 * 86_400
-_GROWTH: Final = 2
-_ENOUGH_EXAMPLES: Final = 100
-"""The held-out examples from which on the threshold for a source of examples is final for its version."""
+_RENEWAL_GROWTH_FACTOR: Final = 2
+_MIN_EXAMPLES_FOR_FINAL_THRESHOLD: Final = 100
+"""With this many held-out examples, the threshold for a source of examples is final for its version."""
 
 
 def is_ready(machine: Entry | None) -> bool:
     """Return whether enough is known about a machine to raise alarms or to name faults."""
     return bool(
-        machine and (machine.get("anomaly") or machine.get("statistics")) and machine["windows"] >= ENOUGH_WINDOWS
+        machine and (machine.get("anomaly") or machine.get("statistics")) and machine["windows"] >= MIN_NORMAL_WINDOWS
     )
 
 
 def windows_to_renew(machine: Entry) -> int:
-    """Return from how many normal windows on a machine's calibration is renewed, without a release or a label."""
+    """Return the number of normal windows that renews a machine's calibration without a release or a label."""
     needs_windows = "anomaly" in machine or "statistics" in machine
     if machine.get("is_inherited") or (needs_windows and not is_ready(machine)):
-        return ENOUGH_WINDOWS
-    return int(_GROWTH * machine["windows"] + 1)
+        return MIN_NORMAL_WINDOWS
+    return int(_RENEWAL_GROWTH_FACTOR * machine["windows"] + 1)
 
 
 def is_provisional(about: Entry, margin: float) -> bool:
     """Return whether a release should be calibrated again later. New machines and labels can come at any time."""
     if "machines" in about:
         return True
-    known = about.get("anomaly")
-    if not known or known.get("margin") != margin:
+    anomaly = about.get("anomaly")
+    if not anomaly or anomaly.get("margin") != margin:
         return "anomaly" in about
-    return bool(known["examples"] < _ENOUGH_EXAMPLES)
+    return bool(anomaly["examples"] < _MIN_EXAMPLES_FOR_FINAL_THRESHOLD)
 
 
 def for_new_version(old: Entry, new: Entry) -> dict[str, Any]:
@@ -61,22 +61,22 @@ def for_new_version(old: Entry, new: Entry) -> dict[str, Any]:
     return _with_machines(new, chosen)
 
 
-def after_failure(old: Entry, unknown: Entry) -> dict[str, Any]:
+def after_failure(old: Entry, empty: Entry) -> dict[str, Any]:
     """Return the calibration of a new version if the readings could not be read. Each machine keeps its old one."""
-    if "machines" not in unknown or "machines" not in old:
-        return dict(unknown)
-    return _with_machines(unknown, {name: {**each, "is_inherited": True} for name, each in old["machines"].items()})
+    if "machines" not in empty or "machines" not in old:
+        return dict(empty)
+    return _with_machines(empty, {name: {**entry, "is_inherited": True} for name, entry in old["machines"].items()})
 
 
 def for_same_version(old: Entry, new: Entry) -> dict[str, Any] | None:
-    """Return the calibration that replaces that of the version in use; None if the new one is not clearly better."""
+    """Return a new calibration for the version in use; None if the new one is not clearly better."""
     if "machines" not in new:
         is_better = "machines" in old or _is_better_threshold(old.get("anomaly"), new.get("anomaly"))
         return dict(new) if is_better else None
-    known = old.get("machines", {})
+    old_machines = old.get("machines", {})
     chosen = {}
     for name, machine in new["machines"].items():
-        chosen[name] = machine if _is_better_machine(known.get(name), machine) else known[name]
+        chosen[name] = machine if _is_better_machine(old_machines.get(name), machine) else old_machines[name]
     if chosen == old.get("machines"):
         return None
     return _with_machines(new, chosen)
@@ -85,7 +85,7 @@ def for_same_version(old: Entry, new: Entry) -> dict[str, Any] | None:
 def _is_better_threshold(old: Entry | None, new: Entry | None) -> bool:
     if new is None or old is None:
         return new is not None
-    has_more = new["examples"] >= min(2 * old["examples"], _ENOUGH_EXAMPLES) > old["examples"]
+    has_more = new["examples"] >= min(2 * old["examples"], _MIN_EXAMPLES_FOR_FINAL_THRESHOLD) > old["examples"]
     return bool(has_more or old.get("margin") != new["margin"])
 
 
@@ -100,7 +100,7 @@ def _is_better_machine(old: Entry | None, new: Entry) -> bool:
         return not is_ready(old)
     if is_ready(old) and "anomaly" in old and old["anomaly"]["margin"] != new["anomaly"]["margin"]:
         return True
-    has_more = new["windows"] > _GROWTH * old["windows"]
+    has_more = new["windows"] > _RENEWAL_GROWTH_FACTOR * old["windows"]
     is_outdated = abs(new.get("time", 0) - old.get("time", 0)) >= RENEWAL_SECONDS
     is_repaired = not set(old.get("dead", ())) <= set(new.get("dead", ()))
     return bool(
@@ -109,7 +109,7 @@ def _is_better_machine(old: Entry | None, new: Entry) -> bool:
 
 
 def _with_machines(calibration: Entry, machines: dict[str, Any]) -> dict[str, Any]:
-    """Add the machines. The threshold of the only, unnamed machine is also that of the device."""
+    """Add the machines. If the only machine is unnamed, its threshold is also the device's."""
     result = {**calibration, "machines": machines}
     if "anomaly" in result:
         result["anomaly"] = machines.get("", {}).get("anomaly")

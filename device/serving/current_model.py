@@ -32,10 +32,10 @@ from fleetfed.shared.model.runtime import make_interpreter
 
 _log = logging.getLogger(__name__)
 
-DIRECTORY: Final = Path("/var/lib/fleetfed/release")
+DEFAULT_RELEASE_DIRECTORY: Final = Path("/var/lib/fleetfed/release")
 """The directory of releases in FleetFed's images and its Ansible role."""
-_ATTEMPTS: Final = 5
-"""Attempts to open the files, which a release may replace meanwhile."""
+_MAX_LOAD_ATTEMPTS: Final = 5
+"""A release may replace the files while they are being opened."""
 
 Stamp = tuple[int, int]
 
@@ -56,15 +56,17 @@ class CurrentModel:
         ConfigError: The released model cannot be read.
     """
 
-    def __init__(self, directory: str | Path = DIRECTORY, *, threads: int = 1, module: Any = None) -> None:
+    def __init__(
+        self, directory: str | Path = DEFAULT_RELEASE_DIRECTORY, *, threads: int = 1, module: Any = None
+    ) -> None:
         self._directory = Path(directory)
         self._threads = threads
         self._module = module
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._loaded: LoadedModel | None = None
-        self._seen: Stamp | None = None
+        self._seen_stamp: Stamp | None = None
         self._problem = ""
-        with self._guard:
+        with self._lock:
             # An application may start before the first release.
             if self._stamp() is not None:
                 self._refresh()
@@ -84,7 +86,7 @@ class CurrentModel:
         Raises:
             ConfigError: There is no model yet, or ``x`` does not fit it, or contains NaN or infinity.
         """
-        with self._guard:
+        with self._lock:
             return self._refresh().predict(x, machine)
 
     def anomaly(self, x: ArrayLike, *, threshold: float | None = None, machine: str = "") -> Anomaly:
@@ -98,7 +100,7 @@ class CurrentModel:
         Raises:
             ConfigError: ``x`` does not fit, the model is not an autoencoder, or the device has no threshold yet.
         """
-        with self._guard:
+        with self._lock:
             return self._refresh().anomaly(x, threshold, machine)
 
     def detect(self, picture: ArrayLike, *, min_score: float | None = None) -> Any:
@@ -106,7 +108,7 @@ class CurrentModel:
 
         Args:
             picture: One picture or a batch, as for `predict`.
-            min_score: The score from which a detection counts. Defaults to the model's threshold.
+            min_score: The minimum score of a detection. Defaults to the model's threshold.
 
         Returns:
             A structured array with the fields ``label`` (an index into `classes`), ``score`` and ``box``. A box is its
@@ -115,7 +117,7 @@ class CurrentModel:
         Raises:
             ConfigError: `predict` failed, or the model is not an object detector.
         """
-        with self._guard:
+        with self._lock:
             return self._refresh().detect(picture, min_score)
 
     def latest(self) -> LoadedModel:
@@ -124,18 +126,18 @@ class CurrentModel:
         Raises:
             ConfigError: There is no model yet.
         """
-        with self._guard:
+        with self._lock:
             return self._refresh()
 
     def classify(self, x: ArrayLike | Mapping[str, ArrayLike], *, machine: str = "") -> Any:
         """Return the name of an example's class (see `classes`), or a list of them for a batch.
 
-        Of several outputs, the first that has classes is used. The arguments are those of `predict`.
+        If the model has several outputs, the first with classes is used. The arguments are the same as for `predict`.
 
         Raises:
             ConfigError: `predict` failed, or the model is not a classifier.
         """
-        with self._guard:
+        with self._lock:
             loaded = self._refresh()
             return loaded.name_classes(loaded.predict(x, machine))
 
@@ -146,12 +148,12 @@ class CurrentModel:
         Raises:
             ConfigError: There is no model yet.
         """
-        return self._in_use().about
+        return self._loaded_model().about
 
     @property
     def path(self) -> Path:
         """The path of the loaded model file."""
-        return self._in_use().path
+        return self._loaded_model().path
 
     @property
     def version(self) -> int:
@@ -172,12 +174,12 @@ class CurrentModel:
     @property
     def classes(self) -> tuple[str, ...]:
         """The class names, in score order. Unnamed classes use their indices."""
-        return self._in_use().classes
+        return self._loaded_model().classes
 
-    def _in_use(self) -> LoadedModel:
+    def _loaded_model(self) -> LoadedModel:
         loaded = self._loaded
         if loaded is None:
-            with self._guard:
+            with self._lock:
                 loaded = self._refresh()
         return loaded
 
@@ -198,7 +200,7 @@ class CurrentModel:
     def _refresh(self) -> LoadedModel:
         """Load the released version if it is new; return the version in use."""
         stamp = self._stamp()
-        if stamp is not None and stamp != self._seen:
+        if stamp is not None and stamp != self._seen_stamp:
             try:
                 self._loaded = self._load()
                 self._problem = ""
@@ -207,7 +209,7 @@ class CurrentModel:
                 if self._loaded is None:
                     raise
                 _log.warning("the new model cannot be used: %s. Version %d stays in use", error, self.version)
-            self._seen = stamp
+            self._seen_stamp = stamp
         if self._loaded is None:
             raise NoReleaseError(
                 f"{self._directory} has no model yet. The device saves each release in the `release` subdirectory of "
@@ -216,7 +218,7 @@ class CurrentModel:
         return self._loaded
 
     def _load(self) -> LoadedModel:
-        for attempt in range(1, _ATTEMPTS + 1):
+        for attempt in range(1, _MAX_LOAD_ATTEMPTS + 1):
             try:
                 # The link is resolved once, so that both files belong to one version.
                 directory = (self._directory / "model.json").resolve(strict=True).parent
@@ -225,7 +227,7 @@ class CurrentModel:
                 run = self._open(path, about) if path.suffix == ".tflite" else self._open_module(path)
                 return LoadedModel(path, about, run)
             except FileNotFoundError as error:
-                if attempt == _ATTEMPTS:
+                if attempt == _MAX_LOAD_ATTEMPTS:
                     raise ConfigError(f"{error.filename} is missing. Restart fleetfed-device") from error
             except (OSError, ValueError, KeyError, TypeError, RuntimeError, RemoteProtocolError) as error:
                 raise ConfigError(f"{self._directory}: the model cannot be read: {error}") from error
@@ -234,7 +236,7 @@ class CurrentModel:
     def _open(self, path: Path, about: Mapping[str, Any]) -> Any:
         """Return the function for inference after a first run, which allocates its memory and verifies it."""
         run = self._open_written_back(path) if "trainable_sha256" in about else self._open_signature(path)
-        run(**{each["name"]: np.zeros((1, *each["shape"]), each["dtype"]) for each in about["inputs"]})
+        run(**{spec["name"]: np.zeros((1, *spec["shape"]), spec["dtype"]) for spec in about["inputs"]})
         return run
 
     def _open_signature(self, path: Path) -> Any:

@@ -34,19 +34,20 @@ from fleetfed.shared.system.files import Disk
 
 _log = logging.getLogger(__name__)
 
-_NEW: Final = "new"
-_SUM: Final = ".sum"
-"""Suffix of the file with the SHA-256 of a version's card and its JSON file; the latter has that of the model."""
+_STAGING_NAME: Final = "new"
+_CHECKSUM_SUFFIX: Final = ".sum"
+"""The file with this suffix holds the SHA-256 of a version's card and JSON file. The JSON file holds the model's
+SHA-256."""
 
 
 @dataclass(frozen=True, slots=True)
-class Released:
+class ReleasedVersion:
     """A released version.
 
     Attributes:
         directory: the resolved directory of its files.
         about: the content of ``model.json``.
-        name: beginning of the files' names.
+        name: the prefix of the file names.
     """
 
     directory: Path
@@ -80,24 +81,28 @@ class Released:
         """The model card."""
         return self.directory / f"{self.name}.card"
 
-    def previous(self) -> Released | None:
+    def previous(self) -> ReleasedVersion | None:
         """Return the version that was released before this one; None if there is none or it is corrupt."""
-        return _released(self.directory, "previous")
+        return _read_supported_version(self.directory, "previous")
 
-    def kept(self) -> list[Released]:
+    def retained_versions(self) -> list[ReleasedVersion]:
         """Return this version and those that applications used before it, the latest first; three at most."""
-        return [each for each in (self, self.previous(), _released(self.directory, "earlier")) if each is not None]
+        return [
+            released
+            for released in (self, self.previous(), _read_supported_version(self.directory, "earlier"))
+            if released is not None
+        ]
 
 
-def _released(directory: Path, name: str) -> Released | None:
-    """Return a complete version unless its card has a field that this software must understand."""
-    found = _on_disk(directory, name)
-    return found if found is not None and not _is_too_new(found.card) else None
+def _read_supported_version(directory: Path, name: str) -> ReleasedVersion | None:
+    """Return a complete version, unless its card has a required field that this software does not know."""
+    released = _read_version(directory, name)
+    return released if released is not None and not _is_too_new(released.card) else None
 
 
-def _on_disk(directory: Path, name: str) -> Released | None:
+def _read_version(directory: Path, name: str) -> ReleasedVersion | None:
     try:
-        released = Released(directory, json.loads((directory / f"{name}.json").read_bytes()), name)
+        released = ReleasedVersion(directory, json.loads((directory / f"{name}.json").read_bytes()), name)
         return released if released.version and released.model.exists() and released.card.exists() else None
     except (OSError, ValueError, KeyError, TypeError):
         return None
@@ -120,27 +125,32 @@ class ReleaseDirectory:
         self._group = _group_id(group) if group else None
         self._versions.mkdir(parents=True, exist_ok=True)
         if self._group is not None:
-            self._grant(self._versions, directory)
+            self._grant_group_access(self._versions, directory)
             _allow_traversal(directory.parent, self._group, group, keep=directory)
 
-    def current(self) -> Released | None:
+    def current(self) -> ReleasedVersion | None:
         """Return the released version; None if there is none, or if it is corrupt or not understood."""
-        return _released((self._directory / "current").resolve(), "model")
+        return _read_supported_version((self._directory / "current").resolve(), "model")
 
-    def decided(self) -> int:
-        """Return when the released version was chosen, in unix milliseconds, even if it is not understood; else 0."""
-        found = _on_disk((self._directory / "current").resolve(), "model")
-        return 0 if found is None else int(found.about.get("decided", 0))
+    def decided_at(self) -> int:
+        """Return the Unix time at which the released version was chosen, even if it is unsupported; else 0."""
+        released = _read_version((self._directory / "current").resolve(), "model")
+        return 0 if released is None else int(released.about.get("decided", 0))
 
     def discard_corrupt(self) -> None:
         """Withdraw every version with a corrupt file; the device then releases it again, from a new download."""
         directory = (self._directory / "current").resolve()
-        for released in filter(None, (_on_disk(directory, name) for name in ("model", "previous", "earlier"))):
+        for released in filter(None, (_read_version(directory, name) for name in ("model", "previous", "earlier"))):
             hashes = {released.fleet_model: released.fleet_sha256, released.model: released.about.get("sha256")}
             corrupt = [path for path, expected in hashes.items() if not path.exists() or _sha256(path) != expected]
-            sums = released.card.with_suffix(_SUM)
-            described = (released.card.read_bytes(), released.card.with_suffix(".json").read_bytes())
-            if corrupt or not sums.exists() or sums.read_bytes() != _sum(*described) or not _is_card(described[0]):
+            checksum_path = released.card.with_suffix(_CHECKSUM_SUFFIX)
+            contents = (released.card.read_bytes(), released.card.with_suffix(".json").read_bytes())
+            if (
+                corrupt
+                or not checksum_path.exists()
+                or checksum_path.read_bytes() != _checksum(*contents)
+                or not _has_card_format(contents[0])
+            ):
                 _log.warning(
                     "%s has a corrupt file. The version will be downloaded again if it is needed",
                     released.card.with_suffix(".*"),
@@ -149,7 +159,7 @@ class ReleaseDirectory:
                 for path in (*corrupt, released.card):
                     path.unlink(missing_ok=True)
 
-    def put(self, model: Path, card: bytes, about: Mapping[str, Any], *, derived: bytes = b"") -> Released:
+    def put(self, model: Path, card: bytes, about: Mapping[str, Any], *, derived: bytes = b"") -> ReleasedVersion:
         """Release a version, or the one in use with other personal layers.
 
         Args:
@@ -159,35 +169,39 @@ class ReleaseDirectory:
             derived: content of a file for applications to use in place of ``model``; empty for none.
 
         Raises:
-            OSError: the disk is full, or the file is missing; the release before stays.
+            OSError: the disk is full, or the file is missing. The previous release stays in use.
         """
-        before = self.current()
-        staging = self._versions / _NEW
+        previous = self.current()
+        staging = self._versions / _STAGING_NAME
         shutil.rmtree(staging, ignore_errors=True)
         staging.mkdir()
-        after = Released(staging, about)
+        staged = ReleasedVersion(staging, about)
         disk = Disk()
-        _link(model, after.fleet_model)
+        _link(model, staged.fleet_model)
         if derived:
-            disk.write(after.model, derived)
+            disk.write(staged.model, derived)
         disk.write(staging / "model.card", card)
         lines = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in about.items())
-        described = ("{\n " + ",\n ".join(lines) + "\n}\n").encode()
-        disk.write(staging / "model.json", described)
-        disk.write(staging / f"model{_SUM}", _sum(card, described))
-        if before is not None:
+        about_json = ("{\n " + ",\n ".join(lines) + "\n}\n").encode()
+        disk.write(staging / "model.json", about_json)
+        disk.write(staging / f"model{_CHECKSUM_SUFFIX}", _checksum(card, about_json))
+        if previous is not None:
             # A version is kept once, so that a canary release that is rolled back displaces no rollback target.
-            own = after.version, after.fleet_sha256
-            others = (each for each in before.kept() if (each.version, each.fleet_sha256) != own)
+            staged_key = staged.version, staged.fleet_sha256
+            others = (
+                released
+                for released in previous.retained_versions()
+                if (released.version, released.fleet_sha256) != staged_key
+            )
             for name, old in zip(("previous", "earlier"), others, strict=False):
                 for path in old.directory.glob(f"{old.name}.*"):
                     _link(path, staging / f"{name}.{path.name.partition('.')[2]}")
         if self._group is not None:
-            self._grant(staging, *staging.iterdir())
+            self._grant_group_access(staging, *staging.iterdir())
         disk.sync(staging)
-        numbers = [int(each.name) for each in self._versions.iterdir() if each.name.isdecimal()]
+        numbers = [int(entry.name) for entry in self._versions.iterdir() if entry.name.isdecimal()]
         directory = self._versions / str(max(numbers, default=0) + 1)
-        names = [path.name for path in staging.iterdir() if path.stem != "earlier" and path.suffix != _SUM]
+        names = [path.name for path in staging.iterdir() if path.stem != "earlier" and path.suffix != _CHECKSUM_SUFFIX]
         staging.rename(directory)
         disk.sync(self._versions)
         for name in names:
@@ -199,20 +213,20 @@ class ReleaseDirectory:
         link.symlink_to(f"versions/{directory.name}")
         link.replace(self._directory / "current")
         disk.sync(self._directory)
-        self._remove_old_versions(directory, before)
-        return Released(directory.resolve(), about)
+        self._remove_old_versions(directory, previous)
+        return ReleasedVersion(directory.resolve(), about)
 
-    def _remove_old_versions(self, directory: Path, before: Released | None) -> None:
+    def _remove_old_versions(self, directory: Path, previous: ReleasedVersion | None) -> None:
         """Remove older versions, and links to files of a suffix that is gone."""
-        kept = {directory.name, before.directory.name if before else ""}
+        kept_names = {directory.name, previous.directory.name if previous else ""}
         for path in self._versions.iterdir():
-            if path.name.isdecimal() and path.name not in kept:
+            if path.name.isdecimal() and path.name not in kept_names:
                 shutil.rmtree(path, ignore_errors=True)
         for path in self._directory.iterdir():
             if path.is_symlink() and not path.exists() and path.readlink() == Path("current", path.name):
                 path.unlink()
 
-    def _grant(self, *paths: Path) -> None:
+    def _grant_group_access(self, *paths: Path) -> None:
         """Let the group read files and enter directories."""
         assert self._group is not None
         for path in paths:
@@ -229,17 +243,19 @@ def is_current_corrupt(directory: Path) -> bool:
     """Return whether a release directory has a current version that fails its checksums. This writes nothing."""
     current = (directory / "current").resolve()
     try:
-        described = (current / "model.json").read_bytes()
-        if (current / f"model{_SUM}").read_bytes() != _sum((current / "model.card").read_bytes(), described):
+        about_json = (current / "model.json").read_bytes()
+        if (current / f"model{_CHECKSUM_SUFFIX}").read_bytes() != _checksum(
+            (current / "model.card").read_bytes(), about_json
+        ):
             return True
-        released = Released(current, json.loads(described))
+        released = ReleasedVersion(current, json.loads(about_json))
         return bool(_sha256(released.model) != released.about["sha256"])
     except OSError:
         return os.path.exists(current)
 
 
-def _is_card(data: bytes) -> bool:
-    """Return whether a card has this software's format; one of another format was left by an earlier version."""
+def _has_card_format(data: bytes) -> bool:
+    """Return whether a card has this software's format. An earlier version may have left another format."""
     try:
         ModelCard.decode(data)
     except RemoteProtocolError as error:
@@ -255,8 +271,8 @@ def _is_too_new(card: Path) -> bool:
     return False
 
 
-def _sum(card: bytes, described: bytes) -> bytes:
-    return hashlib.sha256(card + described).hexdigest().encode()
+def _checksum(card: bytes, about_json: bytes) -> bytes:
+    return hashlib.sha256(card + about_json).hexdigest().encode()
 
 
 def _sha256(path: Path) -> str:
@@ -277,17 +293,17 @@ def _link(source: Path, target: Path) -> None:
 
 def _group_id(group: str) -> int:
     try:
-        found = int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
+        gid = int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
     except KeyError:
         raise ConfigError(
             f"release.group: the group {group!r} does not exist. Create it with `groupadd {group}`"
         ) from None
-    if found not in (os.getegid(), *os.getgroups()) and os.geteuid():
+    if gid not in (os.getegid(), *os.getgroups()) and os.geteuid():
         raise ConfigError(
             f"release.group: the device's user is not a member of {group!r}. "
             f"Run `usermod --append --groups {group} USER`, then restart the device"
         )
-    return found
+    return gid
 
 
 def _allow_traversal(state: Path, group: int, name: str, *, keep: Path) -> None:

@@ -35,10 +35,10 @@ from fleetfed.shared.system.database import add_missing, transaction
 from fleetfed.shared.system.files import DISK
 
 Arrays = ArrayLike | Mapping[str, ArrayLike]
-_ROWS = DatedRows(table="examples", time="time", correction="time")
-_CLOCK_SECONDS = 60.0
-"""The least seconds between two writes of a steady clock, so that counting does not wear out flash memory."""
-_NO_CLASS = "because some examples have no class name, class index or one-hot vector as their label"
+_DATED_ROWS = DatedRows(table="examples", time="time", correction="time")
+_MIN_CLOCK_WRITE_INTERVAL_SECONDS = 60.0
+"""Unless the clock jumps, it is written at most this often, so that counting does not wear out flash memory."""
+_NO_CLASS_MESSAGE = "because some examples have no class name, class index or one-hot vector as their label"
 
 
 class Examples:
@@ -71,8 +71,8 @@ class Examples:
         keep_per_class: int | None = None,
     ) -> None:
         self._directory = Path(directory).absolute()
-        given = {"keep": keep, "keep_days": keep_days, "keep_per_class": keep_per_class}
-        limits = {name: value for name, value in given.items() if value is not None}
+        arguments = {"keep": keep, "keep_days": keep_days, "keep_per_class": keep_per_class}
+        limits = {name: value for name, value in arguments.items() if value is not None}
         for name, value in limits.items():
             if not isinstance(value, Real) or not 0 <= float(value) < math.inf or (name != "keep_days" and value % 1):
                 raise ConfigError(f"{name} = {value!r} is not a valid limit. Pass a positive number, or 0 for no limit")
@@ -81,7 +81,7 @@ class Examples:
                 connection.execute(f"UPDATE retention SET {name} = ?", (float(value),))  # noqa: S608 - constant names
             _expire(connection, time.time())
             classes = connection.execute("SELECT DISTINCT class FROM examples").fetchall()
-            _retain(connection, {label for (label,) in classes})
+            _enforce_limits(connection, {label for (label,) in classes})
 
     def add(
         self, x: Arrays, label: Arrays | None = None, *, boxes: Boxes | None = None, weight: float | None = None
@@ -103,7 +103,7 @@ class Examples:
             ConfigError: A value is not finite, the weight or a class index is negative, a box is invalid, or the
                 example differs in form from the stored ones.
         """
-        examples = [_example(_named(x, label, weight))]
+        examples = [_to_stored_example(_name_arrays(x, label, weight))]
         self._insert(examples if boxes is None else _with_boxes(examples, [boxes]))
 
     def extend(
@@ -122,11 +122,11 @@ class Examples:
         Raises:
             ConfigError: The lengths differ, or `add` would reject an example.
         """
-        arrays = _named(x, labels, weights)
-        if len({array.shape[:1] for array in arrays.values()}) > 1 or not all(each.ndim for each in arrays.values()):
+        arrays = _name_arrays(x, labels, weights)
+        if len({array.shape[:1] for array in arrays.values()}) > 1 or not all(array.ndim for array in arrays.values()):
             raise ConfigError(f"extend() needs one entry per example in each array, but got {_describe(arrays)}")
         rows = zip(*arrays.values(), strict=True)
-        if examples := [_example(dict(zip(arrays, map(np.asarray, row), strict=True))) for row in rows]:
+        if examples := [_to_stored_example(dict(zip(arrays, map(np.asarray, row), strict=True))) for row in rows]:
             self._insert(examples if boxes is None else _with_boxes(examples, list(boxes)))
 
     def forget(self, *, before: date | None = None, since: date | None = None, label: str | int | None = None) -> int:
@@ -145,17 +145,17 @@ class Examples:
         Raises:
             ConfigError: An argument has the wrong type, or ``label`` is given and an example has no class.
         """
-        times = _seconds("since", since, -math.inf), _seconds("before", before, math.inf)
+        times = _to_timestamp("since", since, -math.inf), _to_timestamp("before", before, math.inf)
         if not isinstance(label, str | Real | np.bool_ | None):
             raise ConfigError(f"label: expected a class name or index, got {label!r:.60}. Call forget() for each class")
-        which = label if label is None or isinstance(label, str) else float(label)
+        class_value = label if label is None or isinstance(label, str) else float(label)
         with self._transaction() as connection:
             _expire(connection, time.time())
             classless = "SELECT 1 FROM examples WHERE time >= ? AND time < ? AND class IS NULL"
             if label is not None and connection.execute(classless, times).fetchone():
-                raise ConfigError(f"forget(label={label!r}) deleted nothing, {_NO_CLASS}. Omit `label`")
+                raise ConfigError(f"forget(label={label!r}) deleted nothing, {_NO_CLASS_MESSAGE}. Omit `label`")
             statement = "DELETE FROM examples WHERE time >= ? AND time < ? AND (? OR class = ?)"
-            return connection.execute(statement, (*times, label is None, which)).rowcount
+            return connection.execute(statement, (*times, label is None, class_value)).rowcount
 
     def counts(self) -> dict[str | int | None, int]:
         """Return the number of examples of each class. The key None counts those whose label is not a class."""
@@ -168,11 +168,11 @@ class Examples:
 
     def _insert(self, examples: Sequence[dict[str, Array]]) -> None:
         now = time.time()
-        rows = [(now, _class_of(each), store.pack(each)) for each in examples]
+        rows = [(now, _class_of(example), store.pack(example)) for example in examples]
         with self._transaction() as connection:
             latest = connection.execute("SELECT arrays FROM examples ORDER BY id DESC LIMIT 1").fetchone()
             # The examples of one call come from the same arrays, so they have the same form.
-            found = _describe(examples[0])
+            actual = _describe(examples[0])
             stored = store.unpack(latest[0]) if latest else examples[0]
             if _has_boxes(stored) and not _has_boxes(examples[0]):
                 raise ConfigError(
@@ -180,38 +180,39 @@ class Examples:
                     "or `boxes=[]` for a picture without objects"
                 )
             expected = _describe(stored)
-            if found != expected:
+            if actual != expected:
                 raise ConfigError(
-                    f"{self._directory}: the stored examples have {expected}, but the new one has {found}. Convert it, "
+                    f"{self._directory}: the stored examples have {expected}, but the new one has {actual}. "
+                    "Convert it, "
                     "or call forget() to start again"
                 )
             _expire(connection, now)
             connection.executemany("INSERT INTO examples (time, class, arrays) VALUES (?, ?, ?)", rows)
-            _retain(connection, {label for _, label, _ in rows})
+            _enforce_limits(connection, {label for _, label, _ in rows})
 
     @contextmanager
     def _transaction(self, *, create: bool = False) -> Iterator[sqlite3.Connection]:
-        """Open the store for one transaction. Without a lasting connection, threads and forks need no care."""
-        file = self._directory / store.FILE
+        """Open the store for one transaction. No connection is kept, so threads and forks are safe."""
+        file = self._directory / store.DATABASE_FILE_NAME
         try:
             if create and not file.exists():
                 self._directory.mkdir(mode=0o750, parents=True, exist_ok=True)
                 DISK.sync(self._directory.parent)
             address = f"{file.as_uri()}?mode={'rwc' if create else 'rw'}"
-            opened = sqlite3.connect(address, uri=True, timeout=store.LOCK_SECONDS, isolation_level=None)
+            opened = sqlite3.connect(address, uri=True, timeout=store.LOCK_TIMEOUT_SECONDS, isolation_level=None)
             with closing(opened) as connection:
                 # Deleting the journal is the commit, and only EXTRA makes that deletion durable.
                 connection.executescript("PRAGMA synchronous = EXTRA; PRAGMA secure_delete = ON")
                 with transaction(connection):
                     (version,) = connection.execute("PRAGMA user_version").fetchone()
-                    if version not in (0, store.VERSION):
-                        raise StorageError(f"{file}: expected version {store.VERSION}, found version {version}")
+                    if version not in (0, store.SCHEMA_VERSION):
+                        raise StorageError(f"{file}: expected version {store.SCHEMA_VERSION}, found version {version}")
                     if create or not version:
-                        add_missing(connection, store.SCHEMA)
+                        add_missing(connection, store.SCHEMA_SQL)
                     if not version:
                         file.chmod(file.stat().st_mode & 0o770)
                         connection.execute("INSERT INTO retention (keep, keep_days, keep_per_class) VALUES (0, 0, 0)")
-                        connection.execute(f"PRAGMA user_version = {store.VERSION}")
+                        connection.execute(f"PRAGMA user_version = {store.SCHEMA_VERSION}")
                     yield connection
         except (sqlite3.Error, OSError, ValueError) as error:
             remedy = "Check the directory's permissions and free space. If the store is corrupt, rename the directory"
@@ -223,18 +224,18 @@ def _expire(connection: sqlite3.Connection, now: float) -> None:
     keep_seconds = store.keep_seconds(connection)
     if not keep_seconds:
         return
-    stored = _ROWS.read_clock(connection, now)
+    stored = _DATED_ROWS.read_clock(connection, now)
     clock = stored.after(now)
-    if clock.jumps != stored.jumps or clock.believed >= stored.believed + _CLOCK_SECONDS:
-        _ROWS.write_clock(connection, clock, now)
-    _ROWS.erase_expired(connection, clock, keep_seconds, now)
+    if clock.jumps != stored.jumps or clock.believed >= stored.believed + _MIN_CLOCK_WRITE_INTERVAL_SECONDS:
+        _DATED_ROWS.write_clock(connection, clock, now)
+    _DATED_ROWS.erase_expired(connection, clock, keep_seconds, now)
 
 
-def _retain(connection: sqlite3.Connection, classes: set[str | int | None]) -> None:
+def _enforce_limits(connection: sqlite3.Connection, classes: set[str | int | None]) -> None:
     """Delete the oldest examples beyond the limits of these classes and of the store."""
     keep, per_class = connection.execute("SELECT keep, keep_per_class FROM retention").fetchone()
     if per_class and None in classes:
-        warnings.warn(f"keep_per_class does not limit the store, {_NO_CLASS}. Set `keep` instead", stacklevel=1)
+        warnings.warn(f"keep_per_class does not limit the store, {_NO_CLASS_MESSAGE}. Set `keep` instead", stacklevel=1)
     for label in classes - {None} if per_class else ():
         surplus = "SELECT id FROM examples WHERE class = ? ORDER BY id DESC LIMIT -1 OFFSET ?"
         connection.execute(f"DELETE FROM examples WHERE id IN ({surplus})", (label, per_class))  # noqa: S608
@@ -243,7 +244,7 @@ def _retain(connection: sqlite3.Connection, classes: set[str | int | None]) -> N
         connection.execute(f"DELETE FROM examples WHERE id IN ({surplus})", (keep,))  # noqa: S608
 
 
-def _seconds(name: str, moment: object, default: float) -> float:
+def _to_timestamp(name: str, moment: object, default: float) -> float:
     if moment is None:
         return default
     if not isinstance(moment, date):
@@ -251,13 +252,13 @@ def _seconds(name: str, moment: object, default: float) -> float:
     return (moment if isinstance(moment, datetime) else datetime.combine(moment, datetime.min.time())).timestamp()
 
 
-def _named(x: Arrays, label: Arrays | None, weight: ArrayLike | None) -> dict[str, Array]:
+def _name_arrays(x: Arrays, label: Arrays | None, weight: ArrayLike | None) -> dict[str, Array]:
     """Return the arrays by the names that they would have in an ``.npz``."""
     inputs = x if isinstance(x, Mapping) else {"x": x}
-    labels = {f"y_{name}": each for name, each in label.items()} if isinstance(label, Mapping) else {"y": label}
+    labels = {f"y_{name}": target for name, target in label.items()} if isinstance(label, Mapping) else {"y": label}
     others: dict[str, Any] = {**labels, "sample_weight": weight}
     try:
-        arrays = {name: np.asarray(each) for name, each in {**inputs, **others}.items() if each is not None}
+        arrays = {name: np.asarray(values) for name, values in {**inputs, **others}.items() if values is not None}
     except ValueError as error:
         raise ConfigError(f"the example is not an array of numbers: {error}") from error
     for name in inputs or ("x",):
@@ -266,7 +267,7 @@ def _named(x: Arrays, label: Arrays | None, weight: ArrayLike | None) -> dict[st
     return arrays
 
 
-def _example(arrays: dict[str, Array]) -> dict[str, Array]:
+def _to_stored_example(arrays: dict[str, Array]) -> dict[str, Array]:
     """Return one example's arrays in the dtypes in which they are stored."""
     stored = {}
     for name, array in arrays.items():
@@ -280,8 +281,8 @@ def _example(arrays: dict[str, Array]) -> dict[str, Array]:
         if array.dtype.kind == "U" and not array.ndim and str(array).strip():
             stored[name] = array
         elif array.dtype.kind not in "biuf" or not array.size:
-            found = f"{name}: expected numbers or one class name, got {array.tolist()!r:.60}"
-            raise ConfigError(f"{found}. For an object detector, pass `boxes`" if name == "y" else found)
+            problem = f"{name}: expected numbers or one class name, got {array.tolist()!r:.60}"
+            raise ConfigError(f"{problem}. For an object detector, pass `boxes`" if name == "y" else problem)
         else:
             compact = array.ndim and array.dtype.kind != "f" and array.dtype.itemsize <= 2
             with np.errstate(over="ignore"):
@@ -300,7 +301,7 @@ def _with_boxes(examples: list[dict[str, Array]], boxes: list[Boxes]) -> list[di
         raise ConfigError("an example has both a label and boxes. Omit the label, since each box has its class")
     if len(boxes) != len(examples):
         raise ConfigError(f"boxes: expected {len(examples)} lists, got {len(boxes)}. Pass one for each picture")
-    return [example | pack_boxes(own) for example, own in zip(examples, boxes, strict=True)]
+    return [example | pack_boxes(example_boxes) for example, example_boxes in zip(examples, boxes, strict=True)]
 
 
 def _is_label(name: str) -> bool:
@@ -310,7 +311,7 @@ def _is_label(name: str) -> bool:
 def _class_of(example: Mapping[str, Array]) -> str | int | None:
     """Return the first label that is a name or an integer, or else the index of the first one-hot vector."""
     labels = [array for name, array in example.items() if _is_label(name)]
-    for array in sorted(labels, key=lambda each: (each.size > 1, each.ndim)):
+    for array in sorted(labels, key=lambda label: (label.size > 1, label.ndim)):
         if array.size == 1:
             value = array.item()
             if isinstance(value, str):

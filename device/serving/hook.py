@@ -16,27 +16,27 @@ from fleetfed.shared.system.logs import make_thread
 
 _log = logging.getLogger(__name__)
 
-_MAX_OUTPUT: Final = 2000
-"""Characters of a command's output that are logged: the last ones, which show how it ended."""
-_LOOK: Final = 0.1
-"""Seconds between two checks of a command that closed its output, or left it to another program."""
+_MAX_LOGGED_OUTPUT_CHARS: Final = 2000
+"""Only the end of a command's output is logged, because it shows how the command ended."""
+_POLL_INTERVAL_SECONDS: Final = 0.1
+"""Polling is needed for a command that closed its output, or passed it to another process."""
 
 
 class ModelCommand:
     """Runs the command ``on_model``, in a separate thread.
 
-    One command runs at a time; of the calls that wait, only the latest counts.
+    One command runs at a time. If several calls are waiting, only the latest one runs.
 
     Args:
-        words: the program, found by PATH, and its arguments; there is no shell, so nothing is expanded.
-        seconds: time limit; then the command and the processes that it started are killed.
+        argv: the program, which is looked up in PATH, and its arguments. There is no shell, so nothing is expanded.
+        timeout_seconds: after this time, the command and the processes that it started are killed.
     """
 
-    def __init__(self, words: tuple[str, ...], seconds: float) -> None:
-        self._words = words
-        self._seconds = seconds
-        self._guard = threading.Lock()
-        self._next: tuple[Mapping[str, str], Callable[[], object]] | None = None
+    def __init__(self, argv: tuple[str, ...], timeout_seconds: float) -> None:
+        self._argv = argv
+        self._timeout_seconds = timeout_seconds
+        self._lock = threading.Lock()
+        self._pending_call: tuple[Mapping[str, str], Callable[[], object]] | None = None
         self._running = False
 
     @property
@@ -44,78 +44,80 @@ class ModelCommand:
         """Whether the command runs, or is about to."""
         return self._running
 
-    def run(self, variables: Mapping[str, str], done: Callable[[], object]) -> None:
+    def run(self, variables: Mapping[str, str], on_done: Callable[[], object]) -> None:
         """Run the command in the background, in place of an earlier call that still waits.
 
         Args:
             variables: added to the environment.
-            done: called when the command ended, with or without success.
+            on_done: called when the command ended, with or without success.
         """
-        with self._guard:
-            self._next = variables, done
+        with self._lock:
+            self._pending_call = variables, on_done
             if not self._running:
                 self._running = True
                 make_thread(self._work, name="on_model").start()
 
     def _work(self) -> None:
         while True:
-            with self._guard:
-                if self._next is None:
+            with self._lock:
+                if self._pending_call is None:
                     self._running = False
                     return
-                (variables, done), self._next = self._next, None
+                (variables, on_done), self._pending_call = self._pending_call, None
             try:
                 self._execute(variables)
             except OSError as error:
-                _log.error("on_model: cannot run %s: %s", self._words[0], error.strerror)
-            done()
+                _log.error("on_model: cannot run %s: %s", self._argv[0], error.strerror)
+            on_done()
 
     def _execute(self, variables: Mapping[str, str]) -> None:
-        reading, writing = os.pipe()
+        read_fd, write_fd = os.pipe()
         try:
             try:
                 # `subprocess` cannot unblock signals: the command would inherit those that this process blocks, and
                 # could not be stopped with them.
                 child = os.posix_spawnp(
-                    self._words[0],
-                    self._words,
+                    self._argv[0],
+                    self._argv,
                     {**os.environ, **variables},
                     file_actions=[
                         (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-                        (os.POSIX_SPAWN_DUP2, writing, 1),
-                        (os.POSIX_SPAWN_DUP2, writing, 2),
+                        (os.POSIX_SPAWN_DUP2, write_fd, 1),
+                        (os.POSIX_SPAWN_DUP2, write_fd, 2),
                     ],
                     setpgroup=0,
                     setsigmask=[],
                 )
             finally:
-                os.close(writing)
-            status, output = self._follow(child, reading)
+                os.close(write_fd)
+            status, output = self._wait_for_exit(child, read_fd)
         finally:
-            os.close(reading)
-        text = output.decode(errors="replace").strip()[-_MAX_OUTPUT:]
-        how = "done" if status == 0 else f"ended by signal {-status}" if status < 0 else f"exit status {status}"
-        _log.log(logging.WARNING if status else logging.INFO, "on_model: %s%s", how, f": {text}" if text else "")
+            os.close(read_fd)
+        text = output.decode(errors="replace").strip()[-_MAX_LOGGED_OUTPUT_CHARS:]
+        outcome = "done" if status == 0 else f"ended by signal {-status}" if status < 0 else f"exit status {status}"
+        _log.log(logging.WARNING if status else logging.INFO, "on_model: %s%s", outcome, f": {text}" if text else "")
 
-    def _follow(self, child: int, reading: int) -> tuple[int, bytes]:
+    def _wait_for_exit(self, child: int, read_fd: int) -> tuple[int, bytes]:
         """Read the output of a process until it ends or its time is up; return its exit status and its last output."""
-        deadline = time.monotonic() + self._seconds
+        deadline = time.monotonic() + self._timeout_seconds
         output = b""
-        open_ = True
+        pipe_is_open = True
         while True:
             ended, status = os.waitpid(child, os.WNOHANG)
-            # After its end, all output is in the pipe and is read without waiting. It may close its output before.
-            while select.select([reading] if open_ else [], [], [], 0 if ended else _LOOK)[0]:
-                part = os.read(reading, 1 << 16)
-                open_ = bool(part)
-                output = (output + part)[-4 * _MAX_OUTPUT :]
+            # Once the process has ended, all its output is in the pipe and is read without waiting. It may also close
+            # its output earlier.
+            while select.select([read_fd] if pipe_is_open else [], [], [], 0 if ended else _POLL_INTERVAL_SECONDS)[0]:
+                part = os.read(read_fd, 1 << 16)
+                pipe_is_open = bool(part)
+                output = (output + part)[-4 * _MAX_LOGGED_OUTPUT_CHARS :]
                 if time.monotonic() > deadline:
                     break
             if ended:
                 return os.waitstatus_to_exitcode(status), output
             if time.monotonic() > deadline:
                 _log.warning(
-                    "on_model: killed after %g s. Raise release.on_model_seconds if it needs more time", self._seconds
+                    "on_model: killed after %g s. Raise release.on_model_seconds if it needs more time",
+                    self._timeout_seconds,
                 )
                 with suppress(ProcessLookupError):
                     os.killpg(child, signal.SIGKILL)

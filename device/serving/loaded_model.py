@@ -15,7 +15,7 @@ from fleetfed.shared.data.inputs import takes_raw_bytes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import detections
 from fleetfed.shared.model.boxes import Objects
-from fleetfed.shared.model.pixels import BYTES, Pixels, ask_for_range, picture_shape
+from fleetfed.shared.model.pixels import BYTE_PIXEL_RANGE, Pixels, ask_for_range, picture_shape
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,24 +34,24 @@ class LoadedModel:
 
     def predict(self, x: ArrayLike | Mapping[str, ArrayLike], machine: str = "") -> Any:
         """Return the outputs, in the data's units."""
-        arrays, one = self._inputs(x)
+        arrays, is_single = self._inputs(x)
         self._check_values(arrays)
         if self._scales_on_device:
-            own = statistics_in(self.calibration(machine))
+            statistics = statistics_in(self.calibration(machine))
             ((name, values),) = arrays.items()
-            scores = self.run(**{name: own.standardize(values)})["scores"]
+            scores = self.run(**{name: statistics.standardize(values)})["scores"]
             if not self.names_faults:
-                scores = (scores.reshape(values.shape) * own.std + own.mean).reshape(scores.shape)
+                scores = (scores.reshape(values.shape) * statistics.std + statistics.mean).reshape(scores.shape)
             outputs = {"scores": scores}
         else:
             outputs = self.run(**arrays)
-        if one:
-            outputs = {name: each[0] for name, each in outputs.items()}
+        if is_single:
+            outputs = {name: batch[0] for name, batch in outputs.items()}
         return outputs if len(outputs) > 1 else outputs["scores"]
 
     def anomaly(self, x: ArrayLike, threshold: float | None = None, machine: str = "") -> Anomaly:
         """Return the reconstruction error and the threshold."""
-        arrays, one = self._inputs(x)
+        arrays, is_single = self._inputs(x)
         if "anomaly" not in self.about:
             raise ConfigError(f"anomaly() needs an autoencoder, but {self.about['name']} is not one. Use predict()")
         ((name, values),) = arrays.items()
@@ -60,8 +60,8 @@ class LoadedModel:
             values = statistics_in(entry).standardize(values)
         if threshold is None:
             threshold = entry["threshold"]
-        found = detect(values, self.run(**{name: values})["scores"], self.about["inputs"][0]["std"], entry, threshold)
-        return Anomaly(float(found.error[0]), threshold, int(found.channel[0])) if one else found
+        anomaly = detect(values, self.run(**{name: values})["scores"], self.about["inputs"][0]["std"], entry, threshold)
+        return Anomaly(float(anomaly.error[0]), threshold, int(anomaly.channel[0])) if is_single else anomaly
 
     def detect(self, picture: ArrayLike, min_score: float | None) -> Any:
         """Return the detections in one picture, or a list of them for a batch."""
@@ -73,7 +73,7 @@ class LoadedModel:
         outputs = self.predict(picture)
         if outputs.ndim == 2:
             return detections.detect(outputs, objects, min_score)
-        return [detections.detect(each, objects, min_score) for each in outputs]
+        return [detections.detect(output, objects, min_score) for output in outputs]
 
     def name_classes(self, outputs: Any) -> Any:
         """Return the name of the class for the outputs of one example, or a list of names for a batch."""
@@ -88,7 +88,7 @@ class LoadedModel:
         if scores.shape[-1] > 1:
             numbers = scores.argmax(axis=-1)
         else:
-            # A single score is that of the second of two classes.
+            # A single score belongs to the second of two classes.
             numbers = (scores[..., 0] > (0.5 if about["probabilities"] else 0.0)).astype(np.intp)
         return np.array(self.classes)[numbers].tolist()
 
@@ -109,7 +109,7 @@ class LoadedModel:
     def _inputs(self, x: Any) -> tuple[dict[str, NDArray[Any]], bool]:
         if self.run is None:
             raise ConfigError(f"{self.path} is not a TFLite model. Pass `module` for PyTorch, or load it yourself")
-        return _batch(x, self.about["inputs"])
+        return _to_batch(x, self.about["inputs"])
 
     def _check_values(self, arrays: dict[str, NDArray[Any]]) -> None:
         channels = self.about["series"]["channels"] if "series" in self.about else ()
@@ -126,8 +126,10 @@ class LoadedModel:
         """Return a machine's entry ``anomaly`` or ``statistics``. Raise `ConfigError` if it has none."""
         machines = self.about.get("machines", {})
         if (machines or machine) and machine not in machines:
-            known = ", ".join(map(repr, machines)) or "none"
-            raise ConfigError(f"the device has not calibrated a machine {machine!r}. Set `machine` to one of: {known}")
+            known_names = ", ".join(map(repr, machines)) or "none"
+            raise ConfigError(
+                f"the device has not calibrated a machine {machine!r}. Set `machine` to one of: {known_names}"
+            )
         key = "statistics" if self.names_faults else "anomaly"
         entry: Mapping[str, Any] | None = machines.get(machine, self.about).get(key)
         if entry is None and self.names_faults:
@@ -141,50 +143,52 @@ class LoadedModel:
         return entry
 
 
-def _batch(x: Any, inputs: list[dict[str, Any]]) -> tuple[dict[str, NDArray[Any]], bool]:
+def _to_batch(x: Any, inputs: list[dict[str, Any]]) -> tuple[dict[str, NDArray[Any]], bool]:
     """Return the model's inputs by name, and whether they are a single example without a batch axis."""
-    names = [each["name"] for each in inputs]
+    names = [spec["name"] for spec in inputs]
     if len(inputs) == 1 and not isinstance(x, Mapping):
         x = {names[0]: x}
     if not isinstance(x, Mapping) or set(x) != set(names):
-        found = f"the keys {list(x)}" if isinstance(x, Mapping) else f"type {type(x).__name__}"
-        raise ConfigError(f"`x` has {found}, but this model takes a dict of arrays with these keys: {', '.join(names)}")
-    arrays = {each["name"]: _array(x[each["name"]], each) for each in inputs}
-    without = [array.ndim == len(each["shape"]) for array, each in zip(arrays.values(), inputs, strict=True)]
-    if all(without):
+        actual = f"the keys {list(x)}" if isinstance(x, Mapping) else f"type {type(x).__name__}"
+        raise ConfigError(
+            f"`x` has {actual}, but this model takes a dict of arrays with these keys: {', '.join(names)}"
+        )
+    arrays = {spec["name"]: _to_input_array(x[spec["name"]], spec) for spec in inputs}
+    is_unbatched = [array.ndim == len(spec["shape"]) for array, spec in zip(arrays.values(), inputs, strict=True)]
+    if all(is_unbatched):
         return {name: array[np.newaxis] for name, array in arrays.items()}, True
-    if any(without) or len({len(array) for array in arrays.values()}) > 1:
+    if any(is_unbatched) or len({len(array) for array in arrays.values()}) > 1:
         raise ConfigError("all inputs in `x` must have the same number of examples")
     return arrays, False
 
 
-def _array(value: Any, wanted: Mapping[str, Any]) -> NDArray[Any]:
+def _to_input_array(value: Any, spec: Mapping[str, Any]) -> NDArray[Any]:
     """Return one input as an array of the model's dtype.
 
     Raises:
         ConfigError: shape or values do not fit.
     """
     array = np.asarray(value)
-    shape = tuple(wanted["shape"])
-    dtype = np.dtype(wanted["dtype"])
+    shape = tuple(spec["shape"])
+    dtype = np.dtype(spec["dtype"])
     if array.shape[-len(shape) :] != shape or array.ndim > len(shape) + 1 or not array.size:
         raise ConfigError(
-            f"{wanted['name']} has shape {array.shape}, but this model takes {shape}, or a batch of shape "
+            f"{spec['name']} has shape {array.shape}, but this model takes {shape}, or a batch of shape "
             f"(n, {', '.join(map(str, shape))})"
         )
     if array.dtype.kind not in "biuf" or (dtype.kind == "i" and array.dtype.kind == "f"):
-        raise ConfigError(f"{wanted['name']} has dtype {array.dtype}, but this model takes {dtype}")
-    if array.dtype == np.uint8 and wanted.get("pixels"):
-        pixels = Pixels(black=tuple(wanted["pixels"]["black"]), white=tuple(wanted["pixels"]["white"]))
+        raise ConfigError(f"{spec['name']} has dtype {array.dtype}, but this model takes {dtype}")
+    if array.dtype == np.uint8 and spec.get("pixels"):
+        pixels = Pixels(black=tuple(spec["pixels"]["black"]), white=tuple(spec["pixels"]["white"]))
         if not pixels.is_known:
             raise ConfigError(f"the model does not specify the range of its pixels. {ask_for_range(shape)}")
         array = pixels.apply(array, shape)
-    takes_raw = takes_raw_bytes(wanted["range"], wanted["scaling"])
-    if picture_shape(shape) and wanted["range"]:
-        takes_raw = tuple(wanted["range"]) == BYTES.range
+    takes_raw = takes_raw_bytes(spec["range"], spec["scaling"])
+    if picture_shape(shape) and spec["range"]:
+        takes_raw = tuple(spec["range"]) == BYTE_PIXEL_RANGE.range
     if array.dtype == np.uint8 and dtype.kind == "f" and not takes_raw:
         raise ConfigError(
-            f"{wanted['name']} has dtype uint8, but this model takes {dtype} scaled like its training data. "
+            f"{spec['name']} has dtype uint8, but this model takes {dtype} scaled like its training data. "
             "To scale to [0, 1], pass x.astype('float32') / 255"
         )
     return np.ascontiguousarray(array, dtype=dtype)

@@ -24,7 +24,7 @@ import numpy as np
 
 from fleetfed.device.config import PersonalConfig, ReleaseConfig
 from fleetfed.device.serving import calibration
-from fleetfed.device.serving.directory import Released, ReleaseDirectory
+from fleetfed.device.serving.directory import ReleaseDirectory, ReleasedVersion
 from fleetfed.device.serving.hook import ModelCommand
 from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.training.child import UserCodeError
@@ -49,14 +49,23 @@ from fleetfed.shared.wire.metric import Metric, worse_by
 _log = logging.getLogger(__name__)
 
 
-_SURE: Final = 3.0
-"""Standard errors by which a version must be worse. About one good version in a thousand is held back by chance."""
-_MAY_PASS: Final = (HeldBack.UNUSABLE, HeldBack.CRASHES, HeldBack.NOT_STORED)
+_MIN_STANDARD_ERRORS: Final = 3.0
+"""A version must be worse by this much to be held back. About one good version in a thousand is held back by chance."""
+_TRANSIENT_HOLDBACKS: Final = (HeldBack.UNUSABLE, HeldBack.CRASHES, HeldBack.NOT_STORED)
 """Holdbacks that a broken runtime, a full disk or a missing permission can cause."""
-_FAILURES: Final = (ConfigError, HeldBackError, OSError, ValueError, RuntimeError, ProcessFailedError, UserCodeError)
-"""Of calibrating and tuning. The runtimes raise ValueError and RuntimeError for a graph that loads but does not run."""
-_TUNED: Final = "tuned"
-"""File in a version's directory with two lines: the settings of its personal layers, and the result of tuning them."""
+_CALIBRATE_OR_TUNE_ERRORS: Final = (
+    ConfigError,
+    HeldBackError,
+    OSError,
+    ValueError,
+    RuntimeError,
+    ProcessFailedError,
+    UserCodeError,
+)
+"""The runtimes raise ValueError and RuntimeError for a graph that loads but does not run."""
+_TUNING_RECORD_FILE: Final = "tuned"
+"""This file in a version's directory has two lines: the settings of its personal layers, and the result of tuning them.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +94,7 @@ class Releases:
         trainer: measures versions if it is a `MeasuringTrainer`.
         on_state: called in the worker's thread with the result of a check.
         personal: the ``[personal]`` table; None for none.
-        probes: finds files that crash the runtime; None to look for none.
+        probes: finds files that crash the runtime; None to skip that check.
         scales_data: whether ``data.scale`` or ``data.processing`` replaces the model's rule for pictures.
 
     Attributes:
@@ -131,7 +140,7 @@ class Releases:
     @property
     def wants_retry(self) -> bool:
         """Whether `release` should be repeated: for a better threshold, or since a holdback's cause may have gone."""
-        return self.wants_examples or self._held_back in _MAY_PASS
+        return self.wants_examples or self._held_back in _TRANSIENT_HOLDBACKS
 
     @property
     def is_running_command(self) -> bool:
@@ -156,20 +165,20 @@ class Releases:
         """
         self._settled = False
         self._held_back = None
-        before = self.directory.current()
-        version = before.version if before else 0
-        is_new = before is None or (version, before.fleet_sha256) != (model.version, model.sha256.hex())
-        if before is None or is_new:
+        current = self.directory.current()
+        version = current.version if current else 0
+        is_new = current is None or (version, current.fleet_sha256) != (model.version, model.sha256.hex())
+        if current is None or is_new:
             try:
                 # The fleet rolls back to an older version because the one in use is not good, whatever it scores here.
                 is_rollback = decision.rolls_back(version)
                 check_file(path, card)
-                written = self._write_back(card, path)
-                scores = self._check(card, path, None if is_rollback else before, interrupted)
-                about = describe(model, card, scores, written=written, scales_data=self._scales_data)
+                written_back = self._write_back(card, path)
+                scores = self._check(card, path, None if is_rollback else current, interrupted)
+                about = describe(model, card, scores, written_back=written_back, scales_data=self._scales_data)
                 about["decided"] = decision.decided
-                about |= self._calibrate_new(card, path, before, interrupted)
-                before = self.directory.put(path, card.encode(), about, derived=written)
+                about |= self._calibrate_new(card, path, current, interrupted)
+                current = self.directory.put(path, card.encode(), about, derived=written_back)
             except InterruptedCheckError:
                 return False
             except (HeldBackError, OSError) as error:
@@ -178,27 +187,27 @@ class Releases:
                 if isinstance(error, HeldBackError):
                     reason = error.reason
                     detail = error.detail
-                # Without its file, this version was replaced by newer ones meanwhile; the next check is for them.
+                # If its file is gone, newer versions have replaced this one. The next check is for them.
                 if path.exists():
                     self._hold_back(model, version, reason, detail)
                 return self.recalibrate(interrupted)
             version = model.version
-            _log.info("model version %d is released to applications: %s", version, before.model)
-        done = True
+            _log.info("model version %d is released to applications: %s", version, current.model)
+        completed = True
         personal = ""
         try:
-            before = before if is_new else self._recalibrate(before, card, interrupted)
-            before, personal = self._personalize(before, card, interrupted)
+            current = current if is_new else self._recalibrate(current, card, interrupted)
+            current, personal = self._personalize(current, card, interrupted)
         except InterruptedCheckError:
-            done = False
-        except _FAILURES as error:
+            completed = False
+        except _CALIBRATE_OR_TUNE_ERRORS as error:
             personal = f"not tuned: {error}"
             _log.warning("personal layers: %s", personal)
-        self.wants_examples = calibration.is_provisional(before.about, self._margin)
+        self.wants_examples = calibration.is_provisional(current.about, self._margin)
         self._on_state(ReleaseState(version, personal=personal))
-        self._run_command(before)
-        self._settled = done and not (self._personal or personal or self._command or self.wants_examples)
-        return done
+        self._run_command(current)
+        self._settled = completed and not (self._personal or personal or self._command or self.wants_examples)
+        return completed
 
     def recalibrate(self, interrupted: Callable[[], bool]) -> bool:
         """Renew a provisional calibration of the version in use; return False if that was interrupted."""
@@ -219,43 +228,49 @@ class Releases:
             return None
         try:
             return run_on(self._trainer, Calibrate(card, model, self._margin), Signals(interrupted))
-        except _FAILURES as error:
+        except _CALIBRATE_OR_TUNE_ERRORS as error:
             _log.warning("the model cannot be calibrated on this device's data: %s", error)
             return None
 
     def _calibrate_new(
-        self, card: ModelCard, model: Path | bytes, before: Released | None, interrupted: Callable[[], bool]
+        self, card: ModelCard, model: Path | bytes, previous: ReleasedVersion | None, interrupted: Callable[[], bool]
     ) -> dict[str, Any]:
         old: Mapping[str, Any] = {}
-        if before is not None and card.series and _comparable(ModelCard.decode(before.card.read_bytes()), card):
-            old = before.about
-        found = self._calibrate(card, model, interrupted)
-        if found is None:
+        if previous is not None and card.series and _are_comparable(ModelCard.decode(previous.card.read_bytes()), card):
+            old = previous.about
+        new = self._calibrate(card, model, interrupted)
+        if new is None:
             return calibration.after_failure(old, _empty_calibration(card))
-        return calibration.for_new_version(old, found)
+        return calibration.for_new_version(old, new)
 
-    def _recalibrate(self, current: Released, card: ModelCard, interrupted: Callable[[], bool]) -> Released:
+    def _recalibrate(
+        self, current: ReleasedVersion, card: ModelCard, interrupted: Callable[[], bool]
+    ) -> ReleasedVersion:
         """Replace a provisional calibration by a better one."""
         if card.series is None and not calibration.is_provisional(current.about, self._margin):
             return current
         about = _describe_untuned(current.about) if "fleet" in current.about else current.about
-        found = self._calibrate(card, current.fleet_model, interrupted)
-        better = None if found is None else calibration.for_same_version(about, found)
+        new = self._calibrate(card, current.fleet_model, interrupted)
+        better = None if new is None else calibration.for_same_version(about, new)
         if better is None:
             return current
-        others = {key: value for key, value in about.items() if key not in calibration.KEYS}
+        others = {key: value for key, value in about.items() if key not in calibration.ENTRY_KEYS}
         try:
             return self._put_untuned(current, card, others | better)
         except OSError as error:
             _log.warning("the anomaly threshold cannot be saved: %s", error)
             return current
 
-    def _personalize(self, current: Released, card: ModelCard, interrupted: Callable[[], bool]) -> tuple[Released, str]:
+    def _personalize(
+        self, current: ReleasedVersion, card: ModelCard, interrupted: Callable[[], bool]
+    ) -> tuple[ReleasedVersion, str]:
         """Tune a release once for these settings; return what applications use then, and the result as text."""
         config = self._personal
         with suppress(FileNotFoundError):
-            tried, _, result = (current.directory / _TUNED).read_text(errors="replace").partition("\n")
-            if tried == repr(config):
+            tuned_config, _, result = (
+                (current.directory / _TUNING_RECORD_FILE).read_text(errors="replace").partition("\n")
+            )
+            if tuned_config == repr(config):
                 return current, result
         if "fleet" in current.about:
             current = self._put_untuned(current, card, _describe_untuned(current.about))
@@ -279,17 +294,17 @@ class Releases:
         _log.info("personal layers of version %d: %s", current.version, result)
         # Without this file they are tuned again after the next start.
         with suppress(OSError):
-            (current.directory / _TUNED).write_text(f"{config!r}\n{result}")
+            (current.directory / _TUNING_RECORD_FILE).write_text(f"{config!r}\n{result}")
         return current, result
 
-    def _put_untuned(self, current: Released, card: ModelCard, about: Mapping[str, Any]) -> Released:
+    def _put_untuned(self, current: ReleasedVersion, card: ModelCard, about: Mapping[str, Any]) -> ReleasedVersion:
         """Release the version in use again, with another description and without personal layers."""
-        written = b""
+        written_back = b""
         if card.origin is not None:
             is_tuned = "fleet" in current.about
-            written = self._write_back(card, current.fleet_model) if is_tuned else current.model.read_bytes()
-            about = {**about, "sha256": hashlib.sha256(written).hexdigest()}
-        return self.directory.put(current.fleet_model, card.encode(), about, derived=written)
+            written_back = self._write_back(card, current.fleet_model) if is_tuned else current.model.read_bytes()
+            about = {**about, "sha256": hashlib.sha256(written_back).hexdigest()}
+        return self.directory.put(current.fleet_model, card.encode(), about, derived=written_back)
 
     def _write_back(self, card: ModelCard, model: Path | bytes) -> bytes:
         """Return the original file with a trainable file's weights; nothing if the model has no original.
@@ -300,48 +315,50 @@ class Releases:
         if card.origin is None:
             return b""
         try:
-            written = run_on(self._trainer, WriteBack(card, model), Signals())
+            written_back = run_on(self._trainer, WriteBack(card, model), Signals())
         # The process may hold so many examples that its memory runs out, so this reason stays on the device.
         except (ConfigError, MemoryError, ProcessFailedError, UserCodeError) as error:
             raise HeldBackError(HeldBack.UNUSABLE, f"its weights were not written back: {error}"[:300]) from error
-        if not isinstance(written, bytes) or len(written) != card.origin.file.size:
+        if not isinstance(written_back, bytes) or len(written_back) != card.origin.file.size:
             raise HeldBackError(
                 HeldBack.UNUSABLE, "the training process did not return a file of the original's length"
             )
-        return written
+        return written_back
 
     def _hold_back(self, model: HeldModel, version: int, reason: HeldBack, detail: str) -> None:
         self._held_back = reason
         text = f"version {model.version} is held back: {detail}"
-        kept = f"applications keep version {version}" if version else "applications have no model yet"
-        _log.warning("%s; %s", text, kept, extra={"reason": str(reason)})
+        consequence = f"applications keep version {version}" if version else "applications have no model yet"
+        _log.warning("%s; %s", text, consequence, extra={"reason": str(reason)})
         self._on_state(ReleaseState(version, str(reason), text))
 
-    def _check(self, card: ModelCard, path: Path, before: Released | None, interrupted: Callable[[], bool]) -> Scores:
+    def _check(
+        self, card: ModelCard, path: Path, previous: ReleasedVersion | None, interrupted: Callable[[], bool]
+    ) -> Scores:
         """Return the version's scores on this device's examples.
 
         Raises:
             HeldBackError: the version must not be released.
             InterruptedCheckError: ``interrupted`` returned true.
         """
-        old_card = None if before is None else ModelCard.decode(before.card.read_bytes())
+        old_card = None if previous is None else ModelCard.decode(previous.card.read_bytes())
         if (old_card is None or old_card.graph != card.graph) and (crash := self._probes.find_crash(card, path)):
             raise HeldBackError(HeldBack.CRASHES, crash)
         scores = self._measure(card, path, interrupted)
-        if before is None or old_card is None or not len(scores) or not _comparable(old_card, card):
+        if previous is None or old_card is None or not len(scores) or not _are_comparable(old_card, card):
             return scores
-        known = before.about.get("metric")
+        previous_metric = previous.about.get("metric")
         mean = overall_score(scores)
-        if known and worse_by(known["value"], mean, card.metric) <= self._tolerance:
+        if previous_metric and worse_by(previous_metric["value"], mean, card.metric) <= self._tolerance:
             return scores
         # The data may have changed since the old version was measured, so both are compared on the same examples.
         try:
-            old = self._measure(old_card, before.fleet_model, interrupted)
+            old = self._measure(old_card, previous.fleet_model, interrupted)
         except HeldBackError:
             return scores
         if len(old) == len(scores) and is_far_worse(old, scores, card.metric, tolerance=self._tolerance):
             detail = f"{card.metric} is {mean:.4g} on {len(old)} of this device's examples, but version "
-            raise HeldBackError(HeldBack.WORSE, f"{detail}{before.version} scores {overall_score(old):.4g}")
+            raise HeldBackError(HeldBack.WORSE, f"{detail}{previous.version} scores {overall_score(old):.4g}")
         return scores
 
     def _measure(self, card: ModelCard, path: Path, interrupted: Callable[[], bool]) -> Scores:
@@ -365,28 +382,28 @@ class Releases:
         """Whether the training process has failed since its last training; releases then do not wait for the data."""
         return isinstance(self._trainer, TrainerProcess) and self._trainer.failed
 
-    def _run_command(self, released: Released) -> None:
+    def _run_command(self, released: ReleasedVersion) -> None:
         """Run the command ``on_model``, unless that was done for this release."""
-        mark = released.directory / "told"
-        if self._command is not None and not mark.exists():
+        marker = released.directory / "told"
+        if self._command is not None and not marker.exists():
             variables = {
                 "FLEETFED_MODEL": str(released.model),
                 "FLEETFED_MODEL_VERSION": str(released.version),
                 "FLEETFED_MODEL_JSON": str(released.directory / "model.json"),
             }
-            self._command.run(variables, partial(_touch, mark))
+            self._command.run(variables, partial(_touch, marker))
 
 
-def _touch(mark: Path) -> None:
+def _touch(marker: Path) -> None:
     try:
-        mark.touch()
+        marker.touch()
     except OSError as error:
-        # The directory is deleted two releases later, and then this mark is not needed.
-        _log.debug("%s: %s", mark, error)
+        # The directory is deleted two releases later, and then this marker is not needed.
+        _log.debug("%s: %s", marker, error)
 
 
 def _empty_calibration(card: ModelCard) -> dict[str, Any]:
-    """Return the entries that a model needs, without values. A release that has those is calibrated again later."""
+    """Return the entries that a model needs, without values. Such a release is calibrated again later."""
     empty: dict[str, Any] = {}
     if card.is_detector:
         empty["anomaly"] = None
@@ -395,25 +412,25 @@ def _empty_calibration(card: ModelCard) -> dict[str, Any]:
     return empty
 
 
-def _comparable(one: ModelCard, other: ModelCard) -> bool:
+def _are_comparable(first: ModelCard, second: ModelCard) -> bool:
     """Return whether the scores of two models can be compared: they have the same inputs and outputs."""
-    return (one.inputs, one.outputs, one.series) == (other.inputs, other.outputs, other.series)
+    return (first.inputs, first.outputs, first.series) == (second.inputs, second.outputs, second.series)
 
 
 def describe(
-    model: HeldModel, card: ModelCard, scores: Scores, *, written: bytes = b"", scales_data: bool = False
+    model: HeldModel, card: ModelCard, scores: Scores, *, written_back: bytes = b"", scales_data: bool = False
 ) -> dict[str, Any]:
     """Return the content of ``model.json``, as docs/how-to/applications.md describes it.
 
     Args:
         model, card, scores: the version, its card, and the result of its check.
-        written: its written-back file; empty if applications get the fleet's file.
+        written_back: its written-back file; empty if applications get the fleet's file.
         scales_data: as for `Releases`.
     """
     file = {"sha256": model.sha256.hex(), "bytes": card.file_bytes}
-    if written:
-        sha256 = hashlib.sha256(written).hexdigest()
-        file = {"sha256": sha256, "bytes": len(written), "trainable_sha256": model.sha256.hex()}
+    if written_back:
+        sha256 = hashlib.sha256(written_back).hexdigest()
+        file = {"sha256": sha256, "bytes": len(written_back), "trainable_sha256": model.sha256.hex()}
     metric = None
     if len(scores):
         metric = {"name": str(card.metric), "value": round(overall_score(scores), 6), "examples": len(scores)}
@@ -426,17 +443,17 @@ def describe(
         "class_names": card.objects.names if card.objects else card.class_names,
         "inputs": [
             {
-                "name": each.name,
-                "shape": each.shape,
-                "dtype": each.dtype,
-                "range": each.range,
-                "unit": each.unit,
-                "scaling": str(each.scaling),
-                "std": each.std,
-                "columns": each.columns,
-                "pixels": asdict(each.pixel_rule) if each.pixel_rule and not scales_data else None,
+                "name": spec.name,
+                "shape": spec.shape,
+                "dtype": spec.dtype,
+                "range": spec.range,
+                "unit": spec.unit,
+                "scaling": str(spec.scaling),
+                "std": spec.std,
+                "columns": spec.columns,
+                "pixels": asdict(spec.pixel_rule) if spec.pixel_rule and not scales_data else None,
             }
-            for each in card.inputs
+            for spec in card.inputs
         ],
         **({"series": asdict(card.series)} if card.series else {}),
         **({"objects": asdict(card.objects)} if card.objects else {}),
@@ -455,8 +472,8 @@ def _describe_tuned(
     """Return ``model.json`` for a file with personal layers. The entries for the fleet's file move below ``fleet``."""
     assert tuned.file is not None
     metric = {"name": str(card.metric), "value": round(tuned.after.score, 6), "examples": tuned.after.examples}
-    own = {"metric": metric, "sha256": hashlib.sha256(tuned.file).hexdigest(), **anomaly}
-    return {**about, **own, "fleet": {name: about[name] for name in own if name in about}}
+    tuned_entries = {"metric": metric, "sha256": hashlib.sha256(tuned.file).hexdigest(), **anomaly}
+    return {**about, **tuned_entries, "fleet": {name: about[name] for name in tuned_entries if name in about}}
 
 
 def _describe_untuned(about: Mapping[str, Any]) -> dict[str, Any]:
@@ -496,10 +513,10 @@ def is_far_worse(before: Scores, after: Scores, metric: Metric, *, tolerance: fl
         has_box = (before + after).any(axis=1)
         before, after = linearized_f1(before[has_box]), linearized_f1(after[has_box])
     difference = after - before if metric.lower_is_better else before - after
-    # Two examples are added, one for each version, with the largest difference that occurs. So a few examples, which
-    # may all agree by chance, prove nothing: it takes about ten.
+    # Add two pseudo-examples with the largest difference that occurs, one in favor of each version. Then a few examples
+    # that agree by chance prove nothing: it takes about ten.
     largest = float(np.abs(difference).max())
     count = len(difference) + 2
     mean = difference.sum() / count
     spread = np.sqrt((np.square(difference).sum() + 2 * largest**2) / count)
-    return bool(mean * np.sqrt(count) > _SURE * spread)
+    return bool(mean * np.sqrt(count) > _MIN_STANDARD_ERRORS * spread)

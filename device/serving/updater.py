@@ -8,7 +8,7 @@ from typing import Final
 
 from fleetfed.device.incoming.sync import ModelSync
 from fleetfed.device.round.events import ModelInstalled
-from fleetfed.device.serving.applications import Choice, choose
+from fleetfed.device.serving.applications import ReleaseChoice, choose_release
 from fleetfed.device.serving.release import Releases
 from fleetfed.device.storage.records import model_of
 from fleetfed.device.storage.store import DeviceStore
@@ -16,13 +16,13 @@ from fleetfed.device.worker import TrainingWorker
 from fleetfed.shared.wire.messages import Plan, Release
 from fleetfed.shared.wire.selection import release_for
 
-FIRST_PAUSE = 10_000
-"""Milliseconds until a holdback or a provisional anomaly threshold is checked again. The pause doubles each time."""
-LONGEST_PAUSE: Final = 3_600_000
+FIRST_RETRY_DELAY_MS = 10_000
+"""A holdback or a provisional anomaly threshold is checked again after this delay. It doubles each time."""
+MAX_RETRY_DELAY_MS: Final = 3_600_000
 
 
 class ApplicationUpdater:
-    """Follows the releases in the latest manifest, for applications and for plans that compare.
+    """Follows the releases in the latest manifest, for applications and for plans that compare with a release.
 
     Args:
         store: Holds the model files.
@@ -47,30 +47,33 @@ class ApplicationUpdater:
         self._sync = sync
         self._releases = releases
         self._worker = worker
-        self._choose = partial(choose, device=device, site=site, labels=labels)
+        self._choose = partial(choose_release, device=device, site=site, labels=labels)
         self._release_for = partial(release_for, device=device, site=site, labels=labels)
-        self._scheduled: Choice | None = None
-        self._compared: Release | None = None
+        self._scheduled: ReleaseChoice | None = None
+        self._compared_release: Release | None = None
         self._retry_at = 0
-        self._pause = FIRST_PAUSE
+        self._retry_delay_ms = FIRST_RETRY_DELAY_MS
 
     def next_deadline(self) -> int | None:
         """Return when to call `update` to repeat a release, in unix milliseconds; None for never."""
         return self._retry_at if self._releases.wants_retry else None
 
     def retry_soon(self, now: int) -> None:
-        """Start again with short pauses, because the device's data has changed."""
-        self._retry_at = min(self._retry_at, now + FIRST_PAUSE)
-        self._pause = FIRST_PAUSE
+        """Reset the retry delay, because the device's data has changed."""
+        self._retry_at = min(self._retry_at, now + FIRST_RETRY_DELAY_MS)
+        self._retry_delay_ms = FIRST_RETRY_DELAY_MS
 
     def update(self, now: int, *, reuse: bool) -> ModelInstalled | None:
-        """Schedule the release of the right version, or fetch it first; return an event if that is done at once.
+        """Schedule the release of the right version, or fetch it first. Return an event if the fetch ends at once.
 
         Args:
             now: The time in unix milliseconds.
-            reuse: The same as for `choose`.
+            reuse: The same as for `choose_release`.
         """
-        self._retry_at, self._pause = now + self._pause, min(2 * self._pause, LONGEST_PAUSE)
+        self._retry_at, self._retry_delay_ms = (
+            now + self._retry_delay_ms,
+            min(2 * self._retry_delay_ms, MAX_RETRY_DELAY_MS),
+        )
         if not reuse:
             self._keep_received()
         choice = self._choose(self._sync.releases, self._store, self._releases.directory, reuse=reuse)
@@ -92,15 +95,15 @@ class ApplicationUpdater:
         if choice == self._scheduled and self._releases.is_settled:
             return None
         if choice != self._scheduled:
-            self._retry_at = now + FIRST_PAUSE
-            self._pause = FIRST_PAUSE
+            self._retry_at = now + FIRST_RETRY_DELAY_MS
+            self._retry_delay_ms = FIRST_RETRY_DELAY_MS
         self._scheduled = choice
         self._worker.when_idle(
             partial(self._releases.release, choice.model, choice.card, choice.path, decision=choice.release)
         )
         return None
 
-    def fetch_compared(self, plan: Plan, now: int) -> bool:
+    def fetch_compared_release(self, plan: Plan, now: int) -> bool:
         """Fetch the release that a plan compares. Return whether the wait is over, with or without the file.
 
         The download outlasts the round, so that a slow link completes it for a later one.
@@ -110,7 +113,7 @@ class ApplicationUpdater:
         if active is None or (active.version, active.sha256) != (plan.compare.version, plan.compare.sha256):
             # The manifest may follow the plan. After a later decision, no manifest will name the plan's release.
             return active is not None and active.decided > plan.opened
-        self._compared = active
+        self._compared_release = active
         if self._missing_for_plan() is None or self._sync.has_rejected(active):
             return True
         self._sync.cancel_release(unless=active)
@@ -118,13 +121,17 @@ class ApplicationUpdater:
 
     def _missing_for_plan(self) -> Release | None:
         active = self._sync.active_release
-        return active if active and active == self._compared and not self._store.has_files(model_of(active)) else None
+        return (
+            active
+            if active and active == self._compared_release and not self._store.has_files(model_of(active))
+            else None
+        )
 
     def _keep_received(self) -> None:
         """Record the manifest's release as received, if its file is in the store.
 
-        The device reports this, so it must not depend on `choose`. That ignores a release which is older than the one
-        in use, and a replayed manifest would thus reveal a holdback.
+        The device reports this, so it must not depend on `choose_release`. That function ignores a release that is
+        older than the one in use, so a replayed manifest would reveal a holdback.
         """
         release = self._release_for(self._sync.releases)
         if release is not None and self._store.has_files(model_of(release)):

@@ -56,9 +56,9 @@ class Windows:
         if self._pending is not None:
             stream = np.concatenate([self._pending, stream])
         starts = np.arange(self._skip, len(stream) - self._size + 1, self._step)
-        following = self._skip + len(starts) * self._step
-        # A copy, because a driver may reuse its buffer. An empty first chunk says nothing about the shape.
-        self._pending = stream[following:].copy() if stream.size else self._pending
-        self._skip = max(following - len(stream), 0)
+        next_start = self._skip + len(starts) * self._step
+        # Copy, because a driver may reuse its buffer. An empty first chunk does not determine the shape.
+        self._pending = stream[next_start:].copy() if stream.size else self._pending
+        self._skip = max(next_start - len(stream), 0)
         windows: NDArray[Any] = stream[starts[:, None] + np.arange(self._size)]
         return windows

@@ -19,9 +19,9 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import KeyId
 from fleetfed.shared.wire.fields import Count
 
-_FORMAT: Final = 1
-_MAX_FLEETS: Final = 64
-_LEDGER_LOST: Final = (
+_FORMAT_VERSION: Final = 1
+_MAX_ACCOUNTS: Final = 64
+_LEDGER_LOST_MESSAGE: Final = (
     "The device cannot take part in rounds without knowing its privacy spending. It needs a new identity: run "
     "`fleetfed revoke ID`, stop the device, delete its state directory, and run `fleetfed join INVITATION --replace` "
     "with a new invitation from `fleetfed invite device`"
@@ -29,7 +29,7 @@ _LEDGER_LOST: Final = (
 
 
 MAX_SIGNERS: Final = 16
-"""Coordinators' keys for which the ledger holds the last round."""
+"""The ledger holds the last round for at most this many coordinator keys."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,9 +38,9 @@ class PrivacySpending:
 
     Attributes:
         participations: DP rounds for which an update was made.
-        rounds: the last of them by coordinator's key (hex; empty if it is not known).
+        rounds: the last such round for each coordinator key. The key is in hex, or empty if it is not known.
         last_plan: header hash of the plan that was debited last.
-        most: participations that the last plan and the policy allowed; for people.
+        most: the maximum participations that the last plan and the policy allowed. It is only for display.
         cost: the total privacy cost (`fleetfed.shared.privacy.cost`).
     """
 
@@ -56,7 +56,7 @@ class PrivacySpending:
         return max(self.rounds.values(), default=0)
 
     def with_at_least(self, spent: int) -> PrivacySpending:
-        """Return the spending with at least the participations that the enrollment service knows."""
+        """Return the spending with at least as many participations as the enrollment service has recorded."""
         return replace(self, participations=max(self.participations, spent))
 
     def plus(self, other: PrivacySpending) -> PrivacySpending:
@@ -73,7 +73,8 @@ class PrivacySpending:
         rounds = {key: last for key, last in self.rounds.items() if not key or is_trusted(KeyId(bytes.fromhex(key)))}
         if len(rounds) == len(self.rounds):
             return self
-        # Its answers are discarded too. If its key is listed again, a second answer to its plan must be charged.
+        # The coordinator's answers are discarded too. If its key is trusted again, a second answer to its plan must be
+        # charged.
         return replace(self, rounds=rounds, last_plan=b"")
 
 
@@ -82,8 +83,8 @@ NO_SPENDING: Final = PrivacySpending()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _LedgerFile:
-    format: Annotated[int, Range(_FORMAT, _FORMAT)] = _FORMAT
-    accounts: Annotated[dict[Annotated[str, Length(1, 100)], PrivacySpending], Length(0, _MAX_FLEETS)] = field(
+    format: Annotated[int, Range(_FORMAT_VERSION, _FORMAT_VERSION)] = _FORMAT_VERSION
+    accounts: Annotated[dict[Annotated[str, Length(1, 100)], PrivacySpending], Length(0, _MAX_ACCOUNTS)] = field(
         default_factory=dict
     )
 
@@ -99,7 +100,7 @@ class Ledger:
         lock: held by a task's thread from its check of the budget until its debit.
 
     Raises:
-        UnreadableStateError: the file is corrupt, closed to this account, or from a newer version.
+        UnreadableStateError: the file is corrupt, not readable by this user, or from a newer version.
     """
 
     def __init__(self, path: Path, *, disk: Disk) -> None:
@@ -112,7 +113,8 @@ class Ledger:
         """Raise `UnreadableStateError` if the ledger holds fewer participations than ``spent``, over all accounts."""
         if self.spent < spent:
             raise UnreadableStateError(
-                f"{self._path}: the privacy ledger records only {self.spent} of {spent} participations. {_LEDGER_LOST}",
+                f"{self._path}: the privacy ledger records only {self.spent} of {spent} participations. "
+                f"{_LEDGER_LOST_MESSAGE}",
                 self._path,
             )
 
@@ -123,7 +125,7 @@ class Ledger:
 
     def spending(self, fleet: str, task: str = "") -> PrivacySpending:
         """Return the spending in a task."""
-        return self._accounts.get(_account(fleet, task), NO_SPENDING)
+        return self._accounts.get(_account_name(fleet, task), NO_SPENDING)
 
     def in_other_tasks(self, fleet: str, task: str, *, inherited: int = 0) -> PrivacySpending:
         """Return the total spending in the fleet's other tasks, including those that the device has left.
@@ -131,9 +133,9 @@ class Ledger:
         Every task starts from the participations that were ``inherited`` at enrollment, so they are left out.
         """
         total = NO_SPENDING
-        own = _account(fleet, task)
+        own_account = _account_name(fleet, task)
         for name, spending in self._accounts.items():
-            if name != own and name.partition("/")[0] == fleet:
+            if name != own_account and name.partition("/")[0] == fleet:
                 total = total.plus(replace(spending, participations=max(spending.participations - inherited, 0)))
         return total
 
@@ -144,30 +146,33 @@ class Ledger:
             LocalProtocolError: it is less than before.
         """
         with self.lock:
-            before = self.spending(fleet, task)
-            if spending.participations < before.participations or spending.last_round < before.last_round:
-                raise LocalProtocolError(f"privacy spending cannot decrease from {before} to {spending}")
-            self._write({**self._accounts, _account(fleet, task): spending})
+            previous = self.spending(fleet, task)
+            if spending.participations < previous.participations or spending.last_round < previous.last_round:
+                raise LocalProtocolError(f"privacy spending cannot decrease from {previous} to {spending}")
+            self._write({**self._accounts, _account_name(fleet, task): spending})
 
     def discard_untrusted(self, is_trusted: Callable[[KeyId], bool], task: str = "") -> bool:
         """Discard a task's rounds of coordinators that are not trusted; return whether there were any."""
-        return self._change(task, lambda each: each.discard_untrusted(is_trusted))
+        return self._update_accounts(task, lambda spending: spending.discard_untrusted(is_trusted))
 
     def forget_plans(self, task: str = "") -> None:
         """Forget which plans were debited, because an answer may be lost: a second one would have to be charged."""
-        self._change(task, lambda each: replace(each, last_plan=b""))
+        self._update_accounts(task, lambda spending: replace(spending, last_plan=b""))
 
-    def _change(self, task: str, change: Callable[[PrivacySpending], PrivacySpending]) -> bool:
+    def _update_accounts(self, task: str, change: Callable[[PrivacySpending], PrivacySpending]) -> bool:
         with self.lock:
             before = self._accounts
-            after = {name: change(each) if name.partition("/")[2] == task else each for name, each in before.items()}
+            after = {
+                name: change(spending) if name.partition("/")[2] == task else spending
+                for name, spending in before.items()
+            }
             if after != before:
                 self._write(after)
             return after != before
 
     def _write(self, accounts: dict[str, PrivacySpending]) -> None:
-        if len(accounts) > _MAX_FLEETS:
-            raise LocalProtocolError(f"{self._path}: the ledger cannot hold more than {_MAX_FLEETS} fleets and tasks")
+        if len(accounts) > _MAX_ACCOUNTS:
+            raise LocalProtocolError(f"{self._path}: the ledger cannot hold more than {_MAX_ACCOUNTS} fleets and tasks")
         write_atomic(
             self._path, add_checksum(codec.encode(_LedgerFile(accounts=accounts))), mode=0o600, disk=self._disk
         )
@@ -177,14 +182,18 @@ class Ledger:
         try:
             raw = strip_checksum(self._path.read_bytes())
             if raw is None:
-                raise UnreadableStateError(f"{self._path}: the privacy ledger is corrupt. {_LEDGER_LOST}", self._path)
-            return codec.decode(_LedgerFile, raw, limit=limits.MAX_SMALL_MESSAGE).accounts
+                raise UnreadableStateError(
+                    f"{self._path}: the privacy ledger is corrupt. {_LEDGER_LOST_MESSAGE}", self._path
+                )
+            return codec.decode(_LedgerFile, raw, limit=limits.MAX_SMALL_MESSAGE_BYTES).accounts
         except FileNotFoundError:
             return {}
         except (PermissionError, RemoteProtocolError) as error:
-            what = f"the privacy ledger {self._path}"
-            raise UnreadableStateError.caused_by(error, what, self._path, if_corrupt=_LEDGER_LOST) from error
+            description = f"the privacy ledger {self._path}"
+            raise UnreadableStateError.caused_by(
+                error, description, self._path, if_corrupt=_LEDGER_LOST_MESSAGE
+            ) from error
 
 
-def _account(fleet: str, task: str) -> str:
+def _account_name(fleet: str, task: str) -> str:
     return f"{fleet}/{task}" if task else fleet

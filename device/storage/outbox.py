@@ -17,39 +17,39 @@ from fleetfed.shared.wire.envelope import digest
 
 _log = logging.getLogger(__name__)
 
-_DIGEST: Final = 32
-_PREFIX: Final = struct.Struct("<4sI")
+_DIGEST_BYTES: Final = 32
+_PREFIX_STRUCT: Final = struct.Struct("<4sI")
 _MAGIC: Final = b"FFDA"
-_MAX_HEADER: Final = 4096
-KEPT: Final = 4
-"""The most updates without a receipt that are kept. Each file may be as large as a model."""
+_MAX_HEADER_BYTES: Final = 4096
+MAX_KEPT_UPDATES: Final = 4
+"""Limits the updates without a receipt, because each file may be as large as a model."""
 RESTART_REMEDY: Final = "Restart the device to discard the file"
 
 
 @dataclass(frozen=True, slots=True)
-class _File:
-    """One file: a header with the pending answer, then the signed message from the byte ``start`` on."""
+class _AnswerFile:
+    """One file: a header with the pending answer, then the signed message at offset ``start``."""
 
     path: Path
     answer: Answer
     start: int
 
     @classmethod
-    def read(cls, path: Path) -> _File | None:
+    def read(cls, path: Path) -> _AnswerFile | None:
         """Read the header; return None if it is corrupt or not understood, or if the message is cut off."""
         with path.open("rb") as file:
-            raw = file.read(_PREFIX.size + _MAX_HEADER + _DIGEST)
-        if len(raw) < _PREFIX.size:
+            raw = file.read(_PREFIX_STRUCT.size + _MAX_HEADER_BYTES + _DIGEST_BYTES)
+        if len(raw) < _PREFIX_STRUCT.size:
             return None
-        magic, size = _PREFIX.unpack_from(raw)
-        end = _PREFIX.size + size
-        if magic != _MAGIC or size > _MAX_HEADER or digest(raw[:end]) != raw[end : end + _DIGEST]:
+        magic, size = _PREFIX_STRUCT.unpack_from(raw)
+        end = _PREFIX_STRUCT.size + size
+        if magic != _MAGIC or size > _MAX_HEADER_BYTES or digest(raw[:end]) != raw[end : end + _DIGEST_BYTES]:
             return None
         try:
-            answer = codec.decode(Answer, raw[_PREFIX.size : end], limit=_MAX_HEADER)
+            answer = codec.decode(Answer, raw[_PREFIX_STRUCT.size : end], limit=_MAX_HEADER_BYTES)
         except RemoteProtocolError:
             return None
-        start = end + _DIGEST
+        start = end + _DIGEST_BYTES
         return cls(path, answer, start) if path.stat().st_size >= start + answer.size else None
 
 
@@ -65,9 +65,9 @@ class Outbox:
     def __init__(self, directory: Path, *, disk: Disk, on_corrupt: Callable[[], None] = lambda: None) -> None:
         self._directory = directory
         self._disk = disk
-        self._files: dict[bytes, _File] = {}
+        self._files: dict[bytes, _AnswerFile] = {}
         for path in sorted(directory.glob("*.bin")):
-            if file := _File.read(path):
+            if file := _AnswerFile.read(path):
                 self._files[file.answer.plan] = file
             else:
                 _log.warning(
@@ -87,12 +87,12 @@ class Outbox:
     def put(self, answer: Answer, *message: bytes) -> None:
         """Make a pending answer durable, with the parts of its signed message. The rename is the commit."""
         raw = codec.encode(answer)
-        header = _PREFIX.pack(_MAGIC, len(raw)) + raw
+        header = _PREFIX_STRUCT.pack(_MAGIC, len(raw)) + raw
         path = self._directory / f"{answer.round:016d}-{answer.plan[:8].hex()}.bin"
         self._disk.write(path.with_suffix(".new"), header + digest(header), *message)
         self._disk.replace(path.with_suffix(".new"), path)
         self._disk.sync(self._directory)
-        self._files[answer.plan] = _File(path, answer, len(header) + _DIGEST)
+        self._files[answer.plan] = _AnswerFile(path, answer, len(header) + _DIGEST_BYTES)
 
     def message(self, answer: Answer) -> bytes:
         """Return the signed message of an answer, byte for byte.
@@ -114,13 +114,13 @@ class Outbox:
         Args:
             answers: all known answers with their outcomes, including those that have a file.
         """
-        latest = max((each.round for each in answers), default=0)
-        needed = [each for each in answers if _is_needed(each, latest)]
-        updates = [each for each in needed if each.kind is AnswerKind.UPDATE]
-        updates.sort(key=lambda each: each.round)
-        surplus = updates[:-KEPT]
-        kept = {each.plan for each in needed if each not in surplus}
-        self.discard([plan for plan in self._files if plan not in kept])
+        latest = max((answer.round for answer in answers), default=0)
+        needed = [answer for answer in answers if _is_needed(answer, latest)]
+        updates = [answer for answer in needed if answer.kind is AnswerKind.UPDATE]
+        updates.sort(key=lambda answer: answer.round)
+        surplus = updates[:-MAX_KEPT_UPDATES]
+        kept_plans = {answer.plan for answer in needed if answer not in surplus}
+        self.discard([plan for plan in self._files if plan not in kept_plans])
 
     def discard(self, plans: Iterable[bytes]) -> None:
         """Delete the answers to these plans."""

@@ -57,7 +57,7 @@ class Answer:
         round, plan: number of the round, and header hash of its plan.
         kind: an update or a decline.
         message_id, header: id and header hash of the signed message.
-        expires: when the round is over at the latest.
+        expires: the latest time at which the round ends.
         size: bytes of the signed message.
         outcome: the state of the answer.
         reason: why the device declined, why the update was rejected or is not counted, or why its result will never be
@@ -81,10 +81,10 @@ class Answer:
     @property
     def undecided(self) -> bool:
         """Whether this is an update whose result the gateway may still publish."""
-        open_ = self.outcome is AnswerOutcome.UNANSWERED or (
+        is_open = self.outcome is AnswerOutcome.UNANSWERED or (
             self.outcome is AnswerOutcome.ACCEPTED and not self.version
         )
-        return self.kind is AnswerKind.UPDATE and open_ and not self.reason
+        return self.kind is AnswerKind.UPDATE and is_open and not self.reason
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -59,41 +59,44 @@ from fleetfed.shared.system.state_directory import check_format, make_task_direc
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.analytics import ComparisonQuery
-from fleetfed.shared.wire.bulletin import TOPIC_OF, MessageCache
+from fleetfed.shared.wire.bulletin import TOPIC_BY_KIND, MessageCache
 from fleetfed.shared.wire.envelope import KeyId
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
 
 _log = logging.getLogger(__name__)
 
-_HEDGE: Final = 32
-_KEPT_OUTCOMES: Final = 8
-_CHECKED_RELEASES: Final = 8
-"""Releases for which the record holds that they passed the step bound. A rollback may return to one of them."""
-_MAX_FLOORS: Final = 16
-"""Coordinators' keys for which the record holds how far they raised the floor."""
-_FORMAT: Final = 1
-_REPLACEABLE: Final = ("cards", "parts", "answers", "messages", "optimizer.bin")
-"""What is discarded of a state directory of another format. Whatever limits the fleet's power over the device stays."""
+_HEDGE_BYTES: Final = 32
+_MAX_KEPT_OUTCOMES: Final = 8
+_MAX_CHECKED_RELEASES: Final = 8
+"""The record lists releases that passed the step bound, because a rollback may return to one of them."""
+_MAX_FLOOR_SIGNERS: Final = 16
+"""For each coordinator key, the record holds the version to which that key raised the floor."""
+_FORMAT_VERSION: Final = 1
+_REPLACEABLE_ENTRIES: Final = ("cards", "parts", "answers", "messages", "optimizer.bin")
+"""These are discarded if the state directory has another format. Everything that limits the fleet's power over the
+device stays."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Record:
-    format: Annotated[int, Range(_FORMAT, _FORMAT)] = _FORMAT
+    format: Annotated[int, Range(_FORMAT_VERSION, _FORMAT_VERSION)] = _FORMAT_VERSION
     floor: Count = 0
     models: Annotated[tuple[HeldModel, ...], Length(0, 2)] = ()
     release: HeldModel | None = None
-    outcomes: Annotated[tuple[Answer, ...], Length(0, _KEPT_OUTCOMES)] = ()
+    outcomes: Annotated[tuple[Answer, ...], Length(0, _MAX_KEPT_OUTCOMES)] = ()
     spent: Count = 0
-    floors: Annotated[dict[str, Count], Length(0, _MAX_FLOORS)] = field(default_factory=dict)
+    floors: Annotated[dict[str, Count], Length(0, _MAX_FLOOR_SIGNERS)] = field(default_factory=dict)
     received: Count = field(default=0, metadata=codec.SPARSE)
     active: HeldModel | None = field(default=None, metadata=codec.SPARSE)
-    checked: Annotated[tuple[HeldModel, ...], Length(0, _CHECKED_RELEASES)] = field(default=(), metadata=codec.SPARSE)
+    checked: Annotated[tuple[HeldModel, ...], Length(0, _MAX_CHECKED_RELEASES)] = field(
+        default=(), metadata=codec.SPARSE
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Messages:
-    messages: Annotated[tuple[bytes, ...], Length(0, len(TOPIC_OF))]
+    messages: Annotated[tuple[bytes, ...], Length(0, len(TOPIC_BY_KIND))]
 
 
 def peek_latest_model(directory: Path) -> tuple[HeldModel, ModelCard, Path] | None:
@@ -106,7 +109,7 @@ def peek_latest_model(directory: Path) -> tuple[HeldModel, ModelCard, Path] | No
     """
     try:
         raw = MirroredFile(directory / "record").read(repair=False)
-        models = codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE).models if raw else ()
+        models = codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE_BYTES).models if raw else ()
         if not models:
             return None
         model = models[0]
@@ -165,7 +168,7 @@ class DeviceStore:
         if task or ledger is None:
             self._lock.enter_context(lock_directory(directory))
         try:
-            check_format(directory, replaceable=_REPLACEABLE)
+            check_format(directory, replaceable=_REPLACEABLE_ENTRIES)
             self.downloads = BlobStore(directory / "parts", disk=self._disk)
             for subdirectory in (self._models, self._cards, self._answers):
                 subdirectory.mkdir(exist_ok=True)
@@ -193,52 +196,52 @@ class DeviceStore:
         return DurableState(
             models=self.models,
             answer=latest,
-            undecided=tuple(each for each in self._record.outcomes if each.undecided and each != latest),
+            undecided=tuple(answer for answer in self._record.outcomes if answer.undecided and answer != latest),
         )
 
     # --- Models -------------------------------------------------------------------------------------------------------
 
     @property
     def floor(self) -> int:
-        """Manifests of older versions are rejected."""
+        """The version floor: manifests of older versions are rejected."""
         return self._record.floor
 
     @property
     def models(self) -> tuple[HeldModel, ...]:
         """The usable models on disk, latest first, at most two."""
-        return tuple(each for each in self._record.models if each.card not in self._missing_cards)
+        return tuple(model for model in self._record.models if model.card not in self._missing_cards)
 
     def raise_floor(self, version: int, signer: bytes = b"") -> None:
-        """Make durable that manifests below ``version`` are rejected from now on.
+        """Durably record that manifests below ``version`` are rejected from now on.
 
         Args:
             version: the version of a manifest.
             signer: key of the coordinator that signed it; `discard_untrusted` undoes what it raised.
         """
         if version > self._record.floor:
-            kept = sorted(self._record.floors.items(), key=lambda each: each[1])[1 - _MAX_FLOORS :]
-            floors = {**dict(kept), signer.hex(): version} if signer else dict(kept)
+            highest_floors = sorted(self._record.floors.items(), key=lambda item: item[1])[1 - _MAX_FLOOR_SIGNERS :]
+            floors = {**dict(highest_floors), signer.hex(): version} if signer else dict(highest_floors)
             self._write_record(replace(self._record, floor=version, floors=floors))
 
     def discard_untrusted(self, is_trusted: Callable[[KeyId], bool]) -> bool:
-        """Discard floors and answers that come from coordinators without trust; return whether there were any.
+        """Discard floors and answers that come from untrusted coordinators; return whether there were any.
 
         A stolen key may have signed the highest possible versions and rounds, which would block the device forever.
 
         Args:
             is_trusted: returns whether a coordinator's key is in the trust metadata.
         """
-        rounds = self.ledger.discard_untrusted(is_trusted, self.task)
+        discarded_rounds = self.ledger.discard_untrusted(is_trusted, self.task)
         record = self._record
         floors = {key: version for key, version in record.floors.items() if is_trusted(KeyId(bytes.fromhex(key)))}
-        void = [each for each in self._all_answers() if each.signer and not is_trusted(KeyId(each.signer))]
-        if len(floors) == len(record.floors) and not void:
-            return rounds
+        untrusted = [answer for answer in self._all_answers() if answer.signer and not is_trusted(KeyId(answer.signer))]
+        if len(floors) == len(record.floors) and not untrusted:
+            return discarded_rounds
         highest = max(record.floors.values(), default=0)
         # A floor above all recorded ones was raised before the record had keys, and stays.
         floor = record.floor if record.floor > highest else max(floors.values(), default=0)
-        plans = {each.plan for each in void}
-        outcomes = tuple(each for each in record.outcomes if each.plan not in plans)
+        plans = {answer.plan for answer in untrusted}
+        outcomes = tuple(answer for answer in record.outcomes if answer.plan not in plans)
         # The outcomes are written first: after a crash, the next start discards the answers' files.
         self._write_record(replace(record, floor=floor, floors=floors, outcomes=outcomes))
         self._outbox.discard(plans)
@@ -250,7 +253,7 @@ class DeviceStore:
         Raises:
             RemoteProtocolError: its hash is wrong, it is not a valid card, or ``policy`` forbids a change to it.
         """
-        self._compared_with(ref.digest, policy)
+        self._step_reference(ref.digest, policy)
         raw = self.downloads.unpack(ref)
         card = ModelCard.decode(raw)
         self._replace(self._card_path(ref.digest), add_checksum(raw))
@@ -258,13 +261,13 @@ class DeviceStore:
         return card
 
     def discard_unusable_models(self, *, older: bool = True) -> bool:
-        """Drop corrupt files, and cards that this version does not understand; return whether `models` lost one.
+        """Drop corrupt files, and cards that this version does not understand. Return whether a model was lost.
 
         The floor stays. A model that has lost only its card stays in the record, and its file stays on disk. Otherwise,
         the device would accept any architecture and any weights next, as a new one does.
 
         Args:
-            older: whether to read the model before the current one, too. The next installation deletes it.
+            older: whether to also verify the model before the current one. The next installation deletes it.
         """
         for path in self._cards.glob("*.card"):
             try:
@@ -272,12 +275,12 @@ class DeviceStore:
             except RemoteProtocolError as error:
                 _log.warning("cannot use %s (%s). It will be downloaded again", path, error)
                 self._disk.remove(path)
-        before = self.models
-        held = self._record.models
+        usable_before = self.models
+        recorded = self._record.models
         release = self._record.release
         active = self._record.active
-        unread = [] if older else [model for model in held[1:] if model not in (release, active)]
-        intact = tuple(model for model in held if model in unread or self._is_intact(model))
+        unread = [] if older else [model for model in recorded[1:] if model not in (release, active)]
+        intact = tuple(model for model in recorded if model in unread or self._is_intact(model))
         if release is not None and release not in intact and not self._is_intact(release):
             self._disk.remove(self.model_path(release))
             release = None
@@ -285,8 +288,8 @@ class DeviceStore:
         if active and is_unverified and self.model_path(active).exists() and not self._is_intact(active):
             self._disk.remove(self.model_path(active))
         self._record = replace(self._record, models=intact, release=release)
-        self._missing_cards = {each.card for each in intact if not self.has_card(each.card)}
-        return len(self.models) < len(before)
+        self._missing_cards = {model.card for model in intact if not self.has_card(model.card)}
+        return len(self.models) < len(usable_before)
 
     def _is_intact(self, model: HeldModel) -> bool:
         path = self.model_path(model)
@@ -314,28 +317,30 @@ class DeviceStore:
         """Note that the active release has passed the step bound. The record's next write makes that durable."""
         record = self._record
         if record.active is not None and record.active not in record.checked:
-            self._record = replace(record, checked=(record.active, *record.checked)[:_CHECKED_RELEASES])
+            self._record = replace(record, checked=(record.active, *record.checked)[:_MAX_CHECKED_RELEASES])
 
     def release_to_score(self, query: ComparisonQuery, model: HeldModel, policy: Policy) -> Path:
         """Return the file of the release that a plan compares its ``model`` with.
 
-        A file that this device has not accepted as a version may be one step away from the model. Version numbers
-        allow no more, because the coordinator chooses them.
+        A file that this device has not accepted as a version may be at most one step away from the model. Version
+        numbers do not widen this bound, because the coordinator chooses them.
 
         Raises:
             RemoteProtocolError: `WRONG_MODEL` or `LARGE_STEP`.
         """
         release = HeldModel(version=query.version, sha256=query.sha256, card=model.card)
-        what = f"the compared version {query.version}"
+        description = f"the compared version {query.version}"
         if release != self._record.active:
-            raise RemoteProtocolError(RejectReason.WRONG_MODEL, f"{what} is not the active release of this model")
+            raise RemoteProtocolError(
+                RejectReason.WRONG_MODEL, f"{description} is not the active release of this model"
+            )
         if not self.has_files(release):
-            raise RemoteProtocolError(RejectReason.WRONG_MODEL, f"the file of {what} is corrupt")
+            raise RemoteProtocolError(RejectReason.WRONG_MODEL, f"the file of {description} is corrupt")
         path = self.model_path(release)
         if policy.largest_step and release not in self._record.checked and release.sha256 not in policy.models:
             card = self.card(model)
-            moved = step_rms(map_file(self.model_path(model)), map_file(path), card.table, card.statistics)
-            step_bound(policy).check(moved, versions=1, what=what)
+            step_size = step_rms(map_file(self.model_path(model)), map_file(path), card.table, card.statistics)
+            step_bound(policy).check(step_size, versions=1, description=description)
             self._mark_checked()
         return path
 
@@ -407,10 +412,10 @@ class DeviceStore:
             card = base.card
         else:
             return self._commit_model(manifest)
-        held = self._compared_with(card, policy)
-        walk = VersionPath(
+        reference = self._step_reference(card, policy)
+        version_path = VersionPath(
             step_bound(policy),
-            held=held.version if held else None,
+            current_version=reference.version if reference else None,
             files=frozenset(model.sha256 for model in self._record.models),
             start=sha256,
             statistics=self._card(card).statistics,
@@ -420,39 +425,39 @@ class DeviceStore:
         for ref in patches:
             table = self._card(card).table
             patch = self.downloads.unpack(ref.blob)
-            after = apply_patch(data, table, patch, base_sha256=sha256)
+            patched = apply_patch(data, table, patch, base_sha256=sha256)
             sha256 = target_of(patch)
             _check_sha256(sha256, ref.target_sha256, f"model version {ref.target_version}")
-            walk.step(data, after, table, base=ref.base_version, target=ref.target_version, sha256=sha256)
-            data = after
+            version_path.step(data, patched, table, base=ref.base_version, target=ref.target_version, sha256=sha256)
+            data = patched
             has_known_graph = has_known_graph and not is_file_patch(patch)
         _check_sha256(sha256, manifest.sha256, f"model version {manifest.version}")
         if not has_known_graph:
             self._check_file(manifest.card.digest, data)
-        return self._install(data, manifest, walk)
+        return self._install(data, manifest, version_path)
 
-    def _compared_with(self, card: bytes, policy: Policy) -> HeldModel | None:
+    def _step_reference(self, card: bytes, policy: Policy) -> HeldModel | None:
         """Return the model from which the step to a file with this card is measured; None for a new architecture.
 
         Raises:
             RemoteProtocolError: `LARGE_STEP`: the policy does not allow the change of architecture.
         """
-        held = self._record.models
-        if held and held[0].card == card:
-            return held[0]
-        if held and not policy.allows_change_to(card):
+        models = self._record.models
+        if models and models[0].card == card:
+            return models[0]
+        if models and not policy.allows_change_to(card):
             detail = f"the policy does not allow switching to the model card {card.hex()}"
             raise RemoteProtocolError(RejectReason.LARGE_STEP, detail)
         return None
 
-    def _install(self, data: bytes | bytearray, manifest: Manifest, walk: VersionPath) -> HeldModel:
+    def _install(self, data: bytes | bytearray, manifest: Manifest, version_path: VersionPath) -> HeldModel:
         model = HeldModel(version=manifest.version, sha256=manifest.sha256, card=manifest.card.digest)
-        if walk.needs_whole(manifest.version, manifest.sha256):
-            held = self._record.models[0]
+        if version_path.needs_total_check(manifest.version, manifest.sha256):
+            current = self._record.models[0]
             # The old file is mapped, since the new file and its base are in memory already.
-            before = map_file(self.model_path(held))
-            layout = self.card(held).layout
-            walk.check_whole(before, layout, data, self.card(model).table, version=manifest.version)
+            old_file = map_file(self.model_path(current))
+            layout = self.card(current).layout
+            version_path.check_total(old_file, layout, data, self.card(model).table, version=manifest.version)
         # The file may exist, and be linked into the directory for applications: it must not be written in place.
         self._replace(self.model_path(model), data)
         return self._commit_model(manifest)
@@ -469,7 +474,7 @@ class DeviceStore:
         if model == self._record.active or not self._record.models:
             self._mark_checked()
         floor = max(self._record.floor, model.version)
-        older = (each for each in self._record.models if each != model)
+        older = (other for other in self._record.models if other != model)
         self._write_record(replace(self._record, floor=floor, models=(model, *older)[:2]))
         self._remove_old_models()
         return model
@@ -525,9 +530,11 @@ class DeviceStore:
         """Make the outcome of an answer durable."""
         others = tuple(a for a in self._record.outcomes if a.plan != answer.plan)
         outcomes = sorted((*others, answer), key=lambda a: a.round)
-        if len(outcomes) > _KEPT_OUTCOMES:
+        if len(outcomes) > _MAX_KEPT_OUTCOMES:
             # The outbox needs the outcomes of all answers that it holds, however many declines followed them.
-            outcomes.remove(next((each for each in outcomes if not self._outbox.has_message(each.plan)), outcomes[0]))
+            outcomes.remove(
+                next((outcome for outcome in outcomes if not self._outbox.has_message(outcome.plan)), outcomes[0])
+            )
         self._write_record(replace(self._record, outcomes=tuple(outcomes)))
         self._compact_outbox()
 
@@ -551,8 +558,8 @@ class DeviceStore:
         """Return the device's own secret of 32 bytes, which is created at the first call, or if its file is corrupt."""
         path = self.directory / "hedge"
         secret = path.read_bytes() if path.exists() else b""
-        if len(secret) != _HEDGE or not any(secret):
-            secret = os.urandom(_HEDGE)
+        if len(secret) != _HEDGE_BYTES or not any(secret):
+            secret = os.urandom(_HEDGE_BYTES)
             self._replace(path, secret)
         return secret
 
@@ -605,12 +612,12 @@ class DeviceStore:
         """Return the record; None if there is none."""
         try:
             raw = self._record_file.read()
-            return None if raw is None else codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE)
+            return None if raw is None else codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE_BYTES)
         except (CorruptStateError, PermissionError, RemoteProtocolError) as error:
             path, copy = self._record_file.paths
-            what = f"the version floor in {path}"
+            description = f"the version floor in {path}"
             remedy = f"Delete it and {copy.name} to start like a new device, which accepts older models again"
-            raise UnreadableStateError.caused_by(error, what, path, copy, if_corrupt=remedy) from error
+            raise UnreadableStateError.caused_by(error, description, path, copy, if_corrupt=remedy) from error
 
     def _write_record(self, record: _Record) -> None:
         self._record_file.write(codec.encode(record))
@@ -627,13 +634,13 @@ class DeviceStore:
         self._compact_outbox()
 
     def _remove_old_models(self) -> None:
-        kept = [model for model in (*self._record.models, self._record.release, self._record.active) if model]
-        self._remove_others(self._models, ".tflite", {model.sha256 for model in kept})
+        kept_models = [model for model in (*self._record.models, self._record.release, self._record.active) if model]
+        self._remove_others(self._models, ".tflite", {model.sha256 for model in kept_models})
         if self._record.models:
-            self._remove_others(self._cards, ".card", {model.card for model in kept})
+            self._remove_others(self._cards, ".card", {model.card for model in kept_models})
 
-    def _remove_others(self, directory: Path, suffix: str, kept: set[bytes]) -> None:
-        for name in set(os.listdir(directory)) - {each.hex() + suffix for each in kept}:
+    def _remove_others(self, directory: Path, suffix: str, kept_digests: set[bytes]) -> None:
+        for name in set(os.listdir(directory)) - {digest.hex() + suffix for digest in kept_digests}:
             if name.endswith(suffix):
                 self._disk.remove(directory / name)
 
@@ -648,7 +655,7 @@ def _decode_card(path: Path) -> ModelCard:
     return ModelCard.decode(raw)
 
 
-def _check_sha256(found: bytes, expected: bytes, what: str) -> None:
-    if found != expected:
-        detail = f"{what}: SHA-256 mismatch (expected {expected.hex()[:12]}, got {found.hex()[:12]})"
+def _check_sha256(actual: bytes, expected: bytes, description: str) -> None:
+    if actual != expected:
+        detail = f"{description}: SHA-256 mismatch (expected {expected.hex()[:12]}, got {actual.hex()[:12]})"
         raise RemoteProtocolError(RejectReason.BODY_MISMATCH, detail)

@@ -28,11 +28,12 @@ from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery
 
 _log = logging.getLogger(__name__)
 
-_LATEST: Final = 1000
-"""Examples at the end of the data that are profiled: in a file that grows, the old ones would hide a change."""
-_MAX_BYTES: Final = 1 << 20
-"""Bytes of examples from which the inputs' statistics are estimated, if these are enough for `_MIN_ESTIMATED`."""
-_MIN_ESTIMATED: Final = 64
+_MAX_PROFILED_EXAMPLES: Final = 1000
+"""Only the latest examples are profiled, because in a growing file the old ones would hide a change."""
+_INPUT_SAMPLE_BYTES: Final = 1 << 20
+"""The inputs' statistics are estimated from a sample of this size, but from at least `_MIN_SAMPLED_EXAMPLES` examples.
+"""
+_MIN_SAMPLED_EXAMPLES: Final = 64
 
 
 def count_holdout(trainer: Trainer, task: TrainingTask, query: CountQuery) -> tuple[float, ...]:
@@ -89,15 +90,17 @@ def profile_data(trainer: Trainer, card: ModelCard, analytics: AnalyticsQuery) -
 
 
 def _profile(data: Dataset, card: ModelCard, analytics: AnalyticsQuery) -> NDArray[np.float64]:
-    latest = np.arange(max(len(data) - _LATEST, 0), len(data))
+    latest = np.arange(max(len(data) - _MAX_PROFILED_EXAMPLES, 0), len(data))
     shares = _class_shares(data.take(latest).y, card, analytics.classes) if analytics.classes else np.empty(0)
     if not analytics.channels:
         return shares
-    stride = max(1, len(latest) // max(_MIN_ESTIMATED, _MAX_BYTES // data.take(latest[:1]).x.nbytes))
+    stride = max(1, len(latest) // max(_MIN_SAMPLED_EXAMPLES, _INPUT_SAMPLE_BYTES // data.take(latest[:1]).x.nbytes))
     # One example at a time is converted, since a device has little memory.
-    each = np.array([_moments(data.batch(index[None])[0], card)[:, : analytics.channels] for index in latest[::stride]])
-    means = each[:, 0]
-    variances = each[:, 1]
+    moments = np.array(
+        [_moments(data.batch(index[None])[0], card)[:, : analytics.channels] for index in latest[::stride]]
+    )
+    means = moments[:, 0]
+    variances = moments[:, 1]
     return np.concatenate([shares, means.mean(axis=0), np.sqrt(variances.mean(axis=0) + means.var(axis=0))])
 
 
@@ -109,6 +112,6 @@ def _class_shares(y: Array, card: ModelCard, bins: int) -> NDArray[np.float64]:
 
 def _moments(x: Array, card: ModelCard) -> NDArray[np.float64]:
     """Return mean and variance of each channel of one example, shape (2, channels)."""
-    inputs = (x[each.name] if x.dtype.names else x for each in card.inputs if each.dtype == FLOAT32)
+    inputs = (x[spec.name] if x.dtype.names else x for spec in card.inputs if spec.dtype == FLOAT32)
     columns = (part.reshape(-1, part.shape[-1]).astype(np.float64) for part in inputs)
     return np.hstack([np.stack([part.mean(axis=0), part.var(axis=0)]) for part in columns])

@@ -11,13 +11,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.device.training import window_score
-from fleetfed.shared.data.own_statistics import OwnStatistics
+from fleetfed.shared.data.machine_statistics import MachineStatistics
 
 MAX_EXAMPLES: Final = 1000
-"""The latest held-out examples from which a threshold is computed."""
+"""A threshold is computed from at most this many of the latest held-out examples."""
 MIN_EXAMPLES: Final = 5
-_QUANTILE: Final = 0.99
-_SMALLEST_THRESHOLD: Final = 1e-30
+_THRESHOLD_QUANTILE: Final = 0.99
+_MIN_ERROR_THRESHOLD: Final = 1e-30
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -69,7 +69,9 @@ def detect(
 
 
 def detect_during_outage(window: NDArray[Any], entry: Mapping[str, Any]) -> Anomaly | None:
-    """Score one window by the distance of its working channels, or return None without any. The model needs them all.
+    """Score a window by the distance of its working channels; None if there are none.
+
+    The model is not run, because it needs all channels.
 
     Args:
         window: raw readings of shape (rows, channels). A missing or stuck one is NaN.
@@ -107,11 +109,11 @@ def describe_threshold(errors: NDArray[np.float64], margin: float) -> dict[str, 
     """
     if len(errors) < MIN_EXAMPLES or not np.isfinite(errors).all():
         return None
-    rank = min(math.ceil(_QUANTILE * (len(errors) + 1)), len(errors))
-    threshold = max(margin * float(np.sort(errors)[rank - 1]), _SMALLEST_THRESHOLD)
+    rank = min(math.ceil(_THRESHOLD_QUANTILE * (len(errors) + 1)), len(errors))
+    threshold = max(margin * float(np.sort(errors)[rank - 1]), _MIN_ERROR_THRESHOLD)
     return {"threshold": threshold, "margin": margin, "examples": len(errors)}
 
 
-def statistics_in(entry: Mapping[str, Any]) -> OwnStatistics:
+def statistics_in(entry: Mapping[str, Any]) -> MachineStatistics:
     """Return the machine's statistics from an entry ``anomaly`` or ``statistics``."""
-    return OwnStatistics(np.array(entry["mean"], np.float32), np.array(entry["std"], np.float32))
+    return MachineStatistics(np.array(entry["mean"], np.float32), np.array(entry["std"], np.float32))

@@ -1,4 +1,4 @@
-"""Give a device its caches of decoded files and of features. No entry outlives its example, even without rounds."""
+"""Manage a device's caches of decoded files and features. No entry outlives its example, even without rounds."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from fleetfed.shared.system.logs import warn_once
 
 _log = logging.getLogger(__name__)
 
-_DIRECTORY: Final = "decoded"
-_FEATURES: Final = "features.db"
-SWEEP_SECONDS = 600.0
-STORE_SWEEP_SECONDS = 5.0
+_DECODED_DIRECTORY: Final = "decoded"
+_FEATURES_FILE: Final = "features.db"
+SWEEP_INTERVAL_SECONDS = 600.0
+STORE_SWEEP_INTERVAL_SECONDS = 5.0
 """One query shows whether an example store has changed, so ``forget`` can take effect much sooner."""
 
 
 def with_cache(config: DeviceConfig) -> DeviceConfig:
     """Return a configuration whose data is read through the caches."""
-    data = replace(config.data, cache=config.state / _DIRECTORY, features=config.state / _FEATURES)
+    data = replace(config.data, cache=config.state / _DECODED_DIRECTORY, features=config.state / _FEATURES_FILE)
     return replace(config, data=data)
 
 
@@ -32,27 +32,27 @@ def delete_unused(config: DeviceConfig) -> None:
     """Delete the caches of the tasks that the device has left, because only a running task sweeps its own."""
     joined = {task.state for task in config.joined().values()}
     for state in {config.state, *config.state.glob("tasks/*/")} - joined:
-        cache.delete_orphans(state / _DIRECTORY, ())
-        FeatureStore(state / _FEATURES, config.data).delete()
+        cache.delete_orphans(state / _DECODED_DIRECTORY, ())
+        FeatureStore(state / _FEATURES_FILE, config.data).delete()
 
 
 def sweep(config: DeviceConfig, stop: threading.Event) -> None:
     """Delete the entries of deleted examples, now and at intervals until ``stop`` is set."""
     path = config.data.path
-    features = config.state / _FEATURES
-    swept: object = None
+    features = config.state / _FEATURES_FILE
+    swept_state: object = None
     while not stop.is_set():
-        cache.delete_orphans(config.state / _DIRECTORY, media.listing(path) if path else ())
+        cache.delete_orphans(config.state / _DECODED_DIRECTORY, media.listing(path) if path else ())
         try:
             # A training in progress may still add the features of an example that is gone.
-            if (state := (features.stat().st_mtime_ns, sources.stamp(config.data))) != swept:
-                FeatureStore(features, config.data).sweep(check=swept is None)
-                swept = state
+            if (state := (features.stat().st_mtime_ns, sources.stamp(config.data))) != swept_state:
+                FeatureStore(features, config.data).sweep(check=swept_state is None)
+                swept_state = state
         except FileNotFoundError:
             # Only a model with a frozen base has features.
             pass
         except OSError as error:
             warn_once(_log, f"cannot delete the cached features of deleted examples: {error}")
-        for _ in range(math.ceil(SWEEP_SECONDS / STORE_SWEEP_SECONDS)):
-            if stop.wait(min(SWEEP_SECONDS, STORE_SWEEP_SECONDS)) or (path and store.is_store(path)):
+        for _ in range(math.ceil(SWEEP_INTERVAL_SECONDS / STORE_SWEEP_INTERVAL_SECONDS)):
+            if stop.wait(min(SWEEP_INTERVAL_SECONDS, STORE_SWEEP_INTERVAL_SECONDS)) or (path and store.is_store(path)):
                 break

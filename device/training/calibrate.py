@@ -14,18 +14,18 @@ from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.features import Batches, uncached
-from fleetfed.shared.data.own_statistics import find_drifting, find_usual
-from fleetfed.shared.data.readings.examples import MAX_WINDOWS, MachineExamples, read_machines
+from fleetfed.shared.data.machine_statistics import find_drifting, find_without_rare_peaks
+from fleetfed.shared.data.readings.examples import MAX_WINDOWS_PER_MACHINE, MachineExamples, read_machines
 from fleetfed.shared.data.readings.payloads import Skipped
-from fleetfed.shared.data.readings.windows import DAY
+from fleetfed.shared.data.readings.windows import DAY_SECONDS
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 
-_CHUNK: Final = 16
+_WINDOWS_PER_CHUNK: Final = 16
 
 
-class Inferring(Protocol):
+class InferenceModel(Protocol):
     """A model that can be calibrated."""
 
     card: ModelCard
@@ -35,7 +35,7 @@ class Inferring(Protocol):
 
 
 def calibrate_detector(
-    model: Inferring,
+    model: InferenceModel,
     holdout: Dataset,
     margin: float,
     interrupted: Callable[[], bool] = bool,
@@ -57,29 +57,35 @@ def calibrate_detector(
         if interrupted():
             raise InterruptedCheckError
         x = holdout.batch(index[None])[0]
-        fed = batches(model, holdout, index[None])[0] if isinstance(model, Model) else x
-        output = model.infer(fed, chunk=1)
+        model_input = batches(model, holdout, index[None])[0] if isinstance(model, Model) else x
+        output = model.infer(model_input, chunk=1)
         errors.append(anomaly.channel_errors(x, output, model.card.inputs[0].std).mean())
     entry = anomaly.describe_threshold(np.array(errors), margin)
     if entry is not None and holdout.statistics:
-        (own,) = holdout.statistics
-        entry |= own.describe()
+        (statistics,) = holdout.statistics
+        entry |= statistics.describe()
     return entry
 
 
 def _calibrate_windows(
-    model: Inferring, data: Dataset, margin: float, interrupted: Callable[[], bool], machine: MachineExamples | None
+    model: InferenceModel,
+    data: Dataset,
+    margin: float,
+    interrupted: Callable[[], bool],
+    machine: MachineExamples | None,
 ) -> dict[str, Any] | None:
     series = model.card.series
     assert series is not None
-    (own,) = data.statistics
+    (statistics,) = data.statistics
     (windows,) = data.all_inputs.values()
-    x = own.standardize(windows[:: math.ceil(len(windows) / MAX_WINDOWS)] * np.float32(data.scales[0]))
-    x = x[find_usual(x)]
+    x = statistics.standardize(
+        windows[:: math.ceil(len(windows) / MAX_WINDOWS_PER_MACHINE)] * np.float32(data.scales[0])
+    )
+    x = x[find_without_rare_peaks(x)]
     if len(x) < anomaly.MIN_EXAMPLES:
         return None
     parts = []
-    for chunk in np.split(x, range(_CHUNK, len(x), _CHUNK)):
+    for chunk in np.split(x, range(_WINDOWS_PER_CHUNK, len(x), _WINDOWS_PER_CHUNK)):
         if interrupted():
             raise InterruptedCheckError
         parts.append(window_score.reconstruction_errors(chunk, model.infer(chunk)))
@@ -89,7 +95,7 @@ def _calibrate_windows(
     is_dead = np.array([machine is not None and name in machine.dead for name in series.names])
     is_ignored = is_dead.copy()
     history_seconds = machine.before - machine.since if machine else len(windows) * series.period
-    if history_seconds < DAY:
+    if history_seconds < DAY_SECONDS:
         # A machine that is still warming up would soon leave its usual level.
         levels = x[:, -window_score.SCORED_ROWS :].mean(axis=1, dtype=np.float64)
         is_ignored |= find_drifting(levels, levels.var(axis=0) + 1e-11)
@@ -99,7 +105,7 @@ def _calibrate_windows(
         "threshold": margin,
         "margin": margin,
         "examples": len(x),
-        **own.describe(),
+        **statistics.describe(),
         "precision": window_score.fit_precision(x, is_ignored).tolist(),
         "error_weights": error_weights.tolist(),
     }
@@ -107,13 +113,18 @@ def _calibrate_windows(
 
 def calibrate_classifier(examples: Dataset, card: ModelCard) -> dict[str, Any]:
     """Return the only machine's part of the ``machines`` entry, for a source of labeled windows."""
-    (own,) = examples.statistics
+    (statistics,) = examples.statistics
     windows = int(np.count_nonzero(examples.all_targets == card.normal_class))
-    return {"windows": windows, "last_label": 0, "stuck_after": [0] * len(own.mean), "statistics": own.describe()}
+    return {
+        "windows": windows,
+        "last_label": 0,
+        "stuck_after": [0] * len(statistics.mean),
+        "statistics": statistics.describe(),
+    }
 
 
 def calibrate_machines(
-    model: Inferring, config: DataConfig, margin: float, interrupted: Callable[[], bool] = bool
+    model: InferenceModel, config: DataConfig, margin: float, interrupted: Callable[[], bool] = bool
 ) -> dict[str, dict[str, Any]]:
     """Return the ``machines`` entry for a source of readings.
 
@@ -122,11 +133,11 @@ def calibrate_machines(
         InterruptedCheckError: ``interrupted`` returned true.
     """
     machines = read_machines(config, model.card, Skipped(), for_calibration=True)
-    return {name: calibrate_machine(model, each, config, margin, interrupted) for name, each in machines.items()}
+    return {name: calibrate_machine(model, machine, config, margin, interrupted) for name, machine in machines.items()}
 
 
 def calibrate_machine(
-    model: Inferring,
+    model: InferenceModel,
     machine: MachineExamples,
     config: DataConfig,
     margin: float,

@@ -30,16 +30,16 @@ from typing import Any, Final, NamedTuple, NoReturn
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.trainer import Signals, Trainer, Work
-from fleetfed.shared.data.reading import READING
+from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system import memory, plugins, priority, progress
 
 _log = logging.getLogger("fleetfed.device.training.child")
 
-DUMP_STACK: Final = signal.SIGUSR2
+DUMP_STACK_SIGNAL: Final = signal.SIGUSR2
 """Signal that makes the process write its stack to the pipe ``trace``, as a fatal error does."""
-_HEARTBEAT_SECONDS: Final = 1.0
-_LENGTH: Final = struct.Struct("<I")
+_HEARTBEAT_INTERVAL_SECONDS: Final = 1.0
+_LENGTH_PREFIX: Final = struct.Struct("<I")
 
 
 class Setup(NamedTuple):
@@ -69,7 +69,7 @@ class Heartbeat(NamedTuple):
     Attributes:
         steps: the value of `progress.steps`.
         processor: CPU time so far, in seconds.
-        resident, peak: resident memory now and at most, in bytes.
+        resident, peak: current and peak resident memory, in bytes.
         is_reading, left_out: as in `Reading`, for the current work.
         read_seconds: the value of `Reading.seconds`.
     """
@@ -102,7 +102,7 @@ class UserCodeError(FleetFedError):
 def send(channel: socket.socket, message: object) -> None:
     """Send one message."""
     data = pickle.dumps(message, protocol=5)
-    channel.sendall(_LENGTH.pack(len(data)))
+    channel.sendall(_LENGTH_PREFIX.pack(len(data)))
     channel.sendall(data)
 
 
@@ -122,7 +122,7 @@ def receive(channel: socket.socket) -> bytes:
             size -= len(parts[-1])
         return b"".join(parts)
 
-    return read(*_LENGTH.unpack(read(_LENGTH.size)))
+    return read(*_LENGTH_PREFIX.unpack(read(_LENGTH_PREFIX.size)))
 
 
 def main(channel: int, lifeline: int, trace: int) -> NoReturn:
@@ -138,7 +138,7 @@ def main(channel: int, lifeline: int, trace: int) -> NoReturn:
     _die_with_parent(lifeline)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     faulthandler.enable(trace, all_threads=False)
-    faulthandler.register(DUMP_STACK, trace, all_threads=False)
+    faulthandler.register(DUMP_STACK_SIGNAL, trace, all_threads=False)
     # When memory runs out, the kernel kills this process and not the device.
     priority.offer_to_oom_killer(1000)
     memory.configure_allocator()
@@ -162,7 +162,7 @@ class _Server:
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self._inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._signals: set[Signal] = set()
         self._working = False
@@ -178,13 +178,13 @@ class _Server:
                     plugins.search_in(directory)
                 trainer = trainers.setdefault(message.config.state, cache(partial(make_trainer, message.config)))
                 continue
-            reply = self._do(message, trainer)
+            reply = self._run_work(message, trainer)
             # The device ends this process with SIGKILL, which would lose what the user's code has printed.
             with contextlib.suppress(OSError, AttributeError):
                 sys.stdout.flush()
             self._working = False
             self._send_heartbeat()
-            READING.left_out = None
+            LOAD_STATS.left_out = None
             try:
                 self._send(reply)
             except (pickle.PicklingError, TypeError, AttributeError) as error:
@@ -192,7 +192,7 @@ class _Server:
             # A result is as large as the model.
             del message, reply
 
-    def _do(self, work: Work[Any], trainer: Callable[[], Trainer]) -> Returned | Raised:
+    def _run_work(self, work: Work[Any], trainer: Callable[[], Trainer]) -> Returned | Raised:
         signals = Signals(partial(self._is_set, Signal.CANCEL), partial(self._is_set, Signal.FINISH))
         try:
             return Returned(work(trainer(), signals))
@@ -205,15 +205,15 @@ class _Server:
             _log.exception("the trainer raised an exception")
             return Raised(UserCodeError(f"{type(error).__name__}: {error}"))
 
-    def _is_set(self, which: Signal) -> bool:
-        # A trainer asks after each batch.
+    def _is_set(self, requested: Signal) -> bool:
+        # A trainer calls this after each batch.
         progress.advance()
-        return which in self._signals
+        return requested in self._signals
 
     def _listen(self) -> None:
         try:
             while True:
-                if not select.select([self._channel], [], [], _HEARTBEAT_SECONDS)[0]:
+                if not select.select([self._channel], [], [], _HEARTBEAT_INTERVAL_SECONDS)[0]:
                     if self._working:
                         self._send_heartbeat()
                     continue
@@ -231,9 +231,9 @@ class _Server:
 
     def _send_heartbeat(self) -> None:
         peak = round(memory.peak_mb() * 1e6)
-        reading = READING.is_active, READING.left_out, READING.seconds
+        reading = LOAD_STATS.is_active, LOAD_STATS.left_out, LOAD_STATS.seconds
         self._send(Heartbeat(progress.steps(), time.process_time(), memory.resident_bytes(), peak, *reading))
 
     def _send(self, message: object) -> None:
-        with self._sending:
+        with self._send_lock:
             send(self._channel, message)

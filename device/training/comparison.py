@@ -15,7 +15,7 @@ import numpy as np
 
 from fleetfed.device.training.analytics import count_holdout
 from fleetfed.device.training.trainer import (
-    LACKS_EVALUATE,
+    LACKS_EVALUATE_MESSAGE,
     Evaluated,
     EvaluatingTrainer,
     PredictingTrainer,
@@ -31,9 +31,9 @@ from fleetfed.shared.wire.analytics import CountQuery
 from fleetfed.shared.wire.messages import DeclineReason
 from fleetfed.shared.wire.metric import Metric
 
-_MAX_EXAMPLES: Final = 1 << 30
+_MAX_HOLDOUT_EXAMPLES: Final = 1 << 30
 """The summed accuracy of more examples does not fit into a meta word."""
-_MAX_SCORE: Final = 1e38
+_MAX_ERROR_SCORE: Final = 1e38
 
 
 def for_scoring(task: TrainingTask) -> TrainingTask:
@@ -42,9 +42,9 @@ def for_scoring(task: TrainingTask) -> TrainingTask:
 
 
 def compare(
-    trainer: Trainer, task: TrainingTask, release: Path, metric: Metric, *, known: Evaluated | None
+    trainer: Trainer, task: TrainingTask, release: Path, metric: Metric, *, known_scores: Evaluated | None
 ) -> Comparison | None:
-    """Score the task's model, unless its scores are ``known``, and the release on the held-out examples.
+    """Score the release on the held-out examples, and also the task's model unless ``known_scores`` is given.
 
     Returns:
         Both scores, or None if there are no such examples or the trainer cannot evaluate at all.
@@ -54,9 +54,9 @@ def compare(
         TrainingCancelledError: ``task.cancelled`` returned true.
     """
     release_task = replace(task, model=release)
-    new = known or _evaluate(trainer, task)
+    new = known_scores or _evaluate(trainer, task)
     old = _evaluate(trainer, release_task)
-    if new.examples != old.examples or not 0 <= old.examples < _MAX_EXAMPLES:
+    if new.examples != old.examples or not 0 <= old.examples < _MAX_HOLDOUT_EXAMPLES:
         raise cannot_compare(f"expected the same held-out examples, got {new.examples} and {old.examples}")
     if not old.examples:
         return None
@@ -67,9 +67,9 @@ def compare(
         scores = _balanced_accuracy(trainer, task), _balanced_accuracy(trainer, release_task)
     else:
         scores = new.score, old.score
-    largest = _MAX_SCORE if metric.lower_is_better else 1.0
-    if not all(0 <= score <= largest for score in scores):
-        raise cannot_compare(f"expected the {metric} to be from 0 to {largest:g}, got {scores}")
+    max_score = _MAX_ERROR_SCORE if metric.lower_is_better else 1.0
+    if not all(0 <= score <= max_score for score in scores):
+        raise cannot_compare(f"expected the {metric} to be from 0 to {max_score:g}, got {scores}")
     return Comparison(examples=old.examples, candidate=scores[0], release=scores[1])
 
 
@@ -83,7 +83,7 @@ def _evaluate(trainer: Trainer, task: TrainingTask) -> Evaluated:
         raise
     # The user's own trainer may raise anything, or return anything.
     except Exception as error:
-        if str(error).endswith(LACKS_EVALUATE):
+        if str(error).endswith(LACKS_EVALUATE_MESSAGE):
             return Evaluated()
         raise cannot_compare(f"evaluate() raised {type(error).__name__}: {error}") from error
 

@@ -12,9 +12,9 @@ from fleetfed.device.training.trainer import Trained, TrainingDeclinedError
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.wire.messages import DeclineReason, Plan
 
-_ENOUGH_STEPS: Final = 10
-_ENOUGH_SHARE: Final = 0.01
-"""Partial work counts if it has `_ENOUGH_STEPS` batches, or this fraction of the planned ones."""
+_MIN_PARTIAL_STEPS: Final = 10
+_MIN_PARTIAL_FRACTION: Final = 0.01
+"""Partial work counts if it has `_MIN_PARTIAL_STEPS` batches, or this fraction of the planned ones."""
 
 
 class EmptyUpdateError(TrainingDeclinedError):
@@ -22,13 +22,13 @@ class EmptyUpdateError(TrainingDeclinedError):
 
 
 def check_contribution(trained: Trained, plan: Plan) -> None:
-    """Check that a training answers everything that the plan sums.
+    """Check that a training has a value for everything that the plan sums.
 
     Raises:
         TrainingDeclinedError: `CANNOT_ANSWER`. It is an `EmptyUpdateError` if no weight changed.
     """
     _check_analytics(trained, plan)
-    if trained.steps < min(_ENOUGH_STEPS, _ENOUGH_SHARE * trained.planned):
+    if trained.steps < min(_MIN_PARTIAL_STEPS, _MIN_PARTIAL_FRACTION * trained.planned):
         problem = f"the time ran out after {trained.steps} of {trained.planned} batches. Raise training.seconds"
         raise TrainingDeclinedError(DeclineReason.CANNOT_ANSWER, problem)
     if not trained.delta.any():
@@ -36,12 +36,12 @@ def check_contribution(trained: Trained, plan: Plan) -> None:
         raise EmptyUpdateError(DeclineReason.CANNOT_ANSWER, problem)
 
 
-def check_evaluation(measured: Contribution, plan: Plan) -> None:
-    """Check that an evaluation answers everything that the plan sums. Raises like `check_contribution`."""
-    if not measured.holdout_examples:
+def check_evaluation(contribution: Contribution, plan: Plan) -> None:
+    """Check that an evaluation has a value for everything that the plan sums. Raises like `check_contribution`."""
+    if not contribution.holdout_examples:
         problem = "an evaluation needs held-out examples. Set data.holdout"
         raise TrainingDeclinedError(DeclineReason.CANNOT_ANSWER, problem)
-    _check_analytics(measured, plan)
+    _check_analytics(contribution, plan)
 
 
 def _check_analytics(result: Trained | Contribution, plan: Plan) -> None:

@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 class Probes:
-    """The results of running graphs in the training process; for the worker's thread.
+    """Runs graphs in the training process and remembers which ones crash. Only the worker's thread uses it.
 
     Args:
         process: the training process of the built-in trainer; None for any other trainer, which probes nothing.
@@ -41,14 +41,14 @@ class Probes:
         self._crashes.clear()
 
     def find_crash(self, card: ModelCard, file: Path) -> str:
-        """Run a file unless its graph was run before; return as `known_crash`."""
+        """Run a file unless its graph was run before. Return the same as `known_crash`."""
         process = self._process
         if process is None or not card.signatures or card.graph in self._crashes:
             return self.known_crash(card)
-        until = time.monotonic() + process.hang_seconds
+        deadline = time.monotonic() + process.hang_seconds
         crash = ""
         try:
-            process.run(Probe(card, file), Signals(lambda: time.monotonic() > until))
+            process.run(Probe(card, file), Signals(lambda: time.monotonic() > deadline))
         except ProcessFailedError as error:
             if isinstance(error.__cause__, OSError):
                 # The process did not even start.

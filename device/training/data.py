@@ -12,14 +12,14 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.shared.aggregate.absurd import without_absurd
+from fleetfed.shared.aggregate.outliers import drop_outliers
 from fleetfed.shared.data import box_rows, dataset, sources
 from fleetfed.shared.data.columns import note_unnamed
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.feature_store import FeatureStore
 from fleetfed.shared.data.features import Batches, FeatureCache, uncached
-from fleetfed.shared.data.reading import READING
+from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
@@ -29,8 +29,7 @@ from fleetfed.shared.system.console import printable
 
 _log = logging.getLogger(__name__)
 
-_MAX_CLASSES: Final = 20
-"""Most classes that `TrainingData.describe` lists with their counts."""
+_MAX_LISTED_CLASSES: Final = 20
 
 
 class TrainingData:
@@ -57,7 +56,7 @@ class TrainingData:
         self._problem: tuple[DataProblem, str] | None = None
         self._reads_once = False
         self._is_pinned = False
-        # A function's examples are not on disk, and nothing tells when they are deleted. Their features stay in memory.
+        # A function's examples are not on disk, and their deletion cannot be detected. Their features stay in memory.
         file = None if config.function else config.features
         self._features = FeatureCache(FeatureStore(file, config) if file else None)
 
@@ -70,7 +69,7 @@ class TrainingData:
         finally:
             self._reads_once = self._is_pinned = False
 
-    @READING.timed()
+    @LOAD_STATS.timed()
     def read(self, card: ModelCard | None, *, allow_missing: bool = False) -> tuple[Dataset, Dataset]:
         """Return the training and the held-out examples.
 
@@ -86,22 +85,22 @@ class TrainingData:
         origin = (sources.stamp(config), allow_missing, card)
         is_stale = not self._is_pinned and (config.function or origin != self._origin)
         self._is_pinned = self._reads_once
-        if is_stale or not self._is_settled:
+        if is_stale or not self._has_cached_result:
             # Old and new examples may not fit into the memory together.
             self._parts = None
             self._problem = None
             self._origin = origin
             self._features.reset()
             try:
-                whole = without_absurd(dataset.load(config, card, arrays=self._arrays), card)
+                examples = drop_outliers(dataset.load(config, card, arrays=self._arrays), card)
             except ConfigError as error:
                 # The problem is kept, so that a bad file is not read again and again. It is kept as text, because the
                 # traceback would keep the arrays in memory.
                 problem = error.problem if isinstance(error, DataError) else DataProblem.UNREADABLE
                 self._problem = problem, str(error)
                 raise DataError(*self._problem) from error
-            self._parts = dataset.split(whole, holdout=config.holdout, seed=config.seed)
-            if (notes := (*whole.notes, *note_unnamed(whole.columns, card))) != self._notes:
+            self._parts = dataset.split(examples, holdout=config.holdout, seed=config.seed)
+            if (notes := (*examples.notes, *note_unnamed(examples.columns, card))) != self._notes:
                 self._notes = notes
                 for note in notes:
                     self._on_note(note)
@@ -111,7 +110,7 @@ class TrainingData:
         return self._parts
 
     @property
-    def _is_settled(self) -> bool:
+    def _has_cached_result(self) -> bool:
         """Whether the last reading gave a result that holds until the source's stamp changes."""
         if self._problem is None:
             return self._parts is not None
@@ -129,7 +128,7 @@ class TrainingData:
         """Return whether the source holds timed readings for this model, instead of examples."""
         return self._arrays is None and has_readings(self.config, card)
 
-    def at_hand(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
+    def read_if_available(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
         """Return the training and the held-out examples; a sensor is read only if that was never done.
 
         Args:
@@ -146,8 +145,8 @@ class TrainingData:
             return None
 
     def for_measuring(self, card: ModelCard) -> Dataset | None:
-        """Return the examples `at_hand` for measuring a version: held-out ones if there are any."""
-        parts = self.at_hand(card)
+        """Return the available examples for measuring a version: the held-out ones if there are any."""
+        parts = self.read_if_available(card)
         if parts is None:
             return None
         training, holdout = parts
@@ -184,23 +183,25 @@ class TrainingData:
 
 def _describe_labels(data: Dataset, card: ModelCard | None, name: str) -> list[str]:
     """Return a line that describes one output's labels in the whole data set; none if there are no labels."""
-    output = next((each for each in card.outputs if each.name == name), card.output) if card else None
+    output = next((candidate for candidate in card.outputs if candidate.name == name), card.output) if card else None
     y = part_of(data.all_targets, name)
-    several = output is not None and output.task is Task.MULTI_LABEL
-    which = f"{name}: " if name else ""
+    is_multi_label = output is not None and output.task is Task.MULTI_LABEL
+    prefix = f"{name}: " if name else ""
     if not y.size or y.dtype.kind in "US":
         return []
     if card.objects if card else box_rows.are_boxes(y):
         return _describe_boxes(y, data.names)
-    if not several and part_of(data.batch(np.arange(1))[1], name).dtype.kind != "i":
-        return [f"targets    {which}{float(y.min()):.4g} to {float(y.max()):.4g}, {y[0].size} for each example"]
+    if not is_multi_label and part_of(data.batch(np.arange(1))[1], name).dtype.kind != "i":
+        return [f"targets    {prefix}{float(y.min()):.4g} to {float(y.max()):.4g}, {y[0].size} for each example"]
     counts: Counter[int] = Counter()
     for block in blocks(y):
-        labels, numbers = np.unique(np.nonzero(block)[-1] if several else block.astype(np.int32), return_counts=True)
+        labels, numbers = np.unique(
+            np.nonzero(block)[-1] if is_multi_label else block.astype(np.int32), return_counts=True
+        )
         counts.update(dict(zip(labels.tolist(), numbers.tolist(), strict=True)))
     if output and output.ignore_class is not None:
         del counts[output.ignore_class]
-    return [f"classes    {which}{_describe_classes(counts, output.class_names if output else data.names, output)}"]
+    return [f"classes    {prefix}{_describe_classes(counts, output.class_names if output else data.names, output)}"]
 
 
 def _describe_boxes(y: Array, names: tuple[str, ...]) -> list[str]:
@@ -211,11 +212,11 @@ def _describe_boxes(y: Array, names: tuple[str, ...]) -> list[str]:
     ]
 
 
-def _describe_classes(found: Counter[int], names: tuple[str, ...], output: Output | None) -> str:
-    shown = [f"{printable(names[label]) if label < len(names) else label}: {found[label]}" for label in sorted(found)]
-    more = len(shown) - _MAX_CLASSES
-    text = ", ".join(shown[:_MAX_CLASSES]) + (f" and {more} more" if more > 0 else "")
-    return f"{text} (examples of {len(found)} of {output.classes} classes)" if output else text
+def _describe_classes(counts: Counter[int], names: tuple[str, ...], output: Output | None) -> str:
+    shown = [f"{printable(names[label]) if label < len(names) else label}: {counts[label]}" for label in sorted(counts)]
+    more = len(shown) - _MAX_LISTED_CLASSES
+    text = ", ".join(shown[:_MAX_LISTED_CLASSES]) + (f" and {more} more" if more > 0 else "")
+    return f"{text} (examples of {len(counts)} of {output.classes} classes)" if output else text
 
 
 def _describe_range(expected: Input) -> str:

@@ -1,4 +1,4 @@
-"""Measure the time that a device's work takes but that is not training time."""
+"""Measure the part of a device's work that does not count as training time."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import NamedTuple
 
 
 class Delays(NamedTuple):
-    """Times in milliseconds.
+    """Time that does not count as training time.
 
     Attributes:
-        waiting: for the training process to start, or to finish the work of another task.
-        reading: for the examples.
+        waiting: time spent waiting for the training process to start, or to finish the work of another task.
+        reading: time spent reading the examples.
     """
 
     waiting: int = 0
     reading: int = 0
 
     def since(self, earlier: Delays) -> Delays:
-        """Return what was added to ``earlier``."""
+        """Return the delays since ``earlier``."""
         return Delays(self.waiting - earlier.waiting, self.reading - earlier.reading)
 
 
@@ -30,8 +30,8 @@ class DelayMeter:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._waited = 0.0
-        self._read = 0.0
+        self._waited_seconds = 0.0
+        self._read_seconds = 0.0
         self._waiting_since: float | None = None
 
     @contextmanager
@@ -42,7 +42,7 @@ class DelayMeter:
             yield
         finally:
             with self._lock:
-                self._waited += self.current_wait()
+                self._waited_seconds += self.current_wait()
                 self._waiting_since = None
 
     def current_wait(self) -> float:
@@ -52,12 +52,12 @@ class DelayMeter:
         return time.monotonic() - self._waiting_since
 
     def add_reading(self, seconds: float) -> None:
-        """Count a reading, unless it is part of a wait. A custom trainer may read while it is created."""
+        """Count the time of a read, unless it is part of a wait. A custom trainer may read while it is created."""
         if self._waiting_since is None:
-            self._read += seconds
+            self._read_seconds += seconds
 
     def total(self) -> Delays:
         """Return all delays so far, including a wait in progress."""
         with self._lock:
-            waited = self._waited + self.current_wait()
-        return Delays(round(1000 * waited), round(1000 * self._read))
+            waited = self._waited_seconds + self.current_wait()
+        return Delays(round(1000 * waited), round(1000 * self._read_seconds))

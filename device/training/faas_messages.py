@@ -16,8 +16,8 @@ from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 
 CONTENT_TYPE: Final = "application/octet-stream"
 SECRET_HEADER: Final = "x-fleetfed-secret"  # noqa: S105 - the name of a header
-MAX_TEXT: Final = 4000
-_MIN_SECRET: Final = 16
+MAX_TEXT_CHARS: Final = 4000
+_MIN_SECRET_CHARS: Final = 16
 _NonNegative = Annotated[float, Range(0.0, float("inf"))]
 
 
@@ -28,9 +28,9 @@ def check_secret(secret: str, *, where: str) -> str:
         ConfigError: it is too short, or is not valid in an HTTP header.
     """
     secret = secret.strip()
-    if len(secret) < _MIN_SECRET or not (secret.isascii() and secret.isprintable()):
+    if len(secret) < _MIN_SECRET_CHARS or not (secret.isascii() and secret.isprintable()):
         raise ConfigError(
-            f"{where}: the secret must be one line of at least {_MIN_SECRET} ASCII characters. "
+            f"{where}: the secret must be one line of at least {_MIN_SECRET_CHARS} ASCII characters. "
             "Generate one with `openssl rand -hex 32`"
         )
     return secret
@@ -60,7 +60,7 @@ class Call:
     action: Action
     device: Id
     card: bytes
-    model: Annotated[bytes, Length(0, limits.MAX_BLOB)] = b""
+    model: Annotated[bytes, Length(0, limits.MAX_BLOB_BYTES)] = b""
     training: Training = field(default_factory=Training)
     eligibility: Eligibility = field(default_factory=Eligibility)
     since: Count = 0
@@ -100,7 +100,7 @@ class Reply:
     delta: bytes = b""
     declined: DeclineReason | None = None
     problem: DataProblem | None = None
-    text: Annotated[str, Length(0, MAX_TEXT)] = ""
+    text: Annotated[str, Length(0, MAX_TEXT_CHARS)] = ""
 
 
 def pack_rng(rng: np.random.Generator) -> bytes:

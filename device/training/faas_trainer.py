@@ -43,13 +43,13 @@ from fleetfed.shared.wire.messages import DeclineReason
 
 _log = logging.getLogger(__name__)
 
-FIRST_PAUSE = 0.5
-"""Seconds before the second attempt; each further pause is about twice as long."""
-_LONGEST_PAUSE: Final = 30.0
-_POLL: Final = 0.1
-_FOR_TRAINING: Final = 0.8
-"""Part of a call's time limit in which the function may train; it needs the rest to start and to answer."""
-_TEMPORARY: Final = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS})
+FIRST_RETRY_DELAY_SECONDS = 0.5
+"""Each further delay is about twice as long."""
+_MAX_RETRY_DELAY_SECONDS: Final = 30.0
+_POLL_INTERVAL_SECONDS: Final = 0.1
+_TRAINING_TIME_FRACTION: Final = 0.8
+"""The function may train for this fraction of a call's time limit. It needs the rest to start and to reply."""
+_RETRYABLE_STATUSES: Final = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS})
 _REMEDIES: Final[dict[int, str]] = {
     HTTPStatus.UNAUTHORIZED: "check faas.secret and faas.headers",
     HTTPStatus.FORBIDDEN: "check faas.secret and faas.headers",
@@ -92,7 +92,7 @@ class FunctionTrainer:
 
     def train(self, task: TrainingTask) -> Trained:
         """Let the function train, as `Trainer.train` specifies."""
-        reply = self._work(Action.TRAIN, task)
+        reply = self._run_task(Action.TRAIN, task)
         if len(reply.delta) != 4 * task.card.parameters:
             detail = f"the function returned {len(reply.delta)} bytes for {task.card.parameters} weights"
             raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, detail)
@@ -100,14 +100,14 @@ class FunctionTrainer:
 
     def evaluate(self, task: TrainingTask) -> Evaluated:
         """Let the function measure the model, as `EvaluatingTrainer.evaluate` specifies."""
-        figures = self._work(Action.EVALUATE, task).figures
+        figures = self._run_task(Action.EVALUATE, task).figures
         return Evaluated(figures.holdout_loss, figures.holdout_score, figures.holdout_examples)
 
-    def _work(self, action: Action, task: TrainingTask) -> Reply:
+    def _run_task(self, action: Action, task: TrainingTask) -> Reply:
         model = task.model.read_bytes()
 
         def call() -> Call:
-            left = 0.0 if task.time_is_up(0) else max(task.until - time.monotonic(), 0.0)
+            remaining_seconds = 0.0 if task.time_is_up(0) else max(task.until - time.monotonic(), 0.0)
             return Call(
                 action=action,
                 device=self._device,
@@ -117,7 +117,7 @@ class FunctionTrainer:
                 eligibility=task.eligibility,
                 since=task.since,
                 rng=pack_rng(task.rng),
-                seconds=min(left, _FOR_TRAINING * self._config.timeout),
+                seconds=min(remaining_seconds, _TRAINING_TIME_FRACTION * self._config.timeout),
             )
 
         try:
@@ -137,8 +137,8 @@ class FunctionTrainer:
             TrainingDeclinedError, DataError: the function reported this error.
             TrainingCancelledError: ``cancelled`` returned true.
         """
-        limit = 4 * card.parameters + limits.MAX_SMALL_MESSAGE
-        pause = FIRST_PAUSE
+        limit = 4 * card.parameters + limits.MAX_SMALL_MESSAGE_BYTES
+        delay = FIRST_RETRY_DELAY_SECONDS
         for attempt in range(1, attempts + 1):
             future: Future[Reply] = Future()
             # The request runs in a separate thread, since a round may end while the function still works.
@@ -147,15 +147,15 @@ class FunctionTrainer:
             try:
                 if not future.done():
                     raise _TemporaryError(f"the call exceeded faas.timeout ({self._config.timeout:g} s)")
-                return _checked(future.result())
+                return _check_reply(future.result())
             except _TemporaryError as error:
                 if attempt == attempts:
                     failed = f"the function failed {attempts} times" if attempts > 1 else "the function failed"
                     raise ConfigError(f"{failed}: {error}. Check faas.url and the function's log") from error
                 _log.warning("the function failed and will be called again: %s", error)
-            # The pauses have jitter, so that the devices of an overloaded platform do not all retry at once.
-            _wait(Future(), pause * random.uniform(0.5, 1.5), cancelled)  # noqa: S311
-            pause = min(2 * pause, _LONGEST_PAUSE)
+            # The delays have jitter, so that the devices of an overloaded platform do not all retry at once.
+            _wait(Future(), delay * random.uniform(0.5, 1.5), cancelled)  # noqa: S311
+            delay = min(2 * delay, _MAX_RETRY_DELAY_SECONDS)
         raise AssertionError("the function was never called")
 
     def _post_into(self, future: Future[Reply], body: bytes, limit: int) -> None:
@@ -171,18 +171,18 @@ class FunctionTrainer:
                 return codec.decode(Reply, response.read(limit + 1), limit=limit)
         except urllib.error.HTTPError as error:
             with error:
-                said = f"HTTP {error.code} {printable(error.read(200).decode(errors='replace').strip())}"
-            if error.code >= HTTPStatus.INTERNAL_SERVER_ERROR or error.code in _TEMPORARY:
-                raise _TemporaryError(said) from error
+                response_text = f"HTTP {error.code} {printable(error.read(200).decode(errors='replace').strip())}"
+            if error.code >= HTTPStatus.INTERNAL_SERVER_ERROR or error.code in _RETRYABLE_STATUSES:
+                raise _TemporaryError(response_text) from error
             remedy = _REMEDIES.get(error.code, "check faas.url")
-            raise ConfigError(f"the function rejected the call ({said}); {remedy}") from error
+            raise ConfigError(f"the function rejected the call ({response_text}); {remedy}") from error
         except RemoteProtocolError as error:
             raise _TemporaryError(f"the response is truncated or is not from a TrainingFunction: {error}") from error
         except (OSError, http.client.HTTPException) as error:
             raise _TemporaryError(str(getattr(error, "reason", error))) from error
 
     def _headers(self) -> dict[str, str]:
-        """Read the files for each call, since a platform's tokens expire and are replaced."""
+        """Return the headers. The files are read for each call, because a platform's tokens expire and are replaced."""
         config = self._config
         secret = check_secret(_read(config.secret), where=str(config.secret))
         headers = {"Content-Type": CONTENT_TYPE, SECRET_HEADER: secret}
@@ -196,14 +196,14 @@ class FunctionTrainer:
 
 def _wait(future: Future[Reply], seconds: float, cancelled: Callable[[], bool]) -> None:
     """Wait until the future is done, for at most the given seconds."""
-    until = time.monotonic() + seconds
-    while not future.done() and (left := until - time.monotonic()) > 0:
+    deadline = time.monotonic() + seconds
+    while not future.done() and (remaining := deadline - time.monotonic()) > 0:
         if cancelled():
             raise TrainingCancelledError
-        wait([future], min(left, _POLL))
+        wait([future], min(remaining, _POLL_INTERVAL_SECONDS))
 
 
-def _checked(reply: Reply) -> Reply:
+def _check_reply(reply: Reply) -> Reply:
     if reply.problem is not None:
         raise DataError(reply.problem, f"the function reported: {reply.text}")
     if reply.declined is not None:

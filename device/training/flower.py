@@ -21,10 +21,11 @@ from fleetfed.shared.wire.messages import DeclineReason
 if TYPE_CHECKING:
     from fleetfed.device.training.flower_app import AppNode
 
-_LOSSES: Final = ("eval_loss", "test_loss", "val_loss", "loss", "mse", "mae")
-"""How the name of the loss may end in an app's evaluation. Flower prescribes none."""
-_LOCK: Final = threading.Lock()
-"""Flower gives each client a process, so clients often share a global model. Simulated ones take turns."""
+_LOSS_NAME_SUFFIXES: Final = ("eval_loss", "test_loss", "val_loss", "loss", "mse", "mae")
+"""Flower does not prescribe a name for the loss in an app's evaluation."""
+_CLIENT_LOCK: Final = threading.Lock()
+"""Flower gives each client its own process, so clients often keep the model in a global variable. Simulated clients
+must take turns."""
 
 
 def numpy_client(client: Any) -> Any:
@@ -35,7 +36,7 @@ def numpy_client(client: Any) -> Any:
 
 def is_client_app(client: Any) -> bool:
     """Return whether an object is a ``ClientApp``, without importing Flower."""
-    return any(each.__name__ == "ClientApp" and each.__module__.startswith("flwr.") for each in type(client).__mro__)
+    return any(base.__name__ == "ClientApp" and base.__module__.startswith("flwr.") for base in type(client).__mro__)
 
 
 class FlowerTrainer:
@@ -98,13 +99,13 @@ class FlowerTrainer:
         file = task.model.read_bytes()
         names = list(read_list(file))
         initial = read_record(file)
-        with _LOCK:
+        with _CLIENT_LOCK:
             if self._node is None:
                 arrays, examples, metrics = self._client.fit(list(initial.values()), self._config_for(task))
             else:
                 arrays, examples, metrics = self._node.fit(task, initial, self._config_for(task))
             # They may be views of a model that the next client overwrites.
-            arrays = [np.array(each) for each in arrays]
+            arrays = [np.array(array) for array in arrays]
         if examples < (needed := max(task.eligibility.minimum_examples, 1)):
             detail = f"too few examples (found {examples}, need {needed})"
             raise TrainingDeclinedError(DeclineReason.TOO_FEW_EXAMPLES, detail)
@@ -121,7 +122,7 @@ class FlowerTrainer:
             task,
             tensors,
             examples=int(examples),
-            training_loss=after.loss if loss is None else _checked_loss(loss),
+            training_loss=after.loss if loss is None else _check_loss(loss),
             holdout_examples=after.examples,
             holdout_score=after.score,
             holdout_loss=after.loss,
@@ -134,12 +135,12 @@ class FlowerTrainer:
         return self._evaluate(task, read_record(task.model.read_bytes()))
 
     def _evaluate(self, task: TrainingTask, arrays: Mapping[str, Array]) -> Evaluated:
-        with _LOCK:
+        with _CLIENT_LOCK:
             if self._node is None:
                 loss, examples, metrics = self._client.evaluate(list(arrays.values()), self._config_for(task))
             else:
                 examples, metrics = self._node.evaluate(task, arrays, self._config_for(task))
-                loss = _find_metric(metrics, *_LOSSES)
+                loss = _find_metric(metrics, *_LOSS_NAME_SUFFIXES)
         if not examples:
             return Evaluated()
         if not task.card.classes:
@@ -147,11 +148,11 @@ class FlowerTrainer:
                 raise ConfigError(
                     f"the Flower app's evaluation has no loss, only {', '.join(metrics)}. Add a metric `loss`"
                 )
-            loss = _checked_loss(float(loss))
+            loss = _check_loss(float(loss))
             return Evaluated(loss, loss, int(examples))
         accuracy = _find_metric(metrics, "accuracy", "acc")
         if loss is not None:
-            loss = _checked_loss(float(loss))
+            loss = _check_loss(float(loss))
         if accuracy is None or not 0 <= accuracy <= 1:
             raise ConfigError(
                 "the Flower client's evaluate() returned no `accuracy` from 0 to 1. Add it to the metrics, or omit "
@@ -173,7 +174,7 @@ def _find_metric(metrics: Mapping[str, Any], *endings: str) -> float | None:
     return None
 
 
-def _checked_loss(loss: float) -> float:
+def _check_loss(loss: float) -> float:
     """Return a loss as an update can report it, which is never below 0."""
     if not math.isfinite(loss):
         raise TrainingDeclinedError(DeclineReason.DIVERGED, f"the Flower client's loss is {loss}")

@@ -27,7 +27,7 @@ _CLIENT_FN_PREFIXES: Final = {"train": "fitins", "evaluate": "evaluateins"}
 
 def array_record(arrays: Mapping[str, Array]) -> ArrayRecord:
     """Return a record with copies of these arrays."""
-    return ArrayRecord({key: FlowerArray(each) for key, each in arrays.items()})
+    return ArrayRecord({key: FlowerArray(array) for key, array in arrays.items()})
 
 
 class AppNode:
@@ -91,7 +91,7 @@ class AppNode:
         if file is not None:
             self._state = read_state(file, task.since)
         context = Context(0, self._id, dict(self.node_config), self._state, dict(self.run_config))
-        # Flower has no public way to ask for an app's functions or its form, so its errors must tell.
+        # Flower has no public way to ask for an app's functions or its form, so they are inferred from its errors.
         try:
             reply = self.app(self._message(kind, max(task.round, 1), arrays, config), context)
         except KeyError as error:
@@ -113,9 +113,9 @@ class AppNode:
             write_state(file, task.since, self._state)
         return reply
 
-    def _message(self, kind: str, number: int, arrays: Mapping[str, Array], config: Mapping[str, Any]) -> Message:
+    def _message(self, kind: str, round_number: int, arrays: Mapping[str, Array], config: Mapping[str, Any]) -> Message:
         try:
-            settings = ConfigRecord({"server-round": number, **config})
+            settings = ConfigRecord({"server-round": round_number, **config})
         except TypeError as error:
             raise ConfigError(f"Flower does not accept the `config` of FlowerTrainer: {error}") from error
         records = {"arrays": array_record(arrays), "config": settings}
@@ -124,11 +124,11 @@ class AppNode:
             records = {f"{prefix}.parameters": records["arrays"], f"{prefix}.config": settings}
         metadata = Metadata(
             run_id=0,
-            message_id=f"{kind}-{number}",
+            message_id=f"{kind}-{round_number}",
             src_node_id=0,
             dst_node_id=self._id,
             reply_to_message_id="",
-            group_id=str(number),
+            group_id=str(round_number),
             created_at=time.time(),
             ttl=DEFAULT_TTL,
             message_type=kind,
@@ -160,11 +160,11 @@ def _read_arrays(content: RecordDict, keys: list[str]) -> list[Array]:
     record = records[0]
     if set(record) == set(positions(len(keys))) != set(keys):
         keys = positions(len(keys))
-    wrong = [f"{key} is missing" for key in keys if key not in record]
-    wrong += [f"{key} is not in the model" for key in record if key not in keys]
-    if wrong:
+    mismatches = [f"{key} is missing" for key in keys if key not in record]
+    mismatches += [f"{key} is not in the model" for key in record if key not in keys]
+    if mismatches:
         raise ConfigError(
-            f"the Flower app's train reply does not match the model: {'; '.join(wrong[:10])}. "
+            f"the Flower app's train reply does not match the model: {'; '.join(mismatches[:10])}. "
             "Pass this app's initial ArrayRecord to fleetfed.from_flower()"
         )
     return [record[key].numpy() for key in keys]

@@ -41,7 +41,7 @@ def write_state(path: Path, since: int, state: RecordDict) -> None:
     """Store a state. An empty one needs no file, and a full disk is only logged."""
     arrays = {}
     for name, record in state.array_records.items():
-        arrays[name] = {key: (each.dtype, each.shape, each.stype, each.data) for key, each in record.items()}
+        arrays[name] = {key: (array.dtype, array.shape, array.stype, array.data) for key, array in record.items()}
     metrics = {name: dict(record) for name, record in state.metric_records.items()}
     configs = {name: dict(record) for name, record in state.config_records.items()}
     try:

@@ -29,12 +29,12 @@ from fleetfed.shared.wire.messages import Optimizer, Training
 
 _log = logging.getLogger(__name__)
 
-_PREFIX: Final = struct.Struct("<4sI")
+_PREFIX_STRUCT: Final = struct.Struct("<4sI")
 _MAGIC: Final = b"FFOS"
-_MAX_HEADER: Final = 1024
+_MAX_HEADER_BYTES: Final = 1024
 
 
-def rule_of(training: Training, *, noise: int) -> Rule:
+def build_optimizer(training: Training, *, noise: int) -> Rule:
     """Return the plan's optimizer for the interpreter; the noise of dropout starts at ``noise``."""
     common: dict[str, Any] = {
         "lr": training.learning_rate,
@@ -98,10 +98,10 @@ class OptimizerState:
         """
         try:
             with self._path.open("rb") as file:
-                magic, size = _PREFIX.unpack(file.read(_PREFIX.size))
-                if magic != _MAGIC or size > _MAX_HEADER:
+                magic, size = _PREFIX_STRUCT.unpack(file.read(_PREFIX_STRUCT.size))
+                if magic != _MAGIC or size > _MAX_HEADER_BYTES:
                     raise ValueError("it is not a valid optimizer state file")
-                header = codec.decode(_OptimizerHeader, file.read(size), limit=_MAX_HEADER)
+                header = codec.decode(_OptimizerHeader, file.read(size), limit=_MAX_HEADER_BYTES)
                 if (header.since, header.layout, header.rule) != (since, model.card.layout, training_signature(rule)):
                     return False
                 if header.round not in counted:
@@ -136,7 +136,7 @@ class OptimizerState:
             )
         )
         try:
-            write_atomic(self._path, _PREFIX.pack(_MAGIC, len(header)), header, raw, mode=0o600, disk=self._disk)
+            write_atomic(self._path, _PREFIX_STRUCT.pack(_MAGIC, len(header)), header, raw, mode=0o600, disk=self._disk)
         except OSError as error:
             _log.warning("%s cannot be written (%s). The next round starts without optimizer state", self._path, error)
 

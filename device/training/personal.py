@@ -21,14 +21,14 @@ from fleetfed.device.training.trainer import Evaluated, Floats, InterruptedCheck
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.optimizers import Sgd
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire.metric import worse_by
 
-_MOMENTUM: Final = 0.9
-_MAX_HELD_OUT: Final = 1000
+_SGD_MOMENTUM: Final = 0.9
+_MAX_HOLDOUT_EXAMPLES: Final = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +37,7 @@ class Tuned:
 
     Attributes:
         file: the model file with the tuned layers; None if it is not better than the fleet's.
-        before, after: the fleet's model and the tuned one on the same held-out examples.
+        before, after: the scores of the fleet's model and of the tuned one, on the same held-out examples.
     """
 
     file: bytes | None
@@ -51,7 +51,7 @@ def personal_tensors(card: ModelCard, config: PersonalConfig) -> list[str]:
     Raises:
         ConfigError: the file cannot be trained, or a pattern fits none of its tensors.
     """
-    if card.signatures == INFERENCE or not card.inputs:
+    if card.signatures == INFERENCE_SIGNATURES or not card.inputs:
         raise ConfigError(f"model {card.name} has no training graph. Remove [personal] from device.toml")
     names = [slot.name for index, slot in enumerate(card.tensors) if index not in card.statistics]
     if not (config.tensors or card.signatures):
@@ -62,14 +62,14 @@ def personal_tensors(card: ModelCard, config: PersonalConfig) -> list[str]:
         return names
     patterns = config.tensors or (f"{names[-1].rpartition('/')[0]}/*",)
     # A large kernel is stored in parts, such as "hidden/kernel[0:128]".
-    whole = {name: name.partition("[")[0] for name in names}
+    base_names = {name: name.partition("[")[0] for name in names}
     for pattern in patterns:
-        if not any(fnmatchcase(each, pattern) for each in whole.values()):
-            last = ", ".join(list(dict.fromkeys(whole.values()))[-6:])
+        if not any(fnmatchcase(base_name, pattern) for base_name in base_names.values()):
+            last = ", ".join(list(dict.fromkeys(base_names.values()))[-6:])
             raise ConfigError(
                 f"personal.tensors: {pattern!r} matches no tensor in {card.name}. The model's last tensors are {last}"
             )
-    return [name for name in names if any(fnmatchcase(whole[name], pattern) for pattern in patterns)]
+    return [name for name in names if any(fnmatchcase(base_names[name], pattern) for pattern in patterns)]
 
 
 def tune(
@@ -98,33 +98,33 @@ def tune(
     (training, holdout), names = examples, personal_tensors(card, config)
     if not len(holdout):
         raise ConfigError("there are no held-out examples for evaluating the personal layers. Increase data.holdout")
-    chosen = np.repeat([slot.name in names for slot in card.tensors], [slot.size for slot in card.tensors])
-    # There is one interpreter at a time, with one purpose: it keeps memory for every graph that it ran.
+    is_tuned = np.repeat([slot.name in names for slot in card.tensors], [slot.size for slot in card.tensors])
+    # Use one interpreter at a time, each for one purpose, because it keeps memory for every graph that it ran.
     with Model(file, card, module=module) as model:
-        weights = _descend(model, chosen, training, batches, config, interrupted)
+        weights = _run_sgd(model, is_tuned, training, batches, config, interrupted)
     with Model(file, card, module=module) as model:
         before = _evaluate(model, holdout, batches, interrupted)
         model.set_weights(weights)
         after = _evaluate(model, holdout, batches, interrupted)
-    better = (worse_by(before.score, after.score, card.metric), after.loss) < (0, before.loss)
-    if not (better and np.isfinite(after.loss) and np.isfinite(weights).all()):
+    is_better = (worse_by(before.score, after.score, card.metric), after.loss) < (0, before.loss)
+    if not (is_better and np.isfinite(after.loss) and np.isfinite(weights).all()):
         return Tuned(file=None, before=before, after=after)
     data = bytearray(file.read_bytes())
     write_weights(data, card.table, weights)
     return Tuned(file=bytes(data), before=before, after=after)
 
 
-def _descend(
+def _run_sgd(
     model: Model,
-    chosen: NDArray[np.bool_],
+    is_tuned: NDArray[np.bool_],
     data: Dataset,
     batches: Batches,
     config: PersonalConfig,
     interrupted: Callable[[], bool],
 ) -> Floats:
-    """Train the chosen weights by SGD with momentum; return all weights. The file's own optimizers move all layers."""
+    """Train the selected weights by SGD with momentum; return all weights. The file's optimizers move all layers."""
     weights = model.get_weights()
-    velocity = np.zeros(chosen.sum(), dtype=np.float32)
+    velocity = np.zeros(is_tuned.sum(), dtype=np.float32)
     order = np.resize(np.random.default_rng(0).permutation(len(data)), (config.batches, model.card.batch))
     for step, indices in enumerate(order):
         if interrupted():
@@ -136,19 +136,19 @@ def _descend(
         )
         # A rate that is too high overflows here, and the result is not kept.
         with np.errstate(over="ignore", invalid="ignore"):
-            velocity[:] = _MOMENTUM * velocity - config.learning_rate * gradient[chosen]
-            weights[chosen] += velocity
+            velocity[:] = _SGD_MOMENTUM * velocity - config.learning_rate * gradient[is_tuned]
+            weights[is_tuned] += velocity
         model.set_weights(weights)
     return weights
 
 
 def _evaluate(model: Model, data: Dataset, batches: Batches, interrupted: Callable[[], bool]) -> Evaluated:
-    chosen = np.linspace(0, len(data) - 1, min(len(data), _MAX_HELD_OUT)).astype(np.intp)
+    sample = np.linspace(0, len(data) - 1, min(len(data), _MAX_HOLDOUT_EXAMPLES)).astype(np.intp)
     parts = []
-    for start in range(0, len(chosen), model.card.batch):
+    for start in range(0, len(sample), model.card.batch):
         if interrupted():
             raise InterruptedCheckError
-        indices = chosen[start : start + model.card.batch]
+        indices = sample[start : start + model.card.batch]
         parts.append(model.evaluate(*batches(model, data, indices), w=data.weights(indices)))
     total = Evaluation.total(parts)
-    return Evaluated(total.loss_sum / len(chosen), total.score_sum / len(chosen), len(chosen))
+    return Evaluated(total.loss_sum / len(sample), total.score_sum / len(sample), len(sample))

@@ -14,13 +14,13 @@ from fleetfed.device.training.trainer import TrainingTask
 from fleetfed.shared.data.features import FeatureCache
 from fleetfed.shared.data.rehearsal import read_rehearsal
 from fleetfed.shared.model.arrays import Array, join
-from fleetfed.shared.model.attachments import IS_REHEARSED, ORIGINAL_LOGITS
+from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.tensors import map_file
 
 
-def own_batch(card: ModelCard) -> int:
+def local_batch_size(card: ModelCard) -> int:
     """Return how many of the device's own examples are in one training step."""
     return card.batch // 2 if card.rehearsal else card.batch
 
@@ -45,12 +45,12 @@ class Rehearser:
     def mix(self, model: Model, x: Array, y: Array, w: Array | None) -> tuple[Array, Array, Array | None]:
         """Return the device's own examples, targets and weights, filled up to a whole batch."""
         count = model.card.batch - len(y)
-        chosen = np.fromiter(itertools.islice(self._order, count), np.intp)
-        old_x, logits = self._batches(model, self._examples, chosen)
+        indices = np.fromiter(itertools.islice(self._order, count), np.intp)
+        old_x, logits = self._batches(model, self._examples, indices)
         targets = {
             model.card.output.name: np.concatenate([y, np.zeros((count, *y.shape[1:]), y.dtype)]),
-            ORIGINAL_LOGITS: np.concatenate([np.zeros((len(y), *logits.shape[1:]), np.float32), logits]),
-            IS_REHEARSED: np.arange(model.card.batch) >= len(y),
+            ORIGINAL_LOGITS_INPUT: np.concatenate([np.zeros((len(y), *logits.shape[1:]), np.float32), logits]),
+            IS_REHEARSED_INPUT: np.arange(model.card.batch) >= len(y),
         }
         if w is not None:
             w = np.concatenate([w, np.ones((count, *w.shape[1:]), w.dtype)])

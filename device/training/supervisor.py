@@ -1,9 +1,11 @@
 """Start, monitor and stop a device's training process (`fleetfed.device.training.child`).
 
-The process starts when there is work, and ends after `IDLE_SECONDS` without any. It counts as hung in three cases:
+The process starts when there is work, and ends after `IDLE_TIMEOUT_SECONDS` without any. It counts as hung in three
+cases:
 
 1. It has neither made progress nor used the processor for ``run.hang_seconds``.
-2. Its work was cancelled, and it has made no progress for `CANCEL_SECONDS`. This finds endless loops. The limit grows
+2. Its work was cancelled, and it has made no progress for `CANCEL_TIMEOUT_SECONDS`. This finds endless loops. The limit
+grows
    to three times the longest pause in any work that ended, so that a slow sensor is not taken for a hang.
 3. Its work was cancelled five times ``run.hang_seconds`` ago, and has not stopped.
 
@@ -47,18 +49,20 @@ from fleetfed.shared.wire.messages import DeclineReason
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
-IDLE_SECONDS = 60.0
-"""Time without work after which the process ends, and its memory is free."""
-CANCEL_SECONDS = 20.0
-"""Least time without progress after which cancelled work counts as hung."""
-_POLL: Final = 0.05
-_LONG_START: Final = 1.0
-"""Seconds of starting after which the gateway is asked to wait, as it is for a long reading."""
-_FROZEN: Final = 5.0
-"""Seconds between two polls that show that the device itself did not run."""
-_COMMAND: Final = "import sys; from fleetfed.device.training.child import main; main(*map(int, sys.argv[1:]))"
-_NUMPY_NAMES: Final = frozenset({"_frombuffer", "_reconstruct", "dtype", "ndarray", "scalar"})
-_RESULT_NAMES: Final = frozenset(
+IDLE_TIMEOUT_SECONDS = 60.0
+"""After this long without work, the process ends, which frees its memory."""
+CANCEL_TIMEOUT_SECONDS = 20.0
+"""Cancelled work counts as hung after at least this long without progress."""
+_POLL_INTERVAL_SECONDS: Final = 0.05
+_SLOW_START_SECONDS: Final = 1.0
+"""If the start takes longer than this, the gateway is asked to wait, as it is for a slow read of the examples."""
+_FROZEN_GAP_SECONDS: Final = 5.0
+"""A longer gap between two polls means that the device itself did not run."""
+_CHILD_STARTUP_CODE: Final = (
+    "import sys; from fleetfed.device.training.child import main; main(*map(int, sys.argv[1:]))"
+)
+_ALLOWED_NUMPY_NAMES: Final = frozenset({"_frombuffer", "_reconstruct", "dtype", "ndarray", "scalar"})
+_ALLOWED_RESULT_NAMES: Final = frozenset(
     {"Heartbeat", "Returned", "Raised", "Trained", "Comparison", "Tuned", "Evaluated", "Contribution"}
     | {"DataProblem", "DeclineReason", "HeldBack", "RejectReason"}
 )
@@ -69,7 +73,7 @@ class ProcessFailedError(FleetFedError):
 
     Attributes:
         reason: the stable label.
-        detail: what happened and what to do, for people.
+        detail: a human-readable description of what happened and what to do.
     """
 
     def __init__(self, reason: DeclineReason, detail: str) -> None:
@@ -84,7 +88,7 @@ class ProcessSlot:
 
     lock: threading.Lock = field(default_factory=threading.Lock)
     child: _Child | None = None
-    idle: threading.Timer | None = None
+    idle_timer: threading.Timer | None = None
     users: set[TrainerProcess] = field(default_factory=set)
 
     def fork(self) -> None:
@@ -107,14 +111,14 @@ class TrainerProcess:
         cached: whether the data is read through the caches in the state directory.
 
     Attributes:
-        hang_seconds: the setting.
+        hang_seconds: the value of ``run.hang_seconds``.
         failed: set when the process fails. The caller clears it when it trusts the user's code again.
         resident: memory of the process in bytes; 0 while there is none.
-        peak: the most memory that any of the processes held, in bytes.
+        peak: the peak memory of any of the processes, in bytes.
         delays: the time of this task's work that was not training time.
         reads_long: whether the current work is late, because reading examples or starting the process took long.
         left_out: as in `Reading`, for this task.
-        on_reading: called when one of these two changes.
+        on_reading: called when ``reads_long`` or ``left_out`` changes.
     """
 
     def __init__(
@@ -138,7 +142,7 @@ class TrainerProcess:
 
         Args:
             work: a function that can be pickled.
-            signals: asked in this thread, and passed on to the work.
+            signals: polled in this thread, and forwarded to the work.
 
         Raises:
             ProcessFailedError: the process hung, crashed or ran out of memory.
@@ -148,11 +152,11 @@ class TrainerProcess:
             FleetFedError: as the work raised it.
         """
         asked_at = time.monotonic()
-        with self._turn(work, signals):
-            if self._slot.idle is not None:
-                self._slot.idle.cancel()
+        with self._take_turn(work, signals):
+            if self._slot.idle_timer is not None:
+                self._slot.idle_timer.cancel()
             try:
-                reply = self._start_and_do(work, signals, asked_at)
+                reply = self._start_and_run(work, signals, asked_at)
             except ProcessFailedError:
                 self.failed = True
                 raise
@@ -161,19 +165,19 @@ class TrainerProcess:
                 raise
             finally:
                 self.reads_long = False
-            self._slot.idle = threading.Timer(IDLE_SECONDS, self._end_if_idle)
-            self._slot.idle.daemon = True
-            self._slot.idle.start()
+            self._slot.idle_timer = threading.Timer(IDLE_TIMEOUT_SECONDS, self._end_if_idle)
+            self._slot.idle_timer.daemon = True
+            self._slot.idle_timer.start()
         if isinstance(reply, Raised):
             raise reply.error
         result: _T = reply.value
         return result
 
     @contextlib.contextmanager
-    def _turn(self, work: Work[Any], signals: Signals) -> Iterator[None]:
+    def _take_turn(self, work: Work[Any], signals: Signals) -> Iterator[None]:
         """Wait until no other task uses the process, and keep it for the block."""
         with self.delays.waiting():
-            while not self._slot.lock.acquire(timeout=_POLL):
+            while not self._slot.lock.acquire(timeout=_POLL_INTERVAL_SECONDS):
                 if self._closed.is_set():
                     raise ProcessClosedError
                 if isinstance(work, ModelWork) and signals.cancelled():
@@ -183,7 +187,7 @@ class TrainerProcess:
         finally:
             self._slot.lock.release()
 
-    def _start_and_do(self, work: Work[Any], signals: Signals, asked_at: float) -> Returned | Raised:
+    def _start_and_run(self, work: Work[Any], signals: Signals, asked_at: float) -> Returned | Raised:
         """Wait until the process is ready, then do the work. Its training time starts only then."""
         card = work.card if isinstance(work, ModelWork) else None
         with self.delays.waiting():
@@ -196,14 +200,14 @@ class TrainerProcess:
         return self._exchange(work, signals)
 
     def close(self) -> None:
-        """End any work in progress, permanently, and the process unless another task uses it. Any thread may call."""
+        """Permanently end this task's work, and the process unless another task uses it. Any thread may call this."""
         self._closed.set()
         self._slot.users.discard(self)
         if self._slot.users:
             return
         with self._slot.lock:
-            if self._slot.idle is not None:
-                self._slot.idle.cancel()
+            if self._slot.idle_timer is not None:
+                self._slot.idle_timer.cancel()
             self._end()
 
     def renew(self) -> None:
@@ -216,17 +220,17 @@ class TrainerProcess:
 
     def _end_if_idle(self) -> None:
         with self._slot.lock:
-            if self._slot.idle is threading.current_thread():
+            if self._slot.idle_timer is threading.current_thread():
                 self._end()
                 memory.trim()
 
     def _end(self) -> tuple[int, str]:
         """End the process if there is one; return as `_Child.end`."""
-        ending = self._slot.child
+        process = self._slot.child
         self._slot.child = None
-        self._slot.idle = None
+        self._slot.idle_timer = None
         self.resident = 0
-        return (0, "") if ending is None else ending.end()
+        return (0, "") if process is None else process.end()
 
     def _exchange(self, work: Work[Any], signals: Signals) -> Returned | Raised:
         if self._closed.is_set():
@@ -249,38 +253,40 @@ class TrainerProcess:
             raise self._diagnose_exit() from None
         if isinstance(reply, Raised) and isinstance(reply.error, MemoryError):
             self._end()
-            raise self._failure(DeclineReason.OUT_OF_MEMORY, f"could not allocate memory. {_LESS_MEMORY}")
+            raise self._failure(DeclineReason.OUT_OF_MEMORY, f"could not allocate memory. {_OUT_OF_MEMORY_REMEDY}")
         return reply
 
     def _await_reply(self, process: _Child, signals: Signals) -> Returned | Raised:
-        watch = _Watch(self.hang_seconds, max(min(CANCEL_SECONDS, self.hang_seconds), 3 * self._longest_pause))
+        detector = _HangDetector(
+            self.hang_seconds, max(min(CANCEL_TIMEOUT_SECONDS, self.hang_seconds), 3 * self._longest_pause)
+        )
         unsent = {Signal.CANCEL: signals.cancelled, Signal.FINISH: signals.finish}
         while not self._closed.is_set():
-            for which in [which for which, is_set in unsent.items() if is_set()]:
-                del unsent[which]
-                child.send(process.channel, which)
-            if select.select([process.channel], [], [], _POLL)[0]:
+            for request in [request for request, is_set in unsent.items() if is_set()]:
+                del unsent[request]
+                child.send(process.channel, request)
+            if select.select([process.channel], [], [], _POLL_INTERVAL_SECONDS)[0]:
                 message = _unpickle(child.receive(process.channel))
                 if not isinstance(message, Heartbeat):
-                    self._longest_pause = max(self._longest_pause, watch.longest_pause)
+                    self._longest_pause = max(self._longest_pause, detector.longest_pause)
                     return message
-                before = process.heartbeat
+                previous = process.heartbeat
                 process.heartbeat = message
-                clock.add_processor_time(message.processor - before.processor)
-                self.delays.add_reading(message.read_seconds - before.read_seconds)
+                clock.add_processor_time(message.processor - previous.processor)
+                self.delays.add_reading(message.read_seconds - previous.read_seconds)
                 self.resident, self.peak = message.resident, max(self.peak, message.peak)
                 reading = self.reads_long or message.is_reading, message.left_out or self.left_out
                 if reading != (self.reads_long, self.left_out):
                     self.reads_long, self.left_out = reading
                     self.on_reading()
-                watch.on_heartbeat(before, message)
+                detector.on_heartbeat(previous, message)
             # A process that the user's code forked may keep the socket open.
             elif process.has_ended():
                 raise EOFError
-            if not self.reads_long and self.delays.current_wait() > _LONG_START:
+            if not self.reads_long and self.delays.current_wait() > _SLOW_START_SECONDS:
                 self.reads_long = True
                 self.on_reading()
-            if hang := watch.find_hang(cancelled=Signal.CANCEL not in unsent):
+            if hang := detector.find_hang(cancelled=Signal.CANCEL not in unsent):
                 process.request_stack()
                 remedy = "Check the data function and the trainer. If they are just slow, increase run.hang_seconds"
                 raise self._failure(DeclineReason.TRAINING_HUNG, f"{hang} and was killed. {remedy}", self._end()[1])
@@ -288,24 +294,26 @@ class TrainerProcess:
 
     def _diagnose_exit(self) -> FleetFedError:
         code, stack = self._end()
-        # A service manager sends SIGTERM to all processes of the service: the device's own is about to arrive.
+        # A service manager sends SIGTERM to all processes of the service, so the device is about to get one too.
         if self._closed.wait(1.0 if code == -signal.SIGTERM else 0):
             return ProcessClosedError()
         if code == -signal.SIGKILL:
-            what = f"was killed by SIGKILL, most likely by the kernel's OOM killer. {_LESS_MEMORY}"
-            return self._failure(DeclineReason.OUT_OF_MEMORY, what)
-        how = f"crashed with signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with status {code}"
+            description = f"was killed by SIGKILL, most likely by the kernel's OOM killer. {_OUT_OF_MEMORY_REMEDY}"
+            return self._failure(DeclineReason.OUT_OF_MEMORY, description)
+        exit_description = (
+            f"crashed with signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with status {code}"
+        )
         remedy = "Run `fleetfed-device check` on the device to reproduce it"
-        return self._failure(DeclineReason.TRAINING_CRASHED, f"{how}. {remedy}", stack)
+        return self._failure(DeclineReason.TRAINING_CRASHED, f"{exit_description}. {remedy}", stack)
 
-    def _failure(self, reason: DeclineReason, what: str, stack: str = "") -> ProcessFailedError:
-        error = ProcessFailedError(reason, f"the training process {what}")
+    def _failure(self, reason: DeclineReason, description: str, stack: str = "") -> ProcessFailedError:
+        error = ProcessFailedError(reason, f"the training process {description}")
         frames = [line.strip() for line in stack.splitlines() if line.startswith("  File ")][:3]
         _log.error("%s: %s%s", reason, error, f". Stack: {'; '.join(frames)}" if frames else "")
         return error
 
 
-_LESS_MEMORY: Final = "Give the device more memory, or train on less data"
+_OUT_OF_MEMORY_REMEDY: Final = "Give the device more memory, or train on less data"
 
 
 class ProcessClosedError(FleetFedError):
@@ -317,48 +325,50 @@ AnyTrainer = Trainer | TrainerProcess
 
 
 def run_on(trainer: AnyTrainer, work: Work[_T], signals: Signals) -> _T:
-    """Do work where the trainer is; see `TrainerProcess.run`."""
+    """Do work in the process that has the trainer; see `TrainerProcess.run`."""
     return trainer.run(work, signals) if isinstance(trainer, TrainerProcess) else work(trainer, signals)
 
 
-class _Watch:
-    """Applies the three rules for a hang to one piece of work. Times are seconds in which the device ran."""
+class _HangDetector:
+    """Applies the three hang rules to one piece of work. Times are in seconds, without those of a frozen device."""
 
     def __init__(self, limit: float, limit_after_cancel: float) -> None:
         self._limit = limit
         self._limit_after_cancel = limit_after_cancel
-        self._progressed = self._active = self._wanted = self._heard = self._polled = time.monotonic()
-        self._frozen = 0.0
+        self._progressed_at = self._active_at = self._not_cancelled_at = self._heartbeat_at = self._polled_at = (
+            time.monotonic()
+        )
+        self._frozen_seconds = 0.0
         self.longest_pause = 0.0
 
     def _now(self) -> float:
         now = time.monotonic()
-        gap = now - self._polled
-        self._polled = now
-        if gap > _FROZEN:
+        gap = now - self._polled_at
+        self._polled_at = now
+        if gap > _FROZEN_GAP_SECONDS:
             _log.warning("the device was frozen or overloaded for %.0f s during its work", gap)
-            self._frozen += gap
-        return now - self._frozen
+            self._frozen_seconds += gap
+        return now - self._frozen_seconds
 
     def on_heartbeat(self, before: Heartbeat, after: Heartbeat) -> None:
         now = self._now()
-        self.longest_pause = max(self.longest_pause, now - self._progressed)
+        self.longest_pause = max(self.longest_pause, now - self._progressed_at)
         if after.steps != before.steps:
-            self._progressed = self._active = now
+            self._progressed_at = self._active_at = now
         # Heartbeats alone take far less than this.
-        elif after.processor - before.processor > 0.02 * (now - self._heard):
-            self._active = now
-        self._heard = now
+        elif after.processor - before.processor > 0.02 * (now - self._heartbeat_at):
+            self._active_at = now
+        self._heartbeat_at = now
 
     def find_hang(self, *, cancelled: bool) -> str:
-        """Return what shows that the work hangs; empty if nothing does."""
+        """Return the evidence that the work hangs; empty if there is none."""
         now = self._now()
         if not cancelled:
-            self._wanted = now
-        if now - self._active > self._limit or (cancelled and now - self._progressed > self._limit_after_cancel):
-            return f"made no progress for {now - self._progressed:.0f} s"
-        if now - self._wanted > 5 * self._limit:
-            return f"did not stop within {now - self._wanted:.0f} s after its work was canceled"
+            self._not_cancelled_at = now
+        if now - self._active_at > self._limit or (cancelled and now - self._progressed_at > self._limit_after_cancel):
+            return f"made no progress for {now - self._progressed_at:.0f} s"
+        if now - self._not_cancelled_at > 5 * self._limit:
+            return f"did not stop within {now - self._not_cancelled_at:.0f} s after its work was canceled"
         return ""
 
 
@@ -367,8 +377,8 @@ class _Child:
 
     Attributes:
         channel: the socket for messages.
-        user: whose `Setup` it has received last.
-        heartbeat: the last one.
+        user: the trainer whose `Setup` it received last.
+        heartbeat: the last heartbeat.
 
     Raises:
         OSError: it cannot be started.
@@ -377,56 +387,61 @@ class _Child:
     def __init__(self, *, fork: bool) -> None:
         self.user: TrainerProcess | None = None
         self.heartbeat = Heartbeat()
-        self._code: int | None = None
+        self._exit_code: int | None = None
         self._spawned: subprocess.Popen[bytes] | None = None
-        with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
+        with contextlib.ExitStack() as child_ends, contextlib.ExitStack() as parent_ends:
             self.channel, channel = socket.socketpair()
-            ours.enter_context(self.channel)
-            theirs.enter_context(channel)
-            (lifeline, held), (self._trace, trace) = os.pipe(), os.pipe()
-            for stack, descriptor in ((theirs, lifeline), (ours, held), (ours, self._trace), (theirs, trace)):
+            parent_ends.enter_context(self.channel)
+            child_ends.enter_context(channel)
+            (lifeline, lifeline_writer), (self._trace, trace) = os.pipe(), os.pipe()
+            for stack, descriptor in (
+                (child_ends, lifeline),
+                (parent_ends, lifeline_writer),
+                (parent_ends, self._trace),
+                (child_ends, trace),
+            ):
                 stack.callback(os.close, descriptor)
             descriptors = channel.fileno(), lifeline, trace
             if fork:
-                self._pid = _fork(ours, descriptors)
+                self._pid = _fork(parent_ends, descriptors)
             else:
-                command = [sys.executable, "-P", "-c", _COMMAND, *map(str, descriptors)]
+                command = [sys.executable, "-P", "-c", _CHILD_STARTUP_CODE, *map(str, descriptors)]
                 self._spawned = subprocess.Popen(
                     command, stdin=subprocess.DEVNULL, pass_fds=descriptors, process_group=0
                 )
                 self._pid = self._spawned.pid
-            self._open = ours.pop_all()
+            self._resources = parent_ends.pop_all()
 
     def has_ended(self) -> bool:
         if self._spawned is not None:
-            self._code = self._spawned.poll()
-        elif self._code is None and (found := os.waitpid(self._pid, os.WNOHANG))[0]:
-            self._code = os.waitstatus_to_exitcode(found[1])
-        return self._code is not None
+            self._exit_code = self._spawned.poll()
+        elif self._exit_code is None and (wait_result := os.waitpid(self._pid, os.WNOHANG))[0]:
+            self._exit_code = os.waitstatus_to_exitcode(wait_result[1])
+        return self._exit_code is not None
 
     def request_stack(self) -> None:
         """Have the process write its stack, for `end` to return."""
-        os.kill(self._pid, child.DUMP_STACK)
+        os.kill(self._pid, child.DUMP_STACK_SIGNAL)
         select.select([self._trace], [], [], 1.0)
         # The stack is written in many small parts.
-        time.sleep(_POLL)
+        time.sleep(_POLL_INTERVAL_SECONDS)
 
     def end(self) -> tuple[int, str]:
-        """Kill the process group; return the exit code (minus the number of a signal) and the stack, if there is one.
+        """Kill the process group. Return the exit code (negative for a signal) and the stack, if there is one.
 
         A process that is stuck in a driver dies only when its system call returns. It is not waited for.
         """
-        with self._open:
+        with self._resources:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._pid, signal.SIGKILL)
-            until = time.monotonic() + 5
-            while not self.has_ended() and time.monotonic() < until:
+            deadline = time.monotonic() + 5
+            while not self.has_ended() and time.monotonic() < deadline:
                 time.sleep(0.002)
             stack = os.read(self._trace, 1 << 14) if select.select([self._trace], [], [], 0)[0] else b""
-        return -signal.SIGKILL if self._code is None else self._code, stack.decode(errors="replace")
+        return -signal.SIGKILL if self._exit_code is None else self._exit_code, stack.decode(errors="replace")
 
 
-def _fork(ours: contextlib.ExitStack, descriptors: tuple[int, int, int]) -> int:
+def _fork(parent_ends: contextlib.ExitStack, descriptors: tuple[int, int, int]) -> int:
     """Run `child.main` in a fork that has closed the device's own descriptors; return its process id."""
     pid = os.fork()
     if pid:
@@ -434,7 +449,7 @@ def _fork(ours: contextlib.ExitStack, descriptors: tuple[int, int, int]) -> int:
         return pid
     try:
         os.setpgid(0, 0)
-        ours.close()
+        parent_ends.close()
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         child.main(*descriptors)
     except BaseException:  # noqa: BLE001 - the fork must never return into the device's code
@@ -449,12 +464,12 @@ class _Unpickler(pickle.Unpickler):
         if (module, name) == ("builtins", "getattr"):
             return _enum_member
         package = module.partition(".")[0]
-        found = getattr(sys.modules.get(module), name, None)
-        is_error = isinstance(found, type) and issubclass(found, FleetFedError | MemoryError)
-        allowed = {"numpy": _NUMPY_NAMES, "fleetfed": _RESULT_NAMES}.get(package, frozenset())
-        if found is None or not (is_error or name in allowed):
+        target = getattr(sys.modules.get(module), name, None)
+        is_error = isinstance(target, type) and issubclass(target, FleetFedError | MemoryError)
+        allowed = {"numpy": _ALLOWED_NUMPY_NAMES, "fleetfed": _ALLOWED_RESULT_NAMES}.get(package, frozenset())
+        if target is None or not (is_error or name in allowed):
             raise pickle.UnpicklingError(f"{module}.{name} is not allowed")
-        return found
+        return target
 
 
 def _enum_member(kind: object, name: str) -> object:

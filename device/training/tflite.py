@@ -1,7 +1,7 @@
 """Train on the configured data with the model file's training graph, in a TFLite runtime.
 
-The runtime itself is imported only in the training process, so that an idle device does not hold it in memory. There is
-one interpreter at a time, with one purpose, since it keeps memory for every graph that it ran.
+The runtime itself is imported only in the training process, so that an idle device does not hold it in memory. Only one
+interpreter exists at a time, each for one purpose, because it keeps memory for every graph that it ran.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from numpy.typing import NDArray
 
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.training.data import TrainingData
-from fleetfed.device.training.optimizer import OptimizerState, rule_of
-from fleetfed.device.training.rehearsal import Rehearser, own_batch
+from fleetfed.device.training.optimizer import OptimizerState, build_optimizer
+from fleetfed.device.training.rehearsal import Rehearser, local_batch_size
 from fleetfed.device.training.trainer import (
     Evaluated,
     Floats,
@@ -34,16 +34,16 @@ from fleetfed.device.training.trainer import (
     UnfitPlanError,
 )
 from fleetfed.device.training.written_back import open_as_application
-from fleetfed.shared.data.class_weights import class_weights, weighted
+from fleetfed.shared.data.class_weights import apply_class_weights, class_weights
 from fleetfed.shared.data.dataset import Dataset, Indices
 from fleetfed.shared.data.features import Batches, FeatureCache, uncached
-from fleetfed.shared.data.reading import READING
+from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, HeldBack
 from fleetfed.shared.model.arrays import Array, part_of
-from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.detection_scores import count_boxes
 from fleetfed.shared.model.interpreter import Evaluation, Model
-from fleetfed.shared.model.optimizers import NOISE_PERIOD, Sgd, estimate_statistic
+from fleetfed.shared.model.optimizers import NOISE_PERIOD_STEPS, Sgd, estimate_statistic
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.probe import random_examples
 from fleetfed.shared.model.runtime import load_runtime
@@ -53,11 +53,11 @@ from fleetfed.shared.system import memory
 from fleetfed.shared.wire.messages import DeclineReason
 from fleetfed.shared.wire.metric import Metric
 
-MAX_EXAMPLES: Final = 100
-"""Most examples on which a version is measured. Each takes a call of its own, as in an application."""
-_EVALUATION_MARGIN: Final = 1.5
-"""Times that the second evaluation may take as long as the first."""
-_RANDOM_EXAMPLES: Final = 8
+MAX_MEASURED_EXAMPLES: Final = 100
+"""Each example takes a separate call, as in an application."""
+_EVALUATION_TIME_FACTOR: Final = 1.5
+"""The evaluation after training may take this many times as long as the one before it."""
+_RANDOM_EXAMPLE_COUNT: Final = 8
 
 
 class TfliteTrainer:
@@ -87,8 +87,8 @@ class TfliteTrainer:
         self._config = config
         self.data = data or TrainingData(config.data)
         self.module = module
-        self._model = open_model or self._open_model
-        self._kept: Model | None = None
+        self._model_for = open_model or self._open_model
+        self._reused_model: Model | None = None
         self._rehearsal_features = FeatureCache()
 
     def prepare(self, card: ModelCard) -> str:
@@ -134,10 +134,10 @@ class TfliteTrainer:
 
     def predict_holdout(self, task: TrainingTask) -> Iterator[tuple[Array, Array, Array]]:
         """Run the model, as `PredictingTrainer.predict_holdout` specifies."""
-        if (parts := self.data.at_hand(task.card)) is None:
+        if (parts := self.data.read_if_available(task.card)) is None:
             return
         holdout = parts[1]
-        model = self._model(task)
+        model = self._model_for(task)
         batches = self.data.batches(task.card)
         for start in range(0, len(holdout), task.card.batch):
             x, y = batches(model, holdout, np.arange(start, min(start + task.card.batch, len(holdout))))
@@ -145,7 +145,7 @@ class TfliteTrainer:
 
     def examples(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
         """Return the examples, as `ExampleSource.examples` specifies."""
-        return self.data.at_hand(card)
+        return self.data.read_if_available(card)
 
     @contextmanager
     def _data_for(self, task: TrainingTask) -> Iterator[tuple[Dataset, Dataset]]:
@@ -164,7 +164,7 @@ class TfliteTrainer:
         except ConfigError as error:
             raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, str(error)) from error
         finally:
-            self._kept = None
+            self._reused_model = None
             memory.trim(task.card.parameters)
 
     def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Scores:
@@ -184,17 +184,17 @@ class TfliteTrainer:
         )
 
     def _train(self, task: TrainingTask, training: Dataset, holdout: Dataset) -> Trained:
-        # There is one interpreter at a time, with one purpose: it keeps memory for every graph that it ran.
+        # Use one interpreter at a time, each for one purpose, because it keeps memory for every graph that it ran.
         memory.trim(task.card.parameters)
-        # After a frozen base, that memory is small, and opening the file takes longer than the training.
-        self._kept = self._model(task) if task.card.features else None
-        began = time.monotonic() - READING.seconds
+        # With a frozen base, that memory is small, and opening the file takes longer than the training.
+        self._reused_model = self._model_for(task) if task.card.features else None
+        started_at = time.monotonic() - LOAD_STATS.seconds
         before = self._evaluate(task, holdout, None)
         # The trained model is evaluated in the same way.
-        evaluation = _EVALUATION_MARGIN * (time.monotonic() - READING.seconds - began)
-        chosen = _draw(len(training), task)
-        steps = _Steps.plan(task, len(chosen))
-        delta = self._descend(task, training, chosen, steps, evaluation)
+        evaluation_seconds = _EVALUATION_TIME_FACTOR * (time.monotonic() - LOAD_STATS.seconds - started_at)
+        sample = _sample_examples(len(training), task)
+        steps = _StepCounts.plan(task, len(sample))
+        delta = self._run_epochs(task, training, sample, steps, evaluation_seconds)
         memory.trim(task.card.parameters)
         if not np.isfinite(delta).all():
             raise TrainingDeclinedError(DeclineReason.DIVERGED, f"the weights are not finite after step {steps.count}")
@@ -207,7 +207,7 @@ class TfliteTrainer:
                 delta[part] -= initial
         return Trained(
             delta=delta,
-            examples=min(len(chosen), steps.planned * own_batch(task.card)),
+            examples=min(len(sample), steps.planned * local_batch_size(task.card)),
             seen=steps.seen,
             steps=steps.count,
             planned=steps.planned if steps.count < steps.planned else 0,
@@ -224,53 +224,53 @@ class TfliteTrainer:
         memory.release_clean_pages(task.card.parameters)
         return model
 
-    def _descend(
-        self, task: TrainingTask, training: Dataset, chosen: Indices, steps: _Steps, evaluation: float
+    def _run_epochs(
+        self, task: TrainingTask, training: Dataset, sample: Indices, steps: _StepCounts, evaluation_seconds: float
     ) -> Floats:
-        """Train on the chosen examples; return the weights.
+        """Train on the sampled examples; return the weights.
 
-        It ends when the work is done, or when only the seconds for an ``evaluation`` are left.
+        It ends when the work is done, or when only ``evaluation_seconds`` are left.
         """
-        model = self._kept or self._model(task)
-        optimizer = rule_of(task.training, noise=int(task.rng.integers(NOISE_PERIOD)))
-        kept = OptimizerState(self._config.state / "optimizer.bin")
+        model = self._reused_model or self._model_for(task)
+        optimizer = build_optimizer(task.training, noise=int(task.rng.integers(NOISE_PERIOD_STEPS)))
+        optimizer_state = OptimizerState(self._config.state / "optimizer.bin")
         if task.correction is not None:
             assert isinstance(optimizer, Sgd)
             optimizer = replace(optimizer, corrected=True)
             model.set_slots(optimizer, task.correction, 0)
         elif task.training.keep_state:
-            kept.restore(model, optimizer, since=task.since, counted=task.counted)
-        batch = own_batch(task.card)
+            optimizer_state.restore(model, optimizer, since=task.since, counted=task.counted)
+        batch = local_batch_size(task.card)
         batches = self.data.batches(task.card)
-        within = np.arange(task.card.batch)
+        batch_order = np.arange(task.card.batch)
         try:
             rehearser = Rehearser(task, self._rehearsal_features) if task.card.rehearsal else None
             by_class = class_weights(task.training.class_weight, task.card, training)
         except ConfigError as error:
             raise UnfitPlanError(DeclineReason.TRAINING_FAILED, str(error)) from error
         for _ in range(task.training.epochs):
-            order = task.rng.permutation(chosen)
+            order = task.rng.permutation(sample)
             for start in range(0, len(order), batch):
-                if steps.count >= steps.planned or (steps.count and task.time_is_up(evaluation)):
+                if steps.count >= steps.planned or (steps.count and task.time_is_up(evaluation_seconds)):
                     break
                 if task.cancelled():
                     raise TrainingCancelledError
                 x, y = batches(model, training, indices := order[start : start + batch])
-                w = weighted(task.card, y, training.weights(indices), by_class)
+                w = apply_class_weights(task.card, y, training.weights(indices), by_class)
                 if rehearser is not None:
                     x, y, w = rehearser.mix(model, x, y, w)
-                loss = model.train_epoch(x, y, optimizer=optimizer, order=within[: len(y)], w=w)
+                loss = model.train_epoch(x, y, optimizer=optimizer, order=batch_order[: len(y)], w=w)
                 if not np.isfinite(loss):
-                    kept.delete()
+                    optimizer_state.delete()
                     raise TrainingDeclinedError(DeclineReason.DIVERGED, f"the loss is {loss} after {steps.count} steps")
                 if not steps.count:
                     # The runtime has copied the weights: the file's pages and the code for that are not needed again.
                     memory.release_clean_pages(task.card.parameters)
                 steps.add(loss, len(indices))
         if task.training.keep_state:
-            kept.store(model, optimizer, since=task.since, round_=task.round)
+            optimizer_state.store(model, optimizer, since=task.since, round_=task.round)
         else:
-            kept.delete()
+            optimizer_state.delete()
         memory.release_clean_pages(task.card.parameters)
         weights = model.get_weights()
         if task.training.live_statistics:
@@ -281,7 +281,7 @@ class TfliteTrainer:
         """Measure the model on data, with the file's weights or with others."""
         if not len(data):
             return Evaluated()
-        model = self._kept or self._model(task)
+        model = self._reused_model or self._model_for(task)
         if weights is not None:
             model.set_weights(weights)
         parts = []
@@ -292,19 +292,21 @@ class TfliteTrainer:
             indices = np.arange(start, min(start + task.card.batch, len(data)))
             parts.append(model.evaluate(*batches(model, data, indices), w=data.weights(indices)))
         total = Evaluation.total(parts)
-        return Evaluated(_bounded(total.loss_sum / len(data)), _bounded(total.score_sum / len(data)), len(data))
+        return Evaluated(_clamp_mean(total.loss_sum / len(data)), _clamp_mean(total.score_sum / len(data)), len(data))
 
 
-def _draw(examples: int, task: TrainingTask) -> Indices:
+def _sample_examples(examples: int, task: TrainingTask) -> Indices:
     """Return the indices of the examples to train on in this round."""
-    most = task.training.samples
+    max_samples = task.training.samples
     return (
-        task.rng.choice(examples, most, replace=False) if 0 < most < examples else np.arange(examples, dtype=np.int32)
+        task.rng.choice(examples, max_samples, replace=False)
+        if 0 < max_samples < examples
+        else np.arange(examples, dtype=np.int32)
     )
 
 
 @dataclass(slots=True)
-class _Steps:
+class _StepCounts:
     """Counts of a training in progress.
 
     Attributes:
@@ -320,10 +322,10 @@ class _Steps:
     loss_sum: float = 0.0
 
     @classmethod
-    def plan(cls, task: TrainingTask, examples: int) -> _Steps:
+    def plan(cls, task: TrainingTask, examples: int) -> _StepCounts:
         """Return the initial counts for this number of examples."""
-        whole = task.training.epochs * math.ceil(examples / own_batch(task.card))
-        return cls(min(whole, task.training.max_steps or whole))
+        total_steps = task.training.epochs * math.ceil(examples / local_batch_size(task.card))
+        return cls(min(total_steps, task.training.max_steps or total_steps))
 
     def add(self, loss: float, examples: int) -> None:
         self.count += 1
@@ -331,16 +333,16 @@ class _Steps:
         self.loss_sum += loss * examples
 
 
-def _bounded(mean: float) -> float:
-    """Return a mean as a number of at least 0, without rounding errors below it; infinity for NaN."""
+def _clamp_mean(mean: float) -> float:
+    """Clamp a mean to at least 0, which removes rounding errors. Return infinity for NaN."""
     return max(mean, 0.0) if np.isfinite(mean) else np.inf
 
 
 def _correct_statistics(weights: Floats, task: TrainingTask, steps: int) -> None:
     """Remove the share of the initial values from the moving statistics, in place."""
-    for index, (part, before) in enumerate(iterate_weights(task.model, task.card)):
+    for index, (part, initial) in enumerate(iterate_weights(task.model, task.card)):
         if index in task.card.statistics:
-            weights[part] = estimate_statistic(before, weights[part], steps)
+            weights[part] = estimate_statistic(initial, weights[part], steps)
 
 
 # --- Measuring versions for applications ------------------------------------------------------------------------------
@@ -360,7 +362,7 @@ def measure(
 
     Args:
         model, card: the fleet's file and card of the version.
-        examples: examples that fit the model; at most `MAX_EXAMPLES` are used, evenly spread.
+        examples: examples that fit the model; at most `MAX_MEASURED_EXAMPLES` are used, evenly spread.
         threads: number of threads of the runtime.
         interrupted: called before every example; returns whether to stop.
         module: as for `Model`.
@@ -380,7 +382,7 @@ def measure(
         # Applications call `infer`, so it is always tried. Each signature allocates its own memory.
         with open_as_application(model, card, threads=threads, module=module) as runtime:
             memory.release_clean_pages(card.parameters)
-            output: NDArray[Any] = runtime.infer(random_examples(card, _RANDOM_EXAMPLES), chunk=1)
+            output: NDArray[Any] = runtime.infer(random_examples(card, _RANDOM_EXAMPLE_COUNT), chunk=1)
         if examples is not None and len(examples) and card.measurable:
             with open_as_application(model, card, threads=threads, module=module) as runtime:
                 memory.release_clean_pages(card.parameters)
@@ -389,7 +391,7 @@ def measure(
     # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
     except (ConfigError, ValueError, RuntimeError) as error:
         raise HeldBackError(HeldBack.UNUSABLE, str(error)[:300]) from error
-    if not all(np.isfinite(part_of(output, each.name)).all() for each in card.outputs):
+    if not all(np.isfinite(part_of(output, spec.name)).all() for spec in card.outputs):
         raise HeldBackError(HeldBack.NOT_FINITE, "its output is not finite")
     return scores
 
@@ -398,22 +400,24 @@ def _evaluate(
     runtime: Model | OrdinaryModel, examples: Dataset, batches: Batches, interrupted: Callable[[], bool]
 ) -> Scores:
     """Return a row per example: a number that is finite if the output is, followed by its `Scores`."""
-    chosen = np.linspace(0, len(examples) - 1, min(len(examples), MAX_EXAMPLES)).astype(np.intp)
+    sample = np.linspace(0, len(examples) - 1, min(len(examples), MAX_MEASURED_EXAMPLES)).astype(np.intp)
     rows: list[tuple[float, ...]] = []
-    for example in chosen:
+    for example in sample:
         if interrupted():
             raise InterruptedCheckError
-        one = np.array([example])
+        indices = np.array([example])
         card = runtime.card
         if card.objects:
-            x, y = examples.batch(one)
+            x, y = examples.batch(indices)
             output = runtime.infer(x, chunk=1)
             (counts,) = count_boxes(output, y, card.objects)
             rows.append((output.sum(), *counts))
-        elif isinstance(runtime, Model) and card.signatures != INFERENCE:
-            rows.append(runtime.evaluate(*batches(runtime, examples, one), chunk=1, w=examples.weights(one))[:2])
+        elif isinstance(runtime, Model) and card.signatures != INFERENCE_SIGNATURES:
+            rows.append(
+                runtime.evaluate(*batches(runtime, examples, indices), chunk=1, w=examples.weights(indices))[:2]
+            )
         else:
-            x, y = examples.batch(one)
+            x, y = examples.batch(indices)
             output = runtime.infer(x, chunk=1)
             score = imported_losses if card.metric is Metric.LOSS else score_examples
             rows.append((part_of(output, card.output.name).sum(), score(card, output, x, y)[0]))

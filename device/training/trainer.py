@@ -28,7 +28,7 @@ from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 Floats = NDArray[np.float32]
 Scores = NDArray[np.float64]
 """The card's metric for each example, shape (n,). For an object detector, it is the `BoxCounts`, shape (n, 3)."""
-LACKS_EVALUATE: Final = "has no evaluate() method. See docs/how-to/trainers.md"
+LACKS_EVALUATE_MESSAGE: Final = "has no evaluate() method. See docs/how-to/trainers.md"
 """The end of a decline's detail. A device recognizes it in the reply of a FaaS function, so it must not change."""
 
 
@@ -93,7 +93,7 @@ class TrainingTask:
         card: The model card.
         model: The model file to start from. Do not modify it.
         rng: The source of all randomness.
-        since: The version since which only rounds have changed the model. Discard any state from before it.
+        since: The version after which only rounds have changed the model. Discard any state from before it.
         round: The round number.
         counted: The recent rounds whose updates were counted. Do not use state from any other round, because the
             next sum would expose it as this device's.
@@ -177,8 +177,8 @@ class Trained:
             ConfigError: A tensor is missing or has the wrong shape.
         """
         delta = flat_weights(tensors, task.card) - flat_weights(task.tensors(), task.card)
-        facts: dict[str, Any] = {"seen": examples, "steps": 1} | measured
-        return cls(delta=delta, examples=examples, training_loss=training_loss, **facts)
+        attributes: dict[str, Any] = {"seen": examples, "steps": 1} | measured
+        return cls(delta=delta, examples=examples, training_loss=training_loss, **attributes)
 
 
 class Trainer(Protocol):

@@ -15,19 +15,19 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.training.trainer import Trained
-from fleetfed.shared.aggregate.quantize import HARMLESS_FILL
+from fleetfed.shared.aggregate.quantize import MIN_OUTLIER_NORM_FRACTION
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Optimizer, Plan, Quantization, Training
 
-MAX_COMPENSATION: Final = 5.0
-"""Most times that partial work counts: more would mostly amplify noise."""
-MAX_SCALE: Final = 1.5
-"""The part of that compensation which scales the delta."""
-_COMPARED_FILL: Final = 0.8 * HARMLESS_FILL
-"""The largest rms of an update, relative to the clip, in rounds that detect outliers. It allows for rounding noise."""
+MAX_COMPENSATION_FACTOR: Final = 5.0
+"""Partial work is compensated by at most this factor, because more would mostly amplify noise."""
+MAX_DELTA_SCALE_FACTOR: Final = 1.5
+"""At most this much of the compensation scales the delta. The rest raises the weight."""
+_MAX_RMS_TO_CLIP_RATIO: Final = 0.8 * MIN_OUTLIER_NORM_FRACTION
+"""This limit applies in rounds that detect outliers. It allows for rounding noise."""
 
 
-def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> Trained:
+def assign_weight(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> Trained:
     """Return a training with its weight. The delta is scaled in place, except for its moving statistics.
 
     Args:
@@ -39,24 +39,25 @@ def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> 
     scale = 1.0
     weight = float(trained.examples)
     if training.effective_steps and trained.steps:
-        scale = _reach(training, training.effective_steps) / _reach(training, trained.steps)
+        scale = _step_distance(training, training.effective_steps) / _step_distance(training, trained.steps)
     elif trained.planned > trained.steps:
-        compensation = min(trained.planned / max(trained.steps, 1), MAX_COMPENSATION)
-        scale = min(compensation, MAX_SCALE)
+        compensation = min(trained.planned / max(trained.steps, 1), MAX_COMPENSATION_FACTOR)
+        scale = min(compensation, MAX_DELTA_SCALE_FACTOR)
         weight *= compensation / scale
     weight = plan.train.weight_of(round(weight))
     parts = {index: part for index, part in enumerate(card.table.splits()) if index not in card.statistics}
-    # An unusual amount of work may reduce an update by that factor. Any other large update stays an outlier.
+    # If the device did an unusual amount of work, its update may be reduced by that factor. Any other large update
+    # stays an outlier.
     if (extra := _extra_work(weight, trained.seen, plan.train.quantization)) > 1:
         with np.errstate(over="ignore", invalid="ignore"):
             squares = {index: float(np.dot(trained.delta[part], trained.delta[part])) for index, part in parts.items()}
         levels = sum(square / plan.train.quantization.clips[index] ** 2 for index, square in squares.items())
         size = sum(card.tensors[index].size for index in parts)
         fill = scale * weight / plan.train.quantization.weight_cap * math.sqrt(levels / size)
-        if fill > _COMPARED_FILL:
-            wanted = weight / min(fill / _COMPARED_FILL, extra)
-            weight = max(math.floor(wanted), 1)
-            scale *= min(wanted, 1.0)
+        if fill > _MAX_RMS_TO_CLIP_RATIO:
+            target_weight = weight / min(fill / _MAX_RMS_TO_CLIP_RATIO, extra)
+            weight = max(math.floor(target_weight), 1)
+            scale *= min(target_weight, 1.0)
     if scale != 1:
         for part in parts.values():
             trained.delta[part] *= np.float32(scale)
@@ -69,7 +70,7 @@ def _extra_work(weight: int, examples: int, quantization: Quantization) -> float
     return weight / quantization.weight_cap * examples / usual if usual else 0.0
 
 
-def _reach(training: Training, steps: int) -> float:
+def _step_distance(training: Training, steps: int) -> float:
     """Return how far a constant gradient moves a weight, in steps of plain descent: FedNova's norm of ``a``."""
     if training.optimizer is not Optimizer.SGD:
         return steps

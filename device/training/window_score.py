@@ -1,4 +1,4 @@
-"""Score a window of standardized readings by the usual pair of process monitoring, and take the larger one. Pure.
+"""Score a window of standardized readings as the larger of two process-monitoring statistics, without I/O.
 
 - The *distance* is the squared Mahalanobis distance from the machine's mean (Hotelling's T²). It shows a wrong level,
   and channels that no longer move together.
@@ -22,7 +22,7 @@ SCORED_ROWS: Final = 5
 _VARIANCE_FLOOR: Final = 0.01
 """Keeps a relation or a reconstruction that has always been exact from raising an alarm for a tiny deviation."""
 _NORMAL_QUANTILE: Final = 0.99
-_ERROR_MARGIN: Final = 3.0
+_ERROR_MARGIN_FACTOR: Final = 3.0
 """The model has trained on the windows that calibrate it, so their errors are lower than those of later windows."""
 
 
@@ -36,7 +36,7 @@ def fit_error_weights(errors: Array) -> Array:
     """Return each channel's weight, from the `reconstruction_errors` of a machine's normal windows."""
     # A noisy channel must not hide a quiet one.
     weights = 1 / (errors.mean(axis=0) + _VARIANCE_FLOOR)
-    return np.asarray(weights / (_ERROR_MARGIN * _normal_limit(errors @ weights)))
+    return np.asarray(weights / (_ERROR_MARGIN_FACTOR * _normal_limit(errors @ weights)))
 
 
 def fit_precision(x: Array, is_ignored: NDArray[np.bool_]) -> Array:

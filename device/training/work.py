@@ -32,7 +32,7 @@ from fleetfed.device.training.trainer import (
 from fleetfed.device.training.written_back import open_as_application, written_back
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.data.features import Batches, uncached
-from fleetfed.shared.data.reading import READING
+from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.probe import probe
@@ -52,7 +52,7 @@ class ModelWork:
         plan: the plan.
         card, model, rng, until, counted: as in `TrainingTask`.
         release: the file of the release that the plan compares its model with, or None.
-        latest: the limit of ``until``, however long the start is postponed, because of the round's deadline.
+        latest: the upper limit of ``until``. The round's deadline sets it, however long the start is postponed.
     """
 
     plan: Plan
@@ -68,10 +68,10 @@ class ModelWork:
         """Return the trainer's view of the work."""
         plan = self.plan
         assert plan.model is not None
-        read = READING.seconds
+        read_seconds_at_start = LOAD_STATS.seconds
 
         def until() -> float:
-            return min(self.until + (READING.seconds - read), self.latest)
+            return min(self.until + (LOAD_STATS.seconds - read_seconds_at_start), self.latest)
 
         return TrainingTask(
             training=training,
@@ -104,8 +104,10 @@ class ModelWork:
                 result = replace(result, release_counts=counts)
         if self.release and plan.compare and plan.analytics and plan.analytics.compares_means:
             # A custom trainer may measure differently while it trains, so it evaluates both versions in the same way.
-            known = scores if type(trainer) is TfliteTrainer else None
-            result = replace(result, comparison=compare(trainer, task, self.release, plan.compare.metric, known=known))
+            known_scores = scores if type(trainer) is TfliteTrainer else None
+            result = replace(
+                result, comparison=compare(trainer, task, self.release, plan.compare.metric, known_scores=known_scores)
+            )
         if plan.analytics is not None and plan.analytics.baseline:
             result = replace(result, holdout_baseline=measure_baseline(trainer, self.card))
         if plan.analytics is not None and plan.analytics.features:
@@ -293,8 +295,8 @@ class Tune:
                 return tuned
             # Rounding can cost more than the tuning has gained.
             before, after = (
-                overall_score(measure(each, self.card, examples[1], threads=1, interrupted=signals.cancelled))
-                for each in (self.model, tuned.file)
+                overall_score(measure(file, self.card, examples[1], threads=1, interrupted=signals.cancelled))
+                for file in (self.model, tuned.file)
             )
             tuned = replace(tuned, before=replace(tuned.before, score=before), after=replace(tuned.after, score=after))
             return replace(tuned, file=None) if worse_by(before, after, self.card.metric) > 0 else tuned

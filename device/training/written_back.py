@@ -19,9 +19,9 @@ from fleetfed.shared.model.write_back import write_back
 
 _log = logging.getLogger(__name__)
 
-_KEPT: Final = 2
+_MAX_CACHED_FILES: Final = 2
 """A release check and a canary each compare two versions."""
-_latest: Final[dict[tuple[bytes, ModelCard], bytes]] = {}
+_cached_files: Final[dict[tuple[bytes, ModelCard], bytes]] = {}
 
 
 def written_back(model: Path | bytes, card: ModelCard) -> bytes:
@@ -33,7 +33,7 @@ def written_back(model: Path | bytes, card: ModelCard) -> bytes:
     try:
         trained = map_file(model) if isinstance(model, Path) else model
         key = hashlib.sha256(trained).digest(), card
-        data = _latest.pop(key, None)
+        data = _cached_files.pop(key, None)
         if data is None:
             written = write_back(trained, card)
             data = written.data
@@ -41,9 +41,9 @@ def written_back(model: Path | bytes, card: ModelCard) -> bytes:
                 _log.warning("%s", written.warning)
     except ConfigError as error:
         raise HeldBackError(HeldBack.NOT_WRITTEN_BACK, str(error)[:300]) from error
-    _latest[key] = data
-    for old in list(_latest)[:-_KEPT]:
-        _latest.pop(old, None)
+    _cached_files[key] = data
+    for old in list(_cached_files)[:-_MAX_CACHED_FILES]:
+        _cached_files.pop(old, None)
     return data
 
 

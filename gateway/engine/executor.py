@@ -30,9 +30,9 @@ from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.delta import encode_reply
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind, decode_message, digest, parse_header
-from fleetfed.shared.wire.limits import MAX_LISTED, MAX_USAGE
+from fleetfed.shared.wire.limits import MAX_LISTED_DEVICES, MAX_USAGE_COUNTER
 from fleetfed.shared.wire.masking import Cosign
-from fleetfed.shared.wire.messages import NO_MESSAGE, Proposal, Receipt, Reveal
+from fleetfed.shared.wire.messages import NO_MESSAGE_ID, Proposal, Receipt, Reveal
 from fleetfed.shared.wire.quarantine import encode_quarantine
 from fleetfed.shared.wire.results import Results, latest
 from fleetfed.shared.wire.revocations import revoked_header
@@ -43,14 +43,14 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-SMALL: Final = 1 << 18
-"""Most values of a model whose updates are decoded and added on the event loop; that takes a few milliseconds."""
-_FROM_ABOVE: Final = frozenset({RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST, RejectReason.UNKNOWN_VERSION})
-"""Reasons that are logged as warnings, since a whole site or a member then takes no part until an operator acts."""
-_DETAIL: Final = 500
-"""Most characters of a rejection's detail that are sent, however many tiers have added to it."""
-_EXPANDED: Final = 8
-"""Highest compression ratio of a device list; half of what receivers accept."""
+MAX_INLINE_VALUES: Final = 1 << 18
+"""Updates with at most this many values are decoded and added on the event loop, which takes a few milliseconds."""
+_WARNING_REASONS: Final = frozenset({RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST, RejectReason.UNKNOWN_VERSION})
+"""These reasons are logged as warnings, because a whole site or a member then takes no part until an operator acts."""
+_MAX_DETAIL_CHARS: Final = 500
+"""A rejection's detail is cut to this length, however many tiers have added to it."""
+_MAX_COMPRESSION_RATIO: Final = 8
+"""This limit for a device list is half of what receivers accept."""
 
 
 class InstructionExecutor:
@@ -58,7 +58,7 @@ class InstructionExecutor:
 
     Args:
         gateway: id of this gateway.
-        machine: gives the instructions and takes their results.
+        machine: issues the instructions and receives their results.
         journal, writer: read and write the durable state.
         worker: runs slow jobs.
         signer: signs in the gateway's name.
@@ -93,13 +93,13 @@ class InstructionExecutor:
         clock: Callable[[], int],
         on_round_over: Callable[[int], None],
         on_handled: Callable[[], None],
-        chunk_below: int = limits.CHUNK_DATA,
-        chunk_above: int = limits.CHUNK_DATA,
+        chunk_below: int = limits.CHUNK_DATA_BYTES,
+        chunk_above: int = limits.CHUNK_DATA_BYTES,
         tasks: int = 1,
     ) -> None:
         self._chunk_below = chunk_below
         self._chunk_above = chunk_above
-        self._largest_list = chunk_above // tasks
+        self._max_device_list_bytes = chunk_above // tasks
         self._gateway = gateway
         self._machine = machine
         self._journal = journal
@@ -138,7 +138,7 @@ class InstructionExecutor:
         """The sum of the open round; None once it was revealed."""
         return self._sum
 
-    def restore(self, rnd: RoundMachine, stored: JournalContents) -> None:
+    def restore(self, round_machine: RoundMachine, stored: JournalContents) -> None:
         """Rebuild the sum of a round from the journal.
 
         Raises:
@@ -146,12 +146,12 @@ class InstructionExecutor:
         """
         self._cosign = stored.cosign
         self._relay_plan(stored.plan)
-        if rnd.state in (RoundState.REVEALED, RoundState.CLOSED):
+        if round_machine.state in (RoundState.REVEALED, RoundState.CLOSED):
             return
-        self._sum = rnd.rules.summation(stored.secrets)
-        lengths = self._sum.rebuild(self._journal.updates(rnd.record.own_part()), self._journal.reveals())
-        for name, update in rnd.record.accepted.items():
-            rnd.record.accepted[name] = replace(update, length=lengths.get(update.message_id))
+        self._sum = round_machine.rules.summation(stored.secrets)
+        lengths = self._sum.rebuild(self._journal.updates(round_machine.record.own_part()), self._journal.reveals())
+        for name, update in round_machine.record.accepted.items():
+            round_machine.record.accepted[name] = replace(update, length=lengths.get(update.message_id))
 
     def _publish_results(self, results: Results) -> None:
         full = self._sign_results(results)
@@ -165,7 +165,7 @@ class InstructionExecutor:
 
     def send_results(self, device: str, update: bytes) -> None:
         """Send a device the results of the last rounds as they concern one of its updates."""
-        signed = self._sign(MessageKind.RESULTS, self._machine.results.about(update)).encode()
+        signed = self._sign(MessageKind.RESULTS, self._machine.results.for_update(update)).encode()
         self._writer.send(lambda: self._publish_reply(MemberKind.DEVICE, device, signed))
 
     async def drain(self) -> None:
@@ -175,22 +175,32 @@ class InstructionExecutor:
             # From Python 3.12 on, `gather` of finished tasks does not yield, so their callbacks would never run.
             await asyncio.sleep(0)
 
-    def count(
-        self, what: str, reason: RejectReason, detail: str, *, alarm: bool = False, about: dict[str, str] | None = None
+    def count_rejection(
+        self,
+        description: str,
+        reason: RejectReason,
+        detail: str,
+        *,
+        alarm: bool = False,
+        log_fields: dict[str, str] | None = None,
     ) -> None:
         """Count and log a rejected message.
 
         Args:
-            what: a description of the message.
+            description: a description of the message.
             reason, detail: why it was rejected.
             alarm: whether an operator should investigate. If so, it is logged as an error.
-            about: sender of the message, as fields of the log line.
+            log_fields: the sender of the message, as fields of the log line.
         """
         self._counters.add(str(reason))
-        level = logging.ERROR if alarm else logging.WARNING if reason in _FROM_ABOVE else logging.INFO
-        rnd = self._machine.round
-        extra = {"reason": str(reason), **(about or {}), **({"round": rnd.record.plan.round} if rnd else {})}
-        _log.log(level, "rejected %s: %s%s", what, reason, f" ({detail})" if detail else "", extra=extra)
+        level = logging.ERROR if alarm else logging.WARNING if reason in _WARNING_REASONS else logging.INFO
+        round_machine = self._machine.round
+        extra = {
+            "reason": str(reason),
+            **(log_fields or {}),
+            **({"round": round_machine.record.plan.round} if round_machine else {}),
+        }
+        _log.log(level, "rejected %s: %s%s", description, reason, f" ({detail})" if detail else "", extra=extra)
 
     def send_receipt(
         self,
@@ -204,14 +214,14 @@ class InstructionExecutor:
         held: int = 0,
     ) -> None:
         """Sign a receipt and send it once everything decided before is durable."""
-        receipt = self._receipt(message_id, header, reason, detail, held)
+        receipt = self._sign_receipt(message_id, header, reason, detail, held)
         self._writer.send(lambda: self._publish_receipt(kind, member, receipt))
 
     def send_stored_receipt(self, kind: MemberKind, member: str, message_id: MessageId, header: Digest) -> None:
         """Send the stored receipt of an accepted message, byte for byte; a new one if its round is over."""
 
         def send() -> None:
-            receipt = self._journal.receipt(message_id) or self._receipt(message_id, header, None)
+            receipt = self._journal.receipt(message_id) or self._sign_receipt(message_id, header, None)
             self._publish_receipt(kind, member, receipt)
 
         self._writer.send(send)
@@ -226,13 +236,13 @@ class InstructionExecutor:
 
     def _publish_reply(self, kind: MemberKind, member: str, reply: bytes, accepted: Receipt | None = None) -> None:
         """Publish a reply of a normal round, without this gateway's certificate if the member has it."""
-        known = self._machine.members.node_serial(kind, member) == self._signer.certificate.serial
-        self._publish_receipt(kind, member, encode_reply(reply, accepted) if known else reply)
+        has_certificate = self._machine.members.node_serial(kind, member) == self._signer.certificate.serial
+        self._publish_receipt(kind, member, encode_reply(reply, accepted) if has_certificate else reply)
 
-    def _store_with_receipt(self, message: ev.MemberMessage, rows_of: Callable[[bytes], Rows]) -> None:
+    def _store_with_receipt(self, message: ev.MemberMessage, make_rows: Callable[[bytes], Rows]) -> None:
         """Store an accepted message with its receipt, and send the receipt once both are on disk."""
-        receipt = self._receipt(message.message_id, message.header, None)
-        self._writer.store(rows_of(receipt))
+        receipt = self._sign_receipt(message.message_id, message.header, None)
+        self._writer.store(make_rows(receipt))
         # The message holds decoded values, which must not stay in memory while its receipt waits for the disk.
         kind = message.KIND
         member = message.member
@@ -255,7 +265,7 @@ class InstructionExecutor:
         except PublishRejectedError as error:
             _log.warning("the broker rejected a message: %s", error)
 
-    def _send_up(self, name: str, verb: Verb) -> None:
+    def _send_upstream(self, name: str, verb: Verb) -> None:
         """Send this round's proposal or reveal, once everything before it is on disk."""
         topic = self._topic_above(verb)
         if self._upload is None or self._upload.topic != topic:
@@ -286,16 +296,18 @@ class InstructionExecutor:
     def _topic_above(self, verb: Verb) -> str:
         return self._upstream.up(MemberKind.GATEWAY, self._gateway, verb)
 
-    def _receipt(
+    def _sign_receipt(
         self, message_id: MessageId, header: Digest, reason: RejectReason | None, detail: str = "", held: int = 0
     ) -> bytes:
-        receipt = Receipt(message_id=message_id, header=header, reason=reason, detail=detail[:_DETAIL], held=held)
+        receipt = Receipt(
+            message_id=message_id, header=header, reason=reason, detail=detail[:_MAX_DETAIL_CHARS], held=held
+        )
         return self._sign(MessageKind.RECEIPT, receipt).encode()
 
     def _sign(self, kind: MessageKind, body: object) -> SignedMessage:
-        return self._signer.sign(kind, body, now=self._clock(), round=self._round())
+        return self._signer.sign(kind, body, now=self._clock(), round=self._round_number())
 
-    def _round(self) -> int:
+    def _round_number(self) -> int:
         return self._machine.round.record.plan.round if self._machine.round else 0
 
     # --- Instructions --------------------------------------------------------------------------------------------
@@ -311,7 +323,7 @@ class InstructionExecutor:
             case ev.RelayPlan(raw):
                 self._relay_plan(raw)
             case ev.TellQuarantined(device, plan):
-                self.send_receipt(MemberKind.DEVICE, device, MessageId(NO_MESSAGE), plan, RejectReason.QUARANTINED)
+                self.send_receipt(MemberKind.DEVICE, device, MessageId(NO_MESSAGE_ID), plan, RejectReason.QUARANTINED)
             # Members answer.
             case ev.StoreUpdate(update):
                 self._store_update(update)
@@ -323,7 +335,7 @@ class InstructionExecutor:
             case ev.Confirm(message):
                 self._confirm(message)
             case ev.Reject(message, reason, detail):
-                self.count(f"{message.WHAT} of {message.member}", reason, detail)
+                self.count_rejection(f"{message.MESSAGE_NAME} of {message.member}", reason, detail)
                 self.send_receipt(message.KIND, message.member, message.message_id, message.header, reason, detail)
             # This gateway proposes.
             case ev.DropUpdates(ids):
@@ -334,7 +346,7 @@ class InstructionExecutor:
             case ev.StoreProposal():
                 writer.store(rows.proposal_rows(instruction))
             case ev.SendProposal():
-                self._send_up("proposal", Verb.PROPOSE)
+                self._send_upstream("proposal", Verb.PROPOSE)
             case ev.ResumeUpload(start):
                 if self._upload is not None:
                     self._upload.resume(start)
@@ -356,7 +368,7 @@ class InstructionExecutor:
             case ev.StoreReveal(raw):
                 writer.store(rows.reveal_rows(raw))
             case ev.SendReveal():
-                self._send_up("reveal", Verb.REVEAL)
+                self._send_upstream("reveal", Verb.REVEAL)
             # The round is over.
             case ev.StoreDone():
                 self._end_upload()
@@ -373,25 +385,25 @@ class InstructionExecutor:
             case ev.PublishResults(results):
                 self._publish_results(results)
             # Between rounds.
-            case ev.LowerRound():
-                writer.store(rows.lower_rows(instruction))
+            case ev.ResetRoundCounters():
+                writer.store(rows.reset_counter_rows(instruction))
             case ev.PublishDeviceCount(device_count):
                 signed = self._sign(MessageKind.DEVICE_COUNT, device_count).encode()
                 self._above.retain(self._topic_above(Verb.DEVICE_COUNT), signed)
             case ev.TellRevoked(device, serial, version):
                 header = revoked_header(serial, version)
-                self.send_receipt(MemberKind.DEVICE, device, MessageId(NO_MESSAGE), header, RejectReason.REVOKED)
+                self.send_receipt(MemberKind.DEVICE, device, MessageId(NO_MESSAGE_ID), header, RejectReason.REVOKED)
             case ev.PublishDevices(devices):
                 self._publish_devices(devices)
-            case ev.CountRejection(what, reason, detail, alarm):
-                self.count(what, reason, detail, alarm=alarm)
+            case ev.CountRejection(message_name, reason, detail, alarm):
+                self.count_rejection(message_name, reason, detail, alarm=alarm)
             case _:
                 assert_never(instruction)
 
     def _relay_plan(self, raw: bytes) -> None:
         cosign = self._cosign
-        rnd = self._machine.round
-        quarantine = encode_quarantine(rnd.record.quarantined) if rnd else b""
+        round_machine = self._machine.round
+        quarantine = encode_quarantine(round_machine.record.quarantined) if round_machine else b""
 
         def publish() -> None:
             if quarantine:
@@ -399,7 +411,7 @@ class InstructionExecutor:
             self._bulletin.publish(Broadcast.PLAN, raw)
             if cosign:
                 self._bulletin.publish(Broadcast.COSIGN, cosign)
-            if rnd:
+            if round_machine:
                 self._bulletin.flush()
 
         self._writer.send(publish)
@@ -408,18 +420,21 @@ class InstructionExecutor:
         while True:
             body = codec.encode(devices)
             signed = self._sign(MessageKind.DEVICES, body).encode()
-            if (len(signed) <= self._largest_list and len(body) <= _EXPANDED * limits.MAX_PLAN) or not devices.devices:
+            if (
+                len(signed) <= self._max_device_list_bytes
+                and len(body) <= _MAX_COMPRESSION_RATIO * limits.MAX_PLAN_BYTES
+            ) or not devices.devices:
                 break
             # Long labels made the list too large, so it gets fewer devices.
             devices = replace(devices, devices=devices.devices[: len(devices.devices) // 2], truncated=True)
         self._above.retain(self._topic_above(Verb.DEVICES), signed)
 
     def _store_round(self, event: ev.StoreRound) -> None:
-        rnd = self._machine.round
-        assert rnd is not None
-        plan = rnd.record.plan
-        secrets = rnd.rules.new_secrets(self._randomness)
-        self._sum = rnd.rules.summation(secrets)
+        round_machine = self._machine.round
+        assert round_machine is not None
+        plan = round_machine.record.plan
+        secrets = round_machine.rules.new_secrets(self._randomness)
+        self._sum = round_machine.rules.summation(secrets)
         self._cosign = b""
         if self._sum.seal_key:
             body = Cosign(plan=event.hash, seal_key=self._sum.seal_key)
@@ -428,7 +443,7 @@ class InstructionExecutor:
             self._cosign = signed.encode()
         self._writer.store(rows.round_rows(event, secrets=secrets, cosign=self._cosign))
         _log.info("round %d is open: %s mode, model version %d", plan.round, plan.mode, plan.model_version)
-        if not plan.eligibility.fraction and not rnd.context.level:
+        if not plan.eligibility.fraction and not round_machine.context.level:
             text = "round %d: no device is invited, because fewer than the cohort of %d are available or selected"
             _log.info(text, plan.round, plan.fewest_per_site)
         elif split_fraction(event.raw)[1] < 1:
@@ -447,60 +462,78 @@ class InstructionExecutor:
         self._store_with_receipt(reveal, lambda receipt: rows.child_reveal_rows(reveal, receipt))
         self._with_sum(lambda total: total.merge(reveal.partial), reads_journal=False)
 
-    def _make_proposal(self, order: ev.MakeProposal) -> None:
-        rnd = self._machine.round
-        assert rnd is not None
-        record = rnd.record
+    def _make_proposal(self, instruction: ev.MakeProposal) -> None:
+        round_machine = self._machine.round
+        assert round_machine is not None
+        record = round_machine.record
         stored = self._journal.headers()
-        own = sorted(update.message_id for update in record.accepted.values())
-        below = [decode_message(Proposal, raw)[0] for _, raw in sorted(self._journal.child_proposals().items())]
-        outliers = dict(rnd.comparison.outliers)
+        local_ids = sorted(update.message_id for update in record.accepted.values())
+        child_proposals = [
+            decode_message(Proposal, raw)[0] for _, raw in sorted(self._journal.child_proposals().items())
+        ]
+        outliers = dict(round_machine.comparison.outliers)
         for device, score in outliers.items():
-            about = {"device": device, "reason": str(RejectReason.OUTLIER)}
+            log_fields = {"device": device, "reason": str(RejectReason.OUTLIER)}
             text = "round %d: left out the update of %s as an outlier (score %.1f)"
-            _log.warning(text, record.plan.round, device, score, extra=about)
+            _log.warning(text, record.plan.round, device, score, extra=log_fields)
         # What gateways below report about devices of this site is ignored.
-        known = record.accepted.keys() | outliers
-        outliers |= {name: score for each in below for name, score in each.outliers.items() if name not in known}
-        longest = {name: score for each in below for name, score in each.longest.items()} | rnd.comparison.longest
-        processor = dict(islice((item for each in below for item in each.processor.items()), MAX_LISTED - 1))
-        processor[self._site.site] = min(self._processor.take(), MAX_USAGE)
+        local_devices = record.accepted.keys() | outliers
+        outliers |= {
+            name: score
+            for child in child_proposals
+            for name, score in child.outliers.items()
+            if name not in local_devices
+        }
+        longest = {
+            name: score for child in child_proposals for name, score in child.longest.items()
+        } | round_machine.comparison.longest
+        processor = dict(
+            islice((item for child in child_proposals for item in child.processor.items()), MAX_LISTED_DEVICES - 1)
+        )
+        processor[self._site.site] = min(self._processor.take(), MAX_USAGE_COUNTER)
         proposal = Proposal(
-            plan=order.plan,
+            plan=instruction.plan,
             headers=(
-                *(stored[message_id] for message_id in own),
-                *(header for each in below for header in each.headers),
+                *(stored[message_id] for message_id in local_ids),
+                *(header for child in child_proposals for header in child.headers),
             ),
-            declined=order.declined,
-            rejected=order.rejected,
+            declined=instruction.declined,
+            rejected=instruction.rejected,
             outliers=outliers,
             longest=longest,
             processor=processor,
-            waited=dict(islice(chain(rnd.late_starts().items(), *(each.waited.items() for each in below)), MAX_LISTED)),
+            waited=dict(
+                islice(
+                    chain(round_machine.late_starts().items(), *(child.waited.items() for child in child_proposals)),
+                    MAX_LISTED_DEVICES,
+                )
+            ),
         )
         message = self._sign(MessageKind.PROPOSE, proposal)
-        made = ev.ProposalMade(plan=order.plan, message_id=message.id, header=message.header.hash, raw=message.encode())
-        self.handle(made)
+        event = ev.ProposalMade(
+            plan=instruction.plan, message_id=message.id, header=message.header.hash, raw=message.encode()
+        )
+        self.handle(event)
 
     def _make_rejection(self, commit: ev.CommitArrived, reason: RejectReason, detail: str) -> None:
         rejection = Reveal(
-            plan=commit.plan, commit=commit.header, count=0, words=b"", reason=reason, detail=detail[:_DETAIL]
+            plan=commit.plan, commit=commit.header, count=0, words=b"", reason=reason, detail=detail[:_MAX_DETAIL_CHARS]
         )
         message = self._sign(MessageKind.REVEAL, rejection)
         self._finish_reveal(commit, message.id, message.encode())
 
-    def _make_reveal(self, order: ev.MakeReveal) -> None:
-        commit = order.commit
-        round = self._round()
+    def _make_reveal(self, instruction: ev.MakeReveal) -> None:
+        commit = instruction.commit
+        round = self._round_number()
 
         def make(total: Summation) -> tuple[bytes, Digest]:
-            reveal = total.reveal(commit, order.own, self._journal)
-            assert reveal.count == order.count, f"{reveal.count} contributors in a sum of {order.count}"
+            reveal = total.reveal(commit, instruction.own, self._journal)
+            assert reveal.count == instruction.count, f"{reveal.count} contributors in a sum of {instruction.count}"
             body = codec.encode(reveal)
             return body, digest(body)
 
-        def sign(made: tuple[bytes, Digest]) -> None:
-            body, hash = made
+        def sign(encoded: tuple[bytes, Digest]) -> None:
+            body, hash = encoded
             message = self._signer.sign_raw(
                 MessageKind.REVEAL,
                 body,
@@ -512,20 +545,20 @@ class InstructionExecutor:
             )
             self._with_sum(lambda _: message.encode(), functools.partial(self._finish_reveal, commit, message.id))
 
-        self._with_sum(make, sign, updates=order.work)
+        self._with_sum(make, sign, updates=instruction.work)
 
     def _finish_reveal(self, commit: ev.CommitArrived, message_id: MessageId, raw: bytes) -> None:
         self._sum = None
         self.handle(ev.RevealMade(plan=commit.plan, commit=commit.header, message_id=message_id, raw=raw))
 
-    def _after_queued_work(self, then: Callable[[], None]) -> None:
-        """Call ``then`` once the journal and the sum are up to date, unless the round ends first."""
-        self._with_sum(lambda _: None, lambda _: then(), updates=0)
+    def _after_queued_work(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` once the journal and the sum are up to date, unless the round ends first."""
+        self._with_sum(lambda _: None, lambda _: callback(), updates=0)
 
     def _with_sum(
         self,
         work: Callable[[Summation], T],
-        then: Callable[[T], object] = lambda _: None,
+        on_result: Callable[[T], object] = lambda _: None,
         *,
         updates: int = 1,
         size: int = 0,
@@ -535,7 +568,7 @@ class InstructionExecutor:
 
         Args:
             work: called with the sum.
-            then: called on the event loop with the result of ``work``.
+            on_result: called on the event loop with the result of ``work``.
             updates: number of updates that ``work`` processes.
             size: bytes that the job holds while it is queued.
             reads_journal: whether ``work`` reads what was stored so far, and so waits for the disk.
@@ -553,15 +586,15 @@ class InstructionExecutor:
                 # The round has ended in the meantime, and its journal was deleted.
                 raise RemoteProtocolError(RejectReason.LATE) from error
 
-        def done(result: T | RemoteProtocolError) -> None:
+        def on_done(result: T | RemoteProtocolError) -> None:
             if self._sum is not total:
                 return
             if isinstance(result, RemoteProtocolError):
                 raise StorageError(f"the journal is corrupt: an accepted update cannot be added to the sum: {result}")
-            then(result)
+            on_result(result)
 
-        small = updates * total.ring.layout.dimension <= SMALL
-        start = functools.partial(self._worker.do, run, done, small=small, size=size)
+        small = updates * total.ring.layout.dimension <= MAX_INLINE_VALUES
+        start = functools.partial(self._worker.submit, run, on_done, small=small, size=size)
         if reads_journal:
             self._writer.send(start)
         else:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.engine.executor import SMALL, InstructionExecutor
+from fleetfed.gateway.engine.executor import MAX_INLINE_VALUES, InstructionExecutor
 from fleetfed.gateway.engine.work_queues import WorkQueue
 from fleetfed.gateway.machine.state_machine import GatewayMachine
 from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
@@ -65,7 +65,7 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_SENDER_FAULTS: Final = frozenset(
+_SENDER_FAULT_REASONS: Final = frozenset(
     {
         RejectReason.REVOKED,
         RejectReason.EXPIRED_CERTIFICATE,
@@ -76,10 +76,10 @@ _SENDER_FAULTS: Final = frozenset(
 )
 """Reasons that concern the sender rather than one message. Everything that such a member sends is rejected."""
 
-_OUTDATED: Final = frozenset({RejectReason.REPLAYED, RejectReason.CONFLICT, RejectReason.BAD_METADATA})
-"""Reasons to reject a broadcast that may mean that its sender was restored from a backup."""
+_OUTDATED_SENDER_REASONS: Final = frozenset({RejectReason.REPLAYED, RejectReason.CONFLICT, RejectReason.BAD_METADATA})
+"""If a broadcast is rejected for one of these reasons, its sender may have been restored from a backup."""
 
-_NEEDS_RECEIPT: Final = frozenset({Verb.UPDATE, Verb.DECLINE, Verb.PROPOSE, Verb.REVEAL})
+_VERBS_WITH_RECEIPT: Final = frozenset({Verb.UPDATE, Verb.DECLINE, Verb.PROPOSE, Verb.REVEAL})
 """Messages that a member repeats until it has a receipt."""
 
 
@@ -91,7 +91,7 @@ class GatewayReceiver:
         machine: decides whether to receive an update.
         executor: sends receipts and counts rejections.
         relay: receives manifests, chunks and requests for chunks.
-        held: answers a coordinator that is behind this gateway.
+        held_messages: answers a coordinator that is behind this gateway.
         worker: decodes large messages.
         site, upstream: topics of the site and of the one above.
         gateway: id of this gateway.
@@ -103,7 +103,7 @@ class GatewayReceiver:
         on_trust_metadata: called with a bundle of trust metadata; returns whether it is new.
         on_telemetry: called with the id of a device and its telemetry, not yet decoded.
         on_receipt: called with the header hash that a receipt from above names, and when it was signed.
-        unknown: records the fields for which this gateway is too old.
+        unknown_fields: records the fields for which this gateway is too old.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class GatewayReceiver:
         machine: GatewayMachine,
         executor: InstructionExecutor,
         relay: Relay,
-        held: HeldMessages,
+        held_messages: HeldMessages,
         worker: WorkQueue,
         site: SiteTopics,
         upstream: SiteTopics,
@@ -126,9 +126,9 @@ class GatewayReceiver:
         on_receipt: Callable[[bytes, int], None] = lambda _header, _at: None,
         on_trust_metadata: Callable[[bytes], bool] = lambda _: False,
         on_telemetry: Callable[[str, bytes], None] = lambda _device, _payload: None,
-        unknown: UnknownFields | None = None,
+        unknown_fields: UnknownFields | None = None,
     ) -> None:
-        self._unknown = unknown or UnknownFields(verifier)
+        self._unknown_fields = unknown_fields or UnknownFields(verifier)
         self._on_telemetry = on_telemetry
         self._on_trust_metadata = on_trust_metadata
         self._waiting_broadcasts = PendingBroadcasts()
@@ -137,7 +137,7 @@ class GatewayReceiver:
         self._machine = machine
         self._executor = executor
         self._relay = relay
-        self._held = held
+        self._held_messages = held_messages
         self._worker = worker
         self._site = site
         self._upstream = upstream
@@ -151,22 +151,24 @@ class GatewayReceiver:
         self._server = SiteServer(
             verifier,
             clock,
-            send_time=lambda to, message_id, header: executor.send_receipt(
-                to.kind, to.member, message_id, header, None
+            send_time=lambda recipient, message_id, header: executor.send_receipt(
+                recipient.kind, recipient.member, message_id, header, None
             ),
-            on_other_format=lambda detail: executor.count("a presence", RejectReason.UNKNOWN_VERSION, detail),
+            on_other_format=lambda detail: executor.count_rejection("a presence", RejectReason.UNKNOWN_VERSION, detail),
         )
         self._on_receipt = on_receipt
-        self._upstream_birth: tuple[int, int] | None = None
+        self._upstream_session: tuple[int, int] | None = None
         self._updates = MessageReassembler(
             MessageKind.UPDATE,
             verifier,
             admit=self._admit_update,
-            budget=budget,
-            recall=lambda _device, header: machine.recall(header),
+            budget_bytes=budget,
+            recall=lambda _device, header: machine.was_accepted(header),
         )
-        self._proposals = MessageReassembler(MessageKind.PROPOSE, verifier, admit=self._admit_child, budget=budget)
-        self._reveals = MessageReassembler(MessageKind.REVEAL, verifier, admit=self._admit_child, budget=budget)
+        self._proposals = MessageReassembler(
+            MessageKind.PROPOSE, verifier, admit=self._admit_child, budget_bytes=budget
+        )
+        self._reveals = MessageReassembler(MessageKind.REVEAL, verifier, admit=self._admit_child, budget_bytes=budget)
         self._commits = Assembler(self._admit_commit)
 
     def receive(self, topic: str, payload: bytes, *, live: bool = False) -> None:
@@ -177,40 +179,43 @@ class GatewayReceiver:
             payload: the received bytes.
             live: whether it was published just now, and not retained by the broker.
         """
-        about: dict[str, str] = {}
-        where = None
+        log_fields: dict[str, str] = {}
+        parsed = None
         try:
-            where = parse(topic)
-            if isinstance(where, MemberTopic):
-                about = {where.kind.name.lower(): where.member}
-            if where.fleet != self._site.fleet:
-                raise RemoteProtocolError(RejectReason.WRONG_FLEET, f"the topic belongs to fleet {where.fleet}")
-            if where.site == self._site.site:
-                if isinstance(where, MemberTopic):
-                    self._receive_from_member(where, payload, live=live)
-            elif where.site == self._upstream.site:
+            parsed = parse(topic)
+            if isinstance(parsed, MemberTopic):
+                log_fields = {parsed.kind.name.lower(): parsed.member}
+            if parsed.fleet != self._site.fleet:
+                raise RemoteProtocolError(RejectReason.WRONG_FLEET, f"the topic belongs to fleet {parsed.fleet}")
+            if parsed.site == self._site.site:
+                if isinstance(parsed, MemberTopic):
+                    self._receive_from_member(parsed, payload, live=live)
+            elif parsed.site == self._upstream.site:
                 # An empty payload is unsigned, so it must not replace a waiting broadcast.
-                if payload and isinstance(where, BroadcastTopic) and where.what is not Broadcast.TRUST:
-                    with self._waiting_broadcasts.defer_if_premature(topic, payload), self._unknown.reading(where.what):
-                        self._receive_from_upstream(where, payload, live=live)
+                if payload and isinstance(parsed, BroadcastTopic) and parsed.what is not Broadcast.TRUST:
+                    with (
+                        self._waiting_broadcasts.defer_if_premature(topic, payload),
+                        self._unknown_fields.reading(parsed.what),
+                    ):
+                        self._receive_from_upstream(parsed, payload, live=live)
                 else:
-                    self._receive_from_upstream(where, payload, live=live)
+                    self._receive_from_upstream(parsed, payload, live=live)
             else:
-                raise RemoteProtocolError(RejectReason.WRONG_SITE, f"the topic belongs to site {where.site}")
+                raise RemoteProtocolError(RejectReason.WRONG_SITE, f"the topic belongs to site {parsed.site}")
         except RemoteProtocolError as error:
-            self._executor.count(topic[:200], error.reason, error.detail, about=about)
-            if isinstance(where, BroadcastTopic) and error.reason in _OUTDATED:
-                self._held.offer()
+            self._executor.count_rejection(topic[:200], error.reason, error.detail, log_fields=log_fields)
+            if isinstance(parsed, BroadcastTopic) and error.reason in _OUTDATED_SENDER_REASONS:
+                self._held_messages.offer()
         for waiting, message in self._waiting_broadcasts.ready():
             self.receive(waiting, message)
-        for where, message in self._server.limits.due(self._clock()):
-            self.receive(self._site.up(where.kind, where.member, where.verb), message)
+        for parsed, message in self._server.limits.due(self._clock()):
+            self.receive(self._site.up(parsed.kind, parsed.member, parsed.verb), message)
 
     def take_missing(self) -> list[str]:
         """Return the upstream topics to subscribe to again, because a rejected broadcast may depend on them."""
-        return [self._upstream.broadcast(what) for what in self._waiting_broadcasts.take_missing()]
+        return [self._upstream.broadcast(broadcast) for broadcast in self._waiting_broadcasts.take_missing()]
 
-    def round_over(self) -> None:
+    def on_round_over(self) -> None:
         """Drop incomplete messages of the round that is over."""
         for reassembler in (self._updates, self._proposals, self._reveals):
             reassembler.clear()
@@ -231,54 +236,54 @@ class GatewayReceiver:
 
     # --- Below ---------------------------------------------------------------------------------------------------
 
-    def _receive_from_member(self, where: MemberTopic, payload: bytes, *, live: bool) -> None:
-        kind = where.kind
-        member = where.member
+    def _receive_from_member(self, topic: MemberTopic, payload: bytes, *, live: bool) -> None:
+        kind = topic.kind
+        member = topic.member
         if kind not in (MemberKind.DEVICE, MemberKind.GATEWAY):
             raise RemoteProtocolError(
                 RejectReason.WRONG_SITE, f"a gateway does not accept messages from {kind.name.lower()}s"
             )
-        self._check_member_limits(where, payload)
-        match where.verb:
+        self._check_member_limits(topic, payload)
+        match topic.verb:
             case Verb.STATE:
-                presence = self._server.presence(where, payload, live=live)
+                presence = self._server.presence(topic, payload, live=live)
                 self._emit_in_order(ev.PresenceArrived(kind=kind, member=member, presence=presence))
             case Verb.UPDATE if update := parse_result_request(payload):
                 self._executor.send_results(member, update)
             case Verb.UPDATE:
-                self._chunk(self._updates, MemberKind.DEVICE, member, payload, self._update_complete)
+                self._on_chunk(self._updates, MemberKind.DEVICE, member, payload, self._on_update_complete)
             case Verb.PROPOSE:
-                self._chunk(self._proposals, MemberKind.GATEWAY, member, payload, self._proposal_complete)
+                self._on_chunk(self._proposals, MemberKind.GATEWAY, member, payload, self._on_proposal_complete)
             case Verb.REVEAL:
-                self._chunk(self._reveals, MemberKind.GATEWAY, member, payload, self._reveal_complete)
+                self._on_chunk(self._reveals, MemberKind.GATEWAY, member, payload, self._on_reveal_complete)
             case Verb.DECLINE:
-                self._decline(member, payload)
+                self._on_decline(member, payload)
             case Verb.TELEMETRY:
                 self._on_telemetry(member, payload)
             case Verb.DEVICE_COUNT if payload:
-                device_count, _ = self._server.device_count(where, payload)
+                device_count, _ = self._server.device_count(topic, payload)
                 self._on_event(ev.DeviceCountArrived(member=member, device_count=device_count))
             case Verb.DEVICES if payload:
-                self._on_event(ev.DeviceListArrived(member=member, devices=self._server.device_list(where, payload)))
+                self._on_event(ev.DeviceListArrived(member=member, devices=self._server.device_list(topic, payload)))
             case Verb.NEED:
-                self._relay.need(self._server.need(where, payload))
+                self._relay.republish(self._server.need(topic, payload))
 
-    def _check_member_limits(self, where: MemberTopic, payload: bytes) -> None:
+    def _check_member_limits(self, topic: MemberTopic, payload: bytes) -> None:
         """Reject a message beyond the member's limits, and answer it if the member waits for a receipt."""
         now = self._clock()
         try:
-            self._server.limits.check(where, payload, now)
+            self._server.limits.check(topic, payload, now)
         except RemoteProtocolError as error:
-            if where.verb in _NEEDS_RECEIPT and self._server.limits.answer_due(where, now):
+            if topic.verb in _VERBS_WITH_RECEIPT and self._server.limits.answer_due(topic, now):
                 header = parse_inquiry(payload) or parse_header(
-                    payload if where.verb is Verb.DECLINE else parse_chunk(payload).data
+                    payload if topic.verb is Verb.DECLINE else parse_chunk(payload).data
                 )
                 self._executor.send_receipt(
-                    where.kind, where.member, header.fields.message_id, header.hash, error.reason, error.detail
+                    topic.kind, topic.member, header.fields.message_id, header.hash, error.reason, error.detail
                 )
-            if where.verb is Verb.STATE and self._machine.members.state(where.kind, where.member) is not None:
+            if topic.verb is Verb.STATE and self._machine.members.state(topic.kind, topic.member) is not None:
                 # The rejected presence may have been a goodbye, so no round waits for this member.
-                self._emit_in_order(ev.PresenceArrived(kind=where.kind, member=where.member, presence=None))
+                self._emit_in_order(ev.PresenceArrived(kind=topic.kind, member=topic.member, presence=None))
             raise
 
     def _emit_in_order(self, event: ev.Event) -> None:
@@ -286,7 +291,7 @@ class GatewayReceiver:
         if self._worker.idle:
             self._on_event(event)
         else:
-            self._worker.do(lambda: None, lambda _: self._on_event(event), small=True)
+            self._worker.submit(lambda: None, lambda _: self._on_event(event), small=True)
 
     def _open(self, payload: bytes, cls: type[T], kind: MessageKind) -> tuple[T, SignedHeader, Certificate]:
         return self._verifier.open(payload, cls, kind=kind, now=self._clock())
@@ -298,40 +303,42 @@ class GatewayReceiver:
 
     def _admit_child(self, header: SignedHeader, certificate: Certificate, now: int) -> bool:
         fields = header.fields
-        rnd = self._machine.round
-        if rnd is None or fields.round != rnd.record.plan.round:
+        round_machine = self._machine.round
+        if round_machine is None or fields.round != round_machine.record.plan.round:
             reason = RejectReason.LATE if fields.round == self._machine.previous.round else RejectReason.WRONG_ROUND
             raise RemoteProtocolError(reason, f"round {fields.round} is not open")
-        child = rnd.record.children.get(certificate.id)
+        child = round_machine.record.children.get(certificate.id)
         if child and fields.message_id == (child.reveal if fields.kind is MessageKind.REVEAL else child.proposal):
             return False
         if fields.kind is MessageKind.REVEAL:
-            limit = rnd.rules.reveal_limit()
+            limit = round_machine.rules.reveal_limit()
         else:
-            limit = limits.max_proposal(rnd.record.plan.quorum.cohort_cap)
+            limit = limits.max_proposal(round_machine.record.plan.quorum.cohort_cap)
         if max(fields.body_size, fields.raw_size) > limit:
             raise RemoteProtocolError(
                 RejectReason.TOO_LARGE, f"the message is {fields.raw_size} bytes, but the limit is {limit} bytes"
             )
         return True
 
-    def _chunk(
+    def _on_chunk(
         self,
         reassembler: MessageReassembler,
         kind: MemberKind,
         member: str,
         payload: bytes,
-        complete: Callable[[CompleteMessage], None],
+        on_complete: Callable[[CompleteMessage], None],
     ) -> None:
         result = reassembler.feed(member, payload, self._clock())
         match result:
             case None:
                 pass
             case CompleteMessage():
-                complete(result)
-            case IncompleteMessage(header, held):
+                on_complete(result)
+            case IncompleteMessage(header, received_bytes):
                 reason = RejectReason.INCOMPLETE
-                self._executor.send_receipt(kind, member, header.fields.message_id, header.hash, reason, held=held)
+                self._executor.send_receipt(
+                    kind, member, header.fields.message_id, header.hash, reason, held=received_bytes
+                )
             case RepeatedMessage(header) if reassembler is self._proposals:
                 assert self._machine.round is not None, "admitted without a round"
                 plan = self._machine.round.record.hash
@@ -355,28 +362,28 @@ class GatewayReceiver:
         return self._machine.members.certified_until(kind, member) not in (0, claimed_end(header.certificate))
 
     def _reject(self, kind: MemberKind, member: str, header: SignedHeader | None, error: RemoteProtocolError) -> None:
-        about = {kind.name.lower(): member}
-        self._executor.count(f"message of {member}", error.reason, error.detail, about=about)
+        log_fields = {kind.name.lower(): member}
+        self._executor.count_rejection(f"message of {member}", error.reason, error.detail, log_fields=log_fields)
         if header is not None:
             self._executor.send_receipt(kind, member, header.fields.message_id, header.hash, error.reason, error.detail)
-        rnd = self._machine.round
-        if kind is MemberKind.DEVICE and rnd is not None:
+        round_machine = self._machine.round
+        if kind is MemberKind.DEVICE and round_machine is not None:
             # A straggler's update for an earlier round is not an answer to this one.
-            is_stale = header is not None and header.fields.round < rnd.record.plan.round
+            is_stale = header is not None and header.fields.round < round_machine.record.plan.round
             if not is_stale:
-                rnd.devices.record_rejection(member, error.reason)
-        if error.reason in _SENDER_FAULTS:
+                round_machine.devices.record_rejection(member, error.reason)
+        if error.reason in _SENDER_FAULT_REASONS:
             # Every round would otherwise wait for this member until its deadline.
             self._on_event(ev.PresenceArrived(kind=kind, member=member, presence=None))
 
-    def _update_complete(self, message: CompleteMessage) -> None:
-        rnd = self._machine.round
+    def _on_update_complete(self, message: CompleteMessage) -> None:
+        round_machine = self._machine.round
         header = message.header
         sender = message.certificate
         total = self._executor.total
-        assert rnd is not None, "admitted without a round"
-        plan = rnd.record.hash
-        dimension = rnd.ring.layout.dimension
+        assert round_machine is not None, "admitted without a round"
+        plan = round_machine.record.hash
+        dimension = round_machine.ring.layout.dimension
 
         def decode() -> ev.UpdateArrived:
             if total is None:
@@ -390,13 +397,13 @@ class GatewayReceiver:
                 header=header.hash,
                 size=header.message_size,
                 owner=sender.owner,
-                length=total.length(opened),
+                length=total.norm(opened),
                 payload=ev.UpdatePayload(header.encode(), message.body, opened),
             )
 
         self._decode(self._updates, message, decode, values=dimension, size=header.message_size + dimension)
 
-    def _decline(self, device: str, payload: bytes) -> None:
+    def _on_decline(self, device: str, payload: bytes) -> None:
         header = parse_header(payload)
         certificate = self._verifier.header(header, kind=MessageKind.DECLINE, now=self._clock(), sender=device)
         try:
@@ -416,7 +423,7 @@ class GatewayReceiver:
             )
         )
 
-    def _proposal_complete(self, message: CompleteMessage) -> None:
+    def _on_proposal_complete(self, message: CompleteMessage) -> None:
         header = message.header
         raw = header.encode() + bytes(message.body)
 
@@ -427,7 +434,7 @@ class GatewayReceiver:
                 plan=proposal.plan,
                 message_id=header.fields.message_id,
                 header=header.hash,
-                members=tuple(parse_header(each).fields.message_id for each in proposal.headers),
+                members=tuple(parse_header(encoded).fields.message_id for encoded in proposal.headers),
                 declined=proposal.declined,
                 rejected=proposal.rejected,
                 raw=raw,
@@ -435,11 +442,11 @@ class GatewayReceiver:
 
         self._decode(self._proposals, message, decode, values=len(raw))
 
-    def _reveal_complete(self, message: CompleteMessage) -> None:
-        rnd = self._machine.round
+    def _on_reveal_complete(self, message: CompleteMessage) -> None:
+        round_machine = self._machine.round
         header = message.header
-        assert rnd is not None, "admitted without a round"
-        rules = rnd.rules
+        assert round_machine is not None, "admitted without a round"
+        rules = round_machine.rules
         raw = header.encode() + bytes(message.body)
 
         def decode() -> ev.ChildRevealArrived:
@@ -457,7 +464,7 @@ class GatewayReceiver:
                 detail=reveal.detail,
             )
 
-        self._decode(self._reveals, message, decode, values=max(rnd.ring.layout.dimension, len(raw) // 8))
+        self._decode(self._reveals, message, decode, values=max(round_machine.ring.layout.dimension, len(raw) // 8))
 
     def _decode(
         self,
@@ -470,7 +477,7 @@ class GatewayReceiver:
     ) -> None:
         """Decode a complete message in the worker, since a large one would block the event loop, and emit the event."""
 
-        def decoded(result: ev.Event | RemoteProtocolError) -> None:
+        def on_decoded(result: ev.Event | RemoteProtocolError) -> None:
             sender = message.certificate
             reassembler.done(sender.id)
             if isinstance(result, RemoteProtocolError):
@@ -479,14 +486,14 @@ class GatewayReceiver:
             else:
                 self._on_event(result)
 
-        self._worker.do(decode, decoded, small=values <= SMALL, size=size)
+        self._worker.submit(decode, on_decoded, small=values <= MAX_INLINE_VALUES, size=size)
 
     # --- Above ---------------------------------------------------------------------------------------------------
 
-    def _receive_from_upstream(self, where: Topic, payload: bytes, *, live: bool) -> None:
-        match where:
+    def _receive_from_upstream(self, topic: Topic, payload: bytes, *, live: bool) -> None:
+        match topic:
             case BlobTopic():
-                self._relay.fetcher.chunk(where, payload)
+                self._relay.fetcher.chunk(topic, payload)
             case BroadcastTopic(what=Broadcast.RESULTS) if payload:
                 results, _, certificate = self._open(payload, Results, MessageKind.RESULTS)
                 self._check_node_above(certificate, "results")
@@ -496,11 +503,11 @@ class GatewayReceiver:
                 self._quarantine_lists = with_unverified(self._quarantine_lists, payload)
                 self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.PLAN) if payload:
-                self._plan(payload)
-                if (number := parse_header(split_fraction(payload)[0]).fields.round) == self._machine.last_round:
-                    self._held.keep_plan(payload)
-                elif number < self._machine.last_round:
-                    self._held.offer()
+                self._on_plan(payload)
+                if (round_number := parse_header(split_fraction(payload)[0]).fields.round) == self._machine.last_round:
+                    self._held_messages.keep_plan(payload)
+                elif round_number < self._machine.last_round:
+                    self._held_messages.offer()
             case BroadcastTopic(what=Broadcast.MODEL) if payload:
                 manifest, _, _ = self._open(payload, Manifest, MessageKind.MANIFEST)
                 self._verifier.check_manifest(manifest)
@@ -511,30 +518,30 @@ class GatewayReceiver:
                     self._on_revocations(payload)
                     self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.TRUST) if payload:
-                with self._unknown.reading(Broadcast.TRUST):
+                with self._unknown_fields.reading(Broadcast.TRUST):
                     if self._on_trust_metadata(payload):
                         self._waiting_broadcasts.prerequisite_arrived()
                 # A restored coordinator that has no list publishes none, so only its timestamp shows the loss.
                 if self._verifier.has_newer_list:
-                    self._held.offer()
+                    self._held_messages.offer()
             case BroadcastTopic(what=Broadcast.NODE) if payload:
-                self._node(read_presence(payload), live=live)
+                self._on_node_presence(read_presence(payload), live=live)
             case MemberTopic(member=self._gateway, verb=Verb.RECEIPT):
-                self._receipt(payload)
+                self._on_upstream_receipt(payload)
             case MemberTopic(member=self._gateway, verb=Verb.FETCH):
-                self._held.fetch(codec.decode(Need, payload, limit=limits.MAX_SMALL_MESSAGE))
+                self._held_messages.fetch(codec.decode(Need, payload, limit=limits.MAX_SMALL_MESSAGE_BYTES))
             case MemberTopic(member=self._gateway, verb=Verb.COMMIT):
-                self._commit(payload)
+                self._on_commit_chunk(payload)
 
-    def _plan(self, payload: bytes) -> None:
+    def _on_plan(self, payload: bytes) -> None:
         signed, fraction, _ = split_fraction(payload)
         if parse_header(signed).fields.kind is MessageKind.ROUND_END:
             end, header, _ = self._open(payload, RoundEnd, MessageKind.ROUND_END)
             self._on_event(ev.RoundEndArrived(round=end.round, plan=end.plan, raw=payload, signer=header.fields.sender))
             return
         plan, header, _ = self._open(signed, Plan, MessageKind.PLAN)
-        self._unknown.in_plan = ""
-        self._unknown.require(Broadcast.TRUST, Broadcast.REVOKED)
+        self._unknown_fields.in_plan = ""
+        self._unknown_fields.require(Broadcast.TRUST, Broadcast.REVOKED)
         # A plan that the owners' policy forbids is neither published at the site nor answered.
         self._verifier.check_plan(plan, now=self._clock())
         quarantined = self._quarantined_by(plan)
@@ -563,18 +570,18 @@ class GatewayReceiver:
                 return quarantined_by(plan, encoded)
         return None
 
-    def _node(self, presence: Presence, *, live: bool) -> None:
+    def _on_node_presence(self, presence: Presence, *, live: bool) -> None:
         self.node = presence
         # A different session or time means that the node above, or its connection, was restarted. Messages for it may
         # be lost. A first presence that is live was published after this gateway's messages, and some brokers deliver
         # retained ones only for exact subscriptions.
-        before = self._upstream_birth
-        self._upstream_birth = (presence.session, presence.since)
-        known = before is not None or live
-        if known and before != self._upstream_birth and presence.state is MemberState.READY:
+        previous_session = self._upstream_session
+        self._upstream_session = (presence.session, presence.since)
+        can_compare = previous_session is not None or live
+        if can_compare and previous_session != self._upstream_session and presence.state is MemberState.READY:
             self._on_upstream_restart()
 
-    def _receipt(self, payload: bytes) -> None:
+    def _on_upstream_receipt(self, payload: bytes) -> None:
         receipt, header, certificate = self._open(payload, Receipt, MessageKind.RECEIPT)
         self._check_node_above(certificate, "a receipt")
         self._on_receipt(receipt.header, header.fields.issued_at)
@@ -584,7 +591,7 @@ class GatewayReceiver:
             )
         )
 
-    def _check_node_above(self, certificate: Certificate, what: str) -> None:
+    def _check_node_above(self, certificate: Certificate, description: str) -> None:
         """Reject a message that only the node of the upstream site may send, if another member signed it.
 
         Raises:
@@ -593,10 +600,11 @@ class GatewayReceiver:
         role = Role.COORDINATOR if self._upstream.site == CLOUD_SITE else Role.GATEWAY
         if (certificate.role, certificate.site) != (role, self._upstream.site):
             raise RemoteProtocolError(
-                RejectReason.WRONG_SENDER, f"received {what} from {certificate.id}, which is not the upstream node"
+                RejectReason.WRONG_SENDER,
+                f"received {description} from {certificate.id}, which is not the upstream node",
             )
 
-    def _commit(self, payload: bytes) -> None:
+    def _on_commit_chunk(self, payload: bytes) -> None:
         complete = self._commits.feed(payload)
         if complete is not None:
             header, body = complete
@@ -607,5 +615,5 @@ class GatewayReceiver:
     def _admit_commit(self, header: SignedHeader) -> None:
         self._verifier.require_list()
         self._verifier.header(header, kind=MessageKind.COMMIT, now=self._clock())
-        if header.message_size > 2 * limits.MAX_PROPOSAL:
+        if header.message_size > 2 * limits.MAX_PROPOSAL_BYTES:
             raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the commit is too large ({header.message_size} bytes)")

@@ -18,10 +18,10 @@ from fleetfed.gateway.storage.journal import Journal, Rows
 from fleetfed.shared.errors import RemoteProtocolError
 
 T = TypeVar("T")
-ROOM: Final = 16 << 20
-"""Bytes waiting in one queue from which no more messages are received."""
-_TOGETHER: Final = 32
-"""Most jobs in one batch; handling their results blocks the event loop for a few milliseconds."""
+MAX_QUEUED_BYTES: Final = 16 << 20
+"""While this much waits in one queue, no more messages are received."""
+_MAX_JOBS_PER_BATCH: Final = 32
+"""Handling the results of a full batch blocks the event loop for a few milliseconds."""
 
 
 class _BoundedQueue:
@@ -29,17 +29,17 @@ class _BoundedQueue:
         self._executor = executor
         self._wake = asyncio.Event()
         self._waiting_bytes = 0
-        self._less = asyncio.Event()
+        self._space_freed = asyncio.Event()
 
-    async def room(self) -> None:
-        """Wait until fewer than `ROOM` bytes are queued."""
-        while self._waiting_bytes >= ROOM:
-            self._less.clear()
-            await self._less.wait()
+    async def wait_for_space(self) -> None:
+        """Wait until fewer than `MAX_QUEUED_BYTES` bytes are queued."""
+        while self._waiting_bytes >= MAX_QUEUED_BYTES:
+            self._space_freed.clear()
+            await self._space_freed.wait()
 
     def _release(self, size: int) -> None:
         self._waiting_bytes -= size
-        self._less.set()
+        self._space_freed.set()
 
 
 class JournalWriter(_BoundedQueue):
@@ -65,7 +65,7 @@ class JournalWriter(_BoundedQueue):
     def store(self, statements: Rows) -> None:
         """Queue rows."""
         self._queue.append(statements)
-        self._waiting_bytes += _size(statements)
+        self._waiting_bytes += _size_in_bytes(statements)
         self._wake.set()
 
     def send(self, send: Callable[[], object]) -> None:
@@ -92,7 +92,7 @@ class JournalWriter(_BoundedQueue):
             statements = [statement for item in batch if isinstance(item, list) for statement in item]
             if statements:
                 await loop.run_in_executor(self._executor, self._journal.write, statements)
-                self._release(_size(statements))
+                self._release(_size_in_bytes(statements))
                 self.commits += 1
             for item in batch:
                 if not isinstance(item, list):
@@ -100,14 +100,14 @@ class JournalWriter(_BoundedQueue):
             self._busy = False
 
 
-def _size(statements: Rows) -> int:
+def _size_in_bytes(statements: Rows) -> int:
     return sum(len(value) for _, values in statements for value in values if isinstance(value, bytes | memoryview))
 
 
 @dataclass(frozen=True, slots=True)
 class _Job:
     work: Callable[[], Any]
-    then: Callable[[Any], None]
+    on_result: Callable[[Any], None]
     small: bool
     size: int
 
@@ -132,29 +132,29 @@ class WorkQueue(_BoundedQueue):
         """Whether nothing is waiting or running."""
         return not self._queue and not self._running
 
-    def do(
-        self, work: Callable[[], T], then: Callable[[T | RemoteProtocolError], None], *, small: bool, size: int = 0
+    def submit(
+        self, work: Callable[[], T], on_result: Callable[[T | RemoteProtocolError], None], *, small: bool, size: int = 0
     ) -> None:
-        """Run ``work`` soon and hand what it returns, or the `RemoteProtocolError` that it raises, to ``then``.
+        """Run ``work`` soon, and pass its result, or the `RemoteProtocolError` that it raises, to ``on_result``.
 
         Args:
             work: what to run, perhaps in the thread.
-            then: called on the loop, in the order of the calls.
+            on_result: called on the loop, in the order of the calls.
             small: whether the loop may wait for it.
             size: bytes that it keeps in memory.
         """
-        self._queue.append(_Job(work, then, small, size))
+        self._queue.append(_Job(work, on_result, small, size))
         self._waiting_bytes += size
         self._wake.set()
 
     async def run(self) -> None:
-        """Work until cancelled. Whatever else ``work`` or ``then`` raises ends it."""
+        """Work until cancelled. Any other exception from a job or its callback ends it."""
         loop = asyncio.get_running_loop()
         while True:
             await self._wake.wait()
             self._wake.clear()
             while self._queue:
-                batch = [self._queue.popleft() for _ in range(min(_TOGETHER, len(self._queue)))]
+                batch = [self._queue.popleft() for _ in range(min(_MAX_JOBS_PER_BATCH, len(self._queue)))]
                 self._running = len(batch)
                 if len(batch) == 1 and batch[0].small:
                     results = _run_jobs(batch)
@@ -163,7 +163,7 @@ class WorkQueue(_BoundedQueue):
                 for job, result in zip(batch, results, strict=True):
                     self._running -= 1
                     self._release(job.size)
-                    job.then(result)
+                    job.on_result(result)
                 # Each may be as large as the model, and the next job may not come soon.
                 del batch, results, job, result
 

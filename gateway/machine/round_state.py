@@ -22,7 +22,7 @@ from typing import ClassVar, Final, assert_never
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.modes.base import SiteComparison
-from fleetfed.gateway.modes.select import rules_of
+from fleetfed.gateway.modes.select import select_rules
 from fleetfed.gateway.round import report
 from fleetfed.gateway.round.closing import (
     SiteProgress,
@@ -37,18 +37,18 @@ from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution
 from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.machine import Machine, TimerFired
-from fleetfed.shared.node.attendance import Attendance
+from fleetfed.shared.node.absence import AbsenceTracker
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import MessageId, SignedHeader
 from fleetfed.shared.wire.selection import check_invited
 from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension, model_hash
 
-KEPT: Final = 24 * 3_600_000
-"""Milliseconds after the plan's expiry after which a round without its commit, or without a sum from below, deletes
-bodies and keys. The coordinator has closed it long before, but may be unreachable."""
-NEVER: Final = 1 << 62
-"""A time in unix milliseconds that never comes."""
+MAX_WAIT_AFTER_EXPIRY_MS: Final = 24 * 3_600_000
+"""A round that still lacks its commit, or a sum from below, this long after the plan's expiry deletes its bodies and
+keys. The coordinator has closed it long before, but may be unreachable."""
+NEVER_MS: Final = 1 << 62
+"""A Unix time that is never reached."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,19 +59,19 @@ class GatewayContext:
         gateway: its id.
         direct: whether the coordinator serves its upstream site.
         level: its height in the tree. It is 0 if only devices are below it.
-        settled: unix milliseconds until which presence may be incomplete after a start; until then, no quorum closes
-            a round.
-        awake: unix milliseconds by which devices have reconnected after an outage of the site's broker, or timers have
-            started them; else 0. A quorum gives missing devices their training time from then on.
-        journal_limit: bytes that one round may take on disk.
+        settled: the Unix time until which presence may be incomplete after a start. Until then, no quorum closes a
+            round.
+        awake: the Unix time by which devices have reconnected after an outage of the site's broker, or have been
+            started by their timers; else 0. A quorum gives missing devices their training time from then on.
+        journal_limit_bytes: bytes that one round may take on disk.
     """
 
     gateway: str
     direct: bool
     level: int = 0
-    settled: int = NEVER
+    settled: int = NEVER_MS
     awake: int = 0
-    journal_limit: int = 1 << 30
+    journal_limit_bytes: int = 1 << 30
 
 
 class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
@@ -85,7 +85,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         gateways: the gateways below that are ready or asleep now.
         delayed: those of the devices that are asleep, or in a long transfer.
         away: devices that are not ready but may return, as `Members.away` returns them.
-        attendance: which members of each kind missed the last rounds; updated when this round closes.
+        absences: which members of each kind missed the last rounds; updated when this round closes.
         now: unix milliseconds.
         connected: whether there is a connection to the tier above.
 
@@ -117,23 +117,23 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         gateways: Iterable[str],
         delayed: Iterable[str] = (),
         away: Mapping[str, bool] | None = None,
-        attendance: Mapping[MemberKind, Attendance] | None = None,
+        absences: Mapping[MemberKind, AbsenceTracker] | None = None,
         now: int,
         connected: bool = False,
     ) -> None:
         super().__init__(record.state())
         self.record = record
         self.ring = ring
-        self.rules = rules_of(record.plan, ring)
+        self.rules = select_rules(record.plan, ring)
         self.context = context
         self.comparison = SiteComparison()
 
-        if attendance is None:
-            attendance = {MemberKind.DEVICE: Attendance(), MemberKind.GATEWAY: Attendance()}
+        if absences is None:
+            absences = {MemberKind.DEVICE: AbsenceTracker(), MemberKind.GATEWAY: AbsenceTracker()}
         present_devices = record.devices.union(devices)
         present_gateways = record.gateways.union(gateways)
         self.devices = Participants(
-            attendance[MemberKind.DEVICE],
+            absences[MemberKind.DEVICE],
             present=present_devices,
             answered=[*record.accepted, *record.declined],
             delayed=set(delayed),
@@ -141,19 +141,19 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             is_invited=record.invites,
         )
         # Plans select devices only. Every gateway takes part.
-        self.gateways = Participants(attendance[MemberKind.GATEWAY], present=present_gateways, answered=record.children)
+        self.gateways = Participants(absences[MemberKind.GATEWAY], present=present_gateways, answered=record.children)
 
-        self._opened = now
+        self._opened_at = now
         self._has_resumed = self.answered > 0
         self._opened_empty = not (present_devices or present_gateways or record.children)
         self._closed_above = False
-        self._reconnect_time = 0
+        self._reconnect_time_ms = 0
         self._connected = connected
         self._retry = RetryTimer()
         self._revoked: Container[int] = frozenset()
 
         # These follow from the accepted updates. Computing them for every message would take too long.
-        self._bytes = sum(update.size for update in record.accepted.values())
+        self._journal_bytes = sum(update.size for update in record.accepted.values())
         self._message_ids = {update.message_id for update in record.accepted.values()}
         self._shortfall = self._count_shortfall()
 
@@ -174,7 +174,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
                 self.context = replace(self.context, settled=settled, awake=awake)
                 return self._close_if_due(now)
             case ev.SiteInterrupted(awake):
-                self._reconnect_time = awake - now
+                self._reconnect_time_ms = awake - now
                 self._await_reconnects(now)
                 return []
             case ev.UpstreamRoundClosed():
@@ -235,10 +235,10 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         old = self.record.accepted.get(device)
         if old is not None and (old.message_id, old.header) == (fields.message_id, header.hash):
             return False
-        self._check_room(device, fields.message_id, header.message_size, now)
+        self._check_can_accept(device, fields.message_id, header.message_size, now)
         return True
 
-    def _check_room(self, device: str, message_id: MessageId, size: int, now: int) -> None:
+    def _check_can_accept(self, device: str, message_id: MessageId, size: int, now: int) -> None:
         if self.is_full and device not in self.record.accepted:
             detail = f"the round already has {self.contributors} contributors"
             raise RemoteProtocolError(RejectReason.COHORT_FULL, detail)
@@ -249,17 +249,17 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         if device in self.record.accepted:
             raise RemoteProtocolError(RejectReason.DUPLICATE, "another update from this device was already accepted")
         # Senders choose their message ids, and journal and commit identify updates by these alone.
-        if self._known({message_id}):
+        if self._known_updates({message_id}):
             raise RemoteProtocolError(RejectReason.CONFLICT, "another device's update has the same message ID")
-        if self._bytes + size > self.context.journal_limit:
-            raise RemoteProtocolError(RejectReason.OVERLOADED, f"the journal is full ({self._bytes} bytes)")
+        if self._journal_bytes + size > self.context.journal_limit_bytes:
+            raise RemoteProtocolError(RejectReason.OVERLOADED, f"the journal is full ({self._journal_bytes} bytes)")
 
-    def _known(self, message_ids: Set[MessageId]) -> set[MessageId]:
+    def _known_updates(self, message_ids: Set[MessageId]) -> set[MessageId]:
         """Return those of these updates that the round has, from its devices or from gateways below."""
-        known = self._message_ids.intersection(message_ids)
+        known_ids = self._message_ids.intersection(message_ids)
         for child in self.record.children.values():
-            known |= child.members.intersection(message_ids)
-        return known
+            known_ids |= child.members.intersection(message_ids)
+        return known_ids
 
     def _take_update(self, event: ev.UpdateArrived, now: int) -> list[ev.Instruction]:
         old = self.record.accepted.get(event.member)
@@ -267,7 +267,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return [ev.Confirm(event)]
         try:
             # Checked again: the round may have closed, or the device sent another update, while the body arrived.
-            self._check_room(event.member, event.message_id, event.size, now)
+            self._check_can_accept(event.member, event.message_id, event.size, now)
             if event.serial in self._revoked:
                 raise RemoteProtocolError(RejectReason.REVOKED)
         except RemoteProtocolError as error:
@@ -276,7 +276,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             event.message_id, event.header, event.serial, event.size, event.owner, event.length
         )
         self._message_ids.add(event.message_id)
-        self._bytes += event.size
+        self._journal_bytes += event.size
         if self._shortfall:
             self._shortfall = self._count_shortfall()
         self.devices.record_answer(event.member, now)
@@ -285,13 +285,13 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     def _count_shortfall(self) -> int:
         """Return how many updates a masked sum still needs. Those of revoked devices will be withdrawn."""
-        valid = (each for each in self.record.accepted.values() if each.serial not in self._revoked)
-        return self.rules.shortfall([each.owner for each in valid])
+        valid = (update for update in self.record.accepted.values() if update.serial not in self._revoked)
+        return self.rules.shortfall([update.owner for update in valid])
 
     def _await_reconnects(self, now: int) -> None:
         """After an outage, extend the wait while updates keep arriving: a broker needs minutes to admit thousands."""
-        if self._reconnect_time:
-            self.context = replace(self.context, awake=max(self.context.awake, now + self._reconnect_time))
+        if self._reconnect_time_ms:
+            self.context = replace(self.context, awake=max(self.context.awake, now + self._reconnect_time_ms))
 
     def _take_decline(self, event: ev.DeclineArrived, now: int) -> list[ev.Instruction]:
         if event.member in self.record.declined or self.state is not RoundState.OPEN:
@@ -317,7 +317,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return [ev.Reject(event, RejectReason.CONFLICT, "another proposal from this gateway was already accepted")]
         if self.state is not RoundState.OPEN:
             return [ev.Reject(event, RejectReason.LATE, f"the round's state at this gateway is {self.state}")]
-        if self._known(members):
+        if self._known_updates(members):
             detail = "some of its updates were already accepted from another sender"
             return [ev.Reject(event, RejectReason.CONFLICT, detail)]
         if self.contributors + len(members) > self.record.plan.quorum.cohort_cap:
@@ -352,8 +352,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return []
 
         had_time = stragglers_had_time(record.plan, progress, now)
-        self.devices.update_attendance(had_time=had_time, unhelpful=self.failed & record.declined.keys())
-        self.gateways.update_attendance(had_time=had_time)
+        self.devices.record_absences(had_time=had_time, unhelpful=self.failed & record.declined.keys())
+        self.gateways.record_absences(had_time=had_time)
 
         revoked = {name for name, update in record.accepted.items() if update.serial in self._revoked}
         drop = self._withdraw(revoked, RejectReason.REVOKED)
@@ -371,7 +371,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             updates=len(self.record.accepted),
             shortfall=self._shortfall,
             awaited_gateways=self.gateways.tally.awaited,
-            opened=self._opened,
+            opened=self._opened_at,
             deadline=self.deadline,
             settled=self.context.settled,
             last_start=max(self.devices.last_start, self.context.awake),
@@ -390,7 +390,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             update = self.record.accepted.pop(name)
             self.record.void[update.message_id] = str(reason)
             self._message_ids.remove(update.message_id)
-            self._bytes -= update.size
+            self._journal_bytes -= update.size
             self.devices.record_rejection(name, reason)
             withdrawn.append(update.message_id)
         return [ev.DropUpdates(tuple(withdrawn))]
@@ -404,18 +404,18 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     def _take_commit(self, commit: ev.CommitArrived) -> list[ev.Instruction]:
         proposal = self.record.proposal
-        ours = self.context.direct and commit.gateway == self.context.gateway
+        is_for_this_gateway = self.context.direct and commit.gateway == self.context.gateway
         if proposal is None:
-            if not ours or self.state is not RoundState.OPEN:
+            if not is_for_this_gateway or self.state is not RoundState.OPEN:
                 return [ev.CountRejection("commit", RejectReason.WRONG_PLAN)]
             # It answers a proposal from a journal that was lost, and a second proposal is not allowed.
             detail = "the journal with this gateway's proposal was lost"
             return self._abort(commit, RejectReason.NOT_PROPOSED, detail, alarm=True)
         if self.context.direct:
-            if not ours or commit.proposal != proposal.header:
+            if not is_for_this_gateway or commit.proposal != proposal.header:
                 detail = f"it refers to another proposal (from {commit.gateway})"
                 return [ev.CountRejection("commit", RejectReason.NOT_PROPOSED, detail)]
-            unknown = commit.members - self._known(commit.members)
+            unknown = commit.members - self._known_updates(commit.members)
             if unknown:
                 detail = f"it includes {len(unknown)} updates that this gateway did not propose"
                 return [ev.CountRejection("commit", RejectReason.NOT_PROPOSED, detail, alarm=True)]
@@ -432,7 +432,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         left_out = self._message_ids - commit.members
         if left_out:
             instructions.append(ev.DropUpdates(tuple(sorted(left_out))))
-        return [*instructions, *self._reveal_if_whole()]
+        return [*instructions, *self._reveal_if_complete()]
 
     def _relay_commit(self) -> list[ev.Instruction]:
         """Pass the commit to the gateways below that have proposed updates, and have not revealed them."""
@@ -477,21 +477,21 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
                 ev.Reject(event, RejectReason.OUT_OF_RANGE, f"the reveal has {event.count} members, expected {part}")
             ]
         self.record.children[event.member] = replace(child, reveal=event.message_id)
-        return [ev.StoreChildReveal(event), *self._reveal_if_whole()]
+        return [ev.StoreChildReveal(event), *self._reveal_if_complete()]
 
-    def _reveal_if_whole(self) -> list[ev.Instruction]:
+    def _reveal_if_complete(self) -> list[ev.Instruction]:
         """Make the reveal once all reveals from below have arrived."""
         commit = self.record.commit
         assert commit is not None
         parts = {name: len(self.record.child_part(name)) for name in self.record.children}
-        own = self.record.own_part()
-        count = len(own) + sum(parts.values())
+        local_ids = self.record.own_part()
+        count = len(local_ids) + sum(parts.values())
         if not count:
             self.state = RoundState.CLOSED
             return [ev.StoreDone()]
         if any(part and self.record.children[name].reveal is None for name, part in parts.items()):
             return []
-        return [ev.MakeReveal(commit=commit, own=own, count=count, work=self.rules.reveal_work(len(own)))]
+        return [ev.MakeReveal(commit=commit, own=local_ids, count=count, work=self.rules.reveal_work(len(local_ids)))]
 
     def _send_new_reveal(self, event: ev.RevealMade, now: int) -> list[ev.Instruction]:
         commit = self.record.commit
@@ -562,14 +562,14 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         return []
 
     def _give_up_at(self) -> int | None:
-        waits = self.state in (RoundState.PROPOSED, RoundState.COMMITTED)
-        return self.record.plan.expires + KEPT if waits else None
+        is_waiting = self.state in (RoundState.PROPOSED, RoundState.COMMITTED)
+        return self.record.plan.expires + MAX_WAIT_AFTER_EXPIRY_MS if is_waiting else None
 
     def resume(self, now: int) -> list[ev.Instruction]:
-        """Return instructions that a crash may have left undone; call this once the sum was rebuilt."""
+        """Return the instructions that a crash may have interrupted. Call this once the sum is rebuilt."""
         if self.state is not RoundState.COMMITTED:
             return []
-        return [*self._relay_commit(), *self._reveal_if_whole()]
+        return [*self._relay_commit(), *self._reveal_if_complete()]
 
     # --- Queries -----------------------------------------------------------------------------------------------------
 
@@ -598,12 +598,14 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         """The members that operators see as awaited."""
         if self.state is not RoundState.OPEN:
             return set()
-        devices = {name for name, each in self.devices.items() if is_shown_as_awaited(each, shortfall=self._shortfall)}
-        gateways = {name for name, each in self.gateways.items() if is_shown_as_awaited(each)}
+        devices = {
+            name for name, member in self.devices.items() if is_shown_as_awaited(member, shortfall=self._shortfall)
+        }
+        gateways = {name for name, member in self.gateways.items() if is_shown_as_awaited(member)}
         return devices | gateways
 
     @property
-    def answers_wanted(self) -> int:
+    def expected_answers(self) -> int:
         """The number of expected devices, or more if the cohort needs some that are away."""
         tally = self.devices.tally
         needed = self.answered + self._shortfall
@@ -622,11 +624,11 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     def late_starts(self) -> dict[str, int]:
         """Return the seconds from the plan's opening until each late contributor could start to train."""
-        return report.late_starts(self.record, self.devices, opened=self._opened)
+        return report.late_starts(self.record, self.devices, opened=self._opened_at)
 
     def outcomes(self) -> dict[str, tuple[DeviceOutcome, str]]:
         """Return how the round ended for each expected or rejected device, and why."""
-        return report.outcomes(self.record, self.devices, self.rules.disclosed)
+        return report.outcomes(self.record, self.devices, self.rules.disclosed_reason)
 
     def validate(self) -> None:
         """Assert every invariant."""
@@ -635,7 +637,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         assert len(set(ids)) == len(ids)
         assert self._message_ids == set(ids)
         assert self.state is not RoundState.OPEN or self.devices.tally.answered == self.answered
-        assert self._bytes == sum(update.size for update in record.accepted.values())
+        assert self._journal_bytes == sum(update.size for update in record.accepted.values())
         assert self.contributors <= record.plan.quorum.cohort_cap
         assert self.state is not RoundState.OPEN or record.proposal is None
         if self.state in (RoundState.COMMITTED, RoundState.REVEALED):

@@ -27,7 +27,7 @@ from fleetfed.gateway import events as ev
 from fleetfed.gateway.machine.round_state import GatewayContext, RoundMachine
 from fleetfed.gateway.members.device_count import DeviceCountTimer
 from fleetfed.gateway.members.device_list import DeviceListing
-from fleetfed.gateway.members.roll_call import RollCall
+from fleetfed.gateway.members.liveness_check import LivenessCheck
 from fleetfed.gateway.members.selection import plan_for_site
 from fleetfed.gateway.members.site import Members
 from fleetfed.gateway.round.results import SiteResults
@@ -116,14 +116,14 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self.round: RoundMachine | None = None
         self.served: ev.ModelServed | None = None
         self._pending: ev.UpstreamPlanArrived | None = None
-        self._undecided = False
-        self._roll_call = RollCall()
+        self._awaits_presence = False
+        self._liveness_check = LivenessCheck()
         self._early_commit: ev.CommitArrived | None = None
-        self._published = b""
+        self._published_plan = b""
         self._published_results = Results()
         self._revocations = ev.RevocationsChanged(serials=frozenset())
         self._connected = False
-        self._task: tuple[Training | None, int] | None = None
+        self._work_settings: tuple[Training | None, int] | None = None
         self._count_timer = DeviceCountTimer()
         self.listing = DeviceListing(site, self.members)
 
@@ -134,14 +134,14 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             RemoteProtocolError: a newer version opened the round, and this one cannot continue it.
         """
         assert self.state is GatewayState.IDLE
-        rnd = self._begin(record, ring, now)
-        if rnd.state is not RoundState.OPEN:
+        round_machine = self._begin_round(record, ring, now)
+        if round_machine.state is not RoundState.OPEN:
             self.results.close(record.hash)
         self.last_round = max(self.last_round, record.plan.round)
-        return rnd
+        return round_machine
 
     def resume(self, now: int) -> list[ev.Instruction]:
-        """Return instructions that the process before this one may have left undone."""
+        """Return the instructions that the previous process may not have completed."""
         return [*self._publish_results(), *(self.round.resume(now) if self.round else [])]
 
     def admit(self, header: SignedHeader, device: str, *, now: int) -> bool:
@@ -153,10 +153,10 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         extension = UpdateExtension.decode(header)
         if self.round is not None and extension.plan == self.round.record.hash:
             return self.round.admit(header, extension, device, now=now)
-        known = self.recall(header)
-        if known:
+        was_accepted = self.was_accepted(header)
+        if was_accepted:
             return False
-        if known is not None:
+        if was_accepted is not None:
             raise RemoteProtocolError(RejectReason.LATE, f"round {header.fields.round} is over")
         if self.results.closed_above(extension.plan):
             raise RemoteProtocolError(RejectReason.LATE, f"round {header.fields.round} closed without this site's sum")
@@ -165,7 +165,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         detail = f"round {header.fields.round} is not open; the last round here was {self.last_round}"
         raise RemoteProtocolError(RejectReason.WRONG_ROUND, detail)
 
-    def recall(self, header: SignedHeader) -> bool | None:
+    def was_accepted(self, header: SignedHeader) -> bool | None:
         """Return whether the update with this header was accepted, in the open round or one of the last.
 
         None if that is still undecided, or if its round is no longer remembered.
@@ -173,7 +173,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         plan = UpdateExtension.decode(header).plan
         message_id = header.fields.message_id
         if self.round is not None and plan == self.round.record.hash:
-            accepted = any(each.header == header.hash for each in self.round.record.accepted.values())
+            accepted = any(update.header == header.hash for update in self.round.record.accepted.values())
             return accepted or (None if self.round.state is RoundState.OPEN else False)
         return self.results.was_accepted(plan, message_id) if self.results.is_over(plan) else None
 
@@ -181,8 +181,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         """Return the earliest deadline of the round, the device count and the device list, in unix milliseconds."""
         # Without a connection a device count cannot be sent, and would stay due forever.
         reports = [self._count_timer.due, self.listing.next_deadline()] if self._connected else []
-        times = [self.round.next_deadline() if self.round else None, self._roll_call.due, *reports]
-        if self._pending is not None and self._undecided:
+        times = [self.round.next_deadline() if self.round else None, self._liveness_check.due, *reports]
+        if self._pending is not None and self._awaits_presence:
             times.append(min(self.context.settled, self._pending.plan.expires))
         return min((time for time in times if time is not None), default=None)
 
@@ -225,40 +225,40 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 try:
                     return self._take_report(event, now)
                 except RemoteProtocolError as error:
-                    return [ev.CountRejection(f"{event.WHAT} of {event.member}", error.reason, error.detail)]
+                    return [ev.CountRejection(f"{event.MESSAGE_NAME} of {event.member}", error.reason, error.detail)]
             # Events of one round: `RoundMachine` handles them if it is the open one.
-            case ev.OfRound():
+            case ev.RoundScoped():
                 if self.round is not None and event.plan == self.round.record.hash:
-                    return self._to_round(event, now)
+                    return self._forward_to_round(event, now)
                 return self._answer_without_round(event)
             case ev.UpstreamReceiptArrived():
-                return self._to_round(event, now)
+                return self._forward_to_round(event, now)
             # For the round and for this machine.
             case ev.RevocationsChanged():
                 return self._apply_revocations(event, now)
             case ev.SiteConnected(settled, awake):
                 self.context = replace(self.context, settled=settled, awake=awake)
-                return self._to_round(event, now)
+                return self._forward_to_round(event, now)
             case ev.BrokerRestarted():
-                self._roll_call.start(self.members.connected(), now)
+                self._liveness_check.start(self.members.connected(), now)
                 return []
             case ev.SiteInterrupted(awake):
-                self._roll_call.interrupt()
+                self._liveness_check.interrupt()
                 self.context = replace(self.context, awake=max(awake, self.context.awake))
-                return self._to_round(event, now)
+                return self._forward_to_round(event, now)
             case ev.UpstreamConnected():
                 self._connected = True
                 # The broker may have lost the retained device count.
                 self._count_timer.repeat(now)
                 self.listing.schedule(now)
-                return self._to_round(event, now)
+                return self._forward_to_round(event, now)
             case ev.UpstreamLost():
                 self._connected = False
-                return self._to_round(event, now)
+                return self._forward_to_round(event, now)
             case TimerFired():
                 return [
-                    *self._end_roll_call(now),
-                    *self._to_round(event, now),
+                    *self._end_liveness_check(now),
+                    *self._forward_to_round(event, now),
                     *self._open_if_served(now),
                     *self._send_device_count(now),
                     *self._send_devices(now),
@@ -266,16 +266,16 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             case _:
                 assert_never(event)
 
-    def _to_round(self, event: ev.RoundEvent, now: int) -> list[ev.Instruction]:
+    def _forward_to_round(self, event: ev.RoundEvent, now: int) -> list[ev.Instruction]:
         if self.round is None:
             return []
         if isinstance(event, ev.UpdateArrived | ev.DeclineArrived):
             self.listing.record_answer(event.member, now)
         instructions = self._raise_level()
         was_open = self.round.state is RoundState.OPEN
-        before = self.round.answered, self.round.state
+        previous = self.round.answered, self.round.state
         instructions += self.round.handle(event, now)
-        if (self.round.answered, self.round.state) != before:
+        if (self.round.answered, self.round.state) != previous:
             self._count_timer.schedule(now)
         if self.round.state is not RoundState.OPEN:
             instructions += self._announce_close(self.round, event, is_new=was_open)
@@ -283,14 +283,16 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     def _raise_level(self) -> list[ev.Instruction]:
         """Postpone the open round's deadline if the tree has grown, so that the gateways below close first."""
-        rnd = self.round
+        round_machine = self.round
         level = self.members.level
-        if rnd is None or rnd.state is not RoundState.OPEN or level <= rnd.context.level:
+        if round_machine is None or round_machine.state is not RoundState.OPEN or level <= round_machine.context.level:
             return []
-        rnd.context = replace(rnd.context, level=level)
+        round_machine.context = replace(round_machine.context, level=level)
         return [ev.StoreLevel(level)]
 
-    def _announce_close(self, rnd: RoundMachine, event: ev.RoundEvent, *, is_new: bool) -> list[ev.Instruction]:
+    def _announce_close(
+        self, round_machine: RoundMachine, event: ev.RoundEvent, *, is_new: bool
+    ) -> list[ev.Instruction]:
         """Publish that the round accepts no more answers, as soon as there is a member that might still work on one."""
         devices = []
         if is_new:
@@ -298,9 +300,9 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         if isinstance(event, ev.MemberChanged) and event.state:
             devices.append(event.member)
         has_gateways_below = self.members.level > 0
-        if not has_gateways_below and not any(map(rnd.may_answer, devices)):
+        if not has_gateways_below and not any(map(round_machine.may_answer, devices)):
             return []
-        if not self.results.close(rnd.record.hash):
+        if not self.results.close(round_machine.record.hash):
             return []
         return self._publish_results()
 
@@ -331,13 +333,13 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             same = event.plan.round == self.last_round
             reason = RejectReason.CONFLICT if same else RejectReason.REPLAYED
             return [ev.CountRejection(f"plan {event.plan.round}", reason, f"it arrived after round {self.last_round}")]
-        over = self._end(now)
+        end_instructions = self._end_round(now)
         if now >= event.plan.expires:
-            return [*over, ev.CountRejection(f"plan {event.plan.round}", RejectReason.EXPIRED)]
+            return [*end_instructions, ev.CountRejection(f"plan {event.plan.round}", RejectReason.EXPIRED)]
         self._pending = event
         self._remember_round(event.signer, event.plan.round)
         self.state = GatewayState.WAITING
-        return [*over, *self._open_if_served(now)]
+        return [*end_instructions, *self._open_if_served(now)]
 
     def _skip_closed_round(self, event: ev.UpstreamPlanArrived) -> list[ev.Instruction]:
         """Skip a round that the tier above has closed, since no version could hold its updates."""
@@ -346,17 +348,17 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         return [*self._publish_results(), ev.CountRejection(f"plan {event.plan.round}", RejectReason.LATE, detail)]
 
     def _open_if_served(self, now: int) -> list[ev.Instruction]:
-        self._undecided = False
+        self._awaits_presence = False
         pending = self._pending
         served = self.served
         version, sha256, sizes = (served.version, served.sha256, served.sizes) if served else (0, b"", ())
         if pending is None or version < pending.plan.model_version:
             return []
-        self._reset_attendance(pending.plan)
+        self._reset_absences(pending.plan)
         pending = plan_for_site(pending, self.site, self.members, now)
         plan = pending.plan
         if not plan.eligibility.fraction and now < min(self.context.settled, plan.expires):
-            self._undecided = True
+            self._awaits_presence = True
             return []
         self._pending = None
         try:
@@ -366,29 +368,31 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 detail = "the plan names a different file for this model version"
                 raise RemoteProtocolError(RejectReason.WRONG_MODEL, detail)
             ring = derive_ring(plan, sizes)
-            rnd = self._begin(SavedRound(plan=plan, hash=pending.hash, quarantined=pending.quarantined), ring, now)
+            round_machine = self._begin_round(
+                SavedRound(plan=plan, hash=pending.hash, quarantined=pending.quarantined), ring, now
+            )
         except RemoteProtocolError as error:
             self.state = GatewayState.IDLE
             return [ev.CountRejection(f"plan {plan.round}", error.reason, error.detail)]
-        self._published = pending.raw
+        self._published_plan = pending.raw
         self._count_timer.schedule(now)
         store = ev.StoreRound(
             round=plan.round,
             hash=pending.hash,
             raw=pending.raw,
             sizes=sizes,
-            devices=tuple(sorted(rnd.devices.expected())),
-            gateways=tuple(sorted(rnd.gateways.expected())),
-            level=rnd.context.level,
+            devices=tuple(sorted(round_machine.devices.expected())),
+            gateways=tuple(sorted(round_machine.gateways.expected())),
+            level=round_machine.context.level,
             quarantined=pending.quarantined,
         )
-        early = self._early_commit
+        early_commit = self._early_commit
         self._early_commit = None
-        if early is not None and early.plan == pending.hash:
+        if early_commit is not None and early_commit.plan == pending.hash:
             # The set of updates is final, so devices that got the plan now would waste their training.
-            return [store, *self._to_round(early, now)]
-        told = self._tell_quarantined(sorted(pending.quarantined))
-        return [store, *told, ev.RelayPlan(pending.raw), *self._to_round(TimerFired(), now)]
+            return [store, *self._forward_to_round(early_commit, now)]
+        notices = self._tell_quarantined(sorted(pending.quarantined))
+        return [store, *notices, ev.RelayPlan(pending.raw), *self._forward_to_round(TimerFired(), now)]
 
     def _tell_quarantined(self, devices: Iterable[str]) -> list[ev.Instruction]:
         """Notify those of these devices that are ready and excluded from the round, so that they do not train."""
@@ -401,21 +405,22 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             if name in record.quarantined and self.members.state(MemberKind.DEVICE, name) is MemberState.READY
         ]
 
-    def _reset_attendance(self, plan: Plan) -> None:
-        # A member that was too slow for other settings may be fast enough for these. Frozen statistics save no time,
-        # and the training time, which changes from round to round, makes nobody too slow: both are left out.
+    def _reset_absences(self, plan: Plan) -> None:
+        # A member that was too slow for other settings may be fast enough for these. Two settings are ignored: frozen
+        # statistics save no time, and the training time, which changes every round, makes no member too slow.
         training = replace(plan.train.training, live_statistics=True, seconds=0.0) if plan.trains else None
-        task = (training, plan.deadline - plan.opened)
-        if task != self._task:
-            self._task = task
-            for attendance in self.members.attendance.values():
-                attendance.await_everyone()
+        work_settings = (training, plan.deadline - plan.opened)
+        if work_settings != self._work_settings:
+            self._work_settings = work_settings
+            for tracker in self.members.absences.values():
+                tracker.await_everyone()
 
-    def _begin(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
+    def _begin_round(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
         level = self.members.level
         if not level and (record.gateways or record.children):
             # After a restart, only the journal knows of the gateways below until their presence arrives.
-            # They may not have reported their depth yet. A direct gateway can assume the most, as none is above it.
+            # They may not have reported their depth yet. A direct gateway can assume the maximum, because no gateway is
+            # above it.
             level = max(1, record.plan.tiers - 1) if self.context.direct else 1
         self.round = RoundMachine(
             record,
@@ -425,7 +430,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             gateways=self.members.present(MemberKind.GATEWAY),
             delayed=self.members.delayed(),
             away=self.members.away(record.plan, now),
-            attendance=self.members.attendance,
+            absences=self.members.absences,
             now=now,
             connected=self._connected,
         )
@@ -433,18 +438,20 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self.state = GatewayState.ROUND
         return self.round
 
-    def _end(self, now: int) -> list[ev.Instruction]:
+    def _end_round(self, now: int) -> list[ev.Instruction]:
         """End the open round, and drop a plan that waits for its model."""
-        rnd = self.round
+        round_machine = self.round
         self.round = None
         self._pending = None
         self.state = GatewayState.IDLE
-        if rnd is None:
+        if round_machine is None:
             return []
-        record = rnd.record
-        self.members.record_round({name: each.owner for name, each in record.accepted.items()}, rnd.failed)
+        record = round_machine.record
+        self.members.record_round(
+            {name: update.owner for name, update in record.accepted.items()}, round_machine.failed
+        )
         self.results.add_round(record)
-        self.listing.take_outcomes(record.plan, rnd.outcomes(), now)
+        self.listing.take_outcomes(record.plan, round_machine.outcomes(), now)
         self.previous = PreviousRound(
             round=record.plan.round,
             hash=record.hash,
@@ -457,58 +464,58 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         ]
 
     def _take_results(self, above: Results, now: int) -> list[ev.Instruction]:
-        out: list[ev.Instruction] = []
+        instructions: list[ev.Instruction] = []
         if self.results.take_upstream(above):
-            out = [ev.StoreResults(self.results.encode()), *self._publish_results()]
+            instructions = [ev.StoreResults(self.results.encode()), *self._publish_results()]
         if self._pending is not None and self.results.closed_above(self._pending.hash):
             pending = self._pending
             self._pending = None
             self.state = GatewayState.IDLE
-            return [*out, *self._skip_closed_round(pending)]
+            return [*instructions, *self._skip_closed_round(pending)]
         if self.round is not None and self.results.closed_above(self.round.record.hash):
-            out += self._to_round(ev.UpstreamRoundClosed(), now)
-        return out
+            instructions += self._forward_to_round(ev.UpstreamRoundClosed(), now)
+        return instructions
 
     def _publish_results(self) -> list[ev.Instruction]:
         """Publish the results of the last rounds if they have changed."""
-        before = self._published_results
+        previous = self._published_results
         self._published_results = self.results.published()
-        return [ev.PublishResults(self._published_results)] if self._published_results != before else []
+        return [ev.PublishResults(self._published_results)] if self._published_results != previous else []
 
     def _take_round_end(self, event: ev.RoundEndArrived, now: int) -> list[ev.Instruction]:
-        if event.raw == self._published:
+        if event.raw == self._published_plan:
             return []
         if event.round < self.last_round:
             return [ev.CountRejection(f"end of round {event.round}", RejectReason.REPLAYED)]
         record = self.round.record if self.round else None
         if record is not None and event.round == record.plan.round and event.plan != record.hash:
             return [ev.CountRejection(f"end of round {event.round}", RejectReason.WRONG_PLAN)]
-        over = self._end(now)
+        end_instructions = self._end_round(now)
         self._remember_round(event.signer, event.round)
-        self._published = event.raw
+        self._published_plan = event.raw
         self._count_timer.schedule(now)
-        return [*over, ev.RelayPlan(event.raw)]
+        return [*end_instructions, ev.RelayPlan(event.raw)]
 
     def _remember_round(self, signer: bytes, round: int) -> None:
         self.last_round = self.counted[signer] = round
 
     def _forget_removed_coordinators(self, listed: frozenset[bytes], now: int) -> list[ev.Instruction]:
-        gone = frozenset(key for key in self.counted if key not in listed)
-        if not gone:
+        removed = frozenset(key for key in self.counted if key not in listed)
+        if not removed:
             return []
-        for key in gone:
+        for key in removed:
             del self.counted[key]
         floor = max(self.counted.values(), default=0)
-        out: list[ev.Instruction] = []
+        instructions: list[ev.Instruction] = []
         if self.last_round > floor:
             # Round numbers only grow, so an open round has the highest and belongs to a removed coordinator.
-            out = [*self._end(now), ev.RelayPlan(b"")]
-            self._published = b""
+            instructions = [*self._end_round(now), ev.RelayPlan(b"")]
+            self._published_plan = b""
             self._count_timer.schedule(now)
             self.last_round = floor
             if self.previous.round > floor:
                 self.previous = PreviousRound()
-        return [*out, ev.LowerRound(round=floor, forget=gone)]
+        return [*instructions, ev.ResetRoundCounters(round=floor, forget=removed)]
 
     # --- Members -------------------------------------------------------------------------------------------------
 
@@ -524,32 +531,32 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                     self._count_timer.schedule(now)
                 return self._raise_level()
             case ev.PresenceArrived(member=member, kind=kind, presence=presence):
-                news = self.members.take_presence(kind, member, presence, now=now)
-                self._roll_call.hear((kind, member))
+                has_changed = self.members.take_presence(kind, member, presence, now=now)
+                self._liveness_check.record_presence((kind, member))
                 # A device repeats its presence when it may have missed a message.
-                told: list[ev.Instruction] = []
+                notices: list[ev.Instruction] = []
                 if kind is MemberKind.DEVICE and presence is not None:
-                    told = [*self._tell_quarantined([member]), *self._tell_revoked(member, presence)]
+                    notices = [*self._tell_quarantined([member]), *self._tell_revoked(member, presence)]
                 state = self.members.state(kind, member)
-                # A restored round may still await a member that was revoked or removed, so it hears of those too.
-                if not news and state is not None:
-                    return told
-                if news:
+                # A restored round may still await a member that was revoked or removed, so it is notified of those too.
+                if not has_changed and state is not None:
+                    return notices
+                if has_changed:
                     self._count_timer.schedule(now)
                     self.listing.schedule(now)
                 transfer = presence.transfer if presence else ""
                 changed = ev.MemberChanged(kind=kind, member=member, state=state, transfer=transfer)
-                return [*told, *self._to_round(changed, now)]
+                return [*notices, *self._forward_to_round(changed, now)]
 
-    def _end_roll_call(self, now: int) -> list[ev.Instruction]:
+    def _end_liveness_check(self, now: int) -> list[ev.Instruction]:
         """Apply the wills that a restarted broker has lost."""
-        out: list[ev.Instruction] = []
-        if silent := self._roll_call.take_silent(now):
+        instructions: list[ev.Instruction] = []
+        if silent := self._liveness_check.take_silent(now):
             for (kind, name), presence in self.members.connected().items():
                 if (kind, name) in silent:
                     will = replace(presence, state=MemberState.LOST, since=now)
-                    out += self._take_report(ev.PresenceArrived(kind=kind, member=name, presence=will), now)
-        return out
+                    instructions += self._take_report(ev.PresenceArrived(kind=kind, member=name, presence=will), now)
+        return instructions
 
     def _send_devices(self, now: int) -> list[ev.Instruction]:
         due = self.listing.next_deadline()
@@ -558,24 +565,26 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         if self.round is not None:
             # Devices that have not answered yet keep the outcome of the round before.
             answered = {
-                name: each for name, each in self.round.outcomes().items() if each[0] is not DeviceOutcome.SILENT
+                name: outcome
+                for name, outcome in self.round.outcomes().items()
+                if outcome[0] is not DeviceOutcome.SILENT
             }
             self.listing.take_outcomes(self.round.record.plan, answered, now)
-        return [ev.PublishDevices(self.listing.make(now))]
+        return [ev.PublishDevices(self.listing.build(now))]
 
     def _send_device_count(self, now: int) -> list[ev.Instruction]:
         due = self._count_timer.due
         if due is None or now < due or not self._connected:
             return []
-        rnd = self.round
+        round_machine = self.round
         device_count = self.members.device_count(
             self.site,
             model_version=self.served.version if self.served else 0,
-            round=rnd.record.plan.round if rnd else 0,
-            answered=rnd.answered if rnd else 0,
-            expected=rnd.answers_wanted if rnd else 0,
-            awaited=rnd.awaited if rnd else (),
-            until=rnd.deadline if rnd else 0,
+            round=round_machine.record.plan.round if round_machine else 0,
+            answered=round_machine.answered if round_machine else 0,
+            expected=round_machine.expected_answers if round_machine else 0,
+            awaited=round_machine.awaited if round_machine else (),
+            until=round_machine.deadline if round_machine else 0,
         )
         if not self._count_timer.take(device_count, now):
             return []
@@ -592,11 +601,11 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     def _apply_revocations(self, event: ev.RevocationsChanged, now: int) -> list[ev.Instruction]:
         self._revocations = event
-        out = self._to_round(event, now)
+        instructions = self._forward_to_round(event, now)
         for name, device in self.members.devices():
-            out += self._tell_revoked(name, device.presence)
+            instructions += self._tell_revoked(name, device.presence)
         for kind, member in self.members.revoke(event.serials):
             self._count_timer.schedule(now)
             self.listing.schedule(now)
-            out += self._to_round(ev.MemberChanged(kind=kind, member=member, state=None), now)
-        return out
+            instructions += self._forward_to_round(ev.MemberChanged(kind=kind, member=member, state=None), now)
+        return instructions

@@ -1,4 +1,4 @@
-"""Decide when to send the site's device count upstream: after a change, but not too often. Pure."""
+"""Decide when to send the site's device count upstream: after a change, but not too often. No I/O."""
 
 from __future__ import annotations
 
@@ -6,10 +6,9 @@ from typing import Final
 
 from fleetfed.shared.wire.messages import DeviceCount
 
-DEVICE_COUNT_SOON: Final = 100
-"""Milliseconds after a change until the device count is sent, so that many changes share one."""
-DEVICE_COUNT_EVERY: Final = 1_000
-"""Milliseconds between two device counts."""
+DEVICE_COUNT_DELAY_MS: Final = 100
+"""The device count is sent this long after a change, so that many changes share one message."""
+DEVICE_COUNT_MIN_INTERVAL_MS: Final = 1_000
 
 
 class DeviceCountTimer:
@@ -28,14 +27,14 @@ class DeviceCountTimer:
         """Note that the count may have changed."""
         # The clock may have been set back since the last device count.
         sent_at = min(now, self._sent_at)
-        due = max(now + DEVICE_COUNT_SOON, sent_at + DEVICE_COUNT_EVERY)
+        due = max(now + DEVICE_COUNT_DELAY_MS, sent_at + DEVICE_COUNT_MIN_INTERVAL_MS)
         if self.due is None or due < self.due:
             self.due = due
 
     def repeat(self, now: int) -> None:
         """Send the count soon, even if it has not changed."""
         self._sent = None
-        self.due = now + DEVICE_COUNT_SOON
+        self.due = now + DEVICE_COUNT_DELAY_MS
 
     def take(self, count: DeviceCount, now: int) -> bool:
         """Record the count that was due, and return whether to send it."""

@@ -1,4 +1,4 @@
-"""Decide which of a site's devices a round invites. Pure."""
+"""Decide which of a site's devices a round invites. No I/O."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from fleetfed.gateway import events as ev
 from fleetfed.gateway.members.site import Members
 from fleetfed.shared.wire.messages import MemberState
 from fleetfed.shared.wire.selection import (
-    fraction_with_room,
-    inviting,
+    fraction_within_capacity,
     narrow,
     site_fraction,
     split_fraction,
     with_fraction,
+    with_site_fraction,
 )
 
 
@@ -21,30 +21,30 @@ def plan_for_site(event: ev.UpstreamPlanArrived, site: str, members: Members, no
     """Return the plan for a site. It selects no more devices than one sum holds, and no fewer than the sum needs."""
     devices, below = members.candidates(event.plan.eligibility.labels)
     devices = [name for name in devices if name not in event.quarantined]
-    room = fraction_with_room(event.plan, event.hash, devices=devices, others=below)
-    plan = narrow(event.plan, room)
+    max_fraction = fraction_within_capacity(event.plan, event.hash, devices=devices, others=below)
+    plan = narrow(event.plan, max_fraction)
     is_narrowed = plan is not event.plan
 
     ready: dict[str, str] = {}
     others: dict[str, str] = {}
-    for name, each in members.available(plan, now).items():
+    for name, device in members.available(plan, now).items():
         if name in event.quarantined:
             continue
-        owner = name if each.owner is None else each.owner
-        if each.state is MemberState.READY:
+        owner = name if device.owner is None else device.owner
+        if device.state is MemberState.READY:
             ready[name] = owner
         else:
             others[name] = owner
 
     if is_narrowed and not below:
         # A site with more devices than the sum can hold already has its cohort.
-        own_fraction = room
+        own_fraction = max_fraction
     else:
         own_fraction = site_fraction(plan, event.hash, site, ready=ready, others=others)
 
     raw, subtree_fraction, _ = split_fraction(event.raw)
     if is_narrowed:
-        subtree_fraction = room
-    if subtree_fraction != 1 or own_fraction != room:
+        subtree_fraction = max_fraction
+    if subtree_fraction != 1 or own_fraction != max_fraction:
         raw = with_fraction(raw, subtree_fraction, own_fraction)
-    return replace(event, plan=inviting(plan, own_fraction), raw=raw)
+    return replace(event, plan=with_site_fraction(plan, own_fraction), raw=raw)

@@ -14,17 +14,17 @@ from heapq import nsmallest
 from typing import Final
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.node.attendance import Attendance, may_return, missing_below
+from fleetfed.shared.node.absence import AbsenceTracker, may_return, missing_below
 from fleetfed.shared.node.identity_conflict import IdentityConflict
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.devices import truncate_labels
 from fleetfed.shared.wire.messages import READING_DATA, DeviceCount, MemberState, MissingAnswer, Plan, Presence
 from fleetfed.shared.wire.topics import MemberKind
 
-_MAX_LEVEL: Final = 7
-_LONG_ABSENCE: Final = 600_000
-"""Milliseconds from which an absence is part of a device's routine, and not a restart or a broken connection."""
-PRESENT: Final = frozenset({MemberState.READY, MemberState.SLEEPING})
+_MAX_TREE_LEVEL: Final = 7
+_ROUTINE_ABSENCE_MS: Final = 600_000
+"""An absence of at least this length is part of a device's routine, and not a restart or a broken connection."""
+PRESENT_STATES: Final = frozenset({MemberState.READY, MemberState.SLEEPING})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,14 +32,14 @@ class Member:
     """One member of the site.
 
     Attributes:
-        presence: the last one, with labels shortened to what is forwarded. Its ``since`` uses the member's clock, or
-            the gateway's for a will.
+        presence: the latest presence, with labels shortened to what is forwarded. Its ``since`` uses the member's
+            clock, or the gateway's for a will.
         contest: detects whether two processes use its identity.
         device_count: the last device count, if the member is a gateway.
         seen: when it first appeared, or last began or ceased to be ready, by the gateway's clock.
-        absence: milliseconds for which it was last not ready. A short absence does not replace a long one.
+        absence: how long it was last not ready. A short absence does not replace a long one.
         owner: the owner in the certificate of its last update; None before the first.
-        failed: whether it was ready and sent no update in the last round that it could have saved.
+        failed: whether it was ready but sent no update in the last round that needed it for the minimum cohort.
     """
 
     presence: Presence
@@ -63,13 +63,13 @@ class Members:
         limit: maximum number of members of each kind. More are rejected as `OVERLOADED`.
 
     Attributes:
-        attendance: which members of each kind missed the last rounds.
+        absences: which members of each kind missed the last rounds.
     """
 
-    def __init__(self, *, limit: int = limits.MAX_COHORT) -> None:
-        self.attendance = {kind: Attendance(limit=limit) for kind in (MemberKind.DEVICE, MemberKind.GATEWAY)}
+    def __init__(self, *, limit: int = limits.MAX_COHORT_DEVICES) -> None:
+        self.absences = {kind: AbsenceTracker(limit=limit) for kind in (MemberKind.DEVICE, MemberKind.GATEWAY)}
         self._limit = limit
-        self._known: dict[MemberKind, dict[str, Member]] = {MemberKind.DEVICE: {}, MemberKind.GATEWAY: {}}
+        self._by_kind: dict[MemberKind, dict[str, Member]] = {MemberKind.DEVICE: {}, MemberKind.GATEWAY: {}}
         self._revoked: Container[int] = frozenset()
 
     def take_presence(self, kind: MemberKind, member: str, presence: Presence | None, *, now: int) -> bool:
@@ -80,8 +80,8 @@ class Members:
         """
         if presence is None:
             return self.remove(kind, member)
-        known = self._known[kind]
-        old = known.get(member)
+        members = self._by_kind[kind]
+        old = members.get(member)
         # Retained messages arrive in any order. A gateway that is known from its device count alone has no session.
         if presence.state is MemberState.LOST and old is not None and old.presence.session:
             if presence.is_stale_will(old.presence):
@@ -95,11 +95,11 @@ class Members:
             presence = replace(presence, release=old.presence.release)
         if self._is_revoked(presence):
             return self.remove(kind, member)
-        if old is None and len(known) >= self._limit:
-            detail = f"the site already has {len(known)} members of kind {kind.name}"
+        if old is None and len(members) >= self._limit:
+            detail = f"the site already has {len(members)} members of kind {kind.name}"
             raise RemoteProtocolError(RejectReason.OVERLOADED, detail)
         if presence.state is MemberState.READY:
-            self.attendance[kind].member_returned(member)
+            self.absences[kind].member_returned(member)
         presence = replace(presence, labels=truncate_labels(presence.labels))
         if old is None:
             old = Member(presence=presence, seen=now)
@@ -108,31 +108,31 @@ class Members:
         if presence.serial != old.presence.serial:
             old = replace(old, owner=None)
         if (presence.state is MemberState.READY) != (old.state is MemberState.READY):
-            away = max(0, now - old.seen) // 1000 * 1000 if presence.state is MemberState.READY else 0
-            absence = away if away >= min(old.absence, _LONG_ABSENCE) else old.absence
+            away_ms = max(0, now - old.seen) // 1000 * 1000 if presence.state is MemberState.READY else 0
+            absence = away_ms if away_ms >= min(old.absence, _ROUTINE_ABSENCE_MS) else old.absence
             old = replace(old, seen=now, absence=absence, failed=False)
         contest = old.contest.record(presence.session, now)
-        known[member] = replace(old, presence=replace(presence, since=presence.since or now), contest=contest)
+        members[member] = replace(old, presence=replace(presence, since=presence.since or now), contest=contest)
         return True
 
     def restore_device(self, name: str, device: Member) -> None:
         """Add a device that an earlier process knew, unless it is revoked or the site is full."""
-        known = self._known[MemberKind.DEVICE]
-        if not self._is_revoked(device.presence) and len(known) < self._limit:
-            known[name] = device
+        devices = self._by_kind[MemberKind.DEVICE]
+        if not self._is_revoked(device.presence) and len(devices) < self._limit:
+            devices[name] = device
 
     def connected(self) -> dict[tuple[MemberKind, str], Presence]:
         """Return the presence of each member that has a connection, as far as the gateway knows."""
         return {
-            (kind, name): each.presence
-            for kind, known in self._known.items()
-            for name, each in known.items()
-            if each.state in (MemberState.READY, MemberState.RESTING, MemberState.NOT_READY)
+            (kind, name): member.presence
+            for kind, members in self._by_kind.items()
+            for name, member in members.items()
+            if member.state in (MemberState.READY, MemberState.RESTING, MemberState.NOT_READY)
         }
 
     def remove(self, kind: MemberKind, member: str) -> bool:
         """Remove a member until its next presence; return whether it was known."""
-        return self._known[kind].pop(member, None) is not None
+        return self._by_kind[kind].pop(member, None) is not None
 
     def _is_revoked(self, presence: Presence) -> bool:
         # The serial number 0 means that the presence states none.
@@ -141,15 +141,15 @@ class Members:
     def revoke(self, serials: Container[int]) -> list[tuple[MemberKind, str]]:
         """Remove and return members whose certificates are on a new revocation list."""
         self._revoked = serials
-        void = [
+        revoked = [
             (kind, name)
-            for kind, known in self._known.items()
-            for name, member in known.items()
+            for kind, members in self._by_kind.items()
+            for name, member in members.items()
             if self._is_revoked(member.presence)
         ]
-        for kind, name in void:
+        for kind, name in revoked:
             self.remove(kind, name)
-        return void
+        return revoked
 
     def take_device_count(self, gateway: str, device_count: DeviceCount, *, now: int) -> bool:
         """Record a verified device count of a gateway below; return whether anything changed.
@@ -157,109 +157,109 @@ class Members:
         Raises:
             RemoteProtocolError: `OVERLOADED` for too many gateways.
         """
-        known = self._known[MemberKind.GATEWAY]
-        old = known.get(gateway)
+        gateways = self._by_kind[MemberKind.GATEWAY]
+        old = gateways.get(gateway)
         if old is None:
-            if len(known) >= self._limit:
+            if len(gateways) >= self._limit:
                 raise RemoteProtocolError(
-                    RejectReason.OVERLOADED, f"the site already has the maximum number of gateways ({len(known)})"
+                    RejectReason.OVERLOADED, f"the site already has the maximum number of gateways ({len(gateways)})"
                 )
             old = Member(presence=Presence(state=MemberState.LOST, session=0, since=now))
         if old.device_count == device_count:
             return False
-        known[gateway] = replace(old, device_count=device_count)
+        gateways[gateway] = replace(old, device_count=device_count)
         return True
 
     def state(self, kind: MemberKind, member: str) -> MemberState | None:
         """Return the state of a member; None if it is unknown."""
-        known = self._known[kind].get(member)
-        return known.state if known else None
+        record = self._by_kind[kind].get(member)
+        return record.state if record else None
 
     def is_too_old(self, gateway: str) -> bool:
         """Return whether a gateway below reports a field that it must understand and does not."""
-        known = self._known[MemberKind.GATEWAY].get(gateway)
-        return bool(known and known.presence.too_old)
+        record = self._by_kind[MemberKind.GATEWAY].get(gateway)
+        return bool(record and record.presence.too_old)
 
     def certified_until(self, kind: MemberKind, member: str) -> int:
         """Return when the member's certificate expires, per its presence, in unix milliseconds; 0 if unknown."""
-        known = self._known[kind].get(member)
-        return known.presence.until if known else 0
+        record = self._by_kind[kind].get(member)
+        return record.presence.until if record else 0
 
     def node_serial(self, kind: MemberKind, member: str) -> int | None:
         """Return the serial number of the gateway certificate that a member has; None if it reports none."""
-        known = self._known[kind].get(member)
-        return None if known is None else known.presence.node_serial or None
+        record = self._by_kind[kind].get(member)
+        return None if record is None else record.presence.node_serial or None
 
     def contested(self, kind: MemberKind, member: str) -> int:
         """Return when two processes last used the member's identity at once, in unix milliseconds; 0 for never."""
-        known = self._known[kind].get(member)
-        return known.contest.at if known else 0
+        record = self._by_kind[kind].get(member)
+        return record.contest.at if record else 0
 
     def states(self, kind: MemberKind) -> Iterator[tuple[str, MemberState]]:
         """Return all members of a kind with their states, in the order of their first presence."""
-        return ((name, member.state) for name, member in self._known[kind].items())
+        return ((name, member.state) for name, member in self._by_kind[kind].items())
 
     def devices(self) -> Iterator[tuple[str, Member]]:
         """Return all devices of the site, in the order of their first presence."""
-        return iter(self._known[MemberKind.DEVICE].items())
+        return iter(self._by_kind[MemberKind.DEVICE].items())
 
     def present(self, kind: MemberKind) -> Iterator[str]:
         """Return the members that are ready or asleep. A plan may invite fewer of them."""
-        return (name for name, member in self._known[kind].items() if member.state in PRESENT)
+        return (name for name, member in self._by_kind[kind].items() if member.state in PRESENT_STATES)
 
     def candidates(self, labels: Mapping[str, str]) -> tuple[list[str], int]:
         """Return the present devices that have these labels, and the number of present devices below other gateways."""
-        own = [
+        local_devices = [
             name
-            for name, each in self.devices()
-            if each.state in PRESENT and labels.items() <= each.presence.labels.items()
+            for name, device in self.devices()
+            if device.state in PRESENT_STATES and labels.items() <= device.presence.labels.items()
         ]
         below = 0
-        for gateway in self._known[MemberKind.GATEWAY].values():
-            if gateway.state in PRESENT and gateway.device_count:
+        for gateway in self._by_kind[MemberKind.GATEWAY].values():
+            if gateway.state in PRESENT_STATES and gateway.device_count:
                 below += gateway.device_count.ready + gateway.device_count.sleeping
-        return own, _bounded(below)
+        return local_devices, _cap_count(below)
 
     def available(self, plan: Plan, now: int) -> dict[str, Member]:
         """Return the devices that have the plan's labels, and can be expected to answer before its deadline."""
-        awaits = self.attendance[MemberKind.DEVICE].awaits
-        deadline = plan.deadline - plan.opened
+        awaits = self.absences[MemberKind.DEVICE].awaits
+        duration_ms = plan.deadline - plan.opened
 
         def can_answer(name: str, device: Member) -> bool:
             if device.state is MemberState.READY:
                 return awaits(name) or not device.failed
-            return may_return(now - device.seen, deadline) or (device.state is MemberState.SLEEPING and awaits(name))
+            return may_return(now - device.seen, duration_ms) or (device.state is MemberState.SLEEPING and awaits(name))
 
         return {
-            name: each
-            for name, each in self.devices()
-            if each.presence.takes_part
-            and plan.eligibility.labels.items() <= each.presence.labels.items()
-            and can_answer(name, each)
+            name: device
+            for name, device in self.devices()
+            if device.presence.takes_part
+            and plan.eligibility.labels.items() <= device.presence.labels.items()
+            and can_answer(name, device)
         }
 
     def away(self, plan: Plan, now: int) -> dict[str, bool]:
         """Return the available devices that are not ready, and for each whether it routinely returns in time."""
         return {
-            name: _LONG_ABSENCE <= each.absence <= plan.deadline - plan.opened
-            for name, each in self.available(plan, now).items()
-            if each.state is not MemberState.READY
+            name: _ROUTINE_ABSENCE_MS <= device.absence <= plan.deadline - plan.opened
+            for name, device in self.available(plan, now).items()
+            if device.state is not MemberState.READY
         }
 
     def record_round(self, owners: Mapping[str, str], failed: Collection[str]) -> None:
         """Record the owners of the devices that sent updates, and the devices that left a sum below its cohort."""
-        known = self._known[MemberKind.DEVICE]
-        for name in known.keys() & {*owners, *failed}:
-            old = known[name]
+        devices = self._by_kind[MemberKind.DEVICE]
+        for name in devices.keys() & {*owners, *failed}:
+            old = devices[name]
             if (owner := owners.get(name, old.owner), name in failed) != (old.owner, old.failed):
-                known[name] = replace(old, owner=owner, failed=name in failed)
+                devices[name] = replace(old, owner=owner, failed=name in failed)
 
     def delayed(self) -> Iterator[str]:
         """Return the devices whose training time starts later because they are asleep or in a long transfer."""
         return (
             name
-            for name, each in self.devices()
-            if each.state is MemberState.SLEEPING or each.presence.transfer not in ("", READING_DATA)
+            for name, device in self.devices()
+            if device.state is MemberState.SLEEPING or device.presence.transfer not in ("", READING_DATA)
         )
 
     @property
@@ -267,9 +267,9 @@ class Members:
         """Height of this gateway: 0 with only devices, else one more than the highest gateway below."""
         levels = [
             member.device_count.level if member.device_count else 0
-            for member in self._known[MemberKind.GATEWAY].values()
+            for member in self._by_kind[MemberKind.GATEWAY].values()
         ]
-        return min(_MAX_LEVEL, 1 + max(levels)) if levels else 0
+        return min(_MAX_TREE_LEVEL, 1 + max(levels)) if levels else 0
 
     def device_count(
         self,
@@ -294,14 +294,14 @@ class Members:
             awaited: members of this site that it waits for.
             until: when it stops waiting for them, at the latest, in unix milliseconds.
         """
-        devices = len(self._known[MemberKind.DEVICE])
+        devices = len(self._by_kind[MemberKind.DEVICE])
         states = Counter(device.state for _, device in self.devices())
-        for gateway in self._known[MemberKind.GATEWAY].values():
+        for gateway in self._by_kind[MemberKind.GATEWAY].values():
             below = gateway.device_count
             if below is None:
                 continue
             devices += below.devices
-            if gateway.state in PRESENT:
+            if gateway.state in PRESENT_STATES:
                 states[MemberState.READY] += below.ready
                 states[MemberState.SLEEPING] += below.sleeping
                 states[MemberState.RESTING] += below.resting
@@ -316,16 +316,16 @@ class Members:
         return DeviceCount(
             site=site,
             level=self.level,
-            devices=_bounded(devices),
-            ready=_bounded(states[MemberState.READY]),
-            sleeping=_bounded(states[MemberState.SLEEPING]),
-            resting=_bounded(states[MemberState.RESTING]),
-            not_ready=_bounded(states[MemberState.NOT_READY]),
-            lost=_bounded(states[MemberState.LOST]),
+            devices=_cap_count(devices),
+            ready=_cap_count(states[MemberState.READY]),
+            sleeping=_cap_count(states[MemberState.SLEEPING]),
+            resting=_cap_count(states[MemberState.RESTING]),
+            not_ready=_cap_count(states[MemberState.NOT_READY]),
+            lost=_cap_count(states[MemberState.LOST]),
             model_version=model_version,
             round=round,
-            answered=_bounded(answered),
-            expected=_bounded(expected),
+            answered=_cap_count(answered),
+            expected=_cap_count(expected),
             missing=self._missing(site, awaited, until, round=round),
         )
 
@@ -333,23 +333,28 @@ class Members:
         """Name some of the awaited and some of the absent members of the subtree."""
         absent = {
             name
-            for kind, attendance in self.attendance.items()
-            for name in attendance.absent()
-            if name in self._known[kind] and name not in awaited
+            for kind, tracker in self.absences.items()
+            for name in tracker.absent()
+            if name in self._by_kind[kind] and name not in awaited
         }
-        lost = {name for name, member in self._known[MemberKind.GATEWAY].items() if member.state is MemberState.LOST}
+        lost = {name for name, member in self._by_kind[MemberKind.GATEWAY].items() if member.state is MemberState.LOST}
         absent |= lost.difference(awaited)
-        own = [MissingAnswer(member=name, site=site, until=until) for name in nsmallest(limits.MAX_MISSING, awaited)]
-        own += (MissingAnswer(member=name, site=site) for name in nsmallest(limits.MAX_MISSING, absent))
-        gateways = self._known[MemberKind.GATEWAY].items()
+        local_missing = [
+            MissingAnswer(member=name, site=site, until=until)
+            for name in nsmallest(limits.MAX_LISTED_MISSING_MEMBERS, awaited)
+        ]
+        local_missing += (
+            MissingAnswer(member=name, site=site) for name in nsmallest(limits.MAX_LISTED_MISSING_MEMBERS, absent)
+        )
+        gateways = self._by_kind[MemberKind.GATEWAY].items()
         below = {
             name: member.device_count
             for name, member in gateways
             if member.device_count and member.state is MemberState.READY
         }
-        return missing_below(own, below, round=round)
+        return missing_below(local_missing, below, round=round)
 
 
-def _bounded(count: int) -> int:
+def _cap_count(count: int) -> int:
     """Limit a count to what its field can hold, since gateways below may report anything."""
     return min(count, limits.MAX_TALLY)

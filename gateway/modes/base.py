@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, BinaryIO, Protocol
 
-from fleetfed.gateway.events import CommitArrived, UpdateLength
+from fleetfed.gateway.events import CommitArrived, UpdateNorm
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.privacy.mechanism import add_gateway_noise
@@ -46,7 +46,7 @@ class ModeRules(ABC):
         self.plan = plan
         self.ring = ring
 
-    def disclosed(self, reason: str) -> str:
+    def disclosed_reason(self, reason: str) -> str:
         """Return why a device declined; empty where that reveals something about its data in a DP round."""
         return "" if self.plan.privacy is not None and reason in DATA_REASONS else reason
 
@@ -73,22 +73,23 @@ class ModeRules(ABC):
         """Check the number format, the body size and the sealed seeds in a verified header against the plan.
 
         Raises:
-            RemoteProtocolError: `WRONG_SHAPE` or `TOO_LARGE`.
+            RemoteProtocolError: `WRONG_SHAPE` or `PACKET_TOO_LARGE_CODE`.
         """
         layout = self.ring.layout
-        wanted = (
+        fields = (
             ("bits", extension.bits, self.ring.bits),
             ("lane_bits", extension.lane_bits, layout.lane_bits),
             ("dimension", extension.dimension, layout.dimension),
             ("meta_words", extension.meta_words, layout.meta_words),
         )
-        for name, said, planned in wanted:
-            if said != planned:
+        for name, actual, planned in fields:
+            if actual != planned:
                 raise RemoteProtocolError(
-                    RejectReason.WRONG_SHAPE, f"the update's `{name}` field is {said}, but the plan requires {planned}"
+                    RejectReason.WRONG_SHAPE,
+                    f"the update's `{name}` field is {actual}, but the plan requires {planned}",
                 )
 
-    def compare(self, lengths: Mapping[str, UpdateLength]) -> SiteComparison:
+    def compare(self, lengths: Mapping[str, UpdateNorm]) -> SiteComparison:
         """Compare the norms of a site's updates, by device. Nothing is compared if the mode hides them."""
         return SiteComparison()
 
@@ -119,8 +120,8 @@ class ModeRules(ABC):
             RemoteProtocolError: the message, its sizes, or the visible part of the sum is invalid.
         """
 
-    def reveal_work(self, own: int) -> int:
-        """Return how many updates must be added to reveal ``own`` updates; 1 if their sum exists already."""
+    def reveal_work(self, local_count: int) -> int:
+        """Return how many updates must be added to reveal ``local_count`` updates; 1 if their sum exists already."""
         return 1
 
 
@@ -148,8 +149,8 @@ class Summation(ABC):
         self.rules = rules
         self.ring = rules.ring
         self._capacity = rules.plan.quorum.cohort_cap
-        self._own = Accumulator(self.ring, capacity=self._capacity)
-        self._below = Accumulator(self.ring, capacity=self._capacity)
+        self._local_sum = Accumulator(self.ring, capacity=self._capacity)
+        self._downstream_sum = Accumulator(self.ring, capacity=self._capacity)
 
     # --- Differs by mode ------------------------------------------------------------------------------------------
 
@@ -165,7 +166,7 @@ class Summation(ABC):
             RemoteProtocolError: the body is invalid, such as `BODY_MISMATCH`.
         """
 
-    def length(self, opened: Any) -> UpdateLength | None:
+    def norm(self, opened: Any) -> UpdateNorm | None:
         """Measure a decoded update; None if the mode hides its values."""
         return None
 
@@ -178,12 +179,12 @@ class Summation(ABC):
         """Subtract one decoded update."""
 
     @abstractmethod
-    def reveal(self, commit: CommitArrived, own: Sequence[MessageId], source: UpdateSource) -> Reveal:
+    def reveal(self, commit: CommitArrived, local_ids: Sequence[MessageId], source: UpdateSource) -> Reveal:
         """Return the reveal for the tier above; the sum cannot be used afterward.
 
         Args:
             commit: the commit that the reveal answers.
-            own: committed updates of this site's devices, in order.
+            local_ids: committed updates of this site's devices, in order.
             source: holds them.
         """
 
@@ -200,25 +201,25 @@ class Summation(ABC):
         """
         return b""
 
-    def release(self, own: PartialSum, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
+    def release(self, local_sum: PartialSum, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
         """Turn the exact sum of this site's updates into what leaves the gateway; called once.
 
         Noise is added here and nowhere else, so overriding methods end by calling this one. A sum always gives the same
         result, even after a crash or with a restored journal.
 
         Args:
-            own: the exact sum.
+            local_sum: the exact sum.
             members: updates in it.
             source: holds their updates.
         """
-        return add_gateway_noise(own, self.noise_secret)
+        return add_gateway_noise(local_sum, self.noise_secret)
 
     # --- Common to all modes --------------------------------------------------------------------------------------
 
     def merge(self, partial: PartialSum | None) -> None:
         """Add the sum of a reveal from below."""
         if partial is not None:
-            self._below.merge(partial)
+            self._downstream_sum.merge(partial)
 
     def drop(self, updates: Iterable[tuple[bytes, bytes]]) -> None:
         """Subtract updates, given their stored headers and bodies."""
@@ -227,17 +228,17 @@ class Summation(ABC):
 
     def rebuild(
         self, updates: Iterable[tuple[bytes, bytes]], reveals: Iterable[bytes]
-    ) -> dict[MessageId, UpdateLength | None]:
+    ) -> dict[MessageId, UpdateNorm | None]:
         """Rebuild the sum from stored updates (headers and bodies) and reveals (whole messages).
 
         Returns:
-            The `length` of each update, which the journal does not store.
+            The `norm` of each update, which the journal does not store.
         """
         lengths = {}
         for raw, body in updates:
             header = parse_header(raw)
             opened = self.open(header, body)
-            lengths[header.fields.message_id] = self.length(opened)
+            lengths[header.fields.message_id] = self.norm(opened)
             self.add(opened)
         for raw in reveals:
             self.merge(self.open_stored(raw)[1])
@@ -250,12 +251,12 @@ class Summation(ABC):
 
     def total(self, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
         """Return one sum of this site's released contributions and those from below."""
-        own = self._own.report()
-        below = self._below.report()
-        if not own.count:
+        local_sum = self._local_sum.report()
+        below = self._downstream_sum.report()
+        if not local_sum.count:
             return below
-        released = self.release(own, members, source)
-        total = Accumulator(self.ring, capacity=self._capacity, words=released.words, count=own.count)
+        released = self.release(local_sum, members, source)
+        total = Accumulator(self.ring, capacity=self._capacity, words=released.words, count=local_sum.count)
         if below.count:
             total.merge(below)
         return total.report()

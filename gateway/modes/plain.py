@@ -17,27 +17,26 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.gateway.events import CommitArrived, UpdateLength
+from fleetfed.gateway.events import CommitArrived, UpdateNorm
 from fleetfed.gateway.modes.base import ModeRules, SiteComparison, Summation, UpdateSource
 from fleetfed.shared.aggregate import robust
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, decode_words, encode_words, max_words_body
 from fleetfed.shared.aggregate.body import decode_body, max_body
 from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.meta import MetaSum
-from fleetfed.shared.aggregate.quantize import HARMLESS_FILL
+from fleetfed.shared.aggregate.quantize import MIN_OUTLIER_NORM_FRACTION
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import HeaderFields, MessageId, SignedHeader, decode_signed, open_body, parse_header
 from fleetfed.shared.wire.messages import Reveal, Robust
-from fleetfed.shared.wire.update import PLAIN, UpdateExtension
+from fleetfed.shared.wire.update import PLAIN_MODE_CODE, UpdateExtension
 
-REVEAL_LEVEL: Final = 3
-"""zstd level of a partial: sums hardly compress further, and the coordinator waits for it."""
-_HEADER_ROOM: Final = 4096
-"""Bytes of a reveal in addition to its words."""
-_IN_MEMORY: Final = 1 << 25
-"""Most bytes of a matrix of updates that is kept in memory; larger ones are mapped from a file."""
-_NAMED: Final = 8
-"""Number of longest updates that a proposal names."""
+REVEAL_ZSTD_LEVEL: Final = 3
+"""A higher level would hardly compress a partial sum further, and the coordinator waits for it."""
+_REVEAL_OVERHEAD_BYTES: Final = 4096
+_MAX_IN_MEMORY_MATRIX_BYTES: Final = 1 << 25
+"""A larger matrix of updates is mapped from a file."""
+_MAX_REPORTED_NORMS: Final = 8
+"""A proposal names this many of the updates with the largest norms."""
 
 
 class PlainRules(ModeRules):
@@ -50,24 +49,24 @@ class PlainRules(ModeRules):
     def check_update(self, header: HeaderFields, extension: UpdateExtension) -> None:
         """Reject sealed seeds, and a body that is larger than the plan's values can need."""
         super().check_update(header, extension)
-        if (extension.mode, extension.boxes) != (PLAIN, ()):
+        if (extension.mode, extension.boxes) != (PLAIN_MODE_CODE, ()):
             detail = f"the update has mode {extension.mode}, but the round is plain"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
         limit = max_body(self.ring.layout.dimension, self.ring.own_limit, self.ring.meta.words)
         if max(header.body_size, header.raw_size) > limit:
             raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the update exceeds the limit of {limit} bytes")
 
-    def compare(self, lengths: Mapping[str, UpdateLength]) -> SiteComparison:
+    def compare(self, lengths: Mapping[str, UpdateNorm]) -> SiteComparison:
         """Find updates with a far larger norm than the others."""
-        return compare(lengths)
+        return compare_norms(lengths)
 
-    def reveal_work(self, own: int) -> int:
-        """Return the number of own updates if a robust rule reads them again."""
-        return 1 if self.plan.robust is Robust.NONE else max(own, 1)
+    def reveal_work(self, local_count: int) -> int:
+        """Return the number of this site's updates if a robust rule reads them again."""
+        return 1 if self.plan.robust is Robust.NONE else max(local_count, 1)
 
     def reveal_limit(self) -> int:
         """Return the maximum size of the sum's values, in bytes."""
-        return max_words_body(self.ring, self.ring.capacity) + _HEADER_ROOM
+        return max_words_body(self.ring, self.ring.capacity) + _REVEAL_OVERHEAD_BYTES
 
     def open_reveal(self, header: SignedHeader, body: bytes | memoryview) -> tuple[Reveal, PartialSum | None]:
         """Decode a reveal from below, and check every value and the count word."""
@@ -103,13 +102,13 @@ class PlainSum(Summation):
         self._meta_words[header.fields.message_id] = meta
         return values, meta
 
-    def length(self, opened: tuple[Values, Words]) -> UpdateLength | None:
+    def norm(self, opened: tuple[Values, Words]) -> UpdateNorm | None:
         """Measure a delta. Return None without one, and in DP rounds, whose noise does not hide who is left out."""
         meta = self.ring.meta
         if meta.private or not self.rules.plan.trains:
             return None
         values, words = opened
-        return measure(
+        return measure_norm(
             self._without_statistics(values),
             meta.decode(words, count=1),
             limit=self.ring.own_limit,
@@ -120,39 +119,37 @@ class PlainSum(Summation):
 
     def add(self, opened: tuple[Values, Words]) -> None:
         """Add integers."""
-        self._own.accumulate(*opened, checked=True)
+        self._local_sum.accumulate(*opened, checked=True)
 
     def subtract(self, opened: tuple[Values, Words]) -> None:
         """Subtract integers."""
-        self._own.subtract(*opened)
+        self._local_sum.subtract(*opened)
 
-    def release(self, own: PartialSum, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
+    def release(self, local_sum: PartialSum, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
         """Combine this site's updates by the plan's rule, and limit the weight of each device in the reported accuracy.
 
         Meta words are always added: a false count or loss is bounded by its range.
         """
-        words = own.words
+        words = local_sum.words
         first_meta_word = self.ring.layout.value_words
         rule = self.rules.plan.robust
-        if rule is not Robust.NONE and len(members) >= robust.MIN_INPUTS:
+        if rule is not Robust.NONE and len(members) >= robust.MIN_ROBUST_INPUTS:
             with self._matrix(members, source) as matrix:
                 values = robust.robust_sum(matrix, rule)
             words = self.ring.layout.pack(values, words[first_meta_word:])
         if not self.ring.meta.private:
-            meta = self.ring.meta.level_holdout(
-                words[first_meta_word:], [self._meta_words[member] for member in members]
-            )
+            meta = self.ring.meta.cap_holdout(words[first_meta_word:], [self._meta_words[member] for member in members])
             words = np.concatenate((words[:first_meta_word], meta))
-        return super().release(PartialSum(own.ring, words, own.count), members, source)
+        return super().release(PartialSum(local_sum.ring, words, local_sum.count), members, source)
 
     @contextmanager
     def _matrix(self, members: Sequence[MessageId], source: UpdateSource) -> Iterator[robust.Matrix]:
         """Build a matrix of shape (members, dimension) with one stored update per row; on disk if it is large."""
-        kind: Any = np.int8 if self.ring.bits <= 8 else np.int16
+        dtype: Any = np.int8 if self.ring.bits <= 8 else np.int16
         shape = len(members), self.ring.layout.dimension
         with source.scratch() as file:
-            small = shape[0] * shape[1] * np.dtype(kind).itemsize <= _IN_MEMORY
-            matrix: robust.Matrix = np.empty(shape, kind) if small else np.memmap(file, kind, "w+", shape=shape)
+            small = shape[0] * shape[1] * np.dtype(dtype).itemsize <= _MAX_IN_MEMORY_MATRIX_BYTES
+            matrix: robust.Matrix = np.empty(shape, dtype) if small else np.memmap(file, dtype, "w+", shape=shape)
             for row, (header, body) in enumerate(source.updates(members)):
                 matrix[row] = decode_values(open_body(parse_header(header).fields, body), self.ring)[0]
             yield matrix
@@ -165,10 +162,10 @@ class PlainSum(Summation):
                 values[span] = 0
         return values
 
-    def reveal(self, commit: CommitArrived, own: Sequence[MessageId], source: UpdateSource) -> Reveal:
+    def reveal(self, commit: CommitArrived, local_ids: Sequence[MessageId], source: UpdateSource) -> Reveal:
         """Return the reveal with one compressed sum."""
-        partial = self.total(own, source)
-        words = encode_words(partial, level=REVEAL_LEVEL)
+        partial = self.total(local_ids, source)
+        words = encode_words(partial, level=REVEAL_ZSTD_LEVEL)
         return Reveal(plan=commit.plan, commit=commit.header, count=partial.count, words=words)
 
 
@@ -184,7 +181,7 @@ def decode_values(body: bytes | memoryview, ring: Ring) -> tuple[Values, Words]:
     return values, meta
 
 
-def measure(
+def measure_norm(
     values: Values,
     meta: MetaSum,
     *,
@@ -192,7 +189,7 @@ def measure(
     sizes: Sequence[int],
     clips: Sequence[float],
     statistics: Collection[int] = (),
-) -> UpdateLength:
+) -> UpdateNorm:
     """Measure an update by its values, or by its reported norm before clipping, whichever is larger.
 
     Args:
@@ -202,8 +199,8 @@ def measure(
         sizes, clips: the size and the clip of each tensor.
         statistics: indices of tensors that do not count.
     """
-    wide = values.astype(np.float32)
-    seen = math.sqrt(float(np.dot(wide, wide))) / limit
+    floats = values.astype(np.float32)
+    observed = math.sqrt(float(np.dot(floats, floats))) / limit
     reported = math.sqrt(
         sum(
             size * (2.0**rms / clip) ** 2
@@ -211,11 +208,11 @@ def measure(
             if i not in statistics
         )
     )
-    counted = sum(size for i, size in enumerate(sizes) if i not in statistics)
-    return UpdateLength(fills=max(seen, reported) / math.sqrt(counted), weight=meta.weight)
+    counted_size = sum(size for i, size in enumerate(sizes) if i not in statistics)
+    return UpdateNorm(relative_norm=max(observed, reported) / math.sqrt(counted_size), weight=meta.weight)
 
 
-def compare(lengths: Mapping[str, UpdateLength]) -> SiteComparison:
+def compare_norms(lengths: Mapping[str, UpdateNorm]) -> SiteComparison:
     """Compare the updates of a site, by device.
 
     Args:
@@ -223,11 +220,15 @@ def compare(lengths: Mapping[str, UpdateLength]) -> SiteComparison:
     """
     if len(lengths) < 2:
         return SiteComparison()
-    times = robust.times_median({device: length.fills / length.weight for device, length in lengths.items()})
-    too_long = {
-        device: each
-        for device, each in times.items()
-        if each > robust.OUTLYING_UPDATE and lengths[device].fills > HARMLESS_FILL
+    ratios = robust.ratios_to_median(
+        {device: length.relative_norm / length.weight for device, length in lengths.items()}
+    )
+    outliers = {
+        device: ratio
+        for device, ratio in ratios.items()
+        if ratio > robust.UPDATE_OUTLIER_FACTOR and lengths[device].relative_norm > MIN_OUTLIER_NORM_FRACTION
     }
-    others = sorted((device for device in times if device not in too_long), key=lambda name: (-times[name], name))
-    return SiteComparison(outliers=too_long, longest={device: times[device] for device in others[:_NAMED]})
+    others = sorted((device for device in ratios if device not in outliers), key=lambda name: (-ratios[name], name))
+    return SiteComparison(
+        outliers=outliers, longest={device: ratios[device] for device in others[:_MAX_REPORTED_NORMS]}
+    )

@@ -9,7 +9,7 @@ from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.wire.messages import Plan
 
 
-def rules_of(plan: Plan, ring: Ring) -> ModeRules:
+def select_rules(plan: Plan, ring: Ring) -> ModeRules:
     """Return the rules of a plan's mode.
 
     Args:

@@ -16,7 +16,8 @@ class Announcer:
 
     Args:
         presence: makes the payloads.
-        unknown: the must-understand fields that this version has met, which the presence reports.
+        unknown_fields: the must-understand fields that this version has met but does not know. The presence reports
+            them.
         below, above: the sessions with the site and with the tier above. They may be the same.
         site, upstream: the topics of both sides.
 
@@ -27,7 +28,7 @@ class Announcer:
     def __init__(
         self,
         presence: OwnPresence,
-        unknown: UnknownFields,
+        unknown_fields: UnknownFields,
         *,
         below: TaskSession,
         above: TaskSession,
@@ -36,7 +37,7 @@ class Announcer:
     ) -> None:
         self.presence = presence
         self.site_connected = asyncio.Event()
-        self._unknown = unknown
+        self._unknown_fields = unknown_fields
         self._announced_unknown = ("", "")
         self._below = below
         self._above = above
@@ -45,7 +46,7 @@ class Announcer:
 
     def announce_to_site(self) -> None:
         """Tell the site that this gateway is ready."""
-        self._below.retain(self._site_topic, self.presence.say(MemberState.READY))
+        self._below.retain(self._site_topic, self.presence.for_state(MemberState.READY))
 
     def announce_upstream(self) -> None:
         """Tell the tier above that this gateway is ready."""
@@ -60,7 +61,7 @@ class Announcer:
 
     def announce_unknown(self) -> bool:
         """Tell the tier above if this gateway has become too old, or is no longer; return whether it did."""
-        current = self._unknown.blocking, self._unknown.reported
+        current = self._unknown_fields.blocking, self._unknown_fields.reported
         if current == self._announced_unknown:
             return False
         self._announced_unknown = current
@@ -68,9 +69,9 @@ class Announcer:
 
     async def say_goodbye(self, state: MemberState) -> None:
         """Publish the last presence on both sides. A side without a connection gets the will instead."""
-        gone = self.presence.say(state)
+        last_presence = self.presence.for_state(state)
         if self._below is self._above:
             # The session's will, and so its goodbye, is for the tier above; the site needs its own.
-            self._below.retain(self._site_topic, gone)
-        goodbyes = [session.say_goodbye(gone) for session in {self._below, self._above}]
+            self._below.retain(self._site_topic, last_presence)
+        goodbyes = [session.say_goodbye(last_presence) for session in {self._below, self._above}]
         await asyncio.gather(*goodbyes, return_exceptions=True)

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from fleetfed.shared.wire.bulletin import TOPICS, MessageCache
+from fleetfed.shared.wire.bulletin import BULLETIN_TOPICS, MessageCache
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 
-HOLD: Final = 0.25
-"""Seconds for which a change waits for the next plan, so that both share one bulletin."""
+MAX_HOLD_SECONDS: Final = 0.25
+"""A change waits this long for the next plan, so that both share one bulletin."""
 
 
 class BulletinPublisher:
@@ -27,7 +27,7 @@ class BulletinPublisher:
         self._site = site
         self._limit = limit
         self._cache = MessageCache()
-        self._current = dict.fromkeys(TOPICS, b"")
+        self._current = dict.fromkeys(BULLETIN_TOPICS, b"")
         self._patch = b""
         self._changed, self._flushed = asyncio.Event(), asyncio.Event()
 
@@ -36,17 +36,17 @@ class BulletinPublisher:
         """Whether a change is not in a bulletin yet."""
         return self._changed.is_set()
 
-    def publish(self, what: Broadcast, message: bytes, *, patch: bytes = b"") -> None:
-        """Retain a signed message on its topic now, and add it to a bulletin within `HOLD` seconds.
+    def publish(self, broadcast: Broadcast, message: bytes, *, patch: bytes = b"") -> None:
+        """Retain a signed message on its topic now, and add it to a bulletin within `MAX_HOLD_SECONDS`.
 
         Args:
-            what: one of the bulletin's topics.
+            broadcast: one of the bulletin's topics.
             message: the message; empty to clear the topic.
             patch: with a manifest, its latest patch as published.
         """
-        self._retain(self._site.broadcast(what), message)
-        self._current[what] = message
-        if what is Broadcast.MODEL:
+        self._retain(self._site.broadcast(broadcast), message)
+        self._current[broadcast] = message
+        if broadcast is Broadcast.MODEL:
             self._patch = patch
         self._changed.set()
         self._flushed.clear()
@@ -56,7 +56,7 @@ class BulletinPublisher:
         while True:
             await self._changed.wait()
             try:
-                async with asyncio.timeout(HOLD):
+                async with asyncio.timeout(MAX_HOLD_SECONDS):
                     await self._flushed.wait()
             except TimeoutError:
                 self.flush()

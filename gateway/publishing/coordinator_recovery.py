@@ -39,8 +39,8 @@ class HeldMessages:
         trust: Callable[[], bytes],
         publish: Callable[[bytes], Awaitable[None]],
     ) -> None:
-        self._plan = state / "plan.bin"
-        self._revoked = state / "revoked.bin"
+        self._plan_path = state / "plan.bin"
+        self._revoked_path = state / "revoked.bin"
         self._relay = relay
         self._upstream = upstream
         self._trust = trust
@@ -52,7 +52,7 @@ class HeldMessages:
     def keep_plan(self, message: bytes) -> None:
         """Keep the plan with the highest round, or its end. It needs no sync: the coordinator verifies it."""
         if self._upstream.site == CLOUD_SITE:
-            overwrite(self._plan, message)
+            overwrite(self._plan_path, message)
 
     def offer(self) -> None:
         """Send the latest messages soon."""
@@ -69,27 +69,27 @@ class HeldMessages:
         while True:
             await self._due.wait()
             self._due.clear()
-            found: dict[str, bytes] = {}
+            payloads: dict[str, bytes] = {}
             need = self._need
             self._need = None
             if need is not None:
                 chunks = self._relay.read_chunks(need)
-                found = {self._upstream.blob(need.digest, index): chunk for index, chunk in chunks.items()}
-                self._offered = self._offered or not found
+                payloads = {self._upstream.blob(need.digest, index): chunk for index, chunk in chunks.items()}
+                self._offered = self._offered or not payloads
             if self._offered:
                 self._offered = False
-                found |= self._messages()
+                payloads |= self._messages()
             # The coordinator repeats its request, and its older messages.
             with contextlib.suppress(SessionLostError, PublishRejectedError):
-                for topic, payload in found.items():
+                for topic, payload in payloads.items():
                     await self._publish(codec.encode(Held(topic=topic, payload=payload)))
 
     def _messages(self) -> dict[str, bytes]:
-        revoked, plan = (path.read_bytes() if path.exists() else b"" for path in (self._revoked, self._plan))
-        found = {
+        revoked, plan = (path.read_bytes() if path.exists() else b"" for path in (self._revoked_path, self._plan_path))
+        payloads = {
             Broadcast.TRUST: self._trust(),
             Broadcast.REVOKED: revoked,
             Broadcast.PLAN: plan,
             Broadcast.MODEL: self._relay.signed_manifest,
         }
-        return {self._upstream.broadcast(what): payload for what, payload in found.items() if payload}
+        return {self._upstream.broadcast(broadcast): payload for broadcast, payload in payloads.items() if payload}

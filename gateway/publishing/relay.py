@@ -24,23 +24,23 @@ from fleetfed.gateway.publishing.bulletin import BulletinPublisher
 from fleetfed.shared.clock import steady_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError, TooOldError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.mqtt.download import WINDOW
+from fleetfed.shared.mqtt.download import WINDOW_CHUNKS
 from fleetfed.shared.mqtt.errors import BrokerRejectedError, SessionLostError
 from fleetfed.shared.mqtt.fetcher import Fetcher, Subscriber
 from fleetfed.shared.mqtt.retained import Payload
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.files import overwrite
 from fleetfed.shared.wire.blobs import check_ref, part_count
-from fleetfed.shared.wire.bulletin import MAX_INLINE_PATCH
+from fleetfed.shared.wire.bulletin import MAX_INLINE_PATCH_BYTES
 from fleetfed.shared.wire.envelope import KeyId, decode_message, parse_header, read_version
 from fleetfed.shared.wire.messages import BlobRef, Manifest, Need
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 
 _log = logging.getLogger(__name__)
 
-_NEED_EVERY: Final = 2_000
-"""Least milliseconds between two publications of the same chunk on request."""
-_NEED_MEMORY: Final = 4096
+_MIN_REPUBLISH_INTERVAL_MS: Final = 2_000
+"""A requested chunk is republished at most this often."""
+_MAX_TRACKED_REPUBLISHED_CHUNKS: Final = 4096
 
 
 class SiteConnection(Protocol):
@@ -66,8 +66,11 @@ class _Offer:
 
     @property
     def whole_files(self) -> list[BlobRef]:
-        """The files that only few devices need: new ones, and those that missed the version of a release."""
-        return [self.manifest.full, *(ref for each in self.manifest.releases for ref in (each.card, each.file))]
+        """The files that few devices need: only new devices, and those that missed the version of a release."""
+        return [
+            self.manifest.full,
+            *(ref for release in self.manifest.releases for ref in (release.card, release.file)),
+        ]
 
     @property
     def all(self) -> list[BlobRef]:
@@ -106,7 +109,7 @@ class Relay:
         on_served: Callable[[ModelServed], None],
         on_too_old: Callable[[str], None] = lambda _: None,
         is_coordinator: Callable[[KeyId], bool] = lambda _: True,
-        window: int = WINDOW,
+        window: int = WINDOW_CHUNKS,
     ) -> None:
         self._is_coordinator = is_coordinator
         self._on_too_old = on_too_old
@@ -128,7 +131,7 @@ class Relay:
         self._clearing: set[str] = set()
         self._retained_manifest = b""
         self._wake = asyncio.Event()
-        self._urgent = False
+        self._is_superseded = False
         self._republished: dict[tuple[bytes, int], int] = {}
         self._unconfirmed: set[tuple[bytes, int]] = set()
         self._published: dict[str, int] = self._load_published()
@@ -162,7 +165,7 @@ class Relay:
 
     def served_now(self) -> ModelServed | None:
         """Return the model that was served before a restart, if any."""
-        return self._event(self._current) if self._current else None
+        return self._served_event(self._current) if self._current else None
 
     def offer(self, manifest: Manifest, raw: bytes) -> None:
         """Accept a verified manifest.
@@ -201,23 +204,24 @@ class Relay:
         self.fetcher.reconnected()
         self._wake.set()
 
-    def need(self, need: Need) -> None:
+    def republish(self, republish: Need) -> None:
         """Republish the chunks that a member lacks, each at most every two seconds, except those in flight."""
-        ref = self._complete_ref(need.digest)
+        ref = self._complete_ref(republish.digest)
         if ref is None:
             return
         now = steady_ms()
-        if len(self._republished) > _NEED_MEMORY:
+        if len(self._republished) > _MAX_TRACKED_REPUBLISHED_CHUNKS:
             self._republished.clear()
-        wanted = [
+        due_chunks = [
             index
-            for index in need.missing
+            for index in republish.missing
             if index < part_count(ref)
             and (ref.digest, index) not in self._unconfirmed
-            and now - self._republished.get((ref.digest, index), -_NEED_EVERY) >= _NEED_EVERY
+            and now - self._republished.get((ref.digest, index), -_MIN_REPUBLISH_INTERVAL_MS)
+            >= _MIN_REPUBLISH_INTERVAL_MS
         ]
-        self._republished.update({(ref.digest, index): now for index in wanted})
-        self._publish_chunks(ref, wanted)
+        self._republished.update({(ref.digest, index): now for index in due_chunks})
+        self._publish_chunks(ref, due_chunks)
 
     async def run(self) -> None:
         """Work until cancelled.
@@ -229,7 +233,7 @@ class Relay:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            self._urgent = False
+            self._is_superseded = False
             try:
                 await self._relay_target()
             except _SupersededError:
@@ -263,7 +267,7 @@ class Relay:
         self._publish_offer(offer)
         if self._announced != offer.raw:
             self._announced = offer.raw
-            self._on_served(self._event(offer))
+            self._on_served(self._served_event(offer))
         for ref in offer.whole_files:
             await self._fetch(ref)
             self._publish(ref, later=True)
@@ -277,7 +281,7 @@ class Relay:
             latest = offer.manifest.patches[-1].blob if offer.manifest.patches else None
             patch = (
                 self._blobs.chunk(latest, 0)
-                if latest and latest in refs and latest.size <= min(MAX_INLINE_PATCH, latest.chunk)
+                if latest and latest in refs and latest.size <= min(MAX_INLINE_PATCH_BYTES, latest.chunk)
                 else b""
             )
             self._bulletin.publish(Broadcast.MODEL, offer.raw, patch=patch)
@@ -286,7 +290,7 @@ class Relay:
     async def _fetch(self, ref: BlobRef) -> None:
         if ref.digest in self._complete:
             return
-        if not await self.fetcher.fetch(ref, unless=lambda: self._urgent):
+        if not await self.fetcher.fetch(ref, unless=lambda: self._is_superseded):
             raise _SupersededError
         self._complete.add(ref.digest)
 
@@ -306,8 +310,8 @@ class Relay:
         for index in indices:
             topic = self._site.blob(ref.digest, index)
             self._unconfirmed.add((ref.digest, index))
-            done = partial(self._unconfirmed.discard, (ref.digest, index))
-            self._below.retain(topic, partial(self._blobs.chunk, ref, index), later=later, done=done)
+            on_confirmed = partial(self._unconfirmed.discard, (ref.digest, index))
+            self._below.retain(topic, partial(self._blobs.chunk, ref, index), later=later, done=on_confirmed)
 
     def _clear_obsolete(self, offer: _Offer) -> None:
         current = {ref.digest[:16].hex() for ref in offer.all}
@@ -315,15 +319,15 @@ class Relay:
             self._clearing.add(name)
             count = self._published[name]
             for index in range(count):
-                done = partial(self._cleared, name) if index == count - 1 else None
-                self._below.retain(self._site.blob(bytes.fromhex(name), index), b"", done=done)
+                on_confirmed = partial(self._on_cleared, name) if index == count - 1 else None
+                self._below.retain(self._site.blob(bytes.fromhex(name), index), b"", done=on_confirmed)
         self._retained = {ref.digest: ref for ref in offer.all}
-        self._unconfirmed -= {each for each in self._unconfirmed if each[0] not in self._retained}
+        self._unconfirmed -= {chunk for chunk in self._unconfirmed if chunk[0] not in self._retained}
         self.fetcher.keep_only(self._retained)
         self._blobs.collect(ref.digest for ref in offer.all)
         self._complete &= {ref.digest for ref in offer.all}
 
-    def _cleared(self, name: str) -> None:
+    def _on_cleared(self, name: str) -> None:
         self._clearing.discard(name)
         del self._published[name]
         self._save_published()
@@ -339,8 +343,8 @@ class Relay:
             # The manifest was verified when it arrived; it stays valid if its certificate has expired since.
             self._floor = read_version(raw), parse_header(raw).fields.sender
             current = _Offer(decode_message(Manifest, raw)[0], raw)
-            whole = (ref for ref in current.all if len(self._blobs.find_chunks(ref)) == part_count(ref))
-            self._complete = {ref.digest for ref in whole}
+            complete_refs = (ref for ref in current.all if len(self._blobs.find_chunks(ref)) == part_count(ref))
+            self._complete = {ref.digest for ref in complete_refs}
             self._sizes = self._read_card(current.manifest.card)
         except (RemoteProtocolError, OSError) as error:
             _log.warning("cannot use the model of %s (%s). The upstream node will send it again", path, error)
@@ -371,10 +375,10 @@ class Relay:
     def _save_published(self) -> None:
         overwrite(self._directory / "published.json", json.dumps(self._published).encode())
 
-    def _event(self, offer: _Offer) -> ModelServed:
+    def _served_event(self, offer: _Offer) -> ModelServed:
         return ModelServed(version=offer.manifest.version, sha256=offer.manifest.sha256, sizes=self._sizes)
 
     def _interrupt(self) -> None:
-        self._urgent = True
+        self._is_superseded = True
         self._wake.set()
         self.fetcher.wake()

@@ -9,14 +9,14 @@ from typing import Any, Final, Protocol
 
 from fleetfed.shared.mqtt.probe import Link, probe
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.chunks import FRAME_SIZE, inquiry, split
+from fleetfed.shared.wire.chunks import FRAME_BYTES, inquiry, split
 from fleetfed.shared.wire.envelope import parse_header
 from fleetfed.shared.wire.progress import Progress
 
 _log = logging.getLogger(__name__)
 
-_WINDOW: Final = 4
-"""Chunks that are sent before the broker confirms the first. Other messages wait behind them."""
+_MAX_CHUNKS_IN_FLIGHT: Final = 4
+"""This many chunks are sent before the broker confirms the first. Other messages wait behind them."""
 
 
 class Connection(Link, Protocol):
@@ -27,21 +27,21 @@ class Connection(Link, Protocol):
 
 
 async def publish_frames(
-    connection: Connection, topic: str, frames: list[bytes], confirmed: Callable[[int], None] = lambda _: None
+    connection: Connection, topic: str, frames: list[bytes], on_confirmed: Callable[[int], None] = lambda _: None
 ) -> None:
-    """Publish frames in order, and call ``confirmed`` with the bytes of data that the broker has acknowledged.
+    """Publish frames in order, and call ``on_confirmed`` with the bytes of data that the broker has acknowledged.
 
     Raises:
         SessionLostError, PublishRejectedError: as `Session.publish`.
     """
-    for start in range(0, len(frames), _WINDOW):
-        window = frames[start : start + _WINDOW]
+    for start in range(0, len(frames), _MAX_CHUNKS_IN_FLIGHT):
+        window = frames[start : start + _MAX_CHUNKS_IN_FLIGHT]
         for result in await asyncio.gather(
-            *(connection.publish(topic, each) for each in window), return_exceptions=True
+            *(connection.publish(topic, frame) for frame in window), return_exceptions=True
         ):
             if isinstance(result, BaseException):
                 raise result
-        confirmed(sum(len(each) - FRAME_SIZE for each in window))
+        on_confirmed(sum(len(frame) - FRAME_BYTES for frame in window))
 
 
 class Upload:
@@ -63,7 +63,7 @@ class Upload:
         read: Callable[[], bytes | None],
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
         clock: Callable[[], int],
-        chunk: int = limits.CHUNK_DATA,
+        chunk: int = limits.CHUNK_DATA_BYTES,
     ) -> None:
         self.topic = topic
         self._chunk = chunk
@@ -82,7 +82,7 @@ class Upload:
             self._task = self._spawn(self._repeat())
 
     def resume(self, start: int) -> None:
-        """Send what the tier above lacks, from the byte ``start`` on. Of several answers only the first counts."""
+        """Send what the tier above lacks, from offset ``start``. If it answers several times, only the first counts."""
         if self._asked and self._task is not None:
             self._asked = False
             self._task.cancel()
@@ -98,7 +98,7 @@ class Upload:
         # The answer may be on its way, behind a model.
         await probe(self._connection)
         message = self._read()
-        if message is not None and len(message) > limits.SHORT_MESSAGE:
+        if message is not None and len(message) > limits.MAX_SHORT_MESSAGE_BYTES:
             self._asked = True
             await self._connection.publish(self.topic, inquiry(message))
         else:
@@ -112,8 +112,8 @@ class Upload:
         progress = Progress(len(message), done=min(start, len(message)), now=self._clock())
         frames = split(header.message_id, message, chunk=self._chunk)[start // self._chunk :]
 
-        def confirmed(size: int) -> None:
+        def on_confirmed(size: int) -> None:
             if progress.advance(size, self._clock()):
                 _log.info("round %d: upload: %s", header.round, progress)
 
-        await publish_frames(self._connection, self.topic, frames, confirmed)
+        await publish_frames(self._connection, self.topic, frames, on_confirmed)

@@ -1,4 +1,4 @@
-"""Decide whom an open round waits for, and until when. Pure."""
+"""Decide which members an open round waits for, and until when. No I/O."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.gateway.round.participant import Participant, ParticipantState, Tally
-from fleetfed.shared.wire.messages import TRAINING_MARGIN, Plan
+from fleetfed.shared.wire.messages import STRAGGLER_WAIT_FACTOR, Plan
 
-AT_ONCE: Final = 0
-"""A time in unix milliseconds that has always passed."""
-EMPTY_SITE_WAIT: Final = 2_000
-"""Milliseconds for which a round stays open at a site without members, so that they can still connect."""
-READING_WAIT: Final = 120_000
-"""Milliseconds that a device gets for reading its examples. The limit keeps a hung sensor from holding up the round."""
+IMMEDIATELY_MS: Final = 0
+"""A Unix time that is always in the past."""
+EMPTY_SITE_WAIT_MS: Final = 2_000
+"""A round stays open this long at a site without members, so that they can still connect."""
+DATA_READING_WAIT_MS: Final = 120_000
+"""A device gets this long to read its examples. The limit keeps a hung sensor from holding up the round."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -22,14 +22,14 @@ class SiteProgress:
     """The state of an open round at one site. Times are in unix milliseconds.
 
     Attributes:
-        devices: the records of the invited devices, counted.
+        devices: the counts of the invited devices' records.
         updates: how many of the devices' answers are updates. The others are declines.
         shortfall: further updates that a masked sum needs for its minimum cohort.
         awaited_gateways: gateways below whose proposals are awaited.
         opened: when the round opened here, or resumed after a restart.
         deadline: when it closes in any case (`site_deadline`).
         settled: until when presence may be incomplete after the gateway's start.
-        last_start: when the last device first became ready, or can have reconnected after an outage.
+        last_start: the latest time at which a device first became ready, or may have reconnected after an outage.
         last_answer: when the last device answered; 0 if none has since `opened`.
         has_resumed: whether some devices answered before a restart of the gateway.
         opened_empty: whether no member was ready or asleep when the round opened.
@@ -74,20 +74,20 @@ def is_shown_as_awaited(member: Participant, *, shortfall: int = 0) -> bool:
 def closes_at(plan: Plan, site: SiteProgress) -> int:
     """Return when the site closes if nothing more happens. The first rule that applies decides."""
     if site.must_close:
-        return AT_ONCE
+        return IMMEDIATELY_MS
     if site.awaited_gateways or _needs_missing_devices(plan, site):
         return site.deadline
 
     due = max(_stragglers_due(plan, site), site.settled)
     if site.opened_empty and not site.devices.present and not site.devices.answered:
-        due = max(due, site.opened + EMPTY_SITE_WAIT)
+        due = max(due, site.opened + EMPTY_SITE_WAIT_MS)
     return min(due, site.deadline)
 
 
 def stragglers_had_time(plan: Plan, site: SiteProgress, now: int) -> bool:
     """Return whether members that are still awaited have had their training time, or the whole round."""
-    allowed = _answer_time(plan)
-    if allowed and now >= site.started + allowed:
+    allowed_ms = _answer_time(plan)
+    if allowed_ms and now >= site.started + allowed_ms:
         return True
     return now >= site.deadline
 
@@ -99,40 +99,40 @@ def _needs_missing_devices(plan: Plan, site: SiteProgress) -> bool:
     if 0 < site.shortfall <= coming + devices.unresponsive:
         return True
     # The fleet needs a minimum of updates too, and each site supplies its share.
-    below_share = _part(plan.quorum.share, devices.answered + coming) - site.updates
+    below_share = _ceil_fraction(plan.quorum.share, devices.answered + coming) - site.updates
     return 0 < below_share <= coming
 
 
 def _stragglers_due(plan: Plan, site: SiteProgress) -> int:
     """Return until when the round waits for devices that it can do without."""
     devices = site.devices
-    allowed = _answer_time(plan)
+    allowed_ms = _answer_time(plan)
     counted_on = devices.expected + devices.occasional
     if devices.answered == counted_on:
-        return AT_ONCE
+        return IMMEDIATELY_MS
 
     started = site.started
     if devices.reading:
-        started += READING_WAIT
+        started += DATA_READING_WAIT_MS
 
-    has_quorum = devices.answered >= max(1, _part(plan.quorum.fraction, counted_on))
+    has_quorum = devices.answered >= max(1, _ceil_fraction(plan.quorum.fraction, counted_on))
     if has_quorum:
         if not devices.awaited:
-            return AT_ONCE
-        if allowed:
-            return started + allowed
+            return IMMEDIATELY_MS
+        if allowed_ms:
+            return started + allowed_ms
         # Without a training time, stragglers get twice as long as the others took.
-        return started + 2 * _time_of_others(plan, site)
+        return started + 2 * _time_taken_by_answered(plan, site)
 
     # Below the quorum, the round gives up early only if no missing device has a known reason to be late.
     has_excuse = devices.delayed or devices.occasional
-    if allowed and not has_excuse and devices.answered >= plan.quorum.overdue * counted_on:
-        return started + 2 * allowed
+    if allowed_ms and not has_excuse and devices.answered >= plan.quorum.overdue * counted_on:
+        return started + 2 * allowed_ms
     return site.deadline
 
 
-def _time_of_others(plan: Plan, site: SiteProgress) -> int:
-    """Return the milliseconds that the devices with an answer have taken."""
+def _time_taken_by_answered(plan: Plan, site: SiteProgress) -> int:
+    """Return how long the devices that have answered took."""
     if not site.has_resumed:
         return site.last_answer - site.opened
     # The journal has no times, so this is an upper bound.
@@ -140,10 +140,10 @@ def _time_of_others(plan: Plan, site: SiteProgress) -> int:
 
 
 def _answer_time(plan: Plan) -> int:
-    """Return the milliseconds in which a ready device trains and sends its update; 0 if the plan sets no limit."""
-    return round(1000 * TRAINING_MARGIN * plan.seconds)
+    """Return the time in which a ready device trains and sends its update; 0 if the plan sets no limit."""
+    return round(1000 * STRAGGLER_WAIT_FACTOR * plan.seconds)
 
 
-def _part(fraction: float, devices: int) -> int:
+def _ceil_fraction(fraction: float, devices: int) -> int:
     # 1e-9: a fraction such as 0.7 of 10 must not become 8.
     return math.ceil(fraction * devices - 1e-9)

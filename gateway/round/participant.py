@@ -1,4 +1,4 @@
-"""The record of one invited member in one round, and how presence and answers change it. Pure."""
+"""The record of one invited member in one round, and how presence and answers change it. No I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class ParticipantState(StrEnum):
     AWAITED = "awaited"
     """It has been ready or asleep in this round. It stays awaited if its connection breaks."""
     UNRESPONSIVE = "unresponsive"
-    """It is ready or asleep, but it did not answer the last rounds (`Attendance`). So it is not awaited."""
+    """It is ready or asleep, but it did not answer the last rounds (`AbsenceTracker`). So it is not awaited."""
     MAY_RETURN = "may_return"
     """It went from ready to resting, or was not ready when the round opened. It may return in time."""
     RETURNED = "returned"
@@ -66,13 +66,13 @@ class Participant:
         """Return the record after an accepted answer."""
         return self._moved_to(ParticipantState.ANSWERED)
 
-    def after_presence(self, presence: MemberState | None, transfer: str, *, attends: bool, now: int) -> Participant:
+    def after_presence(self, presence: MemberState | None, transfer: str, *, may_await: bool, now: int) -> Participant:
         """Return the record after a new presence.
 
         Args:
             presence: the state that the member reports; None if it was removed or revoked.
             transfer: its `Presence.transfer`.
-            attends: whether its attendance in the last rounds lets this round wait for it.
+            may_await: whether its answers in the last rounds let this round wait for it.
             now: unix milliseconds.
         """
         is_present = presence in (MemberState.READY, MemberState.SLEEPING)
@@ -80,7 +80,7 @@ class Participant:
         if self.state is ParticipantState.ANSWERED:
             return new
 
-        new = new._moved_to(self._next_state(presence, attends=attends))
+        new = new._moved_to(self._next_state(presence, may_await=may_await))
         if self.state is ParticipantState.AWAITED and new.state is not ParticipantState.AWAITED:
             new = replace(new, has_left=True)
 
@@ -100,11 +100,11 @@ class Participant:
             return replace(new, is_delayed=True)
         return new
 
-    def _next_state(self, presence: MemberState | None, *, attends: bool) -> ParticipantState:
+    def _next_state(self, presence: MemberState | None, *, may_await: bool) -> ParticipantState:
         match presence:
             # Sleeping members join too: after a start, the queued plan arrives before their retained presence.
             case MemberState.READY | MemberState.SLEEPING:
-                if attends or self.state is ParticipantState.AWAITED:
+                if may_await or self.state is ParticipantState.AWAITED:
                     return ParticipantState.AWAITED
                 if self.is_returning:
                     return ParticipantState.RETURNED

@@ -7,17 +7,17 @@ from dataclasses import replace
 from typing import Final
 
 from fleetfed.gateway.round.participant import Participant, ParticipantState, Tally
-from fleetfed.shared.node.attendance import Attendance
+from fleetfed.shared.node.absence import AbsenceTracker
 from fleetfed.shared.wire.messages import MemberState
 
-_UNKNOWN: Final = Participant()
+_UNKNOWN_PARTICIPANT: Final = Participant()
 
 
 class Participants:
     """The records of one kind of member (devices, or gateways below) in one round.
 
     Args:
-        attendance: which members missed the last rounds.
+        absences: which members missed the last rounds.
         present: members that are ready or asleep as the round opens.
         answered: members that have answered already, according to the journal.
         delayed: present members that are asleep or in a long transfer.
@@ -32,7 +32,7 @@ class Participants:
 
     def __init__(
         self,
-        attendance: Attendance,
+        absences: AbsenceTracker,
         *,
         present: Set[str],
         answered: Iterable[str] = (),
@@ -40,7 +40,7 @@ class Participants:
         away: Mapping[str, bool] | None = None,
         is_invited: Callable[[str], bool] = lambda _: True,
     ) -> None:
-        self._attendance = attendance
+        self._absences = absences
         self._is_invited = is_invited
         self._records: dict[str, Participant] = {}
         self.tally = Tally()
@@ -49,7 +49,7 @@ class Participants:
 
         away = away or {}
         for name in filter(is_invited, sorted({*present, *away})):
-            if name in present and attendance.awaits(name):
+            if name in present and absences.awaits(name):
                 member = Participant(state=ParticipantState.AWAITED, is_delayed=name in delayed)
             elif name in away:
                 member = Participant(state=ParticipantState.MAY_RETURN, is_occasional=away[name])
@@ -61,7 +61,7 @@ class Participants:
 
     def get(self, name: str) -> Participant:
         """Return a member's record. An unknown member counts as gone."""
-        return self._records.get(name, _UNKNOWN)
+        return self._records.get(name, _UNKNOWN_PARTICIPANT)
 
     def items(self) -> ItemsView[str, Participant]:
         """Return each member's name and record."""
@@ -81,7 +81,7 @@ class Participants:
         if not self._is_invited(name):
             return
         old = self.get(name)
-        new = old.after_presence(presence, transfer, attends=self._attendance.awaits(name), now=now)
+        new = old.after_presence(presence, transfer, may_await=self._absences.awaits(name), now=now)
         # Only the first start counts, so that a device that keeps restarting cannot hold up the round.
         is_first_start = old.ready_at is None and new.ready_at is not None
         if is_first_start and new.state is ParticipantState.AWAITED:
@@ -95,7 +95,7 @@ class Participants:
         if member.is_expected:
             self._put(name, replace(member, rejection=str(reason)))
 
-    def update_attendance(self, *, had_time: bool, unhelpful: Set[str] = frozenset()) -> None:
+    def record_absences(self, *, had_time: bool, unhelpful: Set[str] = frozenset()) -> None:
         """Record which members missed the round. Call this once, as the round closes.
 
         Args:
@@ -114,7 +114,7 @@ class Participants:
             is_overdue = had_time and member.state is ParticipantState.AWAITED
             if is_overdue or member.has_left or name in unhelpful:
                 missed.add(name)
-        self._attendance.record_round(answered=answered, silent=silent, missed=missed)
+        self._absences.record_round(answered=answered, silent=silent, missed=missed)
 
     def _put(self, name: str, member: Participant) -> None:
         self.tally.add(self.get(name), times=-1)

@@ -1,4 +1,4 @@
-"""Derive what a round reports about its devices, to operators and to later rounds. Pure."""
+"""Derive what a round reports about its devices, to operators and to later rounds. No I/O."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from fleetfed.gateway.round.saved_round import AcceptedUpdate, SavedRound
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.devices import DeviceOutcome
 
-_LATE_START: Final = 5_000
-"""Milliseconds from which a proposal reports that a device became ready after the round had opened."""
+_LATE_START_MS: Final = 5_000
+"""A proposal reports a device that became ready at least this long after the round opened."""
 
 
 def outcomes(
@@ -23,17 +23,17 @@ def outcomes(
 
     ``disclosed`` filters the reason of a decline. A DP round hides those that reveal something about a device's data.
     """
-    found = {}
+    by_device = {}
     for name, device in devices.items():
         if name in record.accepted:
-            found[name] = _outcome_of_update(record, record.accepted[name])
+            by_device[name] = _outcome_of_update(record, record.accepted[name])
         elif name in record.declined:
-            found[name] = DeviceOutcome.DECLINED, disclosed(record.declined[name])
+            by_device[name] = DeviceOutcome.DECLINED, disclosed(record.declined[name])
         elif device.rejection:
-            found[name] = DeviceOutcome.REJECTED, device.rejection
+            by_device[name] = DeviceOutcome.REJECTED, device.rejection
         elif device.is_expected:
-            found[name] = DeviceOutcome.SILENT, ""
-    return found
+            by_device[name] = DeviceOutcome.SILENT, ""
+    return by_device
 
 
 def _outcome_of_update(record: SavedRound, update: AcceptedUpdate) -> tuple[DeviceOutcome, str]:
@@ -62,17 +62,17 @@ def late_starts(record: SavedRound, devices: Participants, *, opened: int) -> di
         ready_at = devices.get(name).ready_at
         if ready_at is None:
             ready_at = opened
-        wait = ready_at - record.plan.opened
-        if wait >= _LATE_START:
-            seconds[name] = wait // 1000
+        wait_ms = ready_at - record.plan.opened
+        if wait_ms >= _LATE_START_MS:
+            seconds[name] = wait_ms // 1000
     return seconds
 
 
 def without_update(record: SavedRound, devices: Participants) -> set[str]:
-    """Return the devices that were there and contributed no update. A decline counts only if others trained."""
+    """Return the devices that were present but contributed no update. A decline counts only if others trained."""
     excused = record.accepted if record.accepted else record.declined
-    found = set()
+    names = set()
     for name, device in devices.items():
         if device.state not in (ParticipantState.MAY_RETURN, ParticipantState.DROPPED_OUT) and name not in excused:
-            found.add(name)
-    return found
+            names.add(name)
+    return names

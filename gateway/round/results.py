@@ -19,7 +19,7 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import MessageId
 from fleetfed.shared.wire.results import (
     KEPT_ROUNDS,
-    MAX_LISTED,
+    MAX_LISTED_UPDATES,
     Results,
     RoundResult,
     contains_id,
@@ -43,18 +43,22 @@ class SiteRound:
     """
 
     result: RoundResult
-    accepted: Annotated[bytes, Length(0, 8 * limits.MAX_COHORT)]
-    below: Annotated[bytes, Length(0, 8 * limits.MAX_COHORT)] = b""
+    accepted: Annotated[bytes, Length(0, 8 * limits.MAX_COHORT_DEVICES)]
+    below: Annotated[bytes, Length(0, 8 * limits.MAX_COHORT_DEVICES)] = b""
     proposal: Annotated[bytes, Length(0, 8)] = b""
     settled: bool = False
 
     def published(self) -> RoundResult:
         """Return the result for the whole site, without its own devices' updates if many of them are left out."""
-        if len(b"".join(self.result.left_out.values())) <= 8 * MAX_LISTED:
+        if len(b"".join(self.result.left_out.values())) <= 8 * MAX_LISTED_UPDATES:
             return self.result
         below = unpack_ids(self.below)
-        kept = {why: unpack_ids(names) & below for why, names in self.result.left_out.items()}
-        return replace(self.result, abridged=True, left_out={why: pack_ids(ids) for why, ids in kept.items() if ids})
+        left_out_below = {reason: unpack_ids(names) & below for reason, names in self.result.left_out.items()}
+        return replace(
+            self.result,
+            abridged=True,
+            left_out={reason: pack_ids(ids) for reason, ids in left_out_below.items() if ids},
+        )
 
     def settle(self, above: RoundResult) -> SiteRound:
         """Return this round, settled by the result of the tier above."""
@@ -62,11 +66,11 @@ class SiteRound:
         reason = reason or self.result.reason
         if reason:
             return replace(self, settled=True, result=replace(self.result, version=0, reason=reason, left_out={}))
-        ours = unpack_ids(self.accepted)
-        left_out = defaultdict(set, {why: unpack_ids(names) for why, names in self.result.left_out.items()})
-        for why, names in above.left_out.items():
-            left_out[why] |= unpack_ids(names) & ours
-        packed = {why: pack_ids(names) for why, names in left_out.items() if names}
+        accepted_ids = unpack_ids(self.accepted)
+        left_out = defaultdict(set, {cause: unpack_ids(names) for cause, names in self.result.left_out.items()})
+        for cause, names in above.left_out.items():
+            left_out[cause] |= unpack_ids(names) & accepted_ids
+        packed = {cause: pack_ids(names) for cause, names in left_out.items() if names}
         return replace(self, settled=True, result=replace(self.result, version=above.version, left_out=packed))
 
 
@@ -98,7 +102,7 @@ class SiteResults:
 
     def add_round(self, record: SavedRound) -> None:
         """Add a round that is over."""
-        self._rounds = (*self._rounds, _round_of(record))[-KEPT_ROUNDS:]
+        self._rounds = (*self._rounds, _to_site_round(record))[-KEPT_ROUNDS:]
         self._settle()
 
     def take_upstream(self, above: Results) -> bool:
@@ -108,22 +112,28 @@ class SiteResults:
 
     def published(self) -> Results:
         """Return the results for the site: settled rounds with accepted updates, and the last closed plan."""
-        settled = latest(each.published() for each in self._rounds if each.settled and each.accepted)
+        settled = latest(
+            site_round.published() for site_round in self._rounds if site_round.settled and site_round.accepted
+        )
         return replace(settled, closed=self._closed)
 
-    def about(self, update: bytes) -> Results:
-        """Return the result of the round that accepted the update with this short id, complete for it alone."""
+    def for_update(self, update: bytes) -> Results:
+        """Return the result of the round that accepted the update with this short id, abridged to that update."""
         rounds = []
-        for each in (each for each in self._rounds if each.settled and contains_id(each.accepted, update)):
-            left_out = {why: update for why, names in each.result.left_out.items() if contains_id(names, update)}
-            rounds.append(replace(each.result, abridged=True, left_out=left_out))
+        for site_round in (
+            site_round for site_round in self._rounds if site_round.settled and contains_id(site_round.accepted, update)
+        ):
+            left_out = {
+                reason: update for reason, names in site_round.result.left_out.items() if contains_id(names, update)
+            }
+            rounds.append(replace(site_round.result, abridged=True, left_out=left_out))
         return Results(rounds=tuple(rounds), about=update)
 
     def close(self, plan: bytes) -> bool:
         """Record that the round of this plan accepts no more proposals; return whether that is new."""
-        before = self._closed
+        previous = self._closed
         self._closed = short_id(plan)
-        return self._closed != before
+        return self._closed != previous
 
     def closed_above(self, plan: bytes) -> bool:
         """Return whether the tier above accepts no more proposals for the plan with this hash."""
@@ -135,34 +145,36 @@ class SiteResults:
 
     def was_accepted(self, plan: bytes, message_id: MessageId) -> bool:
         """Return whether this update was accepted in a round that is over."""
-        found = self._find(plan)
-        return found is not None and contains_id(found.accepted, message_id)
+        site_round = self._find(plan)
+        return site_round is not None and contains_id(site_round.accepted, message_id)
 
     def _find(self, plan: bytes) -> SiteRound | None:
-        return next((each for each in self._rounds if each.result.plan == short_id(plan)), None)
+        return next((site_round for site_round in self._rounds if site_round.result.plan == short_id(plan)), None)
 
     def _settle(self) -> bool:
-        before = self._rounds
-        above = {each.plan: each for each in self._above.rounds}
+        previous = self._rounds
+        above = {result.plan: result for result in self._above.rounds}
         self._rounds = tuple(
-            each if each.settled or each.result.plan not in above else each.settle(above[each.result.plan])
-            for each in before
+            site_round
+            if site_round.settled or site_round.result.plan not in above
+            else site_round.settle(above[site_round.result.plan])
+            for site_round in previous
         )
-        return self._rounds != before
+        return self._rounds != previous
 
 
-def _round_of(record: SavedRound) -> SiteRound:
+def _to_site_round(record: SavedRound) -> SiteRound:
     commit = record.commit
     accepted = {update.message_id for update in record.accepted.values()} | record.void.keys()
-    below = [each for child in record.children.values() for each in child.members]
+    below = [message_id for child in record.children.values() for message_id in child.members]
     result = RoundResult(round=record.plan.round, plan=short_id(record.hash), reason=_reason_against_all(record))
     if commit is not None and not result.reason:
-        why = dict(record.void)
+        reasons = dict(record.void)
         for update in record.accepted.values():
             if update.message_id not in commit.members:
-                why[update.message_id] = commit.excluded.get(update.header.hex(), str(RejectReason.NOT_PROPOSED))
+                reasons[update.message_id] = commit.excluded.get(update.header.hex(), str(RejectReason.NOT_PROPOSED))
         left_out: defaultdict[str, list[MessageId]] = defaultdict(list)
-        for message_id, reason in why.items():
+        for message_id, reason in reasons.items():
             left_out[reason].append(message_id)
         result = replace(result, left_out={reason: pack_ids(ids) for reason, ids in left_out.items()})
     return SiteRound(
@@ -177,6 +189,6 @@ def _reason_against_all(record: SavedRound) -> str:
     """Return why no version can include an update of this gateway; empty if one can."""
     if record.aborted:
         return record.aborted
-    part = record.own_part() or any(record.child_part(each) for each in record.children)
+    part = record.own_part() or any(record.child_part(gateway) for gateway in record.children)
     # Without this gateway's reveal, its committed updates are in no sum.
     return "" if record.commit is not None and (record.reveal is not None or not part) else str(RejectReason.LATE)

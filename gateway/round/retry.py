@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-RETRY: Final = 5_000
-"""Milliseconds until an unanswered message is sent again; doubled up to `RETRY_CAP`."""
-RETRY_CAP: Final = 60_000
+FIRST_RETRY_DELAY_MS: Final = 5_000
+"""An unanswered message is sent again after this delay, which doubles up to `MAX_RETRY_DELAY_MS`."""
+MAX_RETRY_DELAY_MS: Final = 60_000
 
 
 class RetryTimer:
@@ -18,16 +18,16 @@ class RetryTimer:
 
     def __init__(self) -> None:
         self.due: int | None = None
-        self._pause = RETRY
+        self._delay_ms = FIRST_RETRY_DELAY_MS
 
     def start(self, now: int) -> None:
-        """Start a pause. The next one is twice as long."""
-        self.due = now + self._pause
-        self._pause = min(2 * self._pause, RETRY_CAP)
+        """Start the timer. The next delay is twice as long."""
+        self.due = now + self._delay_ms
+        self._delay_ms = min(2 * self._delay_ms, MAX_RETRY_DELAY_MS)
 
     def start_longest(self, now: int) -> None:
-        """Start a pause of the maximum length, and keep that length."""
-        self._pause = RETRY_CAP
+        """Start the timer with the maximum delay, and keep that delay."""
+        self._delay_ms = MAX_RETRY_DELAY_MS
         self.start(now)
 
     def stop(self) -> None:
@@ -35,5 +35,5 @@ class RetryTimer:
         self.due = None
 
     def reset_backoff(self) -> None:
-        """Make the next pause the shortest."""
-        self._pause = RETRY
+        """Make the next delay the shortest."""
+        self._delay_ms = FIRST_RETRY_DELAY_MS

@@ -8,14 +8,13 @@ from enum import StrEnum
 from typing import Final
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.events import UpdateLength
+from fleetfed.gateway.events import UpdateNorm
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.messages import Plan
 from fleetfed.shared.wire.selection import is_invited
 
-_LABELS: Final = 64
-"""Most reasons that a proposal counts."""
+_MAX_REASONS_PER_PROPOSAL: Final = 64
 
 
 class RoundState(StrEnum):
@@ -48,7 +47,7 @@ class AcceptedUpdate:
     serial: int
     size: int
     owner: str = ""
-    length: UpdateLength | None = field(default=None, compare=False)
+    length: UpdateNorm | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,16 +110,16 @@ class SavedRound:
         for child in self.children.values():
             declined.update(child.declined)
             total.update(child.rejected)
-        return _bounded(declined), _bounded(total)
+        return _cap_counts(declined), _cap_counts(total)
 
     def own_part(self) -> tuple[MessageId, ...]:
         """Return the sorted message ids of this site's updates in the sum.
 
-        Before the commit these are all, and then the committed ones.
+        Before the commit, these are all accepted updates. After it, they are the committed ones.
         """
         commit = self.commit
-        own = (update.message_id for update in self.accepted.values())
-        return tuple(sorted(each for each in own if commit is None or each in commit.members))
+        local_ids = (update.message_id for update in self.accepted.values())
+        return tuple(sorted(message_id for message_id in local_ids if commit is None or message_id in commit.members))
 
     def child_part(self, gateway: str) -> frozenset[MessageId]:
         """Return the committed updates that a gateway below proposed."""
@@ -139,6 +138,10 @@ class SavedRound:
         return RoundState.PROPOSED if self.proposal else RoundState.OPEN
 
 
-def _bounded(counts: Counter[str]) -> dict[str, int]:
+def _cap_counts(counts: Counter[str]) -> dict[str, int]:
     """Return the counts limited to what a proposal can hold, since gateways below may report anything."""
-    return {label: min(count, limits.MAX_TALLY) for label, count in counts.most_common(_LABELS) if count > 0}
+    return {
+        label: min(count, limits.MAX_TALLY)
+        for label, count in counts.most_common(_MAX_REASONS_PER_PROPOSAL)
+        if count > 0
+    }

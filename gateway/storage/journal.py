@@ -32,11 +32,11 @@ from fleetfed.shared.system.files import add_checksum, strip_checksum
 from fleetfed.shared.wire.envelope import Digest, MessageId, decode_message, parse_header
 from fleetfed.shared.wire.messages import Commit, Plan, Proposal
 from fleetfed.shared.wire.quarantine import encode_quarantine, quarantined_by
-from fleetfed.shared.wire.selection import inviting, narrow, split_fraction
+from fleetfed.shared.wire.selection import narrow, split_fraction, with_site_fraction
 
 _log = logging.getLogger(__name__)
 
-_SCHEMA: Final = """
+_SCHEMA_SQL: Final = """
 CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS updates (message_id BLOB PRIMARY KEY, device TEXT NOT NULL UNIQUE, serial TEXT NOT NULL,
     hash BLOB NOT NULL, header BLOB NOT NULL, body BLOB NOT NULL, receipt BLOB NOT NULL,
@@ -46,48 +46,53 @@ CREATE TABLE IF NOT EXISTS children (gateway TEXT PRIMARY KEY, message_id BLOB N
     receipt BLOB NOT NULL, reveal_id BLOB, reveal BLOB, reveal_receipt BLOB);
 CREATE TABLE IF NOT EXISTS secrets (value BLOB NOT NULL);
 """
-_FORMAT: Final = 2
+_FORMAT_VERSION: Final = 2
 """Additions to the schema keep this number. A journal with another one is deleted with its open round."""
-_PAGE: Final = 32_768
-_LOG: Final = 16 << 20
-"""Bytes in the log from which SQLite moves it into the database file."""
-_LAST: Final = ("last_round", "last_hash", "results")
-"""Facts that outlive their round."""
-_VOID: Final = "void:"
-"""Prefix of a fact: followed by a message id in hex, it has the reason why an accepted update was withdrawn."""
-_COUNTED: Final = "counted:"
-"""Prefix of a fact: followed by a coordinator's key in hex, it has the highest round of its plans."""
+_PAGE_BYTES: Final = 32_768
+_WAL_CHECKPOINT_BYTES: Final = 16 << 20
+"""When the write-ahead log reaches this size, SQLite moves it into the database file."""
+_FACTS_KEPT_AFTER_ROUND: Final = ("last_round", "last_hash", "results")
+_WITHDRAWN_FACT_PREFIX: Final = "void:"
+"""A message id in hex follows this prefix. The fact holds the reason why that accepted update was withdrawn."""
+_HIGHEST_ROUND_FACT_PREFIX: Final = "counted:"
+"""A coordinator's key in hex follows this prefix. The fact holds the highest round of that key's plans."""
 
 Statement = tuple[str, tuple[object, ...]]
 Rows = list[Statement]
 
 # SQLite copies the pages of a statement that could fail halfway to a temporary file. OR ROLLBACK avoids that.
 # A DELETE without WHERE rewrites the pages of a table even if it is empty.
-_FACT: Final = "INSERT OR REPLACE INTO facts (name, value) VALUES (?, ?)"
-_ERASE: Final = "DELETE FROM secrets WHERE 1"
-_UPDATE: Final = (
+_SET_FACT_SQL: Final = "INSERT OR REPLACE INTO facts (name, value) VALUES (?, ?)"
+_DELETE_SECRETS_SQL: Final = "DELETE FROM secrets WHERE 1"
+_INSERT_UPDATE_SQL: Final = (
     "INSERT OR ROLLBACK INTO updates (message_id, device, serial, hash, header, body, receipt, owner) "
     "VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
 )
-_ANOTHER: Final = ", (?, ?, ?, ?, ?, ?, ?, ?)"
-_TOGETHER: Final = (32, 8, 2)
-"""Numbers of updates that one statement stores; few, so that SQLite prepares each statement once."""
+_EXTRA_VALUES_SQL: Final = ", (?, ?, ?, ?, ?, ?, ?, ?)"
+_UPDATES_PER_STATEMENT: Final = (32, 8, 2)
+"""There are only a few sizes, so that SQLite prepares each statement once."""
 
 
 def round_rows(event: ev.StoreRound, *, secrets: bytes = b"", cosign: bytes = b"") -> Rows:
     """Return rows for a new round, with its secrets and its cosignature if the mode has them."""
     return [
-        *_clear(),
-        (_FACT, ("plan", event.raw)),
-        (_FACT, ("plan_hash", event.hash)),
-        (_FACT, ("sizes", json.dumps(event.sizes).encode())),
-        (_FACT, ("awaited", json.dumps([event.devices, event.gateways]).encode())),
+        *_clear_round_rows(),
+        (_SET_FACT_SQL, ("plan", event.raw)),
+        (_SET_FACT_SQL, ("plan_hash", event.hash)),
+        (_SET_FACT_SQL, ("sizes", json.dumps(event.sizes).encode())),
+        (_SET_FACT_SQL, ("awaited", json.dumps([event.devices, event.gateways]).encode())),
         *level_rows(event.level),
-        (_FACT, ("last_round", _round_number(event.round))),
-        (_FACT, (_COUNTED + parse_header(split_fraction(event.raw)[0]).fields.sender.hex(), str(event.round).encode())),
+        (_SET_FACT_SQL, ("last_round", _encode_round_number(event.round))),
+        (
+            _SET_FACT_SQL,
+            (
+                _HIGHEST_ROUND_FACT_PREFIX + parse_header(split_fraction(event.raw)[0]).fields.sender.hex(),
+                str(event.round).encode(),
+            ),
+        ),
         *([("INSERT INTO secrets (value) VALUES (?)", (secrets,))] if secrets else []),
-        *([(_FACT, ("cosign", cosign))] if cosign else []),
-        *([(_FACT, ("quarantine", encode_quarantine(event.quarantined)))] if event.quarantined else []),
+        *([(_SET_FACT_SQL, ("cosign", cosign))] if cosign else []),
+        *([(_SET_FACT_SQL, ("quarantine", encode_quarantine(event.quarantined)))] if event.quarantined else []),
     ]
 
 
@@ -99,7 +104,7 @@ def level_rows(level: int) -> Rows:
 def update_rows(event: ev.UpdateArrived, receipt: bytes) -> Rows:
     """Return rows for an accepted update and its receipt."""
     identity = event.message_id, event.member, str(event.serial), event.header
-    return [(_UPDATE, (*identity, event.payload.header, event.payload.body, receipt, event.owner))]
+    return [(_INSERT_UPDATE_SQL, (*identity, event.payload.header, event.payload.body, receipt, event.owner))]
 
 
 def decline_rows(event: ev.DeclineArrived) -> Rows:
@@ -121,7 +126,7 @@ def child_reveal_rows(event: ev.ChildRevealArrived, receipt: bytes) -> Rows:
 
 def fact_rows(name: str, value: bytes) -> Rows:
     """Return rows for one named value, such as ``proposal``, ``commit`` or ``reveal``; read it with `Journal.fact`."""
-    return [(_FACT, (name, value))]
+    return [(_SET_FACT_SQL, (name, value))]
 
 
 def proposal_rows(event: ev.StoreProposal) -> Rows:
@@ -129,18 +134,18 @@ def proposal_rows(event: ev.StoreProposal) -> Rows:
     statements = fact_rows("proposal", event.raw)
     for message_id, reason in event.withdrawn.items():
         statements.append(("DELETE FROM updates WHERE message_id = ?", (message_id,)))
-        statements += fact_rows(_VOID + message_id.hex(), reason.encode())
+        statements += fact_rows(_WITHDRAWN_FACT_PREFIX + message_id.hex(), reason.encode())
     return statements
 
 
 def reveal_rows(raw: bytes) -> Rows:
     """Return rows for this gateway's reveal; they delete bodies and secrets."""
-    return [*fact_rows("reveal", raw), *_erase()]
+    return [*fact_rows("reveal", raw), *_erase_secrets_rows()]
 
 
 def done_rows() -> Rows:
     """Return rows for a round of which the tier above needs nothing more; they delete bodies and secrets."""
-    return [*fact_rows("answered", b"\x01"), *_erase()]
+    return [*fact_rows("answered", b"\x01"), *_erase_secrets_rows()]
 
 
 def rejection_rows(rejection: ev.StoreRejection) -> Rows:
@@ -155,10 +160,10 @@ def rejection_rows(rejection: ev.StoreRejection) -> Rows:
 def forget_rows(event: ev.ForgetRound) -> Rows:
     """Return rows that delete a round that is over, except for its number, its hash and its results."""
     return [
-        *_clear(),
-        (_FACT, ("results", event.results)),
-        (_FACT, ("last_round", _round_number(event.round))),
-        (_FACT, ("last_hash", event.hash)),
+        *_clear_round_rows(),
+        (_SET_FACT_SQL, ("results", event.results)),
+        (_SET_FACT_SQL, ("last_round", _encode_round_number(event.round))),
+        (_SET_FACT_SQL, ("last_hash", event.hash)),
     ]
 
 
@@ -167,38 +172,41 @@ def _discard_rows() -> Rows:
     return [
         ("UPDATE OR REPLACE facts SET name = 'last_hash' WHERE name = 'plan_hash'", ()),
         ("DELETE FROM facts WHERE name = 'results'", ()),
-        *_clear(),
+        *_clear_round_rows(),
     ]
 
 
-def lower_rows(event: ev.LowerRound) -> Rows:
+def reset_counter_rows(event: ev.ResetRoundCounters) -> Rows:
     """Return rows that delete round counters, and the last round, of coordinators removed from the trust metadata."""
     above = "(SELECT CAST(value AS INTEGER) FROM facts WHERE name = 'last_round') > ?"
     return [
-        *(("DELETE FROM facts WHERE name = ?", (_COUNTED + key.hex(),)) for key in sorted(event.forget)),
+        *(
+            ("DELETE FROM facts WHERE name = ?", (_HIGHEST_ROUND_FACT_PREFIX + key.hex(),))
+            for key in sorted(event.forget)
+        ),
         (f"DELETE FROM facts WHERE name = 'last_hash' AND {above}", (event.round,)),  # noqa: S608
-        (_FACT, ("last_round", _round_number(event.round))),
+        (_SET_FACT_SQL, ("last_round", _encode_round_number(event.round))),
     ]
 
 
-def _round_number(number: int) -> bytes:
+def _encode_round_number(number: int) -> bytes:
     """Return the stored form of the last round's number: a corrupt one would make the gateway reject every plan."""
     return add_checksum(b"%d " % number)
 
 
-def _erase() -> Rows:
-    return [("UPDATE OR ROLLBACK updates SET body = x''", ()), (_ERASE, ())]
+def _erase_secrets_rows() -> Rows:
+    return [("UPDATE OR ROLLBACK updates SET body = x''", ()), (_DELETE_SECRETS_SQL, ())]
 
 
-def _clear() -> Rows:
+def _clear_round_rows() -> Rows:
     return [
-        (_ERASE, ()),
+        (_DELETE_SECRETS_SQL, ()),
         ("DELETE FROM updates WHERE 1", ()),
         ("DELETE FROM declines WHERE 1", ()),
         ("DELETE FROM children WHERE 1", ()),
         (
             "DELETE FROM facts WHERE name NOT IN (?, ?, ?) AND name NOT BETWEEN ? AND ?",
-            (*_LAST, _COUNTED, f"{_COUNTED}g"),
+            (*_FACTS_KEPT_AFTER_ROUND, _HIGHEST_ROUND_FACT_PREFIX, f"{_HIGHEST_ROUND_FACT_PREFIX}g"),
         ),
     ]
 
@@ -244,21 +252,21 @@ class Journal:
         self._path = path
         pragmas = (
             # For new files only. A body of 100 KB takes 4 pages instead of 25, and a third less processor time.
-            f"page_size = {_PAGE}",
-            f"wal_autocheckpoint = {_LOG // _PAGE}",
+            f"page_size = {_PAGE_BYTES}",
+            f"wal_autocheckpoint = {_WAL_CHECKPOINT_BYTES // _PAGE_BYTES}",
             # FAST overwrites what is deleted within a page, but not whole pages, which would write every body twice. A
             # body is useless without the secret that it was sealed to.
             "secure_delete = FAST",
         )
-        open_database(path, schema=_SCHEMA, version=_FORMAT, pragmas=pragmas, prepare=self._prepare)
+        open_database(path, schema=_SCHEMA_SQL, version=_FORMAT_VERSION, pragmas=pragmas, prepare=self._prepare)
 
     def _prepare(self, writer: sqlite3.Connection) -> None:
         self._writer = writer
         # An earlier process may have crashed between deleting secrets and truncating the log.
-        self._log_cut = self._cut_log()
+        self._is_log_truncated = self._truncate_log()
         self._reader = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
 
-    def _cut_log(self) -> bool:
+    def _truncate_log(self) -> bool:
         """Move the log into the database file and truncate it; return False if a reader prevented that."""
         busy, _, _ = self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         return not busy
@@ -276,11 +284,11 @@ class Journal:
         """
         with storage_errors(self._path):
             with transaction(self._writer):
-                for statement, values in _joined(batch):
-                    done = self._writer.execute(statement, values)
-                    self._log_cut &= statement != _ERASE or not done.rowcount
-            if not self._log_cut:
-                self._log_cut = self._cut_log()
+                for statement, values in _merge_inserts(batch):
+                    cursor = self._writer.execute(statement, values)
+                    self._is_log_truncated &= statement != _DELETE_SECRETS_SQL or not cursor.rowcount
+            if not self._is_log_truncated:
+                self._is_log_truncated = self._truncate_log()
 
     def load(self) -> JournalContents:
         """Read everything except the bodies. An open round that this version does not understand is deleted.
@@ -291,14 +299,14 @@ class Journal:
         try:
             facts = dict(self._reader.execute("SELECT name, value FROM facts").fetchall())
             previous = PreviousRound(
-                round=int(strip_checksum(facts.get("last_round", _round_number(0))) or b"checksum mismatch"),
+                round=int(strip_checksum(facts.get("last_round", _encode_round_number(0))) or b"checksum mismatch"),
                 hash=Digest(facts["last_hash"]) if "last_hash" in facts else None,
             )
-            record = self._record(facts) if "plan" in facts else None
+            record = self._load_round(facts) if "plan" in facts else None
             sizes = tuple(int(size) for size in json.loads(facts.get("sizes", b"[]")))
-            found = self._reader.execute("SELECT value FROM secrets").fetchall()
-            secrets = bytes(found[0][0]) if found else b""
-            counted = _counted(facts)
+            secret_rows = self._reader.execute("SELECT value FROM secrets").fetchall()
+            secrets = bytes(secret_rows[0][0]) if secret_rows else b""
+            counted = _highest_rounds(facts)
             SiteResults(facts.get("results", b""))
         except TooOldError as error:
             _log.warning("discarded the last round in %s: %s", self._path, error.detail)
@@ -319,9 +327,9 @@ class Journal:
             results=facts.get("results", b""),
         )
 
-    def _record(self, facts: dict[str, bytes]) -> SavedRound:
-        signed, below, own = split_fraction(facts["plan"])
-        plan = inviting(narrow(decode_message(Plan, signed)[0], below), own)
+    def _load_round(self, facts: dict[str, bytes]) -> SavedRound:
+        signed, subtree_fraction, own_fraction = split_fraction(facts["plan"])
+        plan = with_site_fraction(narrow(decode_message(Plan, signed)[0], subtree_fraction), own_fraction)
         devices, gateways = json.loads(facts.get("awaited", b"[[], []]"))
         record = SavedRound(
             plan=plan,
@@ -336,9 +344,9 @@ class Journal:
             record.accepted[device] = AcceptedUpdate(MessageId(message_id), Digest(hash_), int(serial), size, owner)
         record.declined = dict(self._reader.execute("SELECT device, reason FROM declines").fetchall())
         record.void = {
-            MessageId(bytes.fromhex(name.removeprefix(_VOID))): reason.decode()
+            MessageId(bytes.fromhex(name.removeprefix(_WITHDRAWN_FACT_PREFIX))): reason.decode()
             for name, reason in facts.items()
-            if name.startswith(_VOID)
+            if name.startswith(_WITHDRAWN_FACT_PREFIX)
         }
         query = "SELECT gateway, message_id, proposal, reveal_id FROM children"
         for gateway, message_id, raw, reveal_id in self._reader.execute(query):
@@ -348,7 +356,7 @@ class Journal:
                 MessageId(message_id), members, proposal.declined, proposal.rejected, reveal_id
             )
         if "proposal" in facts:
-            record.proposal = _sent(facts["proposal"])
+            record.proposal = _to_sent_message(facts["proposal"])
         if "commit" in facts:
             record.commit = commit_event(facts["commit"], decode_message(Commit, facts["commit"])[0])
         if "reveal" in facts:
@@ -359,16 +367,16 @@ class Journal:
 
     def headers(self) -> dict[MessageId, bytes]:
         """Return the headers of the stored updates by message id."""
-        return {MessageId(id_): header for id_, header in self._rows("SELECT message_id, header FROM updates")}
+        return {MessageId(id_): header for id_, header in self._fetch_all("SELECT message_id, header FROM updates")}
 
     def child_proposals(self) -> dict[str, bytes]:
         """Return the stored proposals by gateway."""
-        return dict(self._rows("SELECT gateway, proposal FROM children"))
+        return dict(self._fetch_all("SELECT gateway, proposal FROM children"))
 
     def updates(self, message_ids: Iterable[MessageId]) -> Iterator[tuple[bytes, bytes]]:
         """Yield the headers and bodies of stored updates, one at a time."""
         for message_id in message_ids:
-            header, body = self._one("SELECT header, body FROM updates WHERE message_id = ?", message_id)
+            header, body = self._fetch_one("SELECT header, body FROM updates WHERE message_id = ?", message_id)
             yield header, body
 
     def scratch(self) -> BinaryIO:
@@ -377,14 +385,14 @@ class Journal:
 
     def reveals(self) -> Iterator[bytes]:
         """Yield the stored reveals of gateways below, one message at a time."""
-        names = self._rows("SELECT gateway FROM children WHERE reveal IS NOT NULL")
+        names = self._fetch_all("SELECT gateway FROM children WHERE reveal IS NOT NULL")
         for (gateway,) in names:
-            yield self._one("SELECT reveal FROM children WHERE gateway = ?", gateway)[0]
+            yield self._fetch_one("SELECT reveal FROM children WHERE gateway = ?", gateway)[0]
 
     def fact(self, name: str) -> bytes | None:
         """Return the value that `fact_rows` stored; None once the round is over."""
-        found = self._rows("SELECT value FROM facts WHERE name = ?", name)
-        return bytes(found[0][0]) if found else None
+        rows = self._fetch_all("SELECT value FROM facts WHERE name = ?", name)
+        return bytes(rows[0][0]) if rows else None
 
     def receipt(self, message_id: MessageId) -> bytes | None:
         """Return the receipt that was stored with a message of this round; None if there is none."""
@@ -394,39 +402,44 @@ class Journal:
             "SELECT reveal_receipt FROM children WHERE reveal_id = ?",
         )
         for query in queries:
-            found = self._rows(query, message_id)
-            if found:
-                return bytes(found[0][0])
+            rows = self._fetch_all(query, message_id)
+            if rows:
+                return bytes(rows[0][0])
         return None
 
-    def _one(self, query: str, key: object) -> tuple[Any, ...]:
-        found = self._rows(query, key)
-        if not found:
+    def _fetch_one(self, query: str, key: object) -> tuple[Any, ...]:
+        rows = self._fetch_all(query, key)
+        if not rows:
             raise CorruptStateError(f"an expected row is missing: {query}", self._path)
-        return found[0]
+        return rows[0]
 
-    def _rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
+    def _fetch_all(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         with storage_errors(self._path):
             return self._reader.execute(query, values).fetchall()
 
 
-def _joined(batch: Sequence[Statement]) -> Iterator[Statement]:
+def _merge_inserts(batch: Sequence[Statement]) -> Iterator[Statement]:
     """Merge inserts into fewer statements, since this thread waits for the GIL after each."""
-    at = 0
-    while at < len(batch):
-        run = itertools.takewhile(lambda row: row[0] == _UPDATE, batch[at : at + _TOGETHER[0]])
+    index = 0
+    while index < len(batch):
+        run = itertools.takewhile(
+            lambda row: row[0] == _INSERT_UPDATE_SQL, batch[index : index + _UPDATES_PER_STATEMENT[0]]
+        )
         updates = [values for _, values in run]
-        count = next((size for size in _TOGETHER if size <= len(updates)), 1)
+        count = next((size for size in _UPDATES_PER_STATEMENT if size <= len(updates)), 1)
         if count == 1:
-            yield batch[at]
+            yield batch[index]
         else:
-            yield _UPDATE + _ANOTHER * (count - 1), tuple(itertools.chain.from_iterable(updates[:count]))
-        at += count
+            yield (
+                _INSERT_UPDATE_SQL + _EXTRA_VALUES_SQL * (count - 1),
+                tuple(itertools.chain.from_iterable(updates[:count])),
+            )
+        index += count
 
 
 def commit_event(raw: bytes, commit: Commit) -> ev.CommitArrived:
     """Return a verified commit as an event."""
-    ids = (MessageId(commit.members[at : at + 16]) for at in range(0, len(commit.members), 16))
+    ids = (MessageId(commit.members[offset : offset + 16]) for offset in range(0, len(commit.members), 16))
     return ev.CommitArrived(
         plan=commit.plan,
         gateway=commit.gateway,
@@ -438,14 +451,14 @@ def commit_event(raw: bytes, commit: Commit) -> ev.CommitArrived:
     )
 
 
-def _counted(facts: dict[str, bytes]) -> dict[bytes, int]:
+def _highest_rounds(facts: dict[str, bytes]) -> dict[bytes, int]:
     return {
-        bytes.fromhex(name.removeprefix(_COUNTED)): int(value)
+        bytes.fromhex(name.removeprefix(_HIGHEST_ROUND_FACT_PREFIX)): int(value)
         for name, value in facts.items()
-        if name.startswith(_COUNTED)
+        if name.startswith(_HIGHEST_ROUND_FACT_PREFIX)
     }
 
 
-def _sent(raw: bytes) -> SentMessage:
+def _to_sent_message(raw: bytes) -> SentMessage:
     header = parse_header(raw)
     return SentMessage(header.fields.message_id, header.hash)

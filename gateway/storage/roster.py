@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Final
 
-from fleetfed.gateway.members.site import PRESENT, Member, Members
+from fleetfed.gateway.members.site import PRESENT_STATES, Member, Members
 from fleetfed.shared.errors import RemoteProtocolError, StorageError
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import write_atomic
@@ -18,10 +18,10 @@ from fleetfed.shared.wire.messages import MemberState, Presence
 
 _log = logging.getLogger(__name__)
 
-KEPT: Final = 60 * 86_400_000
-"""Milliseconds for which the file keeps a device that is away. No round waits longer for one."""
-REFRESH: Final = 3_600_000
-"""Least milliseconds between two writes that change only times, to spare flash memory."""
+MAX_AWAY_MS: Final = 60 * 86_400_000
+"""The file keeps a device that is away for this long. No round waits longer for one."""
+MIN_REFRESH_INTERVAL_MS: Final = 3_600_000
+"""Writes that change only times are at least this far apart, to spare flash memory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,11 +42,11 @@ class RosterEntry:
     release: Count = field(default=0, metadata=codec.SPARSE)
 
 
-_Entries = Annotated[dict[Id, RosterEntry], Length(0, limits.MAX_COHORT)]
+_Entries = Annotated[dict[Id, RosterEntry], Length(0, limits.MAX_COHORT_DEVICES)]
 
 
 def _without_times(entries: _Entries) -> dict[str, object]:
-    return {name: (each.serial, each.labels, each.software, each.release) for name, each in entries.items()}
+    return {name: (entry.serial, entry.labels, entry.software, entry.release) for name, entry in entries.items()}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,7 +71,7 @@ class RosterFile:
 
     def __init__(self, path: Path, members: Members, *, now: int) -> None:
         self._path, self._members, self._stored = path, members, SiteRoster(devices={})
-        self._written = now
+        self._written_at = now
         try:
             if path.exists():
                 self._stored = codec.decode(SiteRoster, path.read_bytes(), limit=1 << 28)
@@ -81,39 +81,42 @@ class RosterFile:
         self._restore(self._stored.stopped, MemberState.DISCONNECTED, now)
 
     def _restore(self, entries: _Entries, state: MemberState, now: int) -> None:
-        for name, each in entries.items():
-            seen = max(1, now - each.away)
+        for name, entry in entries.items():
+            seen = max(1, now - entry.away)
             presence = Presence(
                 state=state,
                 session=0,
                 since=seen,
-                serial=each.serial,
-                labels=each.labels,
-                software=each.software,
-                release=each.release,
+                serial=entry.serial,
+                labels=entry.labels,
+                software=entry.software,
+                release=entry.release,
             )
-            self._members.restore_device(name, Member(presence=presence, seen=seen, absence=each.absence))
+            self._members.restore_device(name, Member(presence=presence, seen=seen, absence=entry.absence))
 
     def save(self, now: int, *, is_last: bool = False) -> None:
-        """Write the file if the membership has changed. Times are written every `REFRESH`, and by the last call."""
+        """Write the file if the membership has changed.
+
+        Times are written every `MIN_REFRESH_INTERVAL_MS`, and by the last call.
+        """
         roster = SiteRoster(devices={})
-        for name, each in self._members.devices():
-            if each.state not in PRESENT and now - each.seen >= KEPT:
+        for name, device in self._members.devices():
+            if device.state not in PRESENT_STATES and now - device.seen >= MAX_AWAY_MS:
                 continue
-            entries = roster.stopped if each.state is MemberState.DISCONNECTED else roster.devices
+            entries = roster.stopped if device.state is MemberState.DISCONNECTED else roster.devices
             entries[name] = RosterEntry(
-                serial=each.presence.serial,
-                labels=each.presence.labels,
-                away=0 if each.state is MemberState.READY else max(0, now - each.seen),
-                absence=each.absence,
-                software=each.presence.software,
-                release=each.presence.release,
+                serial=device.presence.serial,
+                labels=device.presence.labels,
+                away=0 if device.state is MemberState.READY else max(0, now - device.seen),
+                absence=device.absence,
+                software=device.presence.software,
+                release=device.presence.release,
             )
-        is_due = is_last or abs(now - self._written) >= REFRESH
+        is_due = is_last or abs(now - self._written_at) >= MIN_REFRESH_INTERVAL_MS
         if roster != self._stored and (is_due or roster.membership() != self._stored.membership()):
             try:
                 write_atomic(self._path, codec.encode(roster))
                 self._stored = roster
-                self._written = now
+                self._written_at = now
             except (OSError, StorageError) as error:
                 _log.warning("cannot write %s (%s). Check the disk", self._path, error)

@@ -1,6 +1,6 @@
 """The steps that every builder shares: check the options, complete the card, and put the weights into the file.
 
-LiteRT's schema is imported by the functions, not by the module, because that takes long.
+The functions import LiteRT's schema lazily, because that import is slow.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.attachments import Span
 from fleetfed.shared.model.card import (
     BASE_SIGNATURES,
-    SIGNATURES,
+    TRAINABLE_SIGNATURES,
     Features,
     Input,
     ModelCard,
@@ -37,13 +37,13 @@ from fleetfed.shared.wire import limits
 
 DEFAULT_BATCH: Final = 16
 FROZEN_TYPES: Final = ("float32", "float16", "int8")
-ON_DEVICE: Final = "device"
+STANDARDIZE_ON_DEVICE: Final = "device"
 """The value of the option ``standardize`` that selects `scaled_on_device`."""
-ORIGIN_DROPPED: Final = (
+ORIGIN_DROPPED_NOTE: Final = (
     "The original's application does not standardize its input, so applications get the trainable file instead."
 )
-_LOSSY: Final = 0.1
-"""Relative error of the output that packed weights may cause; 0.01 is usual for int8."""
+_MAX_PACKING_RELATIVE_ERROR: Final = 0.1
+"""Limits how much packed weights may change the output. An error of 0.01 is usual for int8."""
 
 InputRange = tuple[float | Sequence[float], float | Sequence[float]]
 """The smallest and the largest value of an input. For a picture, these are black and white, optionally per channel."""
@@ -69,7 +69,7 @@ class BuiltModel:
         return replace(self, notes=(*self.notes, *notes))
 
     def attach(self, content: bytes) -> tuple[BuiltModel, Span]:
-        """Return the model with some bytes at the end of its file, and their place."""
+        """Return the model with some bytes appended to its file, and their position."""
         data = self.data + content
         card = replace(self.card, **file_fields(data, self.card.tensors))
         return replace(self, data=data, card=card), Span(offset=len(self.data), size=len(content))
@@ -82,12 +82,12 @@ def check_options(batch: int, frozen: str, input_range: InputRange | None) -> No
     if frozen not in FROZEN_TYPES:
         raise ConfigError(f"`frozen` must be one of {', '.join(FROZEN_TYPES)}, not {frozen!r}")
     if input_range is not None:
-        _ends_of(input_range)
+        _parse_input_range(input_range)
 
 
-def _ends_of(input_range: InputRange) -> Pixels:
+def _parse_input_range(input_range: InputRange) -> Pixels:
     try:
-        low, high = np.broadcast_arrays(*(np.array(each, np.float64).ravel() for each in input_range))
+        low, high = np.broadcast_arrays(*(np.array(end, np.float64).ravel() for end in input_range))
     except (TypeError, ValueError) as error:
         raise ConfigError(
             f"input range {input_range!r} is invalid: expected two numbers, or two lists with one number per channel"
@@ -100,34 +100,35 @@ def _ends_of(input_range: InputRange) -> Pixels:
 
 def check_names(name: str, class_names: Sequence[str], classes: int) -> None:
     """Raise `ConfigError` if a card cannot have this name or these class names."""
-    if not 1 <= len(name) <= limits.MAX_ID or not set(name) <= set("abcdefghijklmnopqrstuvwxyz0123456789_-"):
+    if not 1 <= len(name) <= limits.MAX_ID_CHARACTERS or not set(name) <= set("abcdefghijklmnopqrstuvwxyz0123456789_-"):
         raise ConfigError(
-            f"model name {name!r} must be 1 to {limits.MAX_ID} characters long and contain only a-z, 0-9, _ and -"
+            f"model name {name!r} must be 1 to {limits.MAX_ID_CHARACTERS} characters long and contain only a-z, "
+            "0-9, _ and -"
         )
     if class_names and len(class_names) != classes:
         raise ConfigError(f"expected {classes} class names, got {len(class_names)}")
-    for number, each in enumerate(class_names):
-        # A device's label 1 means class 1, whatever a class is called.
-        if each.strip().isdigit() and int(each) != number:
+    for number, class_name in enumerate(class_names):
+        # A device's label 1 means class 1, regardless of the class names.
+        if class_name.strip().isdigit() and int(class_name) != number:
             raise ConfigError(
-                f"class {number} cannot be named {each!r}, because a numeric name must equal the class index. "
-                f"Use a name such as 'class {each.strip()}', in --label-file or --class-name and in the data"
+                f"class {number} cannot be named {class_name!r}, because a numeric name must equal the class index. "
+                f"Use a name such as 'class {class_name.strip()}', in --label-file or --class-name and in the data"
             )
 
 
 def describe_input(
     inputs: Sequence[Input], input_range: InputRange | None, input_unit: str, columns: Sequence[str]
 ) -> tuple[Input, ...]:
-    """Add what the user says about the first input. Raise `ConfigError` if the range or the columns do not fit."""
+    """Add the user's description to the first input. Raise `ConfigError` if the range or the columns do not fit."""
     first = inputs[0]
     if columns and (len(inputs) > 1 or not first.takes_columns(columns)):
         raise ConfigError(
             f"--columns (length {len(columns)}) does not match the model's input shapes: "
-            f"{', '.join(str(each.shape) for each in inputs)}. The model must have a single input, with "
+            f"{', '.join(str(model_input.shape) for model_input in inputs)}. The model must have a single input, with "
             "one distinct name per value"
         )
     if input_range is not None:
-        ends = _ends_of(input_range)
+        ends = _parse_input_range(input_range)
         if len(ends.black) > 1 and not ends.fits(first.shape):
             raise ConfigError(
                 f"--input-range has {len(ends.black)} channels, but the model's input has the shape {first.shape}. "
@@ -172,19 +173,19 @@ def scaled_on_device(built: BuiltModel) -> BuiltModel:
     """
     card = built.card
     first = built.card.inputs[0]
-    cannot = f"devices cannot standardize the input of model {card.name}"
+    problem = f"devices cannot standardize the input of model {card.name}"
     if not card.is_detector or first.dtype != FLOAT32 or first.std or first.scaling is Scaling.RAW:
-        raise ConfigError(f"{cannot}. That needs an autoencoder of measured values that does not scale them itself")
+        raise ConfigError(f"{problem}. That needs an autoencoder of measured values that does not scale them itself")
     with Model(built.data, card) as model:
         if model.infer(_random_examples(card)).min() >= 0:
-            raise ConfigError(f"{cannot}: it cannot return negative values. Remove the activation of its last layer")
+            raise ConfigError(f"{problem}: it cannot return negative values. Remove the activation of its last layer")
     return replace(built, card=replace(card, inputs=(replace(first, scaling=Scaling.DEVICE),), origin=None))
 
 
 def with_default_scaling(built: BuiltModel) -> BuiltModel:
     """Apply `scaled_on_device` to an untrained autoencoder of rows or windows. Return any other model as it is.
 
-    A trained model expects the values that it has always had.
+    A trained model still expects the unscaled values that it was trained on.
     """
     card = built.card
     is_unscaled = card.inputs[0].scaling is Scaling.NONE and len(card.inputs[0].shape) <= 2
@@ -212,7 +213,7 @@ def with_base(card: ModelCard, data: bytes, *, size: int, inputs: tuple[str, ...
     from fleetfed.models.assembly.signature_hash import signature_hash
 
     features = Features(size=size, inputs=inputs, sha256=signature_hash(data, "base"))
-    return replace(card, features=features, signatures=tuple(sorted(SIGNATURES + BASE_SIGNATURES)))
+    return replace(card, features=features, signatures=tuple(sorted(TRAINABLE_SIGNATURES + BASE_SIGNATURES)))
 
 
 def assemble(
@@ -229,41 +230,47 @@ def assemble(
     Raises:
         ConfigError: devices could not read the card, or packing changes the output too much.
     """
-    from fleetfed.models.assembly.frozen import store
+    from fleetfed.models.assembly.frozen import pack_constants
 
     card.check_readable()
     exact = _with_weights(data, card, weights)
     if frozen == "float32":
         return exact
-    data, slots = store(data, card.tensors, frozen)
+    data, slots = pack_constants(data, card.tensors, frozen)
     card = replace(card, **file_fields(data, slots))
     if card.features is not None:
         card = with_base(card, data, size=card.features.size, inputs=card.features.inputs)
     packed = _with_weights(data, card, weights)
-    verify_equal(exact, packed, _random_examples(card) if x is None else x, what=f"storing frozen weights as {frozen}")
+    verify_equal(
+        exact, packed, _random_examples(card) if x is None else x, operation=f"storing frozen weights as {frozen}"
+    )
     return packed
 
 
-def verify_equal(exact: BuiltModel, packed: BuiltModel, x: Array, *, what: str) -> None:
+def verify_equal(exact: BuiltModel, packed: BuiltModel, x: Array, *, operation: str) -> None:
     """Compare the outputs of two files of one model, of which the second has lost precision.
 
     Raises:
-        ConfigError: it lost too much.
+        ConfigError: the outputs differ too much.
     """
     with Model(exact.data, exact.card) as first, Model(packed.data, packed.card) as second:
         expected = first.infer(x)
-        found = second.infer(x)
-    error = max(distance(part_of(found, each.name), part_of(expected, each.name)) for each in exact.card.outputs)
-    if not error < _LOSSY:
+        actual = second.infer(x)
+    error = max(distance(part_of(actual, output.name), part_of(expected, output.name)) for output in exact.card.outputs)
+    if not error < _MAX_PACKING_RELATIVE_ERROR:
         raise ConfigError(
-            f"model {exact.card.name}: {what} changes the output by {error:.0%}, but the limit is {_LOSSY:.0%}; store "
+            f"model {exact.card.name}: {operation} changes the output by {error:.0%}, "
+            f"but the limit is {_MAX_PACKING_RELATIVE_ERROR:.0%}; store "
             "the frozen weights in a larger type"
         )
 
 
 def _random_examples(card: ModelCard) -> Array:
     rng = np.random.default_rng(0)
-    x = as_examples(card, [rng.normal(size=(card.batch, *each.shape)).astype(each.dtype) for each in card.inputs])
+    x = as_examples(
+        card,
+        [rng.normal(size=(card.batch, *model_input.shape)).astype(model_input.dtype) for model_input in card.inputs],
+    )
     if (raw := card.inputs[0]).std:
         x = (x * raw.std + raw.mean).astype(x.dtype)
     return x

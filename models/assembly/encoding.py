@@ -12,7 +12,7 @@ from typing import Any
 import flatbuffers
 import numpy as np
 
-_IDENTIFIER = b"TFL3"
+_TFLITE_FILE_IDENTIFIER = b"TFL3"
 
 
 def encode(model: Any) -> bytes:
@@ -21,24 +21,26 @@ def encode(model: Any) -> bytes:
     # Subgraphs may share the very same objects.
     objects: dict[int, Any] = {}
     for graph in model.subgraphs:
-        parts = [each.quantization for each in graph.tensors] + [each.builtinOptions for each in graph.operators]
-        for each in (*graph.tensors, *graph.operators, *filter(None, parts)):
-            objects[id(each)] = each
+        parts = [tensor.quantization for tensor in graph.tensors] + [
+            operator.builtinOptions for operator in graph.operators
+        ]
+        for part in (*graph.tensors, *graph.operators, *filter(None, parts)):
+            objects[id(part)] = part
     _write_once(list(objects.values()))
-    builder.Finish(model.Pack(builder), _IDENTIFIER)
+    builder.Finish(model.Pack(builder), _TFLITE_FILE_IDENTIFIER)
     return bytes(builder.Output())
 
 
-def plain(value: Any) -> Any:
-    """Return an object of a parsed file as nested tuples, which are equal where the objects are."""
+def as_hashable(value: Any) -> Any:
+    """Return an object of a parsed file as nested tuples, so that equal objects give equal tuples."""
     if value is None or isinstance(value, int):
         return value
     if isinstance(value, np.ndarray):
         return value.tobytes()
     if isinstance(value, list):
-        return tuple(plain(each) for each in value)
+        return tuple(as_hashable(item) for item in value)
     if hasattr(value, "__dict__"):
-        return type(value), *((name, plain(each)) for name, each in vars(value).items())
+        return type(value), *((name, as_hashable(attribute)) for name, attribute in vars(value).items())
     return value
 
 
@@ -63,17 +65,17 @@ class _Builder(flatbuffers.Builder):  # type: ignore[misc]
 
 
 def _write_once(objects: Sequence[Any]) -> None:
-    """Let each object write itself only if no equal one did."""
+    """Patch each object so that it is written only if no equal object has been written."""
     tables: dict[Any, int] = {}
-    # All keys first: an object with another way to write itself is no longer equal to one without.
-    for each, key in [(each, plain(each)) for each in objects]:
-        each.Pack = _packer(each.Pack, key, tables)
+    # Compute all keys first, because an object with a patched `Pack` no longer equals an unpatched one.
+    for table, key in [(table, as_hashable(table)) for table in objects]:
+        table.Pack = _packer(table.Pack, key, tables)
 
 
 def _packer(pack: Callable[[Any], int], key: Any, tables: dict[Any, int]) -> Callable[[Any], int]:
-    def once(builder: Any) -> int:
+    def pack_once(builder: Any) -> int:
         if key not in tables:
             tables[key] = pack(builder)
         return tables[key]
 
-    return once
+    return pack_once

@@ -15,12 +15,18 @@ from typing import Any
 import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 
-from fleetfed.models.assembly.encoding import encode, plain
+from fleetfed.models.assembly.encoding import as_hashable, encode
 
-_LINKS = ("initSubgraphIndex", "condSubgraphIndex", "bodySubgraphIndex", "thenSubgraphIndex", "elseSubgraphIndex")
-_PRODUCT = schema.BuiltinOperator.BATCH_MATMUL
+_SUBGRAPH_INDEX_FIELDS = (
+    "initSubgraphIndex",
+    "condSubgraphIndex",
+    "bodySubgraphIndex",
+    "thenSubgraphIndex",
+    "elseSubgraphIndex",
+)
+_BATCH_MATMUL = schema.BuiltinOperator.BATCH_MATMUL
 _RESHAPE = schema.BuiltinOperator.RESHAPE
-_IN_PLACE = frozenset(
+_IN_PLACE_OPERATORS = frozenset(
     {
         schema.BuiltinOperator.ADD,
         schema.BuiltinOperator.DIV,
@@ -29,57 +35,57 @@ _IN_PLACE = frozenset(
     }
 )
 """Operations that tflite-runtime 2.14 lets write into an input's memory."""
-_LARGE = 4096
-"""Bytes from which constants that differ by rounding alone are worth finding."""
+_MIN_APPROXIMATE_MERGE_BYTES = 4096
+"""Constants of at least this size are also merged if they differ only by rounding."""
 
 
-def rework(data: bytes) -> bytes:
+def postprocess(data: bytes) -> bytes:
     """Rewrite a converted file, which has a signature ``infer``."""
     model = schema.ModelT.InitFromObj(schema.Model.GetRootAsModel(data, 0))
     for graph in model.subgraphs:
         _flatten_products(model, graph)
     _drop_names(model)
-    _join_buffers(model)
-    _join_subgraphs(model)
+    _deduplicate_buffers(model)
+    _deduplicate_subgraphs(model)
     _put_first(model, "infer")
     for signature in model.signatureDefs:
         protect_views(model, model.subgraphs[signature.subgraphIndex])
-    _number_alike(model)
+    _align_tensor_numbers(model)
     return encode(model)
 
 
 def kind_of(model: Any, operator: Any) -> int:
     """Return an operator's builtin code."""
-    found = model.operatorCodes[operator.opcodeIndex]
-    return int(max(found.builtinCode, found.deprecatedBuiltinCode))
+    code = model.operatorCodes[operator.opcodeIndex]
+    return int(max(code.builtinCode, code.deprecatedBuiltinCode))
 
 
 def content_of(buffer: Any) -> bytes:
-    """Return a buffer's bytes; none for an empty one."""
+    """Return a buffer's bytes, which are empty if it has no data."""
     return b"" if buffer.data is None else np.asarray(buffer.data, np.uint8).tobytes()
 
 
 def needed_operators(operators: Sequence[Any], outputs: Iterable[int], effects: Iterable[Any] = ()) -> list[Any]:
-    """Return, in order, the operators that compute some tensors, and the ``effects`` with those that they need."""
-    wanted = set(outputs)
-    kept = {id(each) for each in effects}
-    found = []
+    """Return, in order, the ``effects`` and all operators that they or the ``outputs`` depend on."""
+    needed_tensors = set(outputs)
+    effect_ids = {id(effect) for effect in effects}
+    needed = []
     for operator in reversed(operators):
-        if id(operator) in kept or not wanted.isdisjoint(operator.outputs):
-            wanted.update(operator.inputs)
-            found.append(operator)
-    return found[::-1]
+        if id(operator) in effect_ids or not needed_tensors.isdisjoint(operator.outputs):
+            needed_tensors.update(operator.inputs)
+            needed.append(operator)
+    return needed[::-1]
 
 
 def _flatten_products(model: Any, graph: Any) -> None:
     """Multiply a stack of matrices by one matrix as a single large one.
 
-    The converter removes the reshapes that do so. Both runtimes then multiply matrix by matrix, with a few rows each: 2
-    to 4 times slower for an image's.
+    The converter removes the reshapes that do this. Both runtimes then multiply one small matrix at a time, which is 2
+    to 4 times slower for an image.
     """
     operators = []
     for operator in graph.operators:
-        if kind_of(model, operator) != _PRODUCT or operator.builtinOptions.adjX:
+        if kind_of(model, operator) != _BATCH_MATMUL or operator.builtinOptions.adjX:
             operators.append(operator)
             continue
         (left, right), (output,) = map(int, operator.inputs), map(int, operator.outputs)
@@ -89,8 +95,8 @@ def _flatten_products(model: Any, graph: Any) -> None:
             continue
         rows, product = (_add_flat(graph, graph.tensors[tensor]) for tensor in (left, output))
         operator.inputs, operator.outputs = np.array([rows, right], np.int32), np.array([product], np.int32)
-        before = _reshape(model, graph, left, rows, _sizes(graph.tensors[rows]))
-        operators += [before, operator, _reshape(model, graph, product, output, sizes)]
+        flatten = _reshape(model, graph, left, rows, _sizes(graph.tensors[rows]))
+        operators += [flatten, operator, _reshape(model, graph, product, output, sizes)]
     graph.operators = operators
 
 
@@ -129,12 +135,12 @@ def _reshape(model: Any, graph: Any, source: int, target: int, sizes: list[int])
 
 
 def code_of(model: Any, kind: int) -> int:
-    """Return the index of a builtin in the file's list; it is added if no operator has used it."""
-    for place, code in enumerate(model.operatorCodes):
+    """Return the index of a builtin in the file's operator codes, and add it if it is missing."""
+    for index, code in enumerate(model.operatorCodes):
         if max(code.builtinCode, code.deprecatedBuiltinCode) == kind:
-            return place
+            return index
     code = schema.OperatorCodeT()
-    # Readers older than the wide field look into the narrow one.
+    # Readers that predate `builtinCode` use the narrower `deprecatedBuiltinCode`.
     code.builtinCode, code.deprecatedBuiltinCode = kind, min(kind, 127)
     code.version = 1
     model.operatorCodes.append(code)
@@ -159,24 +165,24 @@ def _drop_names(model: Any) -> None:
                 tensors[end.tensorIndex].name = end.name
 
 
-def _join_buffers(model: Any) -> None:
+def _deduplicate_buffers(model: Any) -> None:
     # Number 0 is the empty buffer by convention.
     buffers = [model.buffers[0]]
     numbers = {b"": 0}
-    large: dict[int, list[tuple[Any, int]]] = {}
+    large_constants: dict[int, list[tuple[Any, int]]] = {}
 
-    def joined(number: int, numeric: bool = False) -> int:
+    def deduplicate(number: int, numeric: bool = False) -> int:
         content = content_of(model.buffers[number])
         if content in numbers:
             return numbers[content]
-        if numeric and len(content) >= _LARGE:
-            # The converter folds a frozen layer into its neighbors once per signature, in another order each time.
+        if numeric and len(content) >= _MIN_APPROXIMATE_MERGE_BYTES:
+            # The converter folds a frozen layer into its neighbors once per signature, in a different order each time.
             values = np.frombuffer(content, np.float32)
-            others = large.setdefault(len(content), [])
-            for other, place in others:
+            others = large_constants.setdefault(len(content), [])
+            for other, other_number in others:
                 if np.allclose(values, other, rtol=1e-6, atol=0):
-                    numbers[content] = place
-                    return place
+                    numbers[content] = other_number
+                    return other_number
             others.append((values, len(buffers)))
         numbers[content] = len(buffers)
         buffers.append(model.buffers[number])
@@ -184,54 +190,56 @@ def _join_buffers(model: Any) -> None:
 
     for graph in model.subgraphs:
         for tensor in graph.tensors:
-            tensor.buffer = joined(tensor.buffer, tensor.type == schema.TensorType.FLOAT32)
+            tensor.buffer = deduplicate(tensor.buffer, tensor.type == schema.TensorType.FLOAT32)
     for entry in model.metadata or []:
-        entry.buffer = joined(entry.buffer)
+        entry.buffer = deduplicate(entry.buffer)
     model.buffers = buffers
 
 
-def _join_subgraphs(model: Any) -> None:
+def _deduplicate_subgraphs(model: Any) -> None:
     """Deduplicate subgraphs. Nested loops become equal only once their callees are, so repeat until nothing changes."""
     while True:
-        first: dict[Any, int] = {}
-        places = {index: first.setdefault(plain(graph), index) for index, graph in enumerate(model.subgraphs)}
-        kept = sorted(set(places.values()))
-        if len(kept) == len(places):
+        first_index: dict[Any, int] = {}
+        replacements = {
+            index: first_index.setdefault(as_hashable(graph), index) for index, graph in enumerate(model.subgraphs)
+        }
+        unique_indices = sorted(set(replacements.values()))
+        if len(unique_indices) == len(replacements):
             return
-        _reorder(model, kept, places)
+        _reorder(model, unique_indices, replacements)
 
 
 def _put_first(model: Any, name: str) -> None:
     """Move a signature's subgraph to the front, since callers without signatures run the first one."""
-    (index,) = (each.subgraphIndex for each in model.signatureDefs if each.signatureKey.decode() == name)
+    (index,) = (signature.subgraphIndex for signature in model.signatureDefs if signature.signatureKey.decode() == name)
     order = [index, *(other for other in range(len(model.subgraphs)) if other != index)]
     _reorder(model, order, {old: old for old in order})
 
 
-def _reorder(model: Any, kept: list[int], places: dict[int, int]) -> None:
-    """Lay out the subgraphs ``kept`` in that order, and redirect all references to their replacements."""
-    new = {old: kept.index(place) for old, place in places.items()}
+def _reorder(model: Any, order: list[int], replacements: dict[int, int]) -> None:
+    """Keep only the subgraphs in ``order``, in that order, and redirect all references to their replacements."""
+    new_index = {old: order.index(replacement) for old, replacement in replacements.items()}
     for graph in model.subgraphs:
         for operator in graph.operators:
-            for link in _LINKS:
+            for link in _SUBGRAPH_INDEX_FIELDS:
                 if hasattr(operator.builtinOptions, link):
-                    setattr(operator.builtinOptions, link, new[getattr(operator.builtinOptions, link)])
+                    setattr(operator.builtinOptions, link, new_index[getattr(operator.builtinOptions, link)])
     for signature in model.signatureDefs:
-        signature.subgraphIndex = new[signature.subgraphIndex]
-    model.subgraphs = [model.subgraphs[index] for index in kept]
+        signature.subgraphIndex = new_index[signature.subgraphIndex]
+    model.subgraphs = [model.subgraphs[index] for index in order]
 
 
 def protect_views(model: Any, graph: Any) -> None:
     """Keep tflite-runtime 2.14 from overwriting a tensor that is still needed.
 
-    A RESHAPE shares its input's memory. An elementwise operation that is the last to read a reshaped tensor writes its
-    result there, and what the original and its other reshapes held is gone. What a subgraph returns is never
-    overwritten, so it returns the original.
+    A RESHAPE shares its input's memory. If an elementwise operation is the last reader of a reshaped tensor, it writes
+    its result there, which destroys the original and its other reshapes. The runtime never overwrites a subgraph's
+    outputs, so this function adds the original to them.
     """
     sources: dict[int, int] = {}
     views: dict[int, list[int]] = {}
     readers: dict[int, list[tuple[int, bool]]] = {}
-    for place, operator in enumerate(graph.operators):
+    for position, operator in enumerate(graph.operators):
         kind = kind_of(model, operator)
         if kind == _RESHAPE:
             source = int(operator.inputs[0])
@@ -240,78 +248,78 @@ def protect_views(model: Any, graph: Any) -> None:
             views.setdefault(sources[view], []).append(view)
             continue
         for tensor in operator.inputs:
-            readers.setdefault(int(tensor), []).append((place, kind in _IN_PLACE))
-    for source, shared in views.items():
+            readers.setdefault(int(tensor), []).append((position, kind in _IN_PLACE_OPERATORS))
+    for source, aliases in views.items():
         endangered = any(
-            within and place < later
-            for view in shared
-            for place, within in readers.get(view, [])
-            for other in (source, *shared)
+            is_in_place and position < other_position
+            for view in aliases
+            for position, is_in_place in readers.get(view, [])
+            for other in (source, *aliases)
             if other != view
-            for later, _ in readers.get(other, [])
+            for other_position, _ in readers.get(other, [])
         )
         if endangered:
             graph.outputs = [*map(int, graph.outputs), source]
 
 
-def _number_alike(model: Any) -> None:
+def _align_tensor_numbers(model: Any) -> None:
     """Give tensors that are computed in the same way the same number in every subgraph.
 
-    The signatures that train differ in the optimizer alone. An operator is written once if its tensors have the same
-    numbers in both: a deep network's file becomes a tenth smaller.
+    The training signatures differ only in the optimizer. An operator is written only once if its tensors have the same
+    numbers in each of them, which makes a deep network's file a tenth smaller.
     """
-    meanings: dict[Any, int] = {}
+    expression_ids: dict[Any, int] = {}
     numbers: dict[Any, int] = {}
     for graph in sorted(model.subgraphs, key=lambda graph: len(graph.tensors)):
         free = set(range(len(graph.tensors)))
-        waiting = []
-        new = {}
-        for tensor, meaning in enumerate(_meanings(graph, meanings)):
-            if numbers.get(meaning) in free:
-                new[tensor] = numbers[meaning]
-                free.remove(new[tensor])
+        unassigned = []
+        new_numbers = {}
+        for tensor, key in enumerate(_value_numbers(graph, expression_ids)):
+            if numbers.get(key) in free:
+                new_numbers[tensor] = numbers[key]
+                free.remove(new_numbers[tensor])
             else:
-                waiting.append((tensor, meaning))
-        for (tensor, meaning), number in zip(waiting, sorted(free), strict=True):
-            new[tensor] = numbers[meaning] = number
-        _renumber(model, graph, new)
+                unassigned.append((tensor, key))
+        for (tensor, key), number in zip(unassigned, sorted(free), strict=True):
+            new_numbers[tensor] = numbers[key] = number
+        _renumber(model, graph, new_numbers)
 
 
-def _meanings(graph: Any, known: dict[Any, int]) -> list[Any]:
-    """Return what each tensor of a subgraph holds: an input, a constant, or the result of an operator on others.
+def _value_numbers(graph: Any, expression_ids: dict[Any, int]) -> list[Any]:
+    """Return a key for how each tensor of a subgraph is computed: as an input, a constant, or by an operator.
 
     Args:
         graph: a subgraph of a parsed file.
-        known: a number for each that was met so far; new ones are added.
+        expression_ids: the id of each expression seen so far. New ones are added.
 
     Returns:
-        One per tensor, which also counts how many equal ones came before it.
+        For each tensor, its expression's id and its position among the tensors with that id.
     """
-    found = [known.setdefault(plain(tensor), len(known)) for tensor in graph.tensors]
+    tensor_ids = [expression_ids.setdefault(as_hashable(tensor), len(expression_ids)) for tensor in graph.tensors]
     for operator in graph.operators:
-        inputs = tuple(found[tensor] if tensor >= 0 else None for tensor in operator.inputs)
-        for place, tensor in enumerate(operator.outputs):
-            key = operator.opcodeIndex, plain(operator.builtinOptions), inputs, place
-            found[tensor] = known.setdefault(key, len(known))
-    times = Counter[int]()
-    meanings = []
-    for meaning in found:
-        times[meaning] += 1
-        meanings.append((meaning, times[meaning]))
-    return meanings
+        inputs = tuple(tensor_ids[tensor] if tensor >= 0 else None for tensor in operator.inputs)
+        for position, tensor in enumerate(operator.outputs):
+            key = operator.opcodeIndex, as_hashable(operator.builtinOptions), inputs, position
+            tensor_ids[tensor] = expression_ids.setdefault(key, len(expression_ids))
+    occurrences = Counter[int]()
+    keys = []
+    for expression_id in tensor_ids:
+        occurrences[expression_id] += 1
+        keys.append((expression_id, occurrences[expression_id]))
+    return keys
 
 
-def _renumber(model: Any, graph: Any, new: dict[int, int]) -> None:
-    """Move each tensor of a subgraph to another place in its list."""
+def _renumber(model: Any, graph: Any, new_numbers: dict[int, int]) -> None:
+    """Move each tensor of a subgraph to its new index."""
 
-    def moved(tensors: Any) -> Any:
-        return np.array([new.get(int(tensor), -1) for tensor in tensors], np.int32)
+    def renumbered(tensors: Any) -> Any:
+        return np.array([new_numbers.get(int(tensor), -1) for tensor in tensors], np.int32)
 
-    graph.tensors = [graph.tensors[old] for old in sorted(new, key=new.__getitem__)]
-    graph.inputs, graph.outputs = moved(graph.inputs), moved(graph.outputs)
+    graph.tensors = [graph.tensors[old] for old in sorted(new_numbers, key=new_numbers.__getitem__)]
+    graph.inputs, graph.outputs = renumbered(graph.inputs), renumbered(graph.outputs)
     for operator in graph.operators:
-        operator.inputs, operator.outputs = moved(operator.inputs), moved(operator.outputs)
+        operator.inputs, operator.outputs = renumbered(operator.inputs), renumbered(operator.outputs)
     for signature in model.signatureDefs:
         if model.subgraphs[signature.subgraphIndex] is graph:
             for end in (*signature.inputs, *signature.outputs):
-                end.tensorIndex = new[end.tensorIndex]
+                end.tensorIndex = new_numbers[end.tensorIndex]

@@ -15,15 +15,15 @@ from fleetfed.models.assembly.flatfile import content_of, kind_of
 from fleetfed.models.assembly.sentinels import locate
 from fleetfed.shared.model.table import TensorSlot
 
-_SMALL = 1024
-"""Bytes below which packing a constant gains nothing."""
+_MIN_PACKED_BYTES = 1024
+"""Packing a smaller constant gains nothing."""
 
 
-def store(data: bytes, slots: Sequence[TensorSlot], kind: str) -> tuple[bytes, tuple[TensorSlot, ...]]:
+def pack_constants(data: bytes, slots: Sequence[TensorSlot], kind: str) -> tuple[bytes, tuple[TensorSlot, ...]]:
     """Pack the constants of a file.
 
     Args:
-        data: the file, with values for weights that appear nowhere else in it.
+        data: the file, in which the values of each weight occur exactly once.
         slots: where the weights are.
         kind: float16, or int8 with a scale for each channel.
 
@@ -41,7 +41,7 @@ def store(data: bytes, slots: Sequence[TensorSlot], kind: str) -> tuple[bytes, t
     model.operatorCodes.append(unpack)
     packed: dict[tuple[int, ...], Any] = {}
     for graph in model.subgraphs:
-        first_values = {
+        initializers = {
             int(tensor)
             for operator in graph.operators
             if kind_of(model, operator) == schema.BuiltinOperator.ASSIGN_VARIABLE
@@ -49,7 +49,7 @@ def store(data: bytes, slots: Sequence[TensorSlot], kind: str) -> tuple[bytes, t
         }
         for index, tensor in enumerate(list(graph.tensors)):
             content = content_of(model.buffers[tensor.buffer])
-            if tensor.type != schema.TensorType.FLOAT32 or len(content) < _SMALL or index in first_values:
+            if tensor.type != schema.TensorType.FLOAT32 or len(content) < _MIN_PACKED_BYTES or index in initializers:
                 continue
             key = tensor.buffer, *tensor.shape
             if key not in packed:
@@ -64,28 +64,28 @@ def store(data: bytes, slots: Sequence[TensorSlot], kind: str) -> tuple[bytes, t
 
 def _pack(model: Any, tensor: Any, values: NDArray[np.float32], kind: str) -> Any:
     """Add a buffer with the packed values; return the tensor that has it."""
-    small: NDArray[Any]
+    packed_values: NDArray[Any]
     if kind == "float16":
-        tensor.type, small = schema.TensorType.FLOAT16, values.astype(np.float16)
+        tensor.type, packed_values = schema.TensorType.FLOAT16, values.astype(np.float16)
     else:
         # Kernels have their outputs first, except for depthwise ones, where they are last.
         axis = values.ndim - 1 if values.shape[0] == 1 else 0
         others = tuple(other for other in range(values.ndim) if other != axis)
         scale = np.maximum(np.abs(values).max(axis=others, keepdims=True), 1e-30) / np.float32(127)
-        tensor.type, small = schema.TensorType.INT8, np.round(values / scale).astype(np.int8)
+        tensor.type, packed_values = schema.TensorType.INT8, np.round(values / scale).astype(np.int8)
         tensor.quantization = schema.QuantizationParametersT()
         tensor.quantization.scale = scale.reshape(-1)
         tensor.quantization.zeroPoint = np.zeros(scale.size, np.int64)
         tensor.quantization.quantizedDimension = axis
     buffer = schema.BufferT()
-    buffer.data = np.frombuffer(small.tobytes(), np.uint8)
+    buffer.data = np.frombuffer(packed_values.tobytes(), np.uint8)
     model.buffers.append(buffer)
     tensor.buffer = len(model.buffers) - 1
     return tensor
 
 
 def _unpack_into(model: Any, graph: Any, index: int, packed: Any) -> None:
-    """Let a subgraph make one of its constants from packed values, before anything else."""
+    """Prepend an operator that computes one of a subgraph's constants from packed values."""
     graph.tensors[index].buffer = 0
     graph.tensors.append(packed)
     operator = schema.OperatorT()

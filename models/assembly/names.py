@@ -9,17 +9,19 @@ from typing import Any
 import numpy as np
 
 from fleetfed.shared.model.arrays import identifier, output_named
-from fleetfed.shared.model.card import FEATURES
-from fleetfed.shared.model.optimizers import ADAM_CONSTANTS, COMMON_CONSTANTS
+from fleetfed.shared.model.card import FEATURES_NAME
+from fleetfed.shared.model.optimizers import ADAM_CONSTANT_NAMES, COMMON_CONSTANT_NAMES
 from fleetfed.shared.wire import limits
 
-RESERVED = frozenset({"y", "w", "live", "clip", FEATURES, *COMMON_CONSTANTS, *ADAM_CONSTANTS})
-"""Names that the signatures of a file give to something else than an input."""
+RESERVED_INPUT_NAMES = frozenset(
+    {"y", "w", "live", "clip", FEATURES_NAME, *COMMON_CONSTANT_NAMES, *ADAM_CONSTANT_NAMES}
+)
+"""The signatures of a file use these names for other things than the model's inputs."""
 
 
 def valid_name(name: str) -> str:
     """Return a name in the form that cards and topics allow: ``MobileNet_0.25`` becomes ``mobilenet_0_25``."""
-    return re.sub(r"[^a-z0-9_-]+", "_", name.lower())[: limits.MAX_ID]
+    return re.sub(r"[^a-z0-9_-]+", "_", name.lower())[: limits.MAX_ID_CHARACTERS]
 
 
 def feed_names(originals: Iterable[str]) -> list[str]:
@@ -27,7 +29,7 @@ def feed_names(originals: Iterable[str]) -> list[str]:
     names: list[str] = []
     for original in originals:
         name = identifier(original)
-        if not name[:1].isalpha() or name in RESERVED or name.startswith(("y_", "w_")) or name in names:
+        if not name[:1].isalpha() or name in RESERVED_INPUT_NAMES or name.startswith(("y_", "w_")) or name in names:
             name = f"input_{name}_{len(names)}"
         names.append(name)
     return names

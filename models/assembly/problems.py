@@ -59,7 +59,7 @@ class UnsupportedOperationError(ConfigError):
         operation: TensorFlow's name of its type, such as ``TopKV2``.
         layer: its location in the model, such as ``sequential/dense``.
         reason: what exactly is not supported.
-        forwards: whether devices cannot even compute it, trained or not.
+        forwards: whether devices cannot compute even its forward pass.
     """
 
     def __init__(self, operation: str, layer: str, reason: str) -> None:

@@ -12,7 +12,7 @@ from fleetfed.shared.model.card import ModelCard, Output, Task, target_feeds
 
 def random_targets(card: ModelCard, count: int, rng: np.random.Generator) -> Array:
     """Return valid targets for ``count`` examples, as `Model` takes them."""
-    targets = {each.name: _random_target(each, count, rng) for each in target_feeds(card.outputs).values()}
+    targets = {output.name: _random_target(output, count, rng) for output in target_feeds(card.outputs).values()}
     return join(targets) if targets else np.empty((count, 0), np.float32)
 
 
@@ -39,13 +39,15 @@ def as_examples(card: ModelCard, feeds: Sequence[Array]) -> Array:
     """Return the values of each input as the one array that `Model` takes."""
     if len(card.inputs) == 1:
         return feeds[0]
-    x = np.empty(len(feeds[0]), dtype=[(each.name, each.dtype, each.shape) for each in card.inputs])
-    for each, feed in zip(card.inputs, feeds, strict=False):
-        x[each.name] = feed
+    x = np.empty(
+        len(feeds[0]), dtype=[(model_input.name, model_input.dtype, model_input.shape) for model_input in card.inputs]
+    )
+    for model_input, feed in zip(card.inputs, feeds, strict=False):
+        x[model_input.name] = feed
     return x
 
 
-def distance(found: Array, expected: Array, floor: float = 0.0) -> float:
-    """Return the norm of the difference, relative to that of ``expected`` or to ``floor``, whichever is larger."""
+def distance(actual: Array, expected: Array, floor: float = 0.0) -> float:
+    """Return the norm of the difference, divided by the larger of ``floor`` and the norm of ``expected``."""
     scale = max(float(np.linalg.norm(expected)), floor, 1e-12)
-    return float(np.linalg.norm(found.astype(np.float64) - expected)) / scale
+    return float(np.linalg.norm(actual.astype(np.float64) - expected)) / scale

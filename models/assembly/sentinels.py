@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
 
-_TRIES = 4
+_MAX_ATTEMPTS = 4
 
 
 def with_sentinels(
@@ -31,7 +31,7 @@ def with_sentinels(
         ConfigError: a weight was not found exactly once.
     """
     reason = ""
-    for seed in range(_TRIES):
+    for seed in range(_MAX_ATTEMPTS):
         rng = np.random.default_rng([seed, 0x5E471E1])
         sentinels = [rng.uniform(0.5, 1.0, size=shape).astype(np.float32) for shape in shapes.values()]
         data = write(sentinels)
@@ -54,9 +54,9 @@ def locate(data: bytes, names: Sequence[str], values: Sequence[NDArray[np.float3
         raw = value.tobytes()
         offset = data.find(raw)
         if offset < 0 or data.find(raw, offset + 1) >= 0:
-            found = "more than once" if offset >= 0 else "nowhere"
+            occurrence = "more than once" if offset >= 0 else "nowhere"
             raise ConfigError(
-                f"weight {name} appears {found} in the converted file, so its offset cannot be determined"
+                f"weight {name} appears {occurrence} in the converted file, so its offset cannot be determined"
             )
         slots.append(TensorSlot(name=name, shape=value.shape, dtype=FLOAT32, offset=offset))
     return tuple(slots)

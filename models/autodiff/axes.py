@@ -19,14 +19,14 @@ def merge_axes(roles: Sequence[Hashable]) -> list[slice]:
     Returns:
         The axes of each group. A second axis of length 1 is always merged, because it is the original batch axis.
     """
-    spare = len(roles) - _MAX_AXES
+    excess_axes = len(roles) - _MAX_AXES
     if len(roles) > 1 and roles[1] is None:
-        spare = max(spare, 1)
+        excess_axes = max(excess_axes, 1)
     starts = [0]
     current = roles[0]
     for axis, role in enumerate(roles[1:], 1):
-        if spare > 0 and (current is None or role in (None, current)):
-            spare -= 1
+        if excess_axes > 0 and (current is None or role in (None, current)):
+            excess_axes -= 1
             if current is None:
                 current = role
         else:
@@ -35,7 +35,7 @@ def merge_axes(roles: Sequence[Hashable]) -> list[slice]:
     return [slice(start, end) for start, end in zip(starts, [*starts[1:], len(roles)], strict=True)]
 
 
-def merged(shape: Sequence[int], groups: Sequence[slice]) -> tuple[int, ...]:
+def merged_shape(shape: Sequence[int], groups: Sequence[slice]) -> tuple[int, ...]:
     """Return a shape with one axis for each group."""
     return tuple(math.prod(shape[group]) for group in groups)
 

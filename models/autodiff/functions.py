@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Final
 
 from fleetfed.models.autodiff.graph import options
-from fleetfed.models.autodiff.tensor import Tensor, broadcasting, elementwise, record, sign, total, unary
+from fleetfed.models.autodiff.tensor import Tensor, broadcasting, elementwise, record, reduce_sum, sign, unary
 
-_CLIPS: Final = {(0.0, math.inf): "RELU", (0.0, 6.0): "RELU6", (-1.0, 1.0): "RELU_N1_TO_1"}
+_OPERATOR_BY_CLIP_RANGE: Final = {(0.0, math.inf): "RELU", (0.0, 6.0): "RELU6", (-1.0, 1.0): "RELU_N1_TO_1"}
 
 
 def _primitive(kind: str, slope: Callable[[Tensor, Tensor], Tensor]) -> Callable[[Tensor], Tensor]:
@@ -41,8 +41,8 @@ def step(x: Tensor) -> Tensor:
 
 def clip(x: Tensor, low: float, high: float) -> Tensor:
     """Limit each element to a range, of which either end may be infinite."""
-    if (low, high) in _CLIPS:
-        y = unary(_CLIPS[low, high], x)
+    if (low, high) in _OPERATOR_BY_CLIP_RANGE:
+        y = unary(_OPERATOR_BY_CLIP_RANGE[low, high], x)
     else:
         y = x
         if low == 0:
@@ -52,14 +52,14 @@ def clip(x: Tensor, low: float, high: float) -> Tensor:
         if high < math.inf:
             y = elementwise("MINIMUM", y, Tensor.of(x.graph, high))
 
-    def gradient(flow: Tensor) -> Tensor:
+    def gradient(grad: Tensor) -> Tensor:
         # The output lies in the range, so the product of its distances from the ends is 0 only where it was clipped.
         distances = []
         if low > -math.inf:
             distances.append(y - low if low else y)
         if high < math.inf:
             distances.append(high - y)
-        return flow * sign(math.prod(distances[1:], start=distances[0]))
+        return grad * sign(math.prod(distances[1:], start=distances[0]))
 
     return x if y is x else record(y, (x, gradient))
 
@@ -79,10 +79,10 @@ def maximum(a: Tensor, other: Tensor | float) -> Tensor:
 def power(x: Tensor, exponent: Tensor) -> Tensor:
     """Raise each element to a power."""
 
-    def of_base(flow: Tensor) -> Tensor:
-        return flow * exponent * elementwise("POW", x, exponent - 1.0)
+    def base_gradient(grad: Tensor) -> Tensor:
+        return grad * exponent * elementwise("POW", x, exponent - 1.0)
 
-    y: Tensor = broadcasting("POW", x, exponent, of_base, lambda d: d * y * log(x))
+    y: Tensor = broadcasting("POW", x, exponent, base_gradient, lambda d: d * y * log(x))
     return y
 
 
@@ -96,24 +96,24 @@ def softmax(x: Tensor) -> Tensor:
     """Normalize the exponentials along the last axis."""
     rows = x.reshape(-1, x.shape[-1])
     y = rows.apply("SOFTMAX", shape=rows.shape, options=options("Softmax", beta=1.0))
-    return record(y, (x, lambda d: y * (d - total(d * y, [1])))).reshape(*x.shape)
+    return record(y, (x, lambda d: y * (d - reduce_sum(d * y, [1])))).reshape(*x.shape)
 
 
 def log_softmax(x: Tensor) -> Tensor:
     """Return the logarithm of `softmax` without underflow."""
     rows = x.reshape(-1, x.shape[-1])
     y = rows.apply("LOG_SOFTMAX", shape=rows.shape)
-    return record(y, (x, lambda d: d - exp(y) * total(d, [1]))).reshape(*x.shape)
+    return record(y, (x, lambda d: d - exp(y) * reduce_sum(d, [1]))).reshape(*x.shape)
 
 
-def largest(x: Tensor, axis: int) -> Tensor:
-    """Return the maximum along an axis, which stays with a length of 1. Ties share the gradient, as in TensorFlow."""
+def reduce_max(x: Tensor, axis: int) -> Tensor:
+    """Return the maximum along an axis, which is kept with length 1. Ties share the gradient, as in TensorFlow."""
     lines = x.reshape(-1, x.shape[axis], math.prod(x.shape[axis + 1 :]))
     shape = lines.shape[0], 1, lines.shape[2]
     y = lines.apply("REDUCE_MAX", x.graph.integers([1]), shape=shape, options=options("Reducer", keepDims=True))
 
-    def gradient(flow: Tensor) -> Tensor:
+    def gradient(grad: Tensor) -> Tensor:
         is_largest = 1.0 - sign(y - lines)
-        return is_largest * (flow / total(is_largest, [1]))
+        return is_largest * (grad / reduce_sum(is_largest, [1]))
 
     return record(y, (x, gradient)).reshape(*x.shape[:axis], 1, *x.shape[axis + 1 :])

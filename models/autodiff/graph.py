@@ -16,12 +16,12 @@ from fleetfed.shared.errors import ConfigError
 
 Shape = tuple[int, ...]
 
-FREE: Final = 2
-"""The number of examples that stands for any number. It is not 1, because axes of length 1 are dropped."""
+PLACEHOLDER_BATCH_SIZE: Final = 2
+"""Represents a dynamic batch size in shapes. It is not 1, because axes of length 1 are dropped."""
 _MAX_OPERATORS: Final = 200_000
-_INITIALIZER: Final = 1
-"""The index of the subgraph that gives the variables their first values. Applications run subgraph 0."""
-_TYPES: Final = {
+_INITIALIZER_SUBGRAPH_INDEX: Final = 1
+"""This subgraph gives the variables their initial values. Applications run subgraph 0."""
+_TENSOR_TYPE_BY_DTYPE: Final = {
     "float32": schema.TensorType.FLOAT32,
     "int32": schema.TensorType.INT32,
     "resource": schema.TensorType.RESOURCE,
@@ -87,15 +87,15 @@ class Graph:
         batch: the number of examples, or None if the caller of a signature chooses it.
 
     Attributes:
-        examples: the number of examples in the shapes of values; `FREE` if it is not fixed.
-        free: whether the caller of a signature chooses the number of examples.
+        examples: the number of examples in the shapes of values; `PLACEHOLDER_BATCH_SIZE` if it is not fixed.
+        has_dynamic_batch: whether the caller of a signature chooses the number of examples.
         inputs: the values that `input` created, by name.
         tape: how to pass on the gradient of each value that depends on a trained weight, in the order of computation.
     """
 
     def __init__(self, file: File, batch: int | None = 1) -> None:
-        self.examples = batch or FREE
-        self.free = batch is None
+        self.examples = batch or PLACEHOLDER_BATCH_SIZE
+        self.has_dynamic_batch = batch is None
         self.inputs: dict[str, Value] = {}
         self.tape: dict[Value, Callable[..., Any]] = {}
         self._file = file
@@ -104,7 +104,7 @@ class Graph:
         self._constants: dict[tuple[Shape, str, bytes], Value] = {}
         self._views: dict[tuple[Value, Shape], Value] = {}
         self._variables: dict[str, Value] = {}
-        self._start: list[Any] = []
+        self._initializer_call: list[Any] = []
 
     def input(self, name: str, shape: Shape, dtype: str = "float32", *, batched: bool = False) -> Value:
         """Add an input. If it is ``batched``, ``shape`` is that of one example."""
@@ -125,7 +125,7 @@ class Graph:
         self, kind: str, inputs: Sequence[Value], shape: Shape, options: Any = None, dtype: str = "float32"
     ) -> Value:
         """Add a builtin operator, and return its output."""
-        output = Value(shape, dtype, batched=bool(shape) and any(each.batched for each in inputs))
+        output = Value(shape, dtype, batched=bool(shape) and any(operand.batched for operand in inputs))
         self._add(kind, inputs, [output], options)
         return output
 
@@ -136,13 +136,13 @@ class Graph:
         if value.content is not None:
             return self.constant(value.content.reshape(shape), value.dtype)
         if (value, shape) not in self._views:
-            sizes = self.integers(self.declared(value, shape))
+            sizes = self.integers(self.declared_shape(value, shape))
             self._views[value, shape] = self.compute("RESHAPE", [value, sizes], shape, dtype=value.dtype)
         return self._views[value, shape]
 
-    def declared(self, value: Value, shape: Shape) -> Shape:
+    def declared_shape(self, value: Value, shape: Shape) -> Shape:
         """Return a shape for a value's results, with -1 as the first size if that is not fixed."""
-        if self.free and value.batched:
+        if self.has_dynamic_batch and value.batched:
             return -1, *shape[1:]
         return shape
 
@@ -161,34 +161,36 @@ class Graph:
         signature = schema.SignatureDefT()
         signature.signatureKey = name
         signature.subgraphIndex = len(self._file.model.subgraphs)
-        signature.inputs = [self._end(each, self.inputs[each]) for each in inputs]
-        signature.outputs = [self._end(each, value) for each, value in outputs.items()]
+        signature.inputs = [self._tensor_map(input_name, self.inputs[input_name]) for input_name in inputs]
+        signature.outputs = [self._tensor_map(output_name, value) for output_name, value in outputs.items()]
         self._file.model.signatureDefs.append(signature)
-        self._add_subgraph(signature.inputs, signature.outputs, [*self._start, *effects])
+        self._add_subgraph(signature.inputs, signature.outputs, [*self._initializer_call, *effects])
 
     def add_initializer(self, values: Mapping[str, NDArray[np.float32]]) -> None:
         """Add the subgraph that gives each variable its first value. It must follow the file's first signature."""
-        assert len(self._file.model.subgraphs) == _INITIALIZER
-        self._add_subgraph([], [], [self.assign(name, self.constant(each)) for name, each in values.items()])
+        assert len(self._file.model.subgraphs) == _INITIALIZER_SUBGRAPH_INDEX
+        self._add_subgraph([], [], [self.assign(name, self.constant(initial)) for name, initial in values.items()])
 
     def _add_subgraph(self, inputs: Sequence[Any], outputs: Sequence[Any], effects: Sequence[Any]) -> None:
         body = schema.SubGraphT()
-        body.inputs = [each.tensorIndex for each in inputs]
-        body.outputs = [each.tensorIndex for each in outputs]
+        body.inputs = [tensor_map.tensorIndex for tensor_map in inputs]
+        body.outputs = [tensor_map.tensorIndex for tensor_map in outputs]
         body.operators = needed_operators(self._operators, body.outputs, effects)
         body.tensors = list(self._tensors)
         protect_views(self._file.model, body)
         self._file.model.subgraphs.append(body)
 
-    def _end(self, name: str, value: Value) -> Any:
-        end = schema.TensorMapT()
-        end.name, end.tensorIndex = name, self._number(value)
-        self._tensors[end.tensorIndex].name = name
-        return end
+    def _tensor_map(self, name: str, value: Value) -> Any:
+        tensor_map = schema.TensorMapT()
+        tensor_map.name, tensor_map.tensorIndex = name, self._tensor_index(value)
+        self._tensors[tensor_map.tensorIndex].name = name
+        return tensor_map
 
     def _variable(self, name: str) -> Value:
-        if not self._start:
-            self._start = [self._add("CALL_ONCE", [], [], options("CallOnce", initSubgraphIndex=_INITIALIZER))]
+        if not self._initializer_call:
+            self._initializer_call = [
+                self._add("CALL_ONCE", [], [], options("CallOnce", initSubgraphIndex=_INITIALIZER_SUBGRAPH_INDEX))
+            ]
         if name not in self._variables:
             handle = options("VarHandle", container="", sharedName=name)
             self._variables[name] = self.compute("VAR_HANDLE", [], (), handle, "resource")
@@ -199,22 +201,22 @@ class Graph:
             raise ConfigError(f"training needs more than {_MAX_OPERATORS:,} operators. Use a smaller model")
         operator = schema.OperatorT()
         operator.opcodeIndex = code_of(self._file.model, getattr(schema.BuiltinOperator, kind))
-        operator.inputs = [self._number(each) for each in inputs]
-        operator.outputs = [self._number(each) for each in outputs]
+        operator.inputs = [self._tensor_index(value) for value in inputs]
+        operator.outputs = [self._tensor_index(value) for value in outputs]
         if options is not None:
             operator.builtinOptions = options
             operator.builtinOptionsType = getattr(schema.BuiltinOptions, type(options).__name__.removesuffix("T"))
         self._operators.append(operator)
         return operator
 
-    def _number(self, value: Value) -> int:
+    def _tensor_index(self, value: Value) -> int:
         if value.number is None:
             tensor = schema.TensorT()
-            tensor.type = _TYPES[value.dtype]
+            tensor.type = _TENSOR_TYPE_BY_DTYPE[value.dtype]
             tensor.shape = np.array(value.shape, np.int32)
-            if self.free and value.batched:
-                tensor.shape[0] //= FREE
-                tensor.shapeSignature = np.array(self.declared(value, value.shape), np.int32)
+            if self.has_dynamic_batch and value.batched:
+                tensor.shape[0] //= PLACEHOLDER_BATCH_SIZE
+                tensor.shapeSignature = np.array(self.declared_shape(value, value.shape), np.int32)
             if value.content is not None:
                 tensor.buffer = self._file.buffer(value.content.tobytes())
             value.number = len(self._tensors)

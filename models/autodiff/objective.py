@@ -10,14 +10,14 @@ from fleetfed.models.autodiff.box_loss import box_losses
 from fleetfed.models.autodiff.graph import Graph, options
 from fleetfed.models.autodiff.products import one_hot
 from fleetfed.models.autodiff.program import Program
-from fleetfed.models.autodiff.shapes import concatenate, cut_axis
-from fleetfed.models.autodiff.tensor import Tensor, total
-from fleetfed.shared.model.attachments import IS_REHEARSED, ORIGINAL_LOGITS
+from fleetfed.models.autodiff.shapes import concatenate, slice_axis
+from fleetfed.models.autodiff.tensor import Tensor, reduce_sum
+from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
 from fleetfed.shared.model.card import Output, Task, metric_of, target_feeds, weight_feeds
 from fleetfed.shared.wire.metric import Metric
 
-_TEMPERATURE: Final = 4.0
-"""Softens a rehearsal's targets, so that one example also preserves the scores of the classes that it is not."""
+_DISTILLATION_TEMPERATURE: Final = 4.0
+"""Softens a rehearsal's targets, so that each example also preserves the scores of the other classes."""
 
 
 class Objective:
@@ -51,19 +51,19 @@ class Objective:
     def losses(self, scores: Sequence[Tensor]) -> Tensor:
         """Return each example's loss, summed over the outputs, shape (n,). `weights` is not applied yet."""
         losses = []
-        for output, each in zip(self._outputs, scores, strict=True):
+        for output, output_scores in zip(self._outputs, scores, strict=True):
             target = self._targets[output.name]
             if output.objects:
-                losses.append(box_losses(each, target, output.objects))
+                losses.append(box_losses(output_scores, target, output.objects))
                 continue
             loss = (
-                _cross_entropy(output, each, target)
+                _cross_entropy(output, output_scores, target)
                 if output.classes
-                else self._distance(each - _as_float(target, each))
+                else self._distance(output_scores - _as_float(target, output_scores))
             )
             if output.name in self._step_weights:
                 loss = loss * self._step_weights[output.name].reshape(*loss.shape[:-1], 1)
-            losses.append(_means(loss))
+            losses.append(_mean_per_example(loss))
         return sum(losses[1:], losses[0])
 
     def evaluation(self, scores: Sequence[Tensor]) -> dict[str, Tensor]:
@@ -73,28 +73,28 @@ class Objective:
         if metric_of(self._outputs) in (Metric.LOSS, Metric.F1):
             return {"loss": scalar_sum(weighted), "score": scalar_sum(weighted)}
         (output,) = self._outputs
-        metric = _means(_metric(output, scores[0], self._targets[output.name]))
+        metric = _mean_per_example(_metric(output, scores[0], self._targets[output.name]))
         return {"loss": scalar_sum(weighted), "score": scalar_sum(metric * f.step(self.weights))}
 
 
 def rehearsal_losses(output: Output, scores: Tensor) -> tuple[Tensor, Tensor]:
-    """Add the inputs for rehearsal to a graph. Return each example's loss against the original, and `IS_REHEARSED`.
+    """Add rehearsal inputs to a graph. Return each example's loss against the original, and `IS_REHEARSED_INPUT`.
 
     Both have the shape (n,). The loss is that of Hinton et al. 2015, "Distilling the Knowledge in a Neural Network".
     An object detector has its usual loss, with the original's detections as labels.
     """
     graph = scores.graph
-    original = Tensor.of(graph, graph.input(ORIGINAL_LOGITS, output.rehearsed_shape, batched=True))
-    is_rehearsed = Tensor.of(graph, graph.input(IS_REHEARSED, (), batched=True))
+    original = Tensor.of(graph, graph.input(ORIGINAL_LOGITS_INPUT, output.rehearsed_shape, batched=True))
+    is_rehearsed = Tensor.of(graph, graph.input(IS_REHEARSED_INPUT, (), batched=True))
     if output.objects:
         return box_losses(scores, original, output.objects), is_rehearsed
-    original = original * (1 / _TEMPERATURE)
-    softened = scores * (1 / _TEMPERATURE)
+    original = original * (1 / _DISTILLATION_TEMPERATURE)
+    softened = scores * (1 / _DISTILLATION_TEMPERATURE)
     if _is_binary(output):
         loss = f.softplus(softened) - softened * f.sigmoid(original)
     else:
-        loss = -total(f.log_softmax(softened) * f.softmax(original), [-1])
-    return _means(loss) * _TEMPERATURE**2, is_rehearsed
+        loss = -reduce_sum(f.log_softmax(softened) * f.softmax(original), [-1])
+    return _mean_per_example(loss) * _DISTILLATION_TEMPERATURE**2, is_rehearsed
 
 
 def scalar_sum(vector: Tensor) -> Tensor:
@@ -109,7 +109,7 @@ def _is_binary(output: Output) -> bool:
 def as_output(output: Output, scores: Tensor) -> Tensor:
     """Return what inference returns for the scores of an output."""
     if output.objects:
-        return concatenate([cut_axis(scores, 2, 0, 4), f.sigmoid(cut_axis(scores, 2, 4, None))], 2)
+        return concatenate([slice_axis(scores, 2, 0, 4), f.sigmoid(slice_axis(scores, 2, 4, None))], 2)
     if not output.probabilities:
         return scores
     return f.sigmoid(scores) if _is_binary(output) else f.softmax(scores)
@@ -118,7 +118,7 @@ def as_output(output: Output, scores: Tensor) -> Tensor:
 def _cross_entropy(output: Output, scores: Tensor, target: Tensor) -> Tensor:
     if _is_binary(output):
         return f.softplus(scores) - scores * _as_float(target, scores)
-    return -total(f.log_softmax(scores) * one_hot(target, output.classes), [-1])
+    return -reduce_sum(f.log_softmax(scores) * one_hot(target, output.classes), [-1])
 
 
 def _metric(output: Output, scores: Tensor, target: Tensor) -> Tensor:
@@ -129,8 +129,8 @@ def _metric(output: Output, scores: Tensor, target: Tensor) -> Tensor:
         return 1.0 - f.absolute(f.step(scores) - f.step(_as_float(target, scores) - 0.5))
     rows = scores.reshape(-1, output.classes)
     as_int32 = options("ArgMax", outputType=2)
-    best = rows.apply("ARG_MAX", rows.graph.integers(1), shape=rows.shape[:1], options=as_int32, dtype="int32")
-    wrong = f.step(f.absolute(_as_float(best, best) - _as_float(target, best)))
+    predicted = rows.apply("ARG_MAX", rows.graph.integers(1), shape=rows.shape[:1], options=as_int32, dtype="int32")
+    wrong = f.step(f.absolute(_as_float(predicted, predicted) - _as_float(target, predicted)))
     return 1.0 - wrong.reshape(*target.shape)
 
 
@@ -140,7 +140,7 @@ def _as_float(values: Tensor, like: Tensor) -> Tensor:
     return values.reshape(*like.shape)
 
 
-def _means(values: Tensor) -> Tensor:
+def _mean_per_example(values: Tensor) -> Tensor:
     """Return the mean of each example's values, shape (n,)."""
     rows = values.reshape(values.shape[0], -1)
-    return total(rows, [1]).reshape(-1) * (1 / rows.shape[1])
+    return reduce_sum(rows, [1]).reshape(-1) * (1 / rows.shape[1])

@@ -12,22 +12,22 @@ from ai_edge_litert.schema_py_generated import Padding
 from numpy.typing import NDArray
 
 from fleetfed.models.autodiff.graph import Value, options
-from fleetfed.models.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, transpose
-from fleetfed.models.autodiff.tensor import Gradient, Tensor, elementwise, record, spread, total
+from fleetfed.models.autodiff.shapes import concatenate, dilate, pad, slice_axes, slice_axis, transpose
+from fleetfed.models.autodiff.tensor import Gradient, Tensor, broadcast, elementwise, record, reduce_sum
 
-_MAX_CHANNELS: Final = 4096
-"""Of a depthwise convolution whose kernel changes. Beyond 4,832, both runtimes never finish it."""
-_PART: Final = 1 << 19
-"""Values of a convolution's patches that are gathered at once, unless that makes more than `_MAX_PARTS` parts."""
-_MAX_PARTS: Final = 4
+_MAX_DEPTHWISE_CHANNELS: Final = 4096
+"""Applies to a depthwise convolution whose kernel changes. With more than 4,832 channels, both runtimes hang."""
+_PATCH_VALUES_PER_CHUNK: Final = 1 << 19
+"""A convolution's patches are gathered in chunks of this size, unless that exceeds `_MAX_PATCH_CHUNKS` chunks."""
+_MAX_PATCH_CHUNKS: Final = 4
 
 
 def matmul(a: Tensor, b: Tensor, *, transpose_a: bool = False, transpose_b: bool = False) -> Tensor:
     """Multiply two matrices, or two stacks of matrices with the same number of axes."""
     # With a transposed left side, tflite-runtime 2.14 broadcasts wrongly.
     stack = np.broadcast_shapes(a.shape[:-2], b.shape[:-2])
-    a = spread(a, stack + a.shape[-2:])
-    b = spread(b, stack + b.shape[-2:])
+    a = broadcast(a, stack + a.shape[-2:])
+    b = broadcast(b, stack + b.shape[-2:])
     if len(stack) > 1:
         a = a.reshape(-1, *a.shape[-2:])
         b = b.reshape(-1, *b.shape[-2:])
@@ -36,19 +36,19 @@ def matmul(a: Tensor, b: Tensor, *, transpose_a: bool = False, transpose_b: bool
     if inner != other_inner:
         raise ValueError(f"matrices with {inner} columns and {other_inner} rows cannot be multiplied")
 
-    def of_a(flow: Tensor) -> Tensor:
+    def gradient_a(grad: Tensor) -> Tensor:
         if transpose_a:
-            return matmul(b, flow, transpose_a=transpose_b, transpose_b=True)
-        return matmul(flow, b, transpose_b=not transpose_b)
+            return matmul(b, grad, transpose_a=transpose_b, transpose_b=True)
+        return matmul(grad, b, transpose_b=not transpose_b)
 
-    def of_b(flow: Tensor) -> Tensor:
+    def gradient_b(grad: Tensor) -> Tensor:
         if transpose_b:
-            return matmul(flow, a, transpose_a=True, transpose_b=transpose_a)
-        return matmul(a, flow, transpose_a=not transpose_a)
+            return matmul(grad, a, transpose_a=True, transpose_b=transpose_a)
+        return matmul(a, grad, transpose_a=not transpose_a)
 
     transposed = options("BatchMatMul", adjX=bool(transpose_a), adjY=bool(transpose_b))
     product = a.apply("BATCH_MATMUL", b.value, shape=(*a.shape[:-2], rows, columns), options=transposed)
-    return record(product, (a, of_a), (b, of_b)).reshape(*stack, rows, columns)
+    return record(product, (a, gradient_a), (b, gradient_b)).reshape(*stack, rows, columns)
 
 
 def one_hot(indices: Tensor, depth: int) -> Tensor:
@@ -96,36 +96,36 @@ def convolve(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window, *, 
         window: the kernel's size, strides and dilations.
         depthwise: whether each channel has its own filter.
     """
-    if kernel.learns and not depthwise:
+    if kernel.requires_gradient and not depthwise:
         y = _multiply_patches(x, kernel, bias, window)
     else:
         y = _builtin_convolution(x, kernel, bias, window, depthwise)
-    of_kernel = _depthwise_kernel_gradient if depthwise else _kernel_gradient
+    kernel_gradient = _depthwise_kernel_gradient if depthwise else _kernel_gradient
     gradients: list[tuple[Tensor, Gradient]] = [
         (x, lambda d: _image_gradient(x, kernel, d, window, depthwise)),
-        (kernel, lambda d: of_kernel(x, d, window)),
+        (kernel, lambda d: kernel_gradient(x, d, window)),
     ]
     if bias is not None:
-        gradients.append((bias, lambda d: total(d.reshape(-1, bias.size), [0])))
+        gradients.append((bias, lambda d: reduce_sum(d.reshape(-1, bias.size), [0])))
     return record(y, *gradients)
 
 
 def _builtin_convolution(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window, depthwise: bool) -> Tensor:
     if depthwise:
         kind = "DEPTHWISE_CONV_2D"
-        moves = options("DepthwiseConv2D", depthMultiplier=1)
+        conv_options = options("DepthwiseConv2D", depthMultiplier=1)
         filters = kernel.shape[3]
     else:
         kind = "CONV_2D"
-        moves = options("Conv2D")
+        conv_options = options("Conv2D")
         filters = kernel.shape[0]
-    moves.padding = Padding.VALID
-    moves.strideH, moves.strideW = window.strides
-    moves.dilationHFactor, moves.dilationWFactor = window.dilations
+    conv_options.padding = Padding.VALID
+    conv_options.strideH, conv_options.strideW = window.strides
+    conv_options.dilationHFactor, conv_options.dilationWFactor = window.dilations
     if bias is None:
         bias = Tensor.of(x.graph, np.zeros(filters))
     shape = x.shape[0], *window.positions(x), filters
-    return x.apply(kind, kernel.value, bias.reshape(filters).value, shape=shape, options=moves)
+    return x.apply(kind, kernel.value, bias.reshape(filters).value, shape=shape, options=conv_options)
 
 
 def _multiply_patches(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window) -> Tensor:
@@ -143,10 +143,11 @@ def _multiply_patches(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Wi
 
 
 def _patches(x: Tensor, window: Window) -> Iterator[tuple[slice, Tensor]]:
-    """Yield what the kernel sees, a few examples at a time, because it takes several times the images' memory.
+    """Yield the image patches (im2col) a few examples at a time, because they are much larger than the images.
 
     Yields:
-        Which rows of the whole these are, and a row of ``rows * columns * channels`` values for each position.
+        The chunk's row range in the full patch matrix, and a row of ``rows * columns * channels`` values for each
+        position.
     """
     graph, (examples, height, width, channels) = x.graph, x.shape
 
@@ -158,57 +159,65 @@ def _patches(x: Tensor, window: Window) -> Iterator[tuple[slice, Tensor]]:
 
     corners = pixels(window.positions(x), window.strides)
     offsets = pixels(window.size, window.dilations)
-    parts = min(math.ceil(examples * len(corners) * len(offsets) * channels / _PART), _MAX_PARTS, examples)
+    chunks = min(
+        math.ceil(examples * len(corners) * len(offsets) * channels / _PATCH_VALUES_PER_CHUNK),
+        _MAX_PATCH_CHUNKS,
+        examples,
+    )
     # The graph adds the indices, so that the file does not hold one for each pixel of each patch.
-    of_example = add(graph.integers(corners[:, None]), graph.integers(offsets))
+    example_indices = add(graph.integers(corners[:, None]), graph.integers(offsets))
     flat = x.reshape(-1, channels)
-    for chosen in np.array_split(np.arange(examples), parts):
-        indices = add(graph.integers(chosen[:, None, None] * height * width), of_example)
+    for chunk in np.array_split(np.arange(examples), chunks):
+        indices = add(graph.integers(chunk[:, None, None] * height * width), example_indices)
         patches = flat.apply("GATHER", indices, shape=(*indices.shape, channels), options=options("Gather"))
-        rows = slice(chosen[0] * len(corners), (chosen[-1] + 1) * len(corners))
+        rows = slice(chunk[0] * len(corners), (chunk[-1] + 1) * len(corners))
         yield rows, patches.reshape(-1, len(offsets) * channels)
 
 
 def flip(kernel: Tensor) -> Tensor:
     """Reverse the rows and columns of a kernel."""
     taps = kernel.reshape(kernel.shape[0], -1, kernel.shape[3])
-    return cut_axis(taps, 1, -1, None, -1).reshape(*kernel.shape)
+    return slice_axis(taps, 1, -1, None, -1).reshape(*kernel.shape)
 
 
-def _image_gradient(x: Tensor, kernel: Tensor, flow: Tensor, window: Window, depthwise: bool) -> Tensor:
+def _image_gradient(x: Tensor, kernel: Tensor, grad: Tensor, window: Window, depthwise: bool) -> Tensor:
     """Convolve the dilated gradient with the flipped kernel."""
     widths = []
     for axis in (0, 1):
-        unseen = x.shape[axis + 1] - window.span(axis, flow.shape[axis + 1])
-        widths.append((window.span(axis) - 1, window.span(axis) - 1 + unseen))
-        flow = dilate(flow, axis + 1, window.strides[axis])
-    flow = pad(flow, [(0, 0), *widths, (0, 0)])
-    back = Window(window.size, dilations=window.dilations)
+        uncovered = x.shape[axis + 1] - window.span(axis, grad.shape[axis + 1])
+        widths.append((window.span(axis) - 1, window.span(axis) - 1 + uncovered))
+        grad = dilate(grad, axis + 1, window.strides[axis])
+    grad = pad(grad, [(0, 0), *widths, (0, 0)])
+    backward_window = Window(window.size, dilations=window.dilations)
     if depthwise:
-        return _builtin_convolution(flow, flip(kernel), None, back, depthwise)
-    return _multiply_patches(flow, transpose(flip(kernel), 3, 1, 2, 0), None, back)
+        return _builtin_convolution(grad, flip(kernel), None, backward_window, depthwise)
+    return _multiply_patches(grad, transpose(flip(kernel), 3, 1, 2, 0), None, backward_window)
 
 
-def _kernel_gradient(x: Tensor, flow: Tensor, window: Window) -> Tensor:
-    """Gather the patches again instead of keeping them."""
-    flow = flow.reshape(-1, flow.shape[3])
+def _kernel_gradient(x: Tensor, grad: Tensor, window: Window) -> Tensor:
+    """Return the kernel's gradient. The patches are gathered again instead of being kept in memory."""
+    grad = grad.reshape(-1, grad.shape[3])
     gradient = None
     for rows, patches in _patches(x, window):
-        part = matmul(patches, cut(flow, [rows]), transpose_a=True)
+        part = matmul(patches, slice_axes(grad, [rows]), transpose_a=True)
         gradient = part if gradient is None else gradient + part
     assert gradient is not None
     return transpose(gradient, 1, 0)
 
 
-def _depthwise_kernel_gradient(x: Tensor, flow: Tensor, window: Window) -> Tensor:
+def _depthwise_kernel_gradient(x: Tensor, grad: Tensor, window: Window) -> Tensor:
     """Convolve once, with a channel for each example and channel, and with the gradient as the kernel."""
-    examples, down, across, channels = flow.shape
-    x = cut(x, [slice(None), slice(window.span(0, down)), slice(window.span(1, across))])
+    examples, down, across, channels = grad.shape
+    x = slice_axes(x, [slice(None), slice(window.span(0, down)), slice(window.span(1, across))])
     x = transpose(x, 1, 2, 0, 3).reshape(1, *x.shape[1:3], -1)
-    flow = transpose(flow, 1, 2, 0, 3).reshape(1, down, across, -1)
-    back = Window((down, across), strides=window.dilations, dilations=window.strides)
+    grad = transpose(grad, 1, 2, 0, 3).reshape(1, down, across, -1)
+    backward_window = Window((down, across), strides=window.dilations, dilations=window.strides)
     parts = []
-    for first in range(0, examples * channels, _MAX_CHANNELS):
-        last = first + _MAX_CHANNELS
-        parts.append(convolve(cut_axis(x, 3, first, last), cut_axis(flow, 3, first, last), None, back, depthwise=True))
-    return total(concatenate(parts, 3).reshape(-1, examples, channels), [1])
+    for first in range(0, examples * channels, _MAX_DEPTHWISE_CHANNELS):
+        last = first + _MAX_DEPTHWISE_CHANNELS
+        parts.append(
+            convolve(
+                slice_axis(x, 3, first, last), slice_axis(grad, 3, first, last), None, backward_window, depthwise=True
+            )
+        )
+    return reduce_sum(concatenate(parts, 3).reshape(-1, examples, channels), [1])

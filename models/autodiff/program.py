@@ -12,12 +12,12 @@ from fleetfed.models.autodiff.functions import rsqrt, square
 from fleetfed.models.autodiff.graph import Graph
 from fleetfed.models.autodiff.tensor import Tensor
 from fleetfed.shared.model.card import Input, Output, TensorKind
-from fleetfed.shared.model.write_back import EPSILON, NORMALIZATION
+from fleetfed.shared.model.write_back import BATCH_NORM_EPSILON, BATCH_NORM_ROLES
 
 
 @dataclass(frozen=True, slots=True)
 class Weight:
-    """One tensor of the weight table, with its first values."""
+    """One tensor of the weight table, with its initial values."""
 
     values: NDArray[np.float32]
     kind: TensorKind = TensorKind.TRAINED
@@ -33,7 +33,7 @@ class Variables:
     def __init__(self, graph: Graph, weights: Mapping[str, Weight]) -> None:
         self.graph = graph
         self._weights = weights
-        self._places = {name: place for place, name in enumerate(weights)}
+        self._indices = {name: index for index, name in enumerate(weights)}
 
     def read(self, name: str) -> Tensor:
         """Return a weight. A forward pass must read each weight only once."""
@@ -41,13 +41,13 @@ class Variables:
 
     def normalize(self, layer: str, x: Tensor) -> Tensor:
         """Apply the batch normalization whose weights are ``layer/gamma`` and so on to the last axis."""
-        gamma, beta, mean, variance = (self.read(f"{layer}/{role}") for role in NORMALIZATION)
-        factor = gamma * rsqrt(variance + EPSILON)
+        gamma, beta, mean, variance = (self.read(f"{layer}/{role}") for role in BATCH_NORM_ROLES)
+        factor = gamma * rsqrt(variance + BATCH_NORM_EPSILON)
         return x * factor + (beta - mean * factor)
 
     def variable(self, letter: str, name: str) -> str:
         """Name the variable of a weight (w), of its anchor (a), or of an optimizer's slot (f or s)."""
-        return f"{letter}{self._places[name]:03}"
+        return f"{letter}{self._indices[name]:03}"
 
     def load(self, letter: str, name: str) -> Tensor:
         """Return the current value of a `variable`."""
@@ -94,6 +94,6 @@ class Program:
     distance: Callable[[Tensor], Tensor] = square
     rehearses: bool = False
 
-    def first_weights(self) -> NDArray[np.float32]:
-        """Return the first values of all weights as a flat vector."""
-        return np.concatenate([each.values.reshape(-1) for each in self.weights.values()])
+    def initial_weights(self) -> NDArray[np.float32]:
+        """Return the initial values of all weights as a flat vector."""
+        return np.concatenate([weight.values.reshape(-1) for weight in self.weights.values()])

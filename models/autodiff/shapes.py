@@ -1,4 +1,4 @@
-"""Primitives that move elements, each with its gradient. None may change the axis of the examples in a free graph."""
+"""Primitives that move elements, each with its gradient. None may change a dynamic batch axis."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.models.autodiff.axes import merge_unchanged, merged
+from fleetfed.models.autodiff.axes import merge_unchanged, merged_shape
 from fleetfed.models.autodiff.graph import options
-from fleetfed.models.autodiff.tensor import Gradient, Tensor, record, spread, total
+from fleetfed.models.autodiff.tensor import Gradient, Tensor, broadcast, record, reduce_sum
 
-_MAX_AXES: Final = 5
-"""Of a tensor that the runtimes pad or slice."""
+_MAX_PAD_OR_SLICE_AXES: Final = 5
+"""The runtimes cannot pad or slice a tensor with more axes."""
 
 
 def transpose(x: Tensor, *order: int) -> Tensor:
@@ -26,10 +26,10 @@ def transpose(x: Tensor, *order: int) -> Tensor:
     sizes = []
     for run in sources:
         sizes.append(math.prod(x.shape[axis] for axis in run))
-    moves = [sources.index(run) for run in runs]
-    moved_sizes = tuple(sizes[at] for at in moves)
-    output = x.reshape(*sizes).apply("TRANSPOSE", x.graph.integers(moves), shape=moved_sizes)
-    return record(output, (x, lambda d: transpose(d, *np.argsort(moves)))).reshape(*shape)
+    permutation = [sources.index(run) for run in runs]
+    moved_sizes = tuple(sizes[source] for source in permutation)
+    output = x.reshape(*sizes).apply("TRANSPOSE", x.graph.integers(permutation), shape=moved_sizes)
+    return record(output, (x, lambda d: transpose(d, *np.argsort(permutation)))).reshape(*shape)
 
 
 def _moving_runs(shape: Sequence[int], order: Sequence[int]) -> list[list[int]]:
@@ -52,22 +52,22 @@ def pad(x: Tensor, widths: Sequence[Sequence[int]], value: float = 0.0) -> Tenso
         return x
     shape = [size + sum(width) for size, width in zip(x.shape, widths, strict=True)]
     groups = merge_unchanged(x.shape, shape)
-    if len(groups) > _MAX_AXES:
+    if len(groups) > _MAX_PAD_OR_SLICE_AXES:
         first = np.zeros_like(widths)
         axis = int(np.argmax(np.not_equal(x.shape, shape)))
         first[axis] = widths[axis]
         return pad(pad(x, first.tolist(), value), (widths - first).tolist(), value)
     amounts = x.graph.integers([np.sum(widths[group], axis=0) for group in groups])
-    compact = x.reshape(*merged(x.shape, groups))
+    compact = x.reshape(*merged_shape(x.shape, groups))
     if value:
-        output = compact.apply("PADV2", amounts, x.graph.constant([value]), shape=merged(shape, groups))
+        output = compact.apply("PADV2", amounts, x.graph.constant([value]), shape=merged_shape(shape, groups))
     else:
-        output = compact.apply("PAD", amounts, shape=merged(shape, groups))
+        output = compact.apply("PAD", amounts, shape=merged_shape(shape, groups))
     inner = [slice(before, before + size) for size, (before, _) in zip(x.shape, widths, strict=True)]
-    return record(output.reshape(*shape), (x, lambda d: cut(d, inner)))
+    return record(output.reshape(*shape), (x, lambda d: slice_axes(d, inner)))
 
 
-def cut(x: Tensor, parts: Sequence[slice]) -> Tensor:
+def slice_axes(x: Tensor, parts: Sequence[slice]) -> Tensor:
     """Slice the first axes, as NumPy does."""
     ranges = [range(size) for size in x.shape]
     for axis, part in enumerate(parts):
@@ -75,23 +75,23 @@ def cut(x: Tensor, parts: Sequence[slice]) -> Tensor:
         if len(ranges[axis]) > 1 and ranges[axis].step < 0:
             x = take(x, axis, ranges[axis])
             ranges[axis] = range(x.shape[axis])
-    shape = tuple(len(each) for each in ranges)
+    shape = tuple(len(indices) for indices in ranges)
     if shape == x.shape:
         return x
     if not all(shape):
         raise ValueError("a slice is empty")
-    if len(merge_unchanged(x.shape, shape)) > _MAX_AXES:
-        for axis, kept in enumerate(ranges):
-            x = cut_axis(x, axis, kept[0], kept[-1] + 1, abs(kept.step))
+    if len(merge_unchanged(x.shape, shape)) > _MAX_PAD_OR_SLICE_AXES:
+        for axis, indices in enumerate(ranges):
+            x = slice_axis(x, axis, indices[0], indices[-1] + 1, abs(indices.step))
         return x
-    starts = [each.start for each in ranges]
-    steps = [each.step if len(each) > 1 else 1 for each in ranges]
+    starts = [indices.start for indices in ranges]
+    steps = [indices.step if len(indices) > 1 else 1 for indices in ranges]
 
-    def gradient(flow: Tensor) -> Tensor:
+    def gradient(grad: Tensor) -> Tensor:
         for axis, step in enumerate(steps):
-            flow = dilate(flow, axis, step)
-        ends = np.subtract(x.shape, starts) - flow.shape
-        return pad(flow, list(zip(starts, ends, strict=True)))
+            grad = dilate(grad, axis, step)
+        ends = np.subtract(x.shape, starts) - grad.shape
+        return pad(grad, list(zip(starts, ends, strict=True)))
 
     return record(_slice(x, starts, steps, shape), (x, gradient))
 
@@ -99,11 +99,11 @@ def cut(x: Tensor, parts: Sequence[slice]) -> Tensor:
 def _slice(x: Tensor, starts: Sequence[int], steps: Sequence[int], shape: tuple[int, ...]) -> Tensor:
     graph = x.graph
     groups = merge_unchanged(x.shape, shape)
-    compact = x.reshape(*merged(x.shape, groups))
-    sizes = merged(shape, groups)
+    compact = x.reshape(*merged_shape(x.shape, groups))
+    sizes = merged_shape(shape, groups)
     begin = np.array([sum(starts[group]) for group in groups])
     strides = np.array([max(steps[group]) for group in groups])
-    declared = graph.declared(x.stored, sizes)
+    declared = graph.declared_shape(x.stored, sizes)
     if strides.max() == 1:
         return compact.apply("SLICE", graph.integers(begin), graph.integers(declared), shape=sizes).reshape(*shape)
     end = begin + np.subtract(sizes, 1) * strides + 1
@@ -112,9 +112,9 @@ def _slice(x: Tensor, starts: Sequence[int], steps: Sequence[int], shape: tuple[
     return compact.apply("STRIDED_SLICE", *bounds, shape=sizes, options=to_the_end).reshape(*shape)
 
 
-def cut_axis(x: Tensor, axis: int, start: int, stop: int | None, step: int = 1) -> Tensor:
+def slice_axis(x: Tensor, axis: int, start: int, stop: int | None, step: int = 1) -> Tensor:
     """Slice one axis."""
-    return cut(x, [*[slice(None)] * axis, slice(start, stop, step)])
+    return slice_axes(x, [*[slice(None)] * axis, slice(start, stop, step)])
 
 
 def dilate(x: Tensor, axis: int, step: int) -> Tensor:
@@ -125,7 +125,7 @@ def dilate(x: Tensor, axis: int, step: int) -> Tensor:
     length = x.shape[axis]
     after = x.shape[axis + 1 :]
     spaced = pad(x.reshape(-1, 1, math.prod(after)), [(0, 0), (0, step - 1), (0, 0)])
-    return cut_axis(spaced.reshape(*before, length * step, *after), axis, 0, (length - 1) * step + 1)
+    return slice_axis(spaced.reshape(*before, length * step, *after), axis, 0, (length - 1) * step + 1)
 
 
 def concatenate(parts: Sequence[Tensor], axis: int) -> Tensor:
@@ -133,39 +133,44 @@ def concatenate(parts: Sequence[Tensor], axis: int) -> Tensor:
     if len(parts) == 1:
         return parts[0]
     if axis:
-        examples = max(each.shape[0] for each in parts)
-        parts = [spread(each, (examples, *each.shape[1:])) for each in parts]
+        examples = max(part.shape[0] for part in parts)
+        parts = [broadcast(part, (examples, *part.shape[1:])) for part in parts]
     first = parts[0]
-    ends = np.cumsum([0, *(each.shape[axis] for each in parts)]).tolist()
+    ends = np.cumsum([0, *(part.shape[axis] for part in parts)]).tolist()
     shape = (*first.shape[:axis], ends[-1], *first.shape[axis + 1 :])
     groups = merge_unchanged(first.shape, shape)
-    joined = options("Concatenation", axis=next(at for at, group in enumerate(groups) if axis < group.stop))
-    values = [each.reshape(*merged(each.shape, groups)).value for each in parts]
-    output = Tensor.of(first.graph, first.graph.compute("CONCATENATION", values, merged(shape, groups), joined))
+    concat_options = options(
+        "Concatenation", axis=next(index for index, group in enumerate(groups) if axis < group.stop)
+    )
+    values = [part.reshape(*merged_shape(part.shape, groups)).value for part in parts]
+    output = Tensor.of(
+        first.graph, first.graph.compute("CONCATENATION", values, merged_shape(shape, groups), concat_options)
+    )
 
-    def gradient(at: int) -> Gradient:
-        return lambda d: cut_axis(d, axis, ends[at], ends[at + 1])
+    def gradient(index: int) -> Gradient:
+        return lambda d: slice_axis(d, axis, ends[index], ends[index + 1])
 
-    return record(output.reshape(*shape), *((each, gradient(at)) for at, each in enumerate(parts)))
+    return record(output.reshape(*shape), *((part, gradient(index)) for index, part in enumerate(parts)))
 
 
 def take(x: Tensor, axis: int, indices: Any) -> Tensor:
     """Select elements along an axis by constant indices, which may repeat and may have several axes."""
-    places = np.ravel(indices)
+    flat_indices = np.ravel(indices)
     length = x.shape[axis]
-    if not 0 <= places.min() <= places.max() < length:
+    if not 0 <= flat_indices.min() <= flat_indices.max() < length:
         raise ValueError(f"an index is outside an axis of length {length}")
     lines = x.reshape(-1, length, math.prod(x.shape[axis + 1 :]))
-    shape = lines.shape[0], len(places), lines.shape[2]
-    output = lines.apply("GATHER", x.graph.integers(places), shape=shape, options=options("Gather", axis=1))
+    shape = lines.shape[0], len(flat_indices), lines.shape[2]
+    output = lines.apply("GATHER", x.graph.integers(flat_indices), shape=shape, options=options("Gather", axis=1))
 
-    def gradient(flow: Tensor) -> Tensor:
-        # TFLite has no fast scatter. So each element gathers from the places that took it, or else an added zero.
-        sources = np.full((length, np.bincount(places).max()), len(places))
+    def gradient(grad: Tensor) -> Tensor:
+        # TFLite has no fast scatter. So each element gathers from the positions that selected it, or else an appended
+        # zero.
+        sources = np.full((length, np.bincount(flat_indices).max()), len(flat_indices))
         used = np.zeros(length, int)
-        for place, element in enumerate(places):
-            sources[element, used[element]] = place
+        for position, element in enumerate(flat_indices):
+            sources[element, used[element]] = position
             used[element] += 1
-        return total(take(pad(flow, [(0, 0), (0, 1), (0, 0)]), 1, sources), [2])
+        return reduce_sum(take(pad(grad, [(0, 0), (0, 1), (0, 0)]), 1, sources), [2])
 
     return record(output, (x, gradient)).reshape(*x.shape[:axis], *np.shape(indices), *x.shape[axis + 1 :])

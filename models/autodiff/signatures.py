@@ -15,11 +15,11 @@ from fleetfed.models.autodiff.functions import step
 from fleetfed.models.autodiff.graph import File, Graph
 from fleetfed.models.autodiff.objective import Objective, as_output, rehearsal_losses, scalar_sum
 from fleetfed.models.autodiff.program import Program, Variables
-from fleetfed.models.autodiff.tensor import Tensor, backward, total
-from fleetfed.models.autodiff.training import ADAM, SGD, TrainingVariables
+from fleetfed.models.autodiff.tensor import Tensor, backward, reduce_sum
+from fleetfed.models.autodiff.training import ADAM_SIGNATURE, SGD_SIGNATURE, TrainingVariables
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
-from fleetfed.shared.model.card import FEATURES, ModelCard, TensorKind, file_fields
-from fleetfed.shared.model.optimizers import ADAM_CONSTANTS
+from fleetfed.shared.model.card import FEATURES_NAME, ModelCard, TensorKind, file_fields
+from fleetfed.shared.model.optimizers import ADAM_CONSTANT_NAMES
 
 
 def write_program(
@@ -70,11 +70,11 @@ def _write(
     if program.base is not None:
         graph = Graph(file)
         features = program.base.features(graph, _feeds(program, graph))
-        graph.add_signature("base", list(graph.inputs), {FEATURES: features.value})
+        graph.add_signature("base", list(graph.inputs), {FEATURES_NAME: features.value})
         graph = Graph(file, None)
         scores = _add_inference(program, graph, "head", _feeds(program, graph, after_base=True))
     results = Objective(program, graph).evaluation(scores)
-    graph.add_signature("evaluate", list(graph.inputs), {name: each.value for name, each in results.items()})
+    graph.add_signature("evaluate", list(graph.inputs), {name: result.value for name, result in results.items()})
     _add_training(program, Graph(file, batch), clip)
     _add_accessors(program, file, "weights", read="w", written={"w": "wafs"})
     _add_accessors(program, file, "slots", read="fs", written={"f": "f", "s": "s"})
@@ -86,19 +86,19 @@ def _write(
 def _feeds(program: Program, graph: Graph, *, after_base: bool = False) -> dict[str, Tensor]:
     """Add the model's inputs to a graph, or those that the model takes after its base."""
     base = program.base if after_base else None
-    for each in program.inputs:
-        if base is None or each.name in base.inputs:
-            graph.input(each.name, each.shape, each.dtype, batched=True)
+    for model_input in program.inputs:
+        if base is None or model_input.name in base.inputs:
+            graph.input(model_input.name, model_input.shape, model_input.dtype, batched=True)
     if base is not None:
-        graph.input(FEATURES, (base.size,), batched=True)
+        graph.input(FEATURES_NAME, (base.size,), batched=True)
     return {name: Tensor.of(graph, value) for name, value in graph.inputs.items()}
 
 
 def _add_inference(program: Program, graph: Graph, name: str, feeds: Mapping[str, Tensor]) -> Sequence[Tensor]:
     scores = program.forward(Variables(graph, program.weights), feeds)
     results = {}
-    for output, each in zip(program.outputs, scores, strict=True):
-        results[output.name if len(scores) > 1 else "scores"] = as_output(output, each).value
+    for output, output_scores in zip(program.outputs, scores, strict=True):
+        results[output.name if len(scores) > 1 else "scores"] = as_output(output, output_scores).value
     graph.add_signature(name, feeds, results)
     return scores
 
@@ -112,21 +112,24 @@ def _add_training(program: Program, graph: Graph, clip: bool) -> None:
     shares = objective.weights * variables.real_share
     if program.rehearses:
         distilled, is_rehearsed = rehearsal_losses(program.outputs[0], scores[0])
-        is_own = 1.0 - is_rehearsed
-        backward(losses * is_own + distilled * is_rehearsed, shares)
+        is_local = 1.0 - is_rehearsed
+        backward(losses * is_local + distilled * is_rehearsed, shares)
         # The reported loss is that of the device's own examples.
-        shares = objective.weights * is_own / total(step(objective.weights) * is_own, [0])
+        shares = objective.weights * is_local / reduce_sum(step(objective.weights) * is_local, [0])
     else:
         backward(losses, shares)
     results = {"loss": scalar_sum(losses * shares).value}
     graph.add_signature(
-        SGD, [each for each in graph.inputs if each not in ADAM_CONSTANTS], results, variables.effects[SGD]
+        SGD_SIGNATURE,
+        [name for name in graph.inputs if name not in ADAM_CONSTANT_NAMES],
+        results,
+        variables.effects[SGD_SIGNATURE],
     )
-    graph.add_signature(ADAM, list(graph.inputs), results, variables.effects[ADAM])
+    graph.add_signature(ADAM_SIGNATURE, list(graph.inputs), results, variables.effects[ADAM_SIGNATURE])
 
 
-def _letters(program: Program, name: str, letters: str) -> str:
-    """Return those of some variables that a weight has. A moving statistic has no anchor and no slots."""
+def _variable_letters(program: Program, name: str, letters: str) -> str:
+    """Return those ``letters`` for which a weight has a variable. A moving statistic has no anchor or slots."""
     if program.weights[name].kind is TensorKind.TRAINED:
         return letters
     return "w" if "w" in letters else ""
@@ -134,25 +137,25 @@ def _letters(program: Program, name: str, letters: str) -> str:
 
 def _add_initializer(program: Program, graph: Graph, values: Sequence[NDArray[np.float32]]) -> None:
     variables = Variables(graph, program.weights)
-    first = {}
-    for name, each in zip(program.weights, values, strict=True):
-        for letter in _letters(program, name, "wafs"):
-            first[variables.variable(letter, name)] = each
-    graph.add_initializer(first)
+    initial_values = {}
+    for name, initial in zip(program.weights, values, strict=True):
+        for letter in _variable_letters(program, name, "wafs"):
+            initial_values[variables.variable(letter, name)] = initial
+    graph.add_initializer(initial_values)
 
 
-def _add_accessors(program: Program, file: File, what: str, *, read: str, written: Mapping[str, str]) -> None:
+def _add_accessors(program: Program, file: File, suffix: str, *, read: str, written: Mapping[str, str]) -> None:
     """Add the getter of the variables ``read``, and the setter that copies each into the variables ``written``."""
     getter = Variables(Graph(file), program.weights)
     setter = Variables(Graph(file), program.weights)
     results = {}
     effects = []
     for name, weight in program.weights.items():
-        for letter in _letters(program, name, read):
+        for letter in _variable_letters(program, name, read):
             results[getter.variable(letter, name)] = getter.load(letter, name).value
-            given = setter.graph.input(setter.variable(letter, name), weight.values.shape)
-            for target in _letters(program, name, written[letter]):
-                effects.append(setter.graph.assign(setter.variable(target, name), given))
-    getter.graph.add_signature(f"get_{what}", [], results)
+            new_value = setter.graph.input(setter.variable(letter, name), weight.values.shape)
+            for target in _variable_letters(program, name, written[letter]):
+                effects.append(setter.graph.assign(setter.variable(target, name), new_value))
+    getter.graph.add_signature(f"get_{suffix}", [], results)
     count = {"count": setter.graph.integers([len(results)])}
-    setter.graph.add_signature(f"set_{what}", list(setter.graph.inputs), count, effects)
+    setter.graph.add_signature(f"set_{suffix}", list(setter.graph.inputs), count, effects)

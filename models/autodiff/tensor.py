@@ -11,12 +11,12 @@ from typing import Any, Final
 import numpy as np
 from ai_edge_litert.schema_py_generated import ActivationFunctionType
 
-from fleetfed.models.autodiff.axes import merge_broadcast, merged
+from fleetfed.models.autodiff.axes import merge_broadcast, merged_shape
 from fleetfed.models.autodiff.graph import Graph, Shape, Value, options
 
-HUGE: Final = 1e30
-"""Stands for infinity, whose product with 0 would be NaN."""
-_ARITHMETIC: Final = frozenset({"ADD", "SUB", "MUL", "DIV"})
+FINITE_INFINITY: Final = 1e30
+"""Replaces infinity, whose product with 0 would be NaN."""
+_ARITHMETIC_OPERATORS: Final = frozenset({"ADD", "SUB", "MUL", "DIV"})
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -52,7 +52,7 @@ class Tensor:
         return math.prod(self.shape)
 
     @property
-    def learns(self) -> bool:
+    def requires_gradient(self) -> bool:
         """Whether it needs a gradient, because it depends on a weight that is being trained."""
         return self.stored in self.graph.tape
 
@@ -99,21 +99,21 @@ Gradient = Callable[[Tensor], Tensor]
 
 
 def record(output: Tensor, *inputs: tuple[Tensor, Gradient]) -> Tensor:
-    """Put the gradients of those inputs that learn on the tape, and return the output."""
-    learning = [(tensor, gradient) for tensor, gradient in inputs if tensor.learns]
+    """Put the gradient functions of the inputs that require a gradient on the tape, and return the output."""
+    differentiable = [(tensor, gradient) for tensor, gradient in inputs if tensor.requires_gradient]
 
-    def pass_back(flow: Tensor) -> list[tuple[Tensor, Tensor]]:
-        flow = flow.reshape(*output.shape)
-        return [(tensor, gradient(flow)) for tensor, gradient in learning]
+    def pass_back(grad: Tensor) -> list[tuple[Tensor, Tensor]]:
+        grad = grad.reshape(*output.shape)
+        return [(tensor, gradient(grad)) for tensor, gradient in differentiable]
 
-    if learning:
+    if differentiable:
         output.graph.tape[output.stored] = pass_back
     return output
 
 
 @contextmanager
-def untaped(graph: Graph) -> Iterator[None]:
-    """Record no gradients in the block, for a function that has a better one than its primitives give."""
+def no_gradients(graph: Graph) -> Iterator[None]:
+    """Record no gradients in the block, for a function that defines a better gradient itself."""
     tape = graph.tape
     graph.tape = {}
     try:
@@ -122,34 +122,34 @@ def untaped(graph: Graph) -> Iterator[None]:
         graph.tape = tape
 
 
-def watch(weight: Tensor, use: Callable[[Tensor], None]) -> None:
-    """Make a tensor learn. `backward` calls ``use`` as soon as its gradient is complete, which saves memory."""
+def watch(weight: Tensor, on_gradient: Callable[[Tensor], None]) -> None:
+    """Track a weight. `backward` calls ``on_gradient`` as soon as its gradient is complete, which saves memory."""
 
-    def pass_back(flow: Tensor) -> list[tuple[Tensor, Tensor]]:
-        use(flow.reshape(*weight.shape))
+    def pass_back(grad: Tensor) -> list[tuple[Tensor, Tensor]]:
+        on_gradient(grad.reshape(*weight.shape))
         return []
 
     weight.graph.tape[weight.stored] = pass_back
 
 
-def backward(loss: Tensor, flow: Tensor) -> None:
-    """Write the gradients of ``sum(loss * flow)`` for all watched weights, and empty the tape."""
+def backward(loss: Tensor, grad: Tensor) -> None:
+    """Write the gradients of ``sum(loss * grad)`` for all watched weights, and empty the tape."""
     tape = list(loss.graph.tape.items())
     loss.graph.tape.clear()
-    flows = {loss.stored: flow}
+    gradients = {loss.stored: grad}
     for value, pass_back in reversed(tape):
-        if value not in flows:
+        if value not in gradients:
             continue
-        for source, part in pass_back(flows.pop(value)):
-            if source.stored in flows:
-                part = part + flows[source.stored].reshape(*part.shape)
-            flows[source.stored] = part
+        for source, part in pass_back(gradients.pop(value)):
+            if source.stored in gradients:
+                part = part + gradients[source.stored].reshape(*part.shape)
+            gradients[source.stored] = part
 
 
-def broadcasting(kind: str, a: Tensor, b: Tensor, of_a: Gradient, of_b: Gradient) -> Tensor:
+def broadcasting(kind: str, a: Tensor, b: Tensor, gradient_a: Gradient, gradient_b: Gradient) -> Tensor:
     """Apply an elementwise operator to two tensors. The gradients are summed over the axes that were broadcast."""
     output = elementwise(kind, a, b)
-    return record(output, (a, lambda d: _unbroadcast(of_a(d), a)), (b, lambda d: _unbroadcast(of_b(d), b)))
+    return record(output, (a, lambda d: _unbroadcast(gradient_a(d), a)), (b, lambda d: _unbroadcast(gradient_b(d), b)))
 
 
 def elementwise(kind: str, a: Tensor, b: Tensor, activation: int = ActivationFunctionType.NONE) -> Tensor:
@@ -167,9 +167,11 @@ def elementwise(kind: str, a: Tensor, b: Tensor, activation: int = ActivationFun
         groups = merge_broadcast(left, right)
         # tflite-runtime 2.14 aborts if it must broadcast over more than four axes.
         if len(groups) > 4:
-            return elementwise(kind, spread(a.reshape(*left), shape), spread(b.reshape(*right), shape), activation)
-        left, right = merged(left, groups), merged(right, groups)
-    fused = options(kind.title(), fusedActivationFunction=activation) if kind in _ARITHMETIC else None
+            return elementwise(
+                kind, broadcast(a.reshape(*left), shape), broadcast(b.reshape(*right), shape), activation
+            )
+        left, right = merged_shape(left, groups), merged_shape(right, groups)
+    fused = options(kind.title(), fusedActivationFunction=activation) if kind in _ARITHMETIC_OPERATORS else None
     sizes = np.broadcast_shapes(left, right)
     output = a.reshape(*left).apply(kind, b.reshape(*right).value, shape=sizes, options=fused)
     return output.reshape(*shape)
@@ -182,42 +184,46 @@ def unary(kind: str, x: Tensor) -> Tensor:
 
 def sign(x: Tensor) -> Tensor:
     """Return -1, 0 or 1 for each element. XNNPACK runs this product, but neither SIGN nor a comparison."""
-    return elementwise("MUL", x, Tensor.of(x.graph, HUGE), ActivationFunctionType.RELU_N1_TO_1)
+    return elementwise("MUL", x, Tensor.of(x.graph, FINITE_INFINITY), ActivationFunctionType.RELU_N1_TO_1)
 
 
-def total(x: Tensor, axes: Iterable[int]) -> Tensor:
-    """Sum over some axes, which stay with a length of 1."""
+def reduce_sum(x: Tensor, axes: Iterable[int]) -> Tensor:
+    """Sum over some axes, which are kept with length 1."""
     summed = {axis % len(x.shape) for axis in axes}
     shape = tuple(1 if axis in summed else size for axis, size in enumerate(x.shape))
     if shape == x.shape:
         return x
     groups = merge_broadcast(x.shape, shape)
-    before = merged(x.shape, groups)
-    after = merged(shape, groups)
+    before = merged_shape(x.shape, groups)
+    after = merged_shape(shape, groups)
     reduced = x.graph.integers(np.flatnonzero(np.not_equal(before, after)))
     output = x.reshape(*before).apply("SUM", reduced, shape=after, options=options("Reducer", keepDims=True))
-    return record(output.reshape(*shape), (x, lambda d: spread(d, x.shape)))
+    return record(output.reshape(*shape), (x, lambda d: broadcast(d, x.shape)))
 
 
-def spread(x: Tensor, shape: Shape) -> Tensor:
+def broadcast(x: Tensor, shape: Shape) -> Tensor:
     """Broadcast a tensor to a shape of the same rank."""
     # One axis at a time, so that the file holds only short vectors of ones.
     for axis in reversed(range(len(shape))):
         if x.shape[axis] == shape[axis]:
             continue
-        ones = _one_per_example(x.graph) if axis == 0 and x.graph.free else Tensor.of(x.graph, np.ones(shape[axis]))
+        ones = (
+            _one_per_example(x.graph)
+            if axis == 0 and x.graph.has_dynamic_batch
+            else Tensor.of(x.graph, np.ones(shape[axis]))
+        )
         x = x * ones.reshape(-1, *[1] * (len(shape) - axis - 1))
     return x
 
 
 def _one_per_example(graph: Graph) -> Tensor:
-    fed = Tensor.of(graph, next(iter(graph.inputs.values()))).reshape(graph.examples, -1)
-    return total(fed.apply("CAST", shape=fed.shape) * 0.0, [1]) + 1.0
+    first_input = Tensor.of(graph, next(iter(graph.inputs.values()))).reshape(graph.examples, -1)
+    return reduce_sum(first_input.apply("CAST", shape=first_input.shape) * 0.0, [1]) + 1.0
 
 
-def _unbroadcast(flow: Tensor, operand: Tensor) -> Tensor:
-    sizes = _with_rank(operand.shape, len(flow.shape))
-    return total(flow, [axis for axis, size in enumerate(sizes) if size == 1])
+def _unbroadcast(grad: Tensor, operand: Tensor) -> Tensor:
+    sizes = _with_rank(operand.shape, len(grad.shape))
+    return reduce_sum(grad, [axis for axis, size in enumerate(sizes) if size == 1])
 
 
 def _with_rank(shape: Shape, rank: int) -> Shape:

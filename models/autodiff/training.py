@@ -9,13 +9,22 @@ from typing import Any, Final
 from fleetfed.models.autodiff import functions as f
 from fleetfed.models.autodiff.graph import Graph
 from fleetfed.models.autodiff.program import Variables, Weight
-from fleetfed.models.autodiff.tensor import Tensor, elementwise, record, spread, total, unary, untaped, watch
+from fleetfed.models.autodiff.tensor import (
+    Tensor,
+    broadcast,
+    elementwise,
+    no_gradients,
+    record,
+    reduce_sum,
+    unary,
+    watch,
+)
 from fleetfed.shared.model.card import TensorKind
-from fleetfed.shared.model.optimizers import ADAM_CONSTANTS, COMMON_CONSTANTS, MOMENTUM
-from fleetfed.shared.model.write_back import EPSILON
+from fleetfed.shared.model.optimizers import ADAM_CONSTANT_NAMES, COMMON_CONSTANT_NAMES, MOVING_STATISTIC_MOMENTUM
+from fleetfed.shared.model.write_back import BATCH_NORM_EPSILON
 
-SGD: Final = "train_sgd"
-ADAM: Final = "train_adam"
+SGD_SIGNATURE: Final = "train_sgd"
+ADAM_SIGNATURE: Final = "train_adam"
 
 
 class TrainingVariables(Variables):
@@ -35,20 +44,20 @@ class TrainingVariables(Variables):
 
     def __init__(self, graph: Graph, weights: Mapping[str, Weight], sample_weights: Tensor, *, clip: bool) -> None:
         super().__init__(graph, weights)
-        names = [*COMMON_CONSTANTS, *ADAM_CONSTANTS]
+        names = [*COMMON_CONSTANT_NAMES, *ADAM_CONSTANT_NAMES]
         if clip:
             names.append("clip")
-        if any(each.kind is not TensorKind.TRAINED for each in weights.values()):
+        if any(weight.kind is not TensorKind.TRAINED for weight in weights.values()):
             names.append("live")
-        self._numbers = {name: Tensor.of(graph, graph.input(name, (1,))) for name in names}
-        self._kept = 1.0 - self._numbers["decay"]
+        self._hyperparameters = {name: Tensor.of(graph, graph.input(name, (1,))) for name in names}
+        self._decay_factor = 1.0 - self._hyperparameters["decay"]
         self._shares: dict[int, Tensor] = {}
         is_real = f.step(sample_weights)
-        self.real_share = is_real / f.maximum(total(is_real, [0]), 1.0)
-        self.effects: dict[str, list[Any]] = {SGD: [], ADAM: []}
+        self.real_share = is_real / f.maximum(reduce_sum(is_real, [0]), 1.0)
+        self.effects: dict[str, list[Any]] = {SGD_SIGNATURE: [], ADAM_SIGNATURE: []}
 
     def read(self, name: str) -> Tensor:
-        """Return a weight that learns."""
+        """Return a weight that is updated from its gradient."""
         weight = super().read(name)
         watch(weight, partial(self._update, name))
         return weight
@@ -59,59 +68,63 @@ class TrainingVariables(Variables):
         beta = self.read(f"{layer}/beta")
         rows = x.reshape(-1, x.shape[-1])
         shares = self._live_shares(rows.shape[0])
-        with untaped(self.graph):
+        with no_gradients(self.graph):
             centered = rows - self._statistic(f"{layer}/moving_mean", rows * shares)
-            scale = f.rsqrt(self._statistic(f"{layer}/moving_variance", f.square(centered) * shares) + EPSILON)
+            scale = f.rsqrt(
+                self._statistic(f"{layer}/moving_variance", f.square(centered) * shares) + BATCH_NORM_EPSILON
+            )
             y = centered * (gamma * scale) + beta
 
         # Composed of primitives, this gradient would keep three more tensors of the size of x.
         @cache
-        def of_beta(flow: Tensor) -> Tensor:
-            return total(flow, [0])
+        def beta_gradient(grad: Tensor) -> Tensor:
+            return reduce_sum(grad, [0])
 
         @cache
-        def of_gamma(flow: Tensor) -> Tensor:
-            return total(flow * centered, [0]) * scale
+        def gamma_gradient(grad: Tensor) -> Tensor:
+            return reduce_sum(grad * centered, [0]) * scale
 
-        def of_rows(flow: Tensor) -> Tensor:
-            through_statistics = (centered * (of_gamma(flow) * scale) + of_beta(flow)) * shares
-            return (flow - through_statistics) * (gamma * scale)
+        def rows_gradient(grad: Tensor) -> Tensor:
+            through_statistics = (centered * (gamma_gradient(grad) * scale) + beta_gradient(grad)) * shares
+            return (grad - through_statistics) * (gamma * scale)
 
-        return record(y, (rows, of_rows), (gamma, of_gamma), (beta, of_beta)).reshape(*x.shape)
+        return record(y, (rows, rows_gradient), (gamma, gamma_gradient), (beta, beta_gradient)).reshape(*x.shape)
 
     def _live_shares(self, rows: int) -> Tensor:
         """Return each row's weight in a batch statistic, shape (rows, 1). It is 0 for padding, and if ``live`` is 0."""
         if rows not in self._shares:
             pixels = rows // self.graph.examples
-            shares = self.real_share.reshape(-1, 1) * self._numbers["live"] * (1 / pixels)
-            self._shares[rows] = spread(shares, (self.graph.examples, pixels)).reshape(rows, 1)
+            shares = self.real_share.reshape(-1, 1) * self._hyperparameters["live"] * (1 / pixels)
+            self._shares[rows] = broadcast(shares, (self.graph.examples, pixels)).reshape(rows, 1)
         return self._shares[rows]
 
     def _statistic(self, name: str, weighted_rows: Tensor) -> Tensor:
         """Return the batch's statistic or the moving one, and move the latter toward it."""
         old = self.load("w", name)
-        used = old * (1.0 - self._numbers["live"]) + total(weighted_rows, [0]).reshape(-1)
-        # With `live` at 0, the statistic must stay the same in every bit.
-        self._assign("w", name, old + (used - old) * (1 - MOMENTUM), SGD, ADAM)
+        used = old * (1.0 - self._hyperparameters["live"]) + reduce_sum(weighted_rows, [0]).reshape(-1)
+        # With `live` at 0, the statistic must stay bit-identical.
+        self._assign("w", name, old + (used - old) * (1 - MOVING_STATISTIC_MOMENTUM), SGD_SIGNATURE, ADAM_SIGNATURE)
         return used
 
     def _update(self, name: str, gradient: Tensor) -> None:
-        numbers = self._numbers
+        hyperparameters = self._hyperparameters
         weight = self.load("w", name)
-        g = (weight - self.load("a", name)) * numbers["mu"] + gradient
-        if "clip" in numbers:
-            squares = total((g * g).reshape(-1), [0])
+        g = (weight - self.load("a", name)) * hyperparameters["mu"] + gradient
+        if "clip" in hyperparameters:
+            squares = reduce_sum((g * g).reshape(-1), [0])
             g = g * elementwise(
-                "MINIMUM", numbers["clip"] * unary("RSQRT", squares + 1e-30), Tensor.of(self.graph, 1.0)
+                "MINIMUM", hyperparameters["clip"] * unary("RSQRT", squares + 1e-30), Tensor.of(self.graph, 1.0)
             )
-        first = self.load("f", name) * numbers["keep"] + g * numbers["take"]
-        self._assign("f", name, first, SGD, ADAM)
-        move = first * numbers["rate"] + g * numbers["fresh"]
-        kept = weight * self._kept
-        self._assign("w", name, kept - move, SGD)
-        second = self.load("s", name) * numbers["keep2"] + g * g * numbers["take2"]
-        self._assign("s", name, second, ADAM)
-        self._assign("w", name, kept - move / (unary("SQRT", second) + numbers["floor"]), ADAM)
+        first_moment = self.load("f", name) * hyperparameters["keep"] + g * hyperparameters["take"]
+        self._assign("f", name, first_moment, SGD_SIGNATURE, ADAM_SIGNATURE)
+        move = first_moment * hyperparameters["rate"] + g * hyperparameters["fresh"]
+        decayed = weight * self._decay_factor
+        self._assign("w", name, decayed - move, SGD_SIGNATURE)
+        second_moment = self.load("s", name) * hyperparameters["keep2"] + g * g * hyperparameters["take2"]
+        self._assign("s", name, second_moment, ADAM_SIGNATURE)
+        self._assign(
+            "w", name, decayed - move / (unary("SQRT", second_moment) + hyperparameters["floor"]), ADAM_SIGNATURE
+        )
 
     def _assign(self, letter: str, name: str, values: Tensor, *signatures: str) -> None:
         shaped = values.reshape(*self._weights[name].values.shape)

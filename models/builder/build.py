@@ -30,7 +30,7 @@ from fleetfed.models.assembly.names import valid_name
 from fleetfed.models.assembly.pictures import describe_pixels
 from fleetfed.models.builder import cache
 from fleetfed.models.builder import source as sources
-from fleetfed.models.builder.environment import keras_settings, quiet, require_tensorflow, uncollected
+from fleetfed.models.builder.environment import gc_disabled, keras_settings, quiet, require_tensorflow
 from fleetfed.models.builder.metrics import read_metrics
 from fleetfed.shared.model.card import (
     FileFields,
@@ -39,7 +39,7 @@ from fleetfed.shared.model.card import (
     file_fields,
     main_output,
 )
-from fleetfed.shared.model.pixels import UNKNOWN
+from fleetfed.shared.model.pixels import UNKNOWN_PIXEL_RANGE
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
 
 if TYPE_CHECKING:
@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from fleetfed.models.builder.programs import Programs
     from fleetfed.shared.aggregate.statistics import Statistics
 
-VERSION = 9
-"""Of the builder: raised whenever it would build another file from the same model."""
+BUILDER_VERSION = 9
+"""Increase it whenever the builder would produce a different file from the same model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +77,7 @@ def build(
     input_unit: str = "",
     columns: Sequence[str] = (),
     standardize: Statistics | Path | None = None,
-    tell: Callable[[str], object] = lambda _: None,
+    on_progress: Callable[[str], object] = lambda _: None,
 ) -> BuiltModel:
     """Build a trainable .tflite from a Keras model, with the model's current weights.
 
@@ -86,9 +86,9 @@ def build(
     Args:
         model: a built model. Its layers must use operations that the builder's rules cover.
         batch: examples in one training step, fixed in the file.
-        name: the model's name in cards and topics; the Keras model's own where empty.
+        name: the model's name in cards and topics. If empty, the Keras model's name is used.
         class_names: one per class, or none.
-        loss: a Keras loss or its name; what the model was compiled with where None. See `losses` for the rules.
+        loss: a Keras loss or its name. If None, the compiled loss is used. See `losses` for the rules.
         objective: what the model learns (`Task`, or ``forecast``), if the loss does not determine it.
         y: targets of some examples, which show their shape and kind; an empty array if the data has none.
         target_shape: the shape of one example's target, for a custom loss if there is no ``y``.
@@ -96,11 +96,11 @@ def build(
         frozen: how weights that are not trained are stored: float32, float16 or int8.
         input_range: smallest and largest value that the model is made for; devices reject data in another unit.
             For pictures, these are the values of black and white, optionally one per channel.
-        input_unit: what the values are, for people.
+        input_unit: a human-readable unit of the values.
         columns: names of the table columns that hold the input, in the model's order; devices find them by name.
         standardize: statistics of the data, or their JSON file. The built file standardizes its input with them, and
             scales a regression's output back. Without them, `with_default_scaling` applies.
-        tell: called with each note of `check`, and at the start of each stage that may take minutes.
+        on_progress: called with each note of `check`, and at the start of each stage that may take minutes.
 
     Raises:
         ConfigError: the model cannot be built (`CannotBuildError` lists all reasons), an argument is out of range,
@@ -110,20 +110,20 @@ def build(
     from fleetfed.models.builder.base import find_base
     from fleetfed.models.builder.convert import convert
     from fleetfed.models.builder.fingerprint import fingerprint
-    from fleetfed.models.builder.layout import cut
+    from fleetfed.models.builder.layout import piece_values
     from fleetfed.models.builder.notes import notes_on
     from fleetfed.models.builder.optimizer import read_optimizer
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import trace_model
     from fleetfed.models.builder.standardize import choose_standardization
-    from fleetfed.models.builder.statistics import steady
+    from fleetfed.models.builder.statistics import with_device_momentum
     from fleetfed.models.builder.verify import verify
 
     check_options(batch, frozen, input_range)
     optimizer = read_optimizer(model)[0]
     clip = clip or bool(optimizer and optimizer.clip_norm)
     hints = {"loss": loss, "objective": objective, "y": y, "target_shape": target_shape}
-    with quiet(), uncollected(), computing_in(model, "float32"), steady(model), ExitStack() as stack:
+    with quiet(), gc_disabled(), computing_in(model, "float32"), with_device_momentum(model), ExitStack() as stack:
         programs = trace_model(model, batch=batch, **hints)
         if standardization := choose_standardization(programs, standardize):
             stack.enter_context(standardization.applied_to(model))
@@ -131,25 +131,25 @@ def build(
         name = name or valid_name(model.name)
         check_names(name, class_names, main_output(programs.objective.outputs).classes)
         for note in (notes := tuple(notes_on(programs))):
-            tell(f"Note: {note}")
+            on_progress(f"Note: {note}")
         base, verdict = find_base(programs)
         if verdict:
-            tell(f"The frozen base {verdict}.")
+            on_progress(f"The frozen base {verdict}.")
         key = fingerprint(programs, clip=clip, base=base)
         converted = _cached_conversion(key, programs)
         is_new = converted is None
         if converted is None:
-            tell(f"Converting {name}: {len(programs.train.operations):,} operations and their gradients …")
+            on_progress(f"Converting {name}: {len(programs.train.operations):,} operations and their gradients …")
             converted = convert(programs, clip=clip, base=base)
         data, slots = converted
-        builder = f"fleetfed {VERSION}, tensorflow {version}"
+        builder = f"fleetfed {BUILDER_VERSION}, tensorflow {version}"
         card = _card(programs, name, class_names, clip, file_fields(data, slots), builder)
         if base is not None:
             card = with_base(card, data, size=base.size, inputs=base.inputs)
         if standardization:
             card = standardization.describe(card)
         if is_new:
-            tell("Comparing the file with Keras …")
+            on_progress("Comparing the file with Keras …")
             verify(programs, data, card)
             cache.store(key, [data, np.array([slot.offset for slot in slots], "<i8").tobytes()])
         card = replace(
@@ -159,22 +159,24 @@ def build(
             metrics=read_metrics(model, card.outputs)[0],
         )
         values = [np.asarray(variable) for variable in model.weights]
-    flat = np.concatenate([cut(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
+    flat = np.concatenate([piece_values(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
     built = replace(assemble(data, card, flat, frozen), notes=notes)
-    for each in card.inputs:
-        if each.pixel_rule == UNKNOWN and len(each.shape) == 3:
-            tell(f"Note: {describe_pixels(each, 'the model is trained and has no rescaling layer')}")
+    for model_input in card.inputs:
+        if model_input.pixel_rule == UNKNOWN_PIXEL_RANGE and len(model_input.shape) == 3:
+            on_progress(f"Note: {describe_pixels(model_input, 'the model is trained and has no rescaling layer')}")
     return with_default_scaling(built) if standardize is None else built
 
 
 def _cached_conversion(key: bytes, programs: Programs) -> tuple[bytes, tuple[TensorSlot, ...]] | None:
-    """Return what `convert` has returned for a key, with the names that the weights have now; or None."""
-    found = cache.load(key)
-    if found is None:
+    """Return the cached result of `convert` for a key, with the weights' current names, or None."""
+    cached = cache.load(key)
+    if cached is None:
         return None
-    data, offsets = found
+    data, offsets = cached
     pieces = zip(programs.pieces, np.frombuffer(offsets, "<i8").tolist(), strict=True)
-    return data, tuple(TensorSlot(name=each.name, shape=each.shape, dtype=FLOAT32, offset=at) for each, at in pieces)
+    return data, tuple(
+        TensorSlot(name=piece.name, shape=piece.shape, dtype=FLOAT32, offset=offset) for piece, offset in pieces
+    )
 
 
 def _card(
@@ -213,43 +215,48 @@ def _card(
 
 
 def build_from_source(
-    source: str, *, name: str = "", loss: Any = None, tell: Callable[[str], object] = lambda _: None, **options: Any
+    source: str,
+    *,
+    name: str = "",
+    loss: Any = None,
+    on_progress: Callable[[str], object] = lambda _: None,
+    **options: Any,
 ) -> BuiltModel:
     """Build from a file or a function.
 
     Args:
         source: as in `fleetfed.models.builder.source.load`.
         name: the model's name. If empty, its own name is used, or that of the file or function.
-        loss, tell, options: as in `build`.
+        loss, on_progress, options: as in `build`.
 
     Raises:
         ConfigError: as `build`, or the source cannot be loaded.
     """
     # Once Keras is imported, the user's code may have registered custom layers or changed Keras's settings.
     key = b"" if "keras" in sys.modules else _key_of_file(source, name=name, loss=loss, **options)
-    if key and (found := cache.load(key + keras_settings())):
-        data, card, *notes = found
-        built = BuiltModel(data=data, card=ModelCard.decode(card), notes=tuple(each.decode() for each in notes))
+    if key and (cached := cache.load(key + keras_settings())):
+        data, card, *notes = cached
+        built = BuiltModel(data=data, card=ModelCard.decode(card), notes=tuple(raw_note.decode() for raw_note in notes))
         for note in built.notes:
-            tell(f"Note: {note}")
+            on_progress(f"Note: {note}")
         return built
     model = sources.load(source, compiled=loss is None)
     # An object that is not a model has no name. `build` reports that.
-    chosen = name or (sources.name_of(source, model) if hasattr(model, "name") else "")
-    built = build(model, name=chosen, loss=loss, tell=tell, **options)
+    model_name = name or (sources.name_of(source, model) if hasattr(model, "name") else "")
+    built = build(model, name=model_name, loss=loss, on_progress=on_progress, **options)
     # A training script may have saved the file again while TensorFlow started.
     if key and key == _key_of_file(source, name=name, loss=loss, **options):
-        notes = [each.encode() for each in built.notes]
+        notes = [note.encode() for note in built.notes]
         cache.store(key + keras_settings(), [built.data, built.card.encode(), *notes])
     return built
 
 
 def _key_of_file(source: str, **options: Any) -> bytes:
-    """Return the cache's key for a saved model, which spares starting TensorFlow. It is empty for other sources."""
+    """Return the cache key for a saved model, which avoids starting TensorFlow. It is empty for other sources."""
     path = Path(source)
     if path.suffix not in (".keras", ".h5", ".hdf5") or options.get("standardize") is not None:
         return b""
-    # The text of a function says nothing about what it computes.
+    # The repr of a function does not identify what it computes.
     if not isinstance(options.get("loss"), str | None):
         return b""
     y = options.pop("y", None)

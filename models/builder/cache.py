@@ -23,9 +23,9 @@ from fleetfed.shared.version import VERSION
 
 _log = logging.getLogger(__name__)
 
-MAX_BYTES: Final = 512 << 20
-_SUFFIX: Final = ".built"
-_LIBRARIES: Final = (
+MAX_CACHE_BYTES: Final = 512 << 20
+_ENTRY_SUFFIX: Final = ".built"
+_TOOLCHAIN_LIBRARIES: Final = (
     "tensorflow",
     "tensorflow-cpu",
     "tensorflow-macos",
@@ -38,9 +38,9 @@ _LIBRARIES: Final = (
 
 def directory() -> Path | None:
     """Return the cache's directory, or None if ``FLEETFED_CACHE`` is set and empty."""
-    chosen = os.environ.get("FLEETFED_CACHE")
-    if chosen is not None:
-        return Path(chosen) if chosen else None
+    configured = os.environ.get("FLEETFED_CACHE")
+    if configured is not None:
+        return Path(configured) if configured else None
     return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "fleetfed", "models")
 
 
@@ -64,7 +64,7 @@ def load(key: bytes) -> list[bytes] | None:
 def store(key: bytes, parts: Sequence[bytes]) -> None:
     """Keep some bytes for a key, which must cover everything that they depend on."""
     path = _path(key)
-    if path is None or sum(map(len, parts)) > MAX_BYTES // 2:
+    if path is None or sum(map(len, parts)) > MAX_CACHE_BYTES // 2:
         return
     try:
         # An entry holds a model's weights, and becomes code that devices run.
@@ -82,7 +82,7 @@ def _path(key: bytes) -> Path | None:
     if _is_open_to_others(root):
         warn_once(_log, f"the model cache {root} is not used, because another account can write to it")
         return None
-    return root / f"{hashlib.sha256(_toolchain() + key).hexdigest()}{_SUFFIX}"
+    return root / f"{hashlib.sha256(_toolchain() + key).hexdigest()}{_ENTRY_SUFFIX}"
 
 
 def _is_open_to_others(root: Path) -> bool:
@@ -97,9 +97,9 @@ def _is_open_to_others(root: Path) -> bool:
 def _trim(root: Path) -> None:
     total = 0
     # The pattern includes the temporary files of writers that were killed.
-    for path in sorted(root.glob(f"*{_SUFFIX}*"), key=lambda each: each.stat().st_mtime_ns, reverse=True):
+    for path in sorted(root.glob(f"*{_ENTRY_SUFFIX}*"), key=lambda entry: entry.stat().st_mtime_ns, reverse=True):
         total += path.stat().st_size
-        if total > MAX_BYTES:
+        if total > MAX_CACHE_BYTES:
             path.unlink()
 
 
@@ -107,11 +107,11 @@ def _trim(root: Path) -> None:
 def _toolchain() -> bytes:
     """Return a hash of the libraries' versions and of the builder's code, which can change within a version."""
     digest = hashlib.sha256(VERSION.encode())
-    for library in _LIBRARIES:
+    for library in _TOOLCHAIN_LIBRARIES:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
             digest.update(f"{library} {importlib.metadata.version(library)}\n".encode())
     builder = Path(__file__).parent
     directories = builder, builder.parent / "assembly", builder.parents[1] / "shared" / "model"
-    for path in sorted(path for each in directories for path in each.rglob("*.py")):
+    for path in sorted(path for package in directories for path in package.rglob("*.py")):
         digest.update(path.read_bytes())
     return digest.digest()

@@ -17,9 +17,9 @@ from fleetfed.shared.model.card import Input, Output, TensorKind, metric_of
 if TYPE_CHECKING:
     from fleetfed.models.builder.programs import Programs
 
-_FLOAT32: Final = 4
-_BATCH: Final = 2
-"""Examples in the traced step: what a model computes does not depend on it, and small ones are quick."""
+_FLOAT32_BYTES: Final = 4
+_TRACED_BATCH_SIZE: Final = 2
+"""What a model computes does not depend on the batch size, and a small batch is traced quickly."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,7 +63,7 @@ def diagnose(source: str, *, loss: Any = None, **hints: Any) -> Findings:
 
     try:
         with quiet(), computing_in(model, "float32"):
-            programs = trace_model(model, batch=_BATCH, loss=loss, **hints)
+            programs = trace_model(model, batch=_TRACED_BATCH_SIZE, loss=loss, **hints)
             choose_standardization(programs, None)
             inputs = tuple(scaled_inputs(programs))
             return Findings(notes=tuple(notes_on(programs)), facts=_facts(programs), inputs=inputs)
@@ -85,14 +85,14 @@ def _facts(programs: Programs) -> dict[str, Any]:
         "statistics": sizes[False],
         "frozen": weights - sizes.total(),
         **({"frozen_base": verdict} if verdict else {}),
-        "weights_bytes": _FLOAT32 * weights,
+        "weights_bytes": _FLOAT32_BYTES * weights,
     }
 
 
 def findings_of(built: BuiltModel) -> Findings:
     """Return the findings on a model that has been built."""
     card = built.card
-    statistics = sum(card.tensors[each].size for each in card.statistics)
+    statistics = sum(card.tensors[index].size for index in card.statistics)
     sizes = {"trained": card.parameters - statistics, "statistics": statistics, "weights_bytes": card.file_bytes}
     return Findings(notes=built.notes, facts=_interface_facts(card.inputs, card.outputs) | sizes, inputs=card.inputs)
 
@@ -104,18 +104,18 @@ def _describe_task(output: Output) -> str:
 
 
 def _interface_facts(inputs: Sequence[Input], outputs: Sequence[Output]) -> dict[str, Any]:
-    tasks = [_describe_task(each) for each in outputs]
+    tasks = [_describe_task(output) for output in outputs]
 
     def by_output(values: list[Any]) -> Any:
         if len(outputs) == 1:
             return values[0]
-        return {each.name: value for each, value in zip(outputs, values, strict=True)}
+        return {output.name: value for output, value in zip(outputs, values, strict=True)}
 
     return {
         "objective": by_output(tasks),
-        "loss": by_output([each.loss for each in outputs]),
+        "loss": by_output([output.loss for output in outputs]),
         "metric": str(metric_of(outputs)),
-        "inputs": {each.name: f"{each.dtype} {each.shape}" for each in inputs},
-        "output": by_output([each.shape for each in outputs]),
-        "target": by_output([each.target_shape for each in outputs]),
+        "inputs": {model_input.name: f"{model_input.dtype} {model_input.shape}" for model_input in inputs},
+        "output": by_output([output.shape for output in outputs]),
+        "target": by_output([output.target_shape for output in outputs]),
     }

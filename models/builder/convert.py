@@ -8,13 +8,13 @@ import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
 
-from fleetfed.models.assembly.flatfile import rework
+from fleetfed.models.assembly.flatfile import postprocess
 from fleetfed.models.assembly.problems import CannotBuildError, Problem
 from fleetfed.models.assembly.sentinels import with_sentinels
 from fleetfed.models.builder.base import Base
 from fleetfed.models.builder.environment import quiet_converter
 from fleetfed.models.builder.programs import Programs
-from fleetfed.models.builder.rejected import named_in
+from fleetfed.models.builder.rejected import operations_named_in
 from fleetfed.models.builder.signatures import Signatures
 from fleetfed.shared.model.table import TensorSlot
 
@@ -36,7 +36,7 @@ def convert(programs: Programs, *, clip: bool, base: Base | None = None) -> tupl
     """
 
     def write(sentinels: Sequence[NDArray[np.float32]]) -> bytes:
-        return rework(_run_converter(programs, Signatures(programs, sentinels, clip=clip, base=base)))
+        return postprocess(_run_converter(programs, Signatures(programs, sentinels, clip=clip, base=base)))
 
     return with_sentinels({piece.name: piece.shape for piece in programs.pieces}, write)
 
@@ -58,7 +58,7 @@ def _run_converter(programs: Programs, signatures: Signatures) -> bytes:
 
 def _rejections(message: str) -> list[Problem]:
     """Return the operations that the converter names, or the beginning of its message."""
-    instead = "replace the layer that uses it"
-    if names := named_in(message):
-        return [Problem(f"TFLite has no operation {name}", instead) for name in names]
-    return [Problem(f"the TFLite converter rejected the model ({message.strip()[:500]})", instead)]
+    remedy = "replace the layer that uses it"
+    if names := operations_named_in(message):
+        return [Problem(f"TFLite has no operation {name}", remedy) for name in names]
+    return [Problem(f"the TFLite converter rejected the model ({message.strip()[:500]})", remedy)]

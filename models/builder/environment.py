@@ -18,11 +18,11 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import extras
 from fleetfed.shared.system.stderr import filtered_stderr
 
-KERAS_VERSIONS: Final = ("3.16",)
-TENSORFLOW_VERSIONS: Final = ("2.21", "2.22")
+SUPPORTED_KERAS_VERSIONS: Final = ("3.16",)
+SUPPORTED_TENSORFLOW_VERSIONS: Final = ("2.21", "2.22")
 """The versions whose internals the builder and the int8 export use. The extra ``model`` has the same bounds."""
 
-_HARMLESS: Final = (
+_HARMLESS_MESSAGE_REGEXES: Final = (
     # Native messages of the level INFO, in both formats.
     r"^I\d{4} ",
     r"^[\d-]+ [\d:.]+: I ",
@@ -45,8 +45,8 @@ _HARMLESS: Final = (
     # Blank lines.
     r"^\s*$",
 )
-_HARMLESS_MESSAGE: Final = re.compile("|".join(_HARMLESS))
-_LIBRARY_MODULES: Final = r"(keras|tensorflow)\."
+_HARMLESS_MESSAGE_PATTERN: Final = re.compile("|".join(_HARMLESS_MESSAGE_REGEXES))
+_LIBRARY_MODULE_PATTERN: Final = r"(keras|tensorflow)\."
 
 
 def require_tensorflow() -> str:
@@ -59,16 +59,16 @@ def require_tensorflow() -> str:
     # This level drops only INFO.
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "1")
     os.environ.setdefault("CUDA_VISIBLE_DEVICES", "-1")
-    first = "tensorflow" not in sys.modules
+    is_first_import = "tensorflow" not in sys.modules
     try:
         # TensorFlow logs from C++ before it reads any setting, and again when it looks for devices.
-        with uncollected(), filtered_stderr(_HARMLESS_MESSAGE):
+        with gc_disabled(), filtered_stderr(_HARMLESS_MESSAGE_PATTERN):
             import tensorflow
 
-            extras.require_version("TensorFlow", tensorflow.__version__, TENSORFLOW_VERSIONS, remedy=install)
+            extras.require_version("TensorFlow", tensorflow.__version__, SUPPORTED_TENSORFLOW_VERSIONS, remedy=install)
             import keras
 
-            if first:
+            if is_first_import:
                 tensorflow.config.list_physical_devices()
                 # Their objects live as long as the process, and scanning them again takes a tenth of the build time.
                 gc.freeze()
@@ -76,7 +76,7 @@ def require_tensorflow() -> str:
     except (ImportError, ValueError) as error:
         _require_backend(_configured_backend())
         raise ConfigError(f"building a model needs TensorFlow: {install} ({error})") from error
-    extras.require_version("Keras", keras.__version__, KERAS_VERSIONS, remedy=install)
+    extras.require_version("Keras", keras.__version__, SUPPORTED_KERAS_VERSIONS, remedy=install)
     _require_backend(keras.backend.backend())
     return str(tensorflow.__version__)
 
@@ -113,7 +113,7 @@ def quiet() -> Iterator[None]:
     """Drop TensorFlow's harmless log records, and the deprecations inside Keras and TensorFlow."""
 
     def is_relevant(record: logging.LogRecord) -> bool:
-        return not _HARMLESS_MESSAGE.search(record.getMessage())
+        return not _HARMLESS_MESSAGE_PATTERN.search(record.getMessage())
 
     with ExitStack() as stack, warnings.catch_warnings():
         for name in ("tensorflow", "absl"):
@@ -121,9 +121,9 @@ def quiet() -> Iterator[None]:
             logger.addFilter(is_relevant)
             stack.callback(logger.removeFilter, is_relevant)
         # Other warnings are shown but never raised, because an exception would be blamed on the model.
-        warnings.filterwarnings("default", module=_LIBRARY_MODULES)
+        warnings.filterwarnings("default", module=_LIBRARY_MODULE_PATTERN)
         for category in (DeprecationWarning, PendingDeprecationWarning, FutureWarning):
-            warnings.filterwarnings("ignore", category=category, module=_LIBRARY_MODULES)
+            warnings.filterwarnings("ignore", category=category, module=_LIBRARY_MODULE_PATTERN)
         # Devices start with a new optimizer state.
         warnings.filterwarnings("ignore", message="Skipping variable loading for optimizer")
         yield
@@ -132,12 +132,12 @@ def quiet() -> Iterator[None]:
 @contextmanager
 def quiet_converter() -> Iterator[None]:
     """Like `quiet`, and also filter the native messages, which delays all of stderr until the block ends."""
-    with quiet(), filtered_stderr(_HARMLESS_MESSAGE):
+    with quiet(), filtered_stderr(_HARMLESS_MESSAGE_PATTERN):
         yield
 
 
 @contextmanager
-def uncollected() -> Iterator[None]:
+def gc_disabled() -> Iterator[None]:
     """Disable cyclic garbage collection, which would scan whole graphs repeatedly."""
     if not gc.isenabled():
         yield

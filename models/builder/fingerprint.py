@@ -18,19 +18,19 @@ import tensorflow as tf
 from fleetfed.models.builder.base import Base
 from fleetfed.models.builder.layout import Piece
 from fleetfed.models.builder.programs import Programs
-from fleetfed.models.builder.trace import RANDOM, Program
+from fleetfed.models.builder.trace import RANDOM_OPERATIONS, Program
 
 
 def fingerprint(programs: Programs, *, clip: bool, base: Base | None) -> bytes:
     """Return the cache's key for the arguments of `convert`."""
     objective = programs.objective
-    graphs = [_of_program(each) for each in (programs.train, programs.judge, programs.infer)]
+    graphs = [_hash_program(program) for program in (programs.train, programs.evaluation, programs.infer)]
     changing = {piece.weight for piece in programs.pieces}
     frozen = []
     for index, variable in enumerate(programs.interface.model.weights):
         if index not in changing:
-            frozen.append(_of_array(variable))
-    pieces = [_of_piece(each) for each in programs.pieces]
+            frozen.append(_hash_array(variable))
+    pieces = [_hash_piece(piece) for piece in programs.pieces]
     heads = []
     for head in objective.heads:
         heads.append((head.output, bool(head.function), head.weight, head.reduction, head.batchwise))
@@ -43,70 +43,71 @@ def fingerprint(programs: Programs, *, clip: bool, base: Base | None) -> bytes:
     return _hash(graphs, frozen, pieces, heads, settings, cut)
 
 
-def _of_program(program: Program) -> bytes:
+def _hash_program(program: Program) -> bytes:
     """Hash the operations in order. Each refers to its inputs by their positions."""
-    places: dict[str, Any] = {name: f"input {at}" for at, name in enumerate(program.inputs)}
+    references: dict[str, Any] = {name: f"input {position}" for position, name in enumerate(program.inputs)}
     for name, value in program.constants.items():
         if name in program.uses:
-            # A variable that is not a weight of the model cannot be read here, so such a model is never found.
-            places[name] = os.urandom(16) if value.dtype == tf.resource else _of_array(value)
+            # A variable that is not a weight of the model cannot be read here, so such a model always misses the cache.
+            references[name] = os.urandom(16) if value.dtype == tf.resource else _hash_array(value)
     operations = []
     for number, operation in enumerate(program.operations):
-        operations.append(_of_operation(program, operation, places))
-        for at, output in enumerate(operation.outputs):
-            places[output.name] = (number, at)
-    outputs = [places.get(each.name) for each in program.outputs]
+        operations.append(_hash_operation(program, operation, references))
+        for position, output in enumerate(operation.outputs):
+            references[output.name] = (number, position)
+    outputs = [references.get(tensor.name) for tensor in program.outputs]
     return _hash(operations, outputs, sorted(program.trainable))
 
 
-def _of_operation(program: Program, operation: Any, places: dict[str, Any]) -> bytes:
-    if operation.type in RANDOM:
-        # The builder draws its own numbers, so the seeds do not matter. The bounds of integers follow them.
-        inputs = [_of_bound(each) for each in operation.inputs[4:]]
+def _hash_operation(program: Program, operation: Any, references: dict[str, Any]) -> bytes:
+    if operation.type in RANDOM_OPERATIONS:
+        # The builder draws its own random numbers, so the seeds do not matter. The inputs after the seeds are the
+        # bounds of integers.
+        inputs = [_hash_bound(tensor) for tensor in operation.inputs[4:]]
     else:
-        inputs = [places.get(each.name, str(each.shape)) for each in operation.inputs]
+        inputs = [references.get(tensor.name, str(tensor.shape)) for tensor in operation.inputs]
     slot = program.slot(operation) if operation.inputs else None
-    outputs = [(each.dtype.name, str(each.shape)) for each in operation.outputs]
-    return _hash(operation.type, inputs, slot, outputs, _of_attributes(program, operation))
+    outputs = [(tensor.dtype.name, str(tensor.shape)) for tensor in operation.outputs]
+    return _hash(operation.type, inputs, slot, outputs, _hash_attributes(program, operation))
 
 
-def _of_bound(tensor: Any) -> bytes:
+def _hash_bound(tensor: Any) -> bytes:
     value = tf.get_static_value(tensor)
-    # A model with a bound that cannot be read here is never found.
-    return os.urandom(16) if value is None else _of_array(value)
+    # A model with a bound that cannot be read here always misses the cache.
+    return os.urandom(16) if value is None else _hash_array(value)
 
 
-def _of_attributes(program: Program, operation: Any) -> list[tuple[str, bytes]]:
-    found = []
+def _hash_attributes(program: Program, operation: Any) -> list[tuple[str, bytes]]:
+    hashes = []
     for name, value in sorted(operation.node_def.attr.items()):
         if value.HasField("func"):
-            found.append((name, _of_function(program, value.func.name)))
+            hashes.append((name, _hash_function(program, value.func.name)))
         elif value.list.func:
-            found += [(name, _of_function(program, each.name)) for each in value.list.func]
-        # The others are TensorFlow's own notes, which name functions and gradients by counters.
+            hashes += [(name, _hash_function(program, function.name)) for function in value.list.func]
+        # Attributes with a leading underscore are internal to TensorFlow, and name functions and gradients by counters.
         elif not name.startswith("_"):
-            found.append((name, _hash(value.SerializeToString(deterministic=True))))
-    return found
+            hashes.append((name, _hash(value.SerializeToString(deterministic=True))))
+    return hashes
 
 
-def _of_function(program: Program, name: str) -> bytes:
+def _hash_function(program: Program, name: str) -> bytes:
     scan = program.scans.get(name)
     if scan is None:
-        return _of_program(program.called(name))
-    others = [getattr(scan, each.name) for each in dataclasses.fields(scan) if each.name != "program"]
-    return _hash(_of_program(scan.program), others)
+        return _hash_program(program.called(name))
+    others = [getattr(scan, field.name) for field in dataclasses.fields(scan) if field.name != "program"]
+    return _hash(_hash_program(scan.program), others)
 
 
-def _of_piece(piece: Piece) -> bytes:
-    constraint = None if piece.constraint is None else _of_constraint(piece.constraint, piece.shape)
+def _hash_piece(piece: Piece) -> bytes:
+    constraint = None if piece.constraint is None else _hash_constraint(piece.constraint, piece.shape)
     return _hash(piece.weight, piece.rows, piece.shape, piece.kind, constraint)
 
 
-def _of_constraint(constraint: Callable[[Any], Any], shape: tuple[int, ...]) -> bytes:
-    return _of_program(Program(lambda weight: [constraint(weight)], [], [tf.TensorSpec(shape)]))
+def _hash_constraint(constraint: Callable[[Any], Any], shape: tuple[int, ...]) -> bytes:
+    return _hash_program(Program(lambda weight: [constraint(weight)], [], [tf.TensorSpec(shape)]))
 
 
-def _of_array(values: Any) -> bytes:
+def _hash_array(values: Any) -> bytes:
     array = np.asarray(values)
     return _hash(array.dtype.str, array.shape, hashlib.sha256(array.tobytes()).digest())
 

@@ -16,45 +16,45 @@ Definition = Any  # tensorflow.FunctionDef
 
 def definitions(graph: Any) -> dict[str, Definition]:
     """Return the functions that a graph calls, and those that they call, by their names."""
-    return {each.signature.name: each for each in graph.as_graph_def(add_shapes=True).library.function}
+    return {function.signature.name: function for function in graph.as_graph_def(add_shapes=True).library.function}
 
 
-def rebuild(name: str, known: Mapping[str, Definition]) -> tuple[Any, list[Tensor], list[Tensor]]:
+def rebuild(name: str, library: Mapping[str, Definition]) -> tuple[Any, list[Tensor], list[Tensor]]:
     """Build the graph of a function.
 
     Args:
         name: the function's name.
-        known: definitions of this function and of all that it calls.
+        library: definitions of this function and of all that it calls.
 
     Returns:
         The graph, its inputs, and its outputs.
     """
-    definition = known[name]
+    definition = library[name]
     graph = tf.Graph()
     content = graph.as_graph_def()
-    content.library.function.extend(known.values())
+    content.library.function.extend(library.values())
     arguments = definition.signature.input_arg
     for argument, shape in zip(arguments, definition.attr["_input_shapes"].list.shape, strict=True):
         node = content.node.add(name=argument.name, op="Placeholder")
         node.attr["dtype"].type = argument.type
         node.attr["shape"].shape.CopyFrom(shape)
-    places = {argument.name: f"{argument.name}:0" for argument in arguments}
+    tensor_names = {argument.name: f"{argument.name}:0" for argument in arguments}
     for node in definition.node_def:
         first = 0
         for output in graph.op_def_for_type(node.op).output_arg:
             size = _size(output, node)
-            places.update(
+            tensor_names.update(
                 {f"{node.name}:{output.name}:{index}": f"{node.name}:{first + index}" for index in range(size)}
             )
             first += size
     for node in definition.node_def:
         copy = content.node.add()
         copy.CopyFrom(node)
-        copy.input[:] = [places.get(tensor, tensor) for tensor in node.input]
+        copy.input[:] = [tensor_names.get(tensor, tensor) for tensor in node.input]
     with graph.as_default():
         tf.import_graph_def(content, name="")
-    inputs = [graph.get_tensor_by_name(places[argument.name]) for argument in arguments]
-    outputs = [places[definition.ret[output.name]] for output in definition.signature.output_arg]
+    inputs = [graph.get_tensor_by_name(tensor_names[argument.name]) for argument in arguments]
+    outputs = [tensor_names[definition.ret[output.name]] for output in definition.signature.output_arg]
     return graph, inputs, [graph.get_tensor_by_name(output) for output in outputs]
 
 

@@ -35,7 +35,10 @@ class Interface:
 
     def feeds(self, batch: int | None) -> list[Any]:
         """Specs of the tensors that a signature takes: float32 or int32, named as in the card."""
-        return [tf.TensorSpec((batch, *each.shape), each.dtype, name=each.name) for each in self.inputs]
+        return [
+            tf.TensorSpec((batch, *model_input.shape), model_input.dtype, name=model_input.name)
+            for model_input in self.inputs
+        ]
 
     def call(self, feeds: Sequence[Tensor], *, training: bool) -> Tensor:
         """Run the model; returns its output, or the structure of its outputs where it has several."""
@@ -57,8 +60,8 @@ def read_interface(model: Any) -> Interface:
         CannotBuildError: it is not a built Keras model, or an input has no fixed shape or is not numeric.
     """
     if not isinstance(model, keras.Model):
-        what = f"the source has type {type(model).__name__}"
-        raise CannotBuildError("?", [Problem(what, "expected a Keras model, or a function that returns one")])
+        description = f"the source has type {type(model).__name__}"
+        raise CannotBuildError("?", [Problem(description, "expected a Keras model, or a function that returns one")])
     specs = _specs(model)
     if not specs or not model.built or not model.weights:
         example = "give a Sequential model an Input layer, or call the model once: model(np.zeros((1, 28, 28, 1)))"
@@ -82,10 +85,10 @@ def _specs(model: keras.Model) -> list[Any]:
     if tensors:
         return [
             # Keras numbers the tensors without a name throughout a process.
-            tf.TensorSpec(each.shape, each.dtype, re.sub(r"^keras_tensor(_\d+)?$", f"input_{number}", each.name))
-            for number, each in enumerate(tensors)
+            tf.TensorSpec(tensor.shape, tensor.dtype, re.sub(r"^keras_tensor(_\d+)?$", f"input_{number}", tensor.name))
+            for number, tensor in enumerate(tensors)
         ]
-    # A subclassed model knows the shapes that it was built with, and nothing of types.
+    # A subclassed model records the shapes that it was built with, but not their dtypes.
     shapes = (model.get_build_config() or {}).values()
     return [
         tf.TensorSpec((None, *shape[1:]), tf.float32, name=f"input_{number}")

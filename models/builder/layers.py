@@ -13,19 +13,19 @@ def layers_of(model: object) -> list[keras.Layer]:
 
     Keras lists a model's own layers only, and a layer may keep others in any attribute.
     """
-    found: list[keras.Layer] = []
-    waiting = deque([model])
-    seen = set()
-    while waiting:
-        each = waiting.popleft()
-        if id(each) in seen:
+    layers: list[keras.Layer] = []
+    queue = deque([model])
+    visited_ids = set()
+    while queue:
+        item = queue.popleft()
+        if id(item) in visited_ids:
             continue
-        seen.add(id(each))
-        if isinstance(each, keras.Layer):
-            found.append(each)
-            waiting.extend(vars(each).values())
-        elif isinstance(each, Mapping):
-            waiting.extend(each.values())
-        elif isinstance(each, (list, tuple, set)):
-            waiting.extend(each)
-    return found
+        visited_ids.add(id(item))
+        if isinstance(item, keras.Layer):
+            layers.append(item)
+            queue.extend(vars(item).values())
+        elif isinstance(item, Mapping):
+            queue.extend(item.values())
+        elif isinstance(item, (list, tuple, set)):
+            queue.extend(item)
+    return layers

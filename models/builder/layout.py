@@ -15,12 +15,12 @@ from typing import Any
 import keras
 
 from fleetfed.models.assembly.problems import CannotBuildError, Problem
-from fleetfed.models.builder.trace import READ, Program
+from fleetfed.models.builder.trace import READ_VARIABLE_OPERATION, Program
 from fleetfed.shared.model.card import TensorKind
 
-PART = 65_536
-"""Values in one part of a dense kernel, about: a part and its temporaries fit a processor's cache."""
-MAX_PARTS = 16
+TARGET_PART_VALUES = 65_536
+"""A dense kernel is split into parts of about this size, so that a part and its temporaries fit in a CPU cache."""
+MAX_PARTS_PER_KERNEL = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ def lay_out(model: keras.Model, program: Program) -> tuple[Piece, ...]:
     Raises:
         CannotBuildError: training changes a variable in a way that no fleet can average.
     """
-    moved = {program.slot(operation) for operation in program.operations if operation.type.startswith("Assign")}
+    assigned = {program.slot(operation) for operation in program.operations if operation.type.startswith("Assign")}
     names = _names(model)
     pieces: list[Piece] = []
     for index, variable in enumerate(model.weights):
@@ -63,34 +63,38 @@ def lay_out(model: keras.Model, program: Program) -> tuple[Piece, ...]:
             # Constraints look at whole weights.
             pieces.append(Piece(index, None, names[index], shape, TensorKind.TRAINED, variable.constraint))
         elif index in program.trainable:
-            pieces.extend(_parts(index, names[index], shape, _may_be_split(program, index)))
-        elif index in moved:
-            pieces.append(Piece(index, None, names[index], shape, _statistic(model, variable)))
+            pieces.extend(_split_kernel(index, names[index], shape, _may_be_split(program, index)))
+        elif index in assigned:
+            pieces.append(Piece(index, None, names[index], shape, _statistic_kind(model, variable)))
     return tuple(pieces)
 
 
-def _statistic(model: keras.Model, variable: keras.Variable) -> TensorKind:
+def _statistic_kind(model: keras.Model, variable: keras.Variable) -> TensorKind:
     kinds = {"moving_mean": TensorKind.MEAN, "moving_variance": TensorKind.VARIANCE}
     if variable.name not in kinds:
-        what = f"the layer updates {variable.path} itself during training"
-        raise CannotBuildError(model.name, [Problem(what, "devices can share only weights and batch statistics")])
+        description = f"the layer updates {variable.path} itself during training"
+        raise CannotBuildError(
+            model.name, [Problem(description, "devices can share only weights and batch statistics")]
+        )
     return kinds[variable.name]
 
 
 def _names(model: keras.Model) -> list[str]:
     """Return paths without the model's own name, with a numeric suffix for duplicates."""
     paths = [variable.path.removeprefix(f"{model.name}/")[:150] for variable in model.weights]
-    seen = Counter[str]()
+    occurrences = Counter[str]()
     names = []
     for path in paths:
-        seen[path] += 1
-        names.append(path if seen[path] == 1 else f"{path}~{seen[path]}")
+        occurrences[path] += 1
+        names.append(path if occurrences[path] == 1 else f"{path}~{occurrences[path]}")
     return names
 
 
 def _may_be_split(program: Program, index: int) -> bool:
     """Return whether a weight is read once, as the kernel of a plain product."""
-    reads = [op.outputs[0] for op in program.operations if op.type == READ and program.slot(op) == index]
+    reads = [
+        op.outputs[0] for op in program.operations if op.type == READ_VARIABLE_OPERATION and program.slot(op) == index
+    ]
     users = [user for tensor in reads for user in program.uses.get(tensor.name, [])]
     if len(reads) != 1 or len(users) != 1 or users[0].type != "MatMul":
         return False
@@ -99,9 +103,9 @@ def _may_be_split(program: Program, index: int) -> bool:
     )
 
 
-def _parts(index: int, name: str, shape: tuple[int, ...], split: bool) -> Iterator[Piece]:
+def _split_kernel(index: int, name: str, shape: tuple[int, ...], split: bool) -> Iterator[Piece]:
     size = shape[0] * shape[1] if split else 0
-    count = min(-(-size // PART), MAX_PARTS, shape[0])
+    count = min(-(-size // TARGET_PART_VALUES), MAX_PARTS_PER_KERNEL, shape[0])
     if count <= 1:
         yield Piece(index, None, name, shape, TensorKind.TRAINED)
         return
@@ -111,7 +115,7 @@ def _parts(index: int, name: str, shape: tuple[int, ...], split: bool) -> Iterat
         yield Piece(index, (first, last), f"{name}[{first}:{last}]", (last - first, *shape[1:]), TensorKind.TRAINED)
 
 
-def cut(values: Sequence, piece: Piece):  # type: ignore[no-untyped-def,type-arg]
+def piece_values(values: Sequence, piece: Piece):  # type: ignore[no-untyped-def,type-arg]
     """Return the values of one piece, from those of ``model.weights``."""
-    whole = values[piece.weight]
-    return (whole if piece.rows is None else whole[slice(*piece.rows)]).reshape(piece.shape)
+    weight = values[piece.weight]
+    return (weight if piece.rows is None else weight[slice(*piece.rows)]).reshape(piece.shape)

@@ -22,28 +22,37 @@ def find_padding(interface: Interface, output: int) -> Padding | None:
         CannotBuildError: the mask does not follow from the padding of one input.
     """
     layers = layers_of(interface.model)
-    values = {float(each.mask_value) for each in layers if isinstance(each, keras.layers.Masking)}
-    values |= {0.0 for each in layers if getattr(each, "mask_zero", False)}
+    values = {float(layer.mask_value) for layer in layers if isinstance(layer, keras.layers.Masking)}
+    values |= {0.0 for layer in layers if getattr(layer, "mask_zero", False)}
     masks = []
     for value in sorted(values):
-        inputs = [_padded(each.shape, value, seed).astype(each.dtype) for seed, each in enumerate(interface.inputs)]
+        inputs = [
+            _padded(model_input.shape, value, seed).astype(model_input.dtype)
+            for seed, model_input in enumerate(interface.inputs)
+        ]
         if (mask := _mask(interface, inputs, output)) is None:
             continue
         masks.append(mask)
-        for index, each in enumerate(inputs):
-            fits = mask.ndim > 1 and each.shape[: mask.ndim] == mask.shape
-            if fits and np.array_equal((each != value).reshape(*mask.shape, -1).any(-1), mask):
+        for index, padded_input in enumerate(inputs):
+            fits = mask.ndim > 1 and padded_input.shape[: mask.ndim] == mask.shape
+            if fits and np.array_equal((padded_input != value).reshape(*mask.shape, -1).any(-1), mask):
                 return Padding(input=index, value=value, axes=mask.ndim - 1)
     if all(mask.all() for mask in masks):
         return None
-    what = "the mask of the output does not follow from the padding of one input"
-    raise CannotBuildError(interface.model.name, [Problem(what, "remove the mask, and give padded steps the weight 0")])
+    description = "the mask of the output does not follow from the padding of one input"
+    raise CannotBuildError(
+        interface.model.name, [Problem(description, "remove the mask, and give padded steps the weight 0")]
+    )
 
 
 @contextlib.contextmanager
 def keeping_masks(model: keras.Model) -> Iterator[None]:
     """Let recurrent layers pass their mask on. Keras 3.16 drops it after an LSTM or a GRU, unlike earlier versions."""
-    layers = [each for each in layers_of(model) if isinstance(each, keras.layers.RNN) and not each.supports_masking]
+    layers = [
+        candidate
+        for candidate in layers_of(model)
+        if isinstance(candidate, keras.layers.RNN) and not candidate.supports_masking
+    ]
     try:
         for layer in layers:
             layer.supports_masking = True

@@ -9,7 +9,7 @@ import tensorflow as tf
 
 from fleetfed.models.assembly.problems import UnsupportedOperationError, unsupported
 from fleetfed.models.builder.noise import UniformNoise
-from fleetfed.models.builder.trace import READ, Program
+from fleetfed.models.builder.trace import READ_VARIABLE_OPERATION, Program
 
 Tensor = Any
 Operation = Any
@@ -24,7 +24,7 @@ class Pass(Protocol):
     mask: Tensor | None
     split: Callable[[Any], Sequence[Part]] | None
     constant: bool
-    kept: dict[str, Any]
+    saved: dict[str, Any]
 
     @property
     def noise(self) -> UniformNoise: ...  # noqa: D102
@@ -81,23 +81,23 @@ class Node:
         if value is not None:
             return value
 
-        def computed() -> Tensor:
+        def compute() -> Tensor:
             return self.replay.without_variables().value(tensor)
 
         try:
             with tf.init_scope():
-                return tf.function(computed, autograph=False)().numpy()
+                return tf.function(compute, autograph=False)().numpy()
         except LookupError as error:
             raise self.rejection("a shape, axis or index depends on the data") from error
 
     def parts(self, index: int) -> Sequence[Part]:
-        """Return the parts that a weight is kept in; empty for one that is kept whole, or that others use too."""
+        """Return the parts that a weight is stored in. It is empty if the weight is not split, or has other uses."""
         program = self.replay.program
         tensor = self.operation.inputs[index]
-        if tensor.op.type != READ or self.replay.split is None or len(program.uses[tensor.name]) > 1:
+        if tensor.op.type != READ_VARIABLE_OPERATION or self.replay.split is None or len(program.uses[tensor.name]) > 1:
             return []
         return self.replay.split(program.slot(tensor.op))
 
     def rejection(self, reason: str) -> UnsupportedOperationError:
-        """Return the exception to raise where a rule does not cover an option."""
+        """Return the exception to raise if a rule does not support an option."""
         return unsupported(self.operation, reason)

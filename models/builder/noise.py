@@ -14,19 +14,19 @@ from tensorflow.python.ops import gen_stateless_random_ops_v2 as random_ops
 
 Tensor = Any
 
-_PRIME = 2861
-"""Two products of smaller integers add up to less than 2**24, below which float32 is exact.
+_MODULUS_PRIME = 2861
+"""The sum of two products of integers below this prime is less than 2**24, so it is exact in float32.
 
-Not every prime will do: `_remainder` rounds a quotient, which with many of them comes out one too large somewhere.
+Not every prime works: `_remainder` rounds a quotient, and for many primes some quotient is one too large.
 """
 
 
 class UniformNoise:
     """Uniform numbers in [0, 1) that differ for each step, key and call.
 
-    A number is ``a * x + b * y`` modulo a prime, with random ``a`` and ``b`` for its row and ``x`` and ``y`` for its
-    column: few passes over what may be a large mask, and any two numbers are independent. The first examples of a batch
-    get the same numbers whatever its size.
+    A number is ``a * x + b * y`` modulo a prime, with random ``a`` and ``b`` for its row, and ``x`` and ``y`` for its
+    column. This needs few passes over a possibly large mask, and any two numbers are independent. The first examples of
+    a batch get the same numbers regardless of the batch size.
     """
 
     def __init__(self, step: Tensor, key: Tensor = 0.0) -> None:
@@ -34,7 +34,7 @@ class UniformNoise:
 
         Args:
             step: training step number, an integral float32 scalar below 4096. Equal steps give equal numbers.
-            key: another such number, for a second source of difference.
+            key: a second number of the same kind, which also varies the result.
         """
         self._step = step
         self._key = key
@@ -50,27 +50,27 @@ class UniformNoise:
             columns *= rows.pop()
         a, b = (tf.reshape(self._rows(rng, rows), [-1, 1]) for _ in range(2))
         value = _remainder(a * _vector(rng, columns) + b * _vector(rng, columns))
-        return tf.reshape(value * (1 / _PRIME), shape)
+        return tf.reshape(value * (1 / _MODULUS_PRIME), shape)
 
     def normal(self, shape: Sequence[int]) -> Tensor:
         """Draw numbers of mean 0 and variance 1 by the Box-Muller transform.
 
         LOG and COS differ between runtimes in the last bit.
         """
-        radius = tf.sqrt(-2.0 * tf.math.log(self.uniform(shape) + 0.5 / _PRIME))
+        radius = tf.sqrt(-2.0 * tf.math.log(self.uniform(shape) + 0.5 / _MODULUS_PRIME))
         return radius * tf.cos(2 * np.pi * self.uniform(shape))
 
     def _rows(self, rng: np.random.Generator, sizes: Sequence[int]) -> Tensor:
         """Return an integer below the prime for each row: a product over axes, cubed, which shuffles them."""
-        factors = [float(rng.integers(1, _PRIME)) for _ in range(2)]
+        factors = [float(rng.integers(1, _MODULUS_PRIME)) for _ in range(2)]
         value = 1.0 + _remainder(_remainder(self._step * factors[0]) + _remainder(self._key * factors[1]))
         for size in sizes:
-            value = _remainder(tf.reshape(value, [-1, 1]) * _vector(rng, size) + float(rng.integers(1, _PRIME)))
+            value = _remainder(tf.reshape(value, [-1, 1]) * _vector(rng, size) + float(rng.integers(1, _MODULUS_PRIME)))
         return _remainder(_remainder(value * value) * value)
 
 
 @contextlib.contextmanager
-def replaced(uniform: Callable[[Tensor], Tensor], normal: Callable[[Tensor], Tensor]) -> Iterator[None]:
+def random_ops_replaced(uniform: Callable[[Tensor], Tensor], normal: Callable[[Tensor], Tensor]) -> Iterator[None]:
     """Let TensorFlow take its random numbers from these functions of a shape."""
 
     def floats(make: Any) -> Any:
@@ -91,7 +91,7 @@ def replaced(uniform: Callable[[Tensor], Tensor], normal: Callable[[Tensor], Ten
 
 
 @contextlib.contextmanager
-def averaged() -> Iterator[list[Tensor]]:
+def random_ops_averaged() -> Iterator[list[Tensor]]:
     """Replace every random number by its mean, so that inference is deterministic. Yields each draw's tensor."""
     means: list[Tensor] = []
 
@@ -99,14 +99,14 @@ def averaged() -> Iterator[list[Tensor]]:
         means.append(tf.fill(shape, mean))
         return means[-1]
 
-    with replaced(lambda shape: constant(0.5, shape), lambda shape: constant(0.0, shape)):
+    with random_ops_replaced(lambda shape: constant(0.5, shape), lambda shape: constant(0.0, shape)):
         yield means
 
 
 def _vector(rng: np.random.Generator, size: int) -> NDArray[np.float32]:
-    return np.resize(rng.permutation(_PRIME - 1) + 1, (1, size)).astype(np.float32)
+    return np.resize(rng.permutation(_MODULUS_PRIME - 1) + 1, (1, size)).astype(np.float32)
 
 
 def _remainder(value: Tensor) -> Tensor:
-    """Divide by the prime and keep the remainder; FLOOR_MOD is much slower in the runtimes."""
-    return value - tf.floor(value * (1 / _PRIME)) * float(_PRIME)
+    """Return the value modulo the prime. The operator FLOOR_MOD is much slower in the runtimes."""
+    return value - tf.floor(value * (1 / _MODULUS_PRIME)) * float(_MODULUS_PRIME)

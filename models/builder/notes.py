@@ -12,7 +12,7 @@ def notes_on(programs: Programs) -> list[str]:
     model = programs.interface.model
     objective = programs.objective
     notes = [*read_optimizer(model)[1], *read_metrics(model, objective.outputs)[1]]
-    if programs.samples:
+    if programs.is_stochastic:
         notes.append("The model draws random numbers during inference. Inference and evaluation use their means.")
     if objective.overridden:
         notes.append("Sample weights and class weights apply only if compute_loss uses its argument sample_weight.")

@@ -31,7 +31,7 @@ class Head:
     Attributes:
         output: its description in the card.
         function: Keras's loss of targets and outputs, of shape (n, *output.steps); None for no loss.
-        one_hot: whether the loss wants classes one-hot.
+        one_hot: whether the loss takes one-hot classes.
         weight: its entry in ``loss_weights``.
         reduction: Keras's name of what the sum of a batch's losses is divided by.
         batchwise: whether ``function`` returns one number for the whole batch instead.
@@ -81,12 +81,15 @@ class Objective:
         weights = weight_feeds(self.outputs).items()
         return [
             *self.interface.feeds(batch),
-            *(tf.TensorSpec((batch, *(each.target_shape or ())), each.target_dtype, name) for name, each in targets),
-            *(tf.TensorSpec((batch, *each.steps), name=name) for name, each in weights),
+            *(
+                tf.TensorSpec((batch, *(output.target_shape or ())), output.target_dtype, name)
+                for name, output in targets
+            ),
+            *(tf.TensorSpec((batch, *output.steps), name=name) for name, output in weights),
             tf.TensorSpec((batch,), name="w"),
         ]
 
-    def named(self, feeds: Sequence[Tensor]) -> Batch:
+    def as_batch(self, feeds: Sequence[Tensor]) -> Batch:
         """Return the batch of one tensor for each of the `specs`."""
         return {spec.name: feed for spec, feed in zip(self.specs(None), feeds, strict=True)}
 
@@ -97,7 +100,7 @@ class Objective:
         ``add_loss`` add one scalar. A model that is `overridden` has only a scalar.
         """
         model = self.interface.model
-        inputs = [batch[each.name] for each in self.interface.inputs]
+        inputs = [batch[model_input.name] for model_input in self.interface.inputs]
         structure = self.interface.call(inputs, training=training)
         outputs = keras.tree.flatten(structure)
         targets: list[Tensor | None] = []
@@ -105,7 +108,7 @@ class Objective:
             if head.output.task is Task.NONE:
                 targets.append(None)
             else:
-                targets.append(head.target(self._y(head, batch), output.dtype))
+                targets.append(head.target(self._targets(head, batch), output.dtype))
 
         if self.overridden:
             weights = [batch["w"] * batch.get(f"w_{head.output.name}", 1.0) for head in self.heads]
@@ -123,7 +126,7 @@ class Objective:
             if head.function:
                 shape = [] if head.batchwise else [-1, math.prod(head.output.steps)]
                 terms.append(tf.reshape(head.function(target, output), shape))
-        penalties = [tf.reduce_sum(each) if each.shape.rank else each for each in model.losses]
+        penalties = [tf.reduce_sum(penalty) if penalty.shape.rank else penalty for penalty in model.losses]
         if penalties:
             terms.append(tf.add_n(penalties))
         return outputs, terms
@@ -133,63 +136,68 @@ class Objective:
         real = real_examples(batch)
         examples = tf.maximum(tf.reduce_sum(real), 1.0)
         shares = []
-        for head in (each for each in self.heads if each.function and not self.overridden):
+        for head in (candidate for candidate in self.heads if candidate.function and not self.overridden):
             steps = math.prod(head.output.steps)
-            own = batch.get(f"w_{head.output.name}")
-            share = batch["w"][:, None] if own is None else batch["w"][:, None] * tf.reshape(own, [-1, steps])
+            step_weights = batch.get(f"w_{head.output.name}")
+            share = (
+                batch["w"][:, None]
+                if step_weights is None
+                else batch["w"][:, None] * tf.reshape(step_weights, [-1, steps])
+            )
             count = examples * float(steps)
-            if (counted := self._counted(head, batch)) is not None:
-                share *= counted
-                count = tf.maximum(tf.reduce_sum(counted * real[:, None]), 1.0)
-            elif own is None and steps > 1:
+            if (step_mask := self._step_mask(head, batch)) is not None:
+                share *= step_mask
+                count = tf.maximum(tf.reduce_sum(step_mask * real[:, None]), 1.0)
+            elif step_weights is None and steps > 1:
                 share = tf.tile(share, [1, steps])
             if head.reduction == "mean_with_sample_weight":
                 count = tf.maximum(tf.reduce_sum(share), 1e-12)
             share = (share if head.reduction == "sum" else share / count) * head.weight
             shares.append(tf.reduce_sum(share) if head.batchwise else share)
-        # A plain 1 is a constant: the file would hold a gradient as large as each penalized weight.
+        # A literal 1 would be folded as a constant, and the file would hold a gradient as large as each penalized
+        # weight.
         return [*shares, *(tf.reduce_sum(real) / examples for _ in terms[len(shares) :])]
 
     def evaluation(self, batch: Batch, outputs: Sequence[Tensor], terms: Sequence[Tensor]) -> dict[str, Tensor]:
         """Return the results of the signature ``evaluate``; see `fleetfed.shared.model.interpreter.Evaluation`."""
         real = real_examples(batch)
-        loss = total(terms, self.shares(batch, terms)) * tf.reduce_sum(real)
+        loss = batch_loss(terms, self.shares(batch, terms)) * tf.reduce_sum(real)
         if metric_of(self.outputs) is Metric.LOSS:
             return {"loss": loss, "score": tf.identity(loss)}
         index = self.outputs.index(main_output(self.outputs))
         head = self.heads[index]
-        scores = _scores(head.output, outputs[index], self._y(head, batch))
-        if (counted := self._counted(head, batch)) is None:
-            return {"loss": loss, "score": tf.reduce_sum(_means(scores, 1)[:, 0] * real)}
-        counted *= real[:, None]
-        count = tf.reduce_sum(counted)
-        mean = tf.reduce_sum(_means(scores, counted.shape[1]) * counted) / tf.maximum(count, 1.0)
+        scores = _scores(head.output, outputs[index], self._targets(head, batch))
+        if (step_mask := self._step_mask(head, batch)) is None:
+            return {"loss": loss, "score": tf.reduce_sum(_mean_per_step(scores, 1)[:, 0] * real)}
+        step_mask *= real[:, None]
+        count = tf.reduce_sum(step_mask)
+        mean = tf.reduce_sum(_mean_per_step(scores, step_mask.shape[1]) * step_mask) / tf.maximum(count, 1.0)
         return {"loss": loss, "score": mean * tf.reduce_sum(real), "count": count}
 
-    def _y(self, head: Head, batch: Batch) -> Tensor:
+    def _targets(self, head: Head, batch: Batch) -> Tensor:
         if head.output.task is Task.RECONSTRUCTION:
             return batch[self.interface.inputs[0].name]
         return batch["y" if len(self.heads) == 1 else f"y_{head.output.name}"]
 
-    def _counted(self, head: Head, batch: Batch) -> Tensor | None:
+    def _step_mask(self, head: Head, batch: Batch) -> Tensor | None:
         """Return 0 for each padded step and ignored label, else 1, shape (n, steps); None if all steps count."""
         output = head.output
         steps = math.prod(head.output.steps)
-        counted = None
+        step_mask = None
         if padding := output.padding:
             source = self.interface.inputs[padding.input]
             masked = math.prod(source.shape[: padding.axes])
             values = tf.reshape(batch[source.name], [-1, masked, math.prod(source.shape) // masked])
             differs = tf.cast(tf.not_equal(tf.cast(values, tf.float32), padding.value), tf.float32)
-            counted = tf.reshape(
+            step_mask = tf.reshape(
                 tf.tile(tf.reduce_max(differs, 2, keepdims=True), [1, 1, steps // masked]), [-1, steps]
             )
         if output.ignore_class is not None:
             labeled = tf.cast(
-                tf.not_equal(tf.reshape(self._y(head, batch), [-1, steps]), output.ignore_class), tf.float32
+                tf.not_equal(tf.reshape(self._targets(head, batch), [-1, steps]), output.ignore_class), tf.float32
             )
-            counted = labeled if counted is None else counted * labeled
-        return counted
+            step_mask = labeled if step_mask is None else step_mask * labeled
+        return step_mask
 
 
 def real_examples(batch: Batch) -> Tensor:
@@ -197,29 +205,29 @@ def real_examples(batch: Batch) -> Tensor:
     return tf.nn.relu6(batch["w"] * 1e30) * (1 / 6)
 
 
-def total(terms: Sequence[Tensor], shares: Sequence[Tensor]) -> Tensor:
+def batch_loss(terms: Sequence[Tensor], shares: Sequence[Tensor]) -> Tensor:
     """Return the loss of a batch."""
     products = [term * tf.cast(share, term.dtype) for term, share in zip(terms, shares, strict=True)]
-    first, *others = (tf.reduce_sum(each) if each.shape.rank else each for each in products)
-    return sum((tf.cast(each, first.dtype) for each in others), first)
+    first, *others = (tf.reduce_sum(product) if product.shape.rank else product for product in products)
+    return sum((tf.cast(term_loss, first.dtype) for term_loss in others), first)
 
 
 def _scores(output: Output, predicted: Tensor, y: Tensor) -> Tensor:
     """Return 1 for each right answer and 0 for each wrong one, or the absolute errors."""
-    half = 0.5 if output.probabilities else 0.0
+    threshold = 0.5 if output.probabilities else 0.0
     match output.task:
         case Task.CLASSIFICATION if output.shape[-1] == 1:
-            right = tf.equal(tf.cast(predicted[..., 0] > half, tf.int32), y)
+            correct = tf.equal(tf.cast(predicted[..., 0] > threshold, tf.int32), y)
         case Task.CLASSIFICATION:
-            right = tf.equal(tf.argmax(predicted, axis=-1, output_type=tf.int32), y)
+            correct = tf.equal(tf.argmax(predicted, axis=-1, output_type=tf.int32), y)
         case Task.MULTI_LABEL:
-            right = tf.equal(predicted > half, y > 0.5)
+            correct = tf.equal(predicted > threshold, y > 0.5)
         case _:
             return tf.abs(predicted - tf.cast(y, predicted.dtype))
-    return tf.cast(right, tf.float32)
+    return tf.cast(correct, tf.float32)
 
 
-def _means(values: Tensor, steps: int) -> Tensor:
+def _mean_per_step(values: Tensor, steps: int) -> Tensor:
     """Return the mean of each step of each example, shape (n, steps)."""
     size = math.prod(values.shape[1:]) // steps
     return tf.reshape(values, [-1, steps]) if size == 1 else tf.reduce_mean(tf.reshape(values, [-1, steps, size]), 2)

@@ -9,16 +9,16 @@ import keras
 from fleetfed.shared.config import build
 from fleetfed.shared.model.compiled import OptimizerSettings, as_schedule
 
-_KINDS: Final = {
+_OPTIMIZER_NAME_BY_CLASS: Final = {
     keras.optimizers.SGD: "sgd",
     keras.optimizers.Adam: "adam",
     keras.optimizers.AdamW: "adamw",
     keras.optimizers.Nadam: "nadam",
 }
-_NAMES: Final = {"beta_1": "beta1", "beta_2": "beta2", "clipnorm": "clip_norm"}
-_SHARED: Final = ("weight_decay", "clipnorm")
-_SPECIFIC: Final = ("momentum", "nesterov", "beta_1", "beta_2", "epsilon")
-_UNSUPPORTED: Final = {
+_SETTING_BY_KERAS_OPTION: Final = {"beta_1": "beta1", "beta_2": "beta2", "clipnorm": "clip_norm"}
+_COMMON_OPTIONS: Final = ("weight_decay", "clipnorm")
+_OPTIMIZER_SPECIFIC_OPTIONS: Final = ("momentum", "nesterov", "beta_1", "beta_2", "epsilon")
+_REMEDY_BY_UNSUPPORTED_OPTION: Final = {
     "amsgrad": "Devices use plain Adam",
     "clipvalue": "Use clipnorm instead",
     "global_clipnorm": "Use clipnorm instead",
@@ -39,14 +39,23 @@ def read_optimizer(model: keras.Model) -> tuple[OptimizerSettings | None, list[s
     if optimizer is None:
         return None, []
     name = type(optimizer).__name__
-    kind = _KINDS.get(type(optimizer))
-    config = {key: getattr(optimizer, key, None) for key in (*_SHARED, *_SPECIFIC, *_UNSUPPORTED)}
+    kind = _OPTIMIZER_NAME_BY_CLASS.get(type(optimizer))
+    config = {
+        key: getattr(optimizer, key, None)
+        for key in (*_COMMON_OPTIONS, *_OPTIMIZER_SPECIFIC_OPTIONS, *_REMEDY_BY_UNSUPPORTED_OPTION)
+    }
     if kind == "adamw" and not optimizer.weight_decay:
         # In a plan, AdamW with a weight decay of 0 has the default one.
         kind = "adam"
-    notes = [f"The optimizer's {key} is ignored. {remedy}." for key, remedy in _UNSUPPORTED.items() if config.get(key)]
-    keys = (*_SHARED, *_SPECIFIC) if kind else _SHARED
-    table: dict[str, Any] = {_NAMES.get(key, key): config[key] for key in keys if config.get(key) is not None}
+    notes = [
+        f"The optimizer's {key} is ignored. {remedy}."
+        for key, remedy in _REMEDY_BY_UNSUPPORTED_OPTION.items()
+        if config.get(key)
+    ]
+    keys = (*_COMMON_OPTIONS, *_OPTIMIZER_SPECIFIC_OPTIONS) if kind else _COMMON_OPTIONS
+    table: dict[str, Any] = {
+        _SETTING_BY_KERAS_OPTION.get(key, key): config[key] for key in keys if config.get(key) is not None
+    }
     # RMSprop's steps are as large as Adam's. The learning rates of other optimizers have different scales.
     if kind or isinstance(optimizer, keras.optimizers.RMSprop):
         table["learning_rate"] = _learning_rate(optimizer)
@@ -72,8 +81,8 @@ def _learning_rate(optimizer: Any) -> float | dict[str, float]:
     if isinstance(optimizer.learning_rate, keras.Variable) or optimizer.gradient_accumulation_steps:
         # Keras stores a float32, which would show 0.001 as 0.0010000000475.
         return float(f"{float(optimizer.learning_rate):.7g}")
-    before = int(optimizer.iterations)
+    saved_iterations = int(optimizer.iterations)
     try:
         return as_schedule(in_round)
     finally:
-        optimizer.iterations.assign(before)
+        optimizer.iterations.assign(saved_iterations)

@@ -15,19 +15,19 @@ Tensor = Any
 
 
 @contextlib.contextmanager
-def by_example(model: keras.Model) -> Iterator[None]:
+def averaged_over_examples(model: keras.Model) -> Iterator[None]:
     """Let activity regularizers take a mean over examples, not a sum over the batch that is divided by its size.
 
     Both give the same number, but with a mean the file can exclude the padding of a short batch.
     """
     layers = [layer for layer in layers_of(model) if layer.activity_regularizer is not None]
-    before = [layer.activity_regularizer for layer in layers]
+    originals = [layer.activity_regularizer for layer in layers]
     try:
-        for layer, regularizer in zip(layers, before, strict=True):
+        for layer, regularizer in zip(layers, originals, strict=True):
             layer.activity_regularizer = _averaged(regularizer)
         yield
     finally:
-        for layer, regularizer in zip(layers, before, strict=True):
+        for layer, regularizer in zip(layers, originals, strict=True):
             layer.activity_regularizer = regularizer
 
 
@@ -37,7 +37,7 @@ def _averaged(regularizer: Any) -> Any:
 
     def penalty(output: Tensor) -> Tensor:
         rows = tf.reshape(output, [-1 if output.shape[0] is None else output.shape[0], output[0].shape.num_elements()])
-        each = getattr(regularizer, "l1", 0.0) * tf.abs(rows) + getattr(regularizer, "l2", 0.0) * tf.square(rows)
-        return tf.reduce_mean(tf.reduce_sum(each, 1)) * tf.cast(tf.shape(output)[0], output.dtype)
+        elementwise = getattr(regularizer, "l1", 0.0) * tf.abs(rows) + getattr(regularizer, "l2", 0.0) * tf.square(rows)
+        return tf.reduce_mean(tf.reduce_sum(elementwise, 1)) * tf.cast(tf.shape(output)[0], output.dtype)
 
     return penalty

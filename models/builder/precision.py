@@ -30,11 +30,11 @@ def computing_in(model: keras.Model, dtype: str) -> Iterator[None]:
     """
     policy = _Policy("float32", dtype)
     layers = [layer for layer in layers_of(model) if layer.compute_dtype != dtype]
-    before = [layer.dtype_policy for layer in layers]
+    original_policies = [layer.dtype_policy for layer in layers]
     try:
         for layer in layers:
             layer.dtype_policy = policy
         yield
     finally:
-        for layer, original in zip(layers, before, strict=True):
+        for layer, original in zip(layers, original_policies, strict=True):
             layer.dtype_policy = original

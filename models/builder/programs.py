@@ -33,9 +33,10 @@ class Programs:
     Attributes:
         train: the terms of a training batch's loss, see `Objective.terms`.
         infer: the outputs.
-        judge: the outputs and then the terms, without dropout.
-        samples: whether the model draws random numbers during inference, which `infer` and `judge` replace by means.
-        live: whether `train` takes one input more, see `statistics`.
+        evaluation: the outputs and then the terms, without dropout.
+        is_stochastic: whether the model draws random numbers during inference. `infer` and `evaluation` replace them by
+            their means.
+        live: whether `train` takes the additional input ``live``. See `statistics`.
     """
 
     def __init__(self, objective: Objective, infer: Program, batch: int) -> None:
@@ -43,17 +44,17 @@ class Programs:
         model = self.interface.model
         self.objective = objective
         self.batch = batch
-        self.live = statistics.moves(model)
+        self.live = statistics.has_moving_statistics(model)
         self._variables = [variable.value for variable in model.weights]
         trained = {id(variable) for variable in model.trainable_weights}
         self._trained = [index for index, variable in enumerate(model.weights) if id(variable) in trained]
         self.train = self._trace(self._train, batch, live=self.live)
         self.infer = infer
-        with noise.averaged() as draws:
-            self.judge = self._trace(self._judge, None)
+        with noise.random_ops_averaged() as draws:
+            self.evaluation = self._trace(self._evaluate, None)
         # Recurrent layers draw dropout masks that inference does not use. Draws in nested functions always count.
-        graph = self.judge.outputs[0].graph
-        self.samples = any(each.graph is not graph or each.name in self.judge.uses for each in draws)
+        graph = self.evaluation.outputs[0].graph
+        self.is_stochastic = any(draw.graph is not graph or draw.name in self.evaluation.uses for draw in draws)
 
     @cached_property
     def pieces(self) -> tuple[Piece, ...]:
@@ -63,10 +64,10 @@ class Programs:
     @property
     def batchwise(self) -> bool:
         """Whether the evaluated loss has a term of the batch as a whole."""
-        terms = self.judge.outputs[len(self.objective.heads) :]
-        return any(not term.shape.rank and term.name in self.judge.data for term in terms)
+        terms = self.evaluation.outputs[len(self.objective.heads) :]
+        return any(not term.shape.rank and term.name in self.evaluation.data for term in terms)
 
-    def takes_whole_numbers(self) -> list[bool]:
+    def takes_integers(self) -> list[bool]:
         """Return for each input whether the model looks its values up, as it does with tokens and categories."""
         return [
             spec.dtype.is_integer or any(op.type == "Cast" and op.outputs[0].dtype.is_integer for op in uses)
@@ -80,13 +81,16 @@ class Programs:
         return Program(function, self._variables, specs, self._trained if batch else ())
 
     def _train(self, *feeds: Tensor) -> list[Tensor]:
-        batch = self.objective.named(feeds[:-1] if self.live else feeds)
+        batch = self.objective.as_batch(feeds[:-1] if self.live else feeds)
         model = self.interface.model
-        with statistics.switched(feeds[-1]) if self.live else contextlib.nullcontext(), penalties.by_example(model):
+        with (
+            statistics.switchable_statistics(feeds[-1]) if self.live else contextlib.nullcontext(),
+            penalties.averaged_over_examples(model),
+        ):
             return self.objective.terms(batch, training=True)[1]
 
-    def _judge(self, *feeds: Tensor) -> list[Tensor]:
-        outputs, terms = self.objective.terms(self.objective.named(feeds), training=False)
+    def _evaluate(self, *feeds: Tensor) -> list[Tensor]:
+        outputs, terms = self.objective.terms(self.objective.as_batch(feeds), training=False)
         return [*outputs, *terms]
 
 
@@ -95,7 +99,7 @@ def _infer_program(interface: Interface) -> tuple[Program, list[str]]:
     names: list[str] = []
 
     def infer(*feeds: Tensor) -> list[Tensor]:
-        with noise.averaged():
+        with noise.random_ops_averaged():
             outputs = interface.call(feeds, training=False)
         names[:] = output_names(interface.model, outputs)
         return keras.tree.flatten(outputs)  # type: ignore[no-any-return]
@@ -116,15 +120,15 @@ def trace_model(model: Any, *, batch: int, **hints: Any) -> Programs:
         CannotBuildError: with everything that keeps the model from being built.
     """
     interface = read_interface(model)
-    problems = [*_find_other_weights(model), *_find_other_options(model)]
-    with _explained(model, problems):
+    problems = [*_find_unsupported_weights(model), *_find_unsupported_options(model)]
+    with _explain_trace_errors(model, problems):
         infer, names = _infer_program(interface)
         # If the loss is unknown, the rest of the model is checked with one that fits any output.
-        objective = Objective(interface, tuple(_any_head(name) for name in names))
-        with _gathered(problems):
+        objective = Objective(interface, tuple(_placeholder_head(name) for name in names))
+        with _collect_problems(problems):
             objective = choose_objective(interface, dict(zip(names, infer.outputs, strict=True)), Hints(**hints))
         programs = Programs(objective, infer, batch)
-        known = {problem.layer for problem in problems if problem.layer}
+        reported_layers = {problem.layer for problem in problems if problem.layer}
         errors = (*rejected_operations(programs.train), *missing_rules(programs.train))
         problems += [
             Problem(
@@ -136,50 +140,54 @@ def trace_model(model: Any, *, batch: int, **hints: Any) -> Programs:
                 error.layer,
             )
             for error in {(error.layer, error.operation, error.forwards): error for error in errors}.values()
-            if not any(name.rpartition("/")[2] in error.layer for name in known)
+            if not any(name.rpartition("/")[2] in error.layer for name in reported_layers)
         ]
-        with _gathered(problems):
+        with _collect_problems(problems):
             _ = programs.pieces
     if problems:
         raise CannotBuildError(model.name, problems)
     return programs
 
 
-def _any_head(name: str) -> Head:
+def _placeholder_head(name: str) -> Head:
     output = Output(name=name, shape=(), task=Task.RECONSTRUCTION)
     return Head(output=output, function=lambda _, predicted: tf.reduce_sum(tf.square(predicted)), batchwise=True)
 
 
-def _find_other_weights(model: keras.Model) -> list[Problem]:
-    others = sorted({each.dtype for each in model.trainable_weights if each.dtype != FLOAT32})
-    what = f"the model has weights of type {', '.join(others)}"
+def _find_unsupported_weights(model: keras.Model) -> list[Problem]:
+    dtypes = sorted({weight.dtype for weight in model.trainable_weights if weight.dtype != FLOAT32})
+    description = f"the model has weights of type {', '.join(dtypes)}"
     return (
-        [Problem(what, "devices train in float32, so build the model with the float32 dtype policy")] if others else []
+        [Problem(description, "devices train in float32, so build the model with the float32 dtype policy")]
+        if dtypes
+        else []
     )
 
 
-def _find_other_options(model: keras.Model) -> list[Problem]:
+def _find_unsupported_options(model: keras.Model) -> list[Problem]:
     problems = []
     for layer in layers_of(model):
         path = layer.path or layer.name
         if getattr(layer, "data_format", "") == "channels_first":
-            instead = "build the model with data_format='channels_last', which is the layout that CPUs use"
-            problems.append(Problem(f"layer {path} uses channels_first", instead, path))
+            remedy = "build the model with data_format='channels_last', which is the layout that CPUs use"
+            problems.append(Problem(f"layer {path} uses channels_first", remedy, path))
         if getattr(layer, "stateful", False):
-            instead = "build it with stateful=False, because a device's examples arrive in any order"
-            problems.append(Problem(f"layer {path} keeps its state from one batch to the next", instead, path))
+            remedy = "build it with stateful=False, because a device's examples arrive in any order"
+            problems.append(Problem(f"layer {path} keeps its state from one batch to the next", remedy, path))
         if isinstance(layer, keras.layers.SpectralNormalization):
-            what = f"layer {path} is a SpectralNormalization, which changes its weights outside the optimizer"
-            problems.append(Problem(what, "use the wrapped layer with kernel_constraint=MaxNorm() instead", path))
+            description = f"layer {path} is a SpectralNormalization, which changes its weights outside the optimizer"
+            problems.append(
+                Problem(description, "use the wrapped layer with kernel_constraint=MaxNorm() instead", path)
+            )
         if getattr(layer, "quantization_mode", None) and not isinstance(layer, keras.Model):
-            instead = "build from the float32 model, and pass --frozen int8 to shrink its frozen weights"
-            problems.append(Problem(f"layer {path} is quantized to {layer.quantization_mode}", instead, path))
+            remedy = "build from the float32 model, and pass --frozen int8 to shrink its frozen weights"
+            problems.append(Problem(f"layer {path} is quantized to {layer.quantization_mode}", remedy, path))
     return problems
 
 
 @contextlib.contextmanager
-def _gathered(problems: list[Problem]) -> Iterator[None]:
-    """Add what keeps the model from being built to the others."""
+def _collect_problems(problems: list[Problem]) -> Iterator[None]:
+    """Catch a `CannotBuildError`, and add its problems to the list."""
     try:
         yield
     except CannotBuildError as error:
@@ -187,14 +195,14 @@ def _gathered(problems: list[Problem]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _explained(model: keras.Model, problems: list[Problem]) -> Iterator[None]:
-    """Turn what a model's own code raises in a TensorFlow graph into a problem."""
+def _explain_trace_errors(model: keras.Model, problems: list[Problem]) -> Iterator[None]:
+    """Convert an exception that the model's code raises during tracing into a `CannotBuildError`."""
     try:
         yield
     except ConfigError:
         raise
     # The model's code is the user's own, and may raise anything.
     except Exception as error:
-        what = f"the model cannot be traced ({reason_of(error)})"
-        instead = "write its call method with keras.ops or TensorFlow functions, without Python conditions on tensors"
-        raise CannotBuildError(model.name, [*problems, Problem(what, instead)]) from error
+        description = f"the model cannot be traced ({reason_of(error)})"
+        remedy = "write its call method with keras.ops or TensorFlow functions, without Python conditions on tensors"
+        raise CannotBuildError(model.name, [*problems, Problem(description, remedy)]) from error

@@ -17,21 +17,21 @@ from keras.src.backend.tensorflow import rnn as keras_rnn
 
 Tensor = Any
 Chunk = Any
-"""What the caller's `Trace` makes of a chunk of steps: a `trace.Program`."""
+"""The result of the caller's `Trace` for a chunk of steps: a `trace.Program`."""
 Trace = Callable[[Callable[..., Sequence[Tensor]], Sequence[Any]], Chunk]
 
-_FUNCTION = tf.function  # A traced model has another one, see `trace`.
+_ORIGINAL_TF_FUNCTION = tf.function  # A traced model has another one, see `trace`.
 
 
 @contextlib.contextmanager
-def rolled(trace: Trace) -> Iterator[dict[str, Scan]]:
+def chunked_rnn(trace: Trace) -> Iterator[dict[str, Scan]]:
     """Replace Keras's `rnn` while a model is traced.
 
     Args:
         trace: makes the program of a chunk from its function and the specs of its inputs.
 
     Yields:
-        The recurrent layers found, by the name of the function whose call stands for each.
+        The recurrent layers found, by the name of the placeholder function that represents each.
     """
     scans: dict[str, Scan] = {}
 
@@ -57,8 +57,10 @@ def rolled(trace: Trace) -> Iterator[dict[str, Scan]]:
 
         def plain_step(parts: Sequence[Tensor], states: Sequence[Tensor]) -> tuple[Tensor, list[Tensor]]:
             nested = keras.tree.pack_sequence_as(initial_states, list(states))
-            output, new = step_function(keras.tree.pack_sequence_as(inputs, list(parts)), (*nested, *(constants or ())))
-            return output, keras.tree.flatten(new)
+            output, new_states = step_function(
+                keras.tree.pack_sequence_as(inputs, list(parts)), (*nested, *(constants or ()))
+            )
+            return output, keras.tree.flatten(new_states)
 
         step: Step = plain_step
         if mask is not None:
@@ -72,8 +74,8 @@ def rolled(trace: Trace) -> Iterator[dict[str, Scan]]:
         if mask is not None:
             states = states[:-1]
             if zero_output_for_mask:
-                last = last * _like(mask[-1], last)
-                outputs = outputs * _like(mask if return_all_outputs else mask[-1:], outputs)
+                last = last * _expand_mask(mask[-1], last)
+                outputs = outputs * _expand_mask(mask if return_all_outputs else mask[-1:], outputs)
         outputs = outputs if time_major else tf.transpose(outputs, [1, 0, *range(2, len(outputs.shape))])
         return last, outputs, keras.tree.pack_sequence_as(initial_states, states)
 
@@ -93,28 +95,28 @@ def _masked(step: Step) -> Step:
 
     def masked(parts: Sequence[Tensor], states: Sequence[Tensor]) -> tuple[Tensor, list[Tensor]]:
         *parts, mask = parts
-        output, new = step(parts, states[:-1])
-        kept = [
-            _like(mask, after) * after + (1.0 - _like(mask, after)) * before
-            for after, before in zip([*new, output], states, strict=True)
+        output, new_states = step(parts, states[:-1])
+        blended = [
+            _expand_mask(mask, after) * after + (1.0 - _expand_mask(mask, after)) * before
+            for after, before in zip([*new_states, output], states, strict=True)
         ]
-        return kept[-1], kept
+        return blended[-1], blended
 
     return masked
 
 
-def _like(mask: Tensor, x: Tensor) -> Tensor:
-    """Return a mask with as many axes as what it is multiplied by."""
+def _expand_mask(mask: Tensor, x: Tensor) -> Tensor:
+    """Return the mask with trailing axes of length 1, so that it has the rank of ``x``."""
     missing = len(x.shape) - len(mask.shape)
     return tf.reshape(mask, [*tf.unstack(tf.shape(mask)), *[1] * missing]) if missing else mask
 
 
 def _zeros(shape: Sequence[int | None], batch: Tensor) -> Tensor:
-    """Return zeros of a shape whose batch may be free."""
+    """Return zeros of a shape whose batch size may be dynamic."""
     return tf.ensure_shape(tf.zeros([batch if size is None else size for size in shape]), shape)
 
 
-def _steps_per_turn(length: int, states: Sequence[Tensor]) -> int:
+def _steps_per_chunk(length: int, states: Sequence[Tensor]) -> int:
     """Return how many steps a loop iteration has: up to eight, so that few steps are left over.
 
     It is one if states are images. An iteration's overhead is negligible next to convolutions of dozens of operations.
@@ -134,10 +136,10 @@ def _scan(
     states: Sequence[Tensor],
     all_outputs: bool,
 ) -> tuple[Tensor, list[Tensor]]:
-    """Leave a call in the graph for all whole chunks; steps that are left over are unrolled after it.
+    """Add one call to the graph for all complete chunks, and unroll the remaining steps after it.
 
     Returns:
-        Outputs, the steps first (only the last one unless all are asked for), and the states after the last step.
+        The time-major outputs (only the last one, unless ``all_outputs`` is set), and the states after the last step.
     """
 
     def chunk(*inputs: Tensor) -> list[Tensor]:
@@ -145,39 +147,39 @@ def _scan(
         states = list(inputs[len(sequences) :])
         outputs = []
         unstacked = [tf.unstack(part) for part in parts]
-        for moment in zip(*unstacked, strict=True):
-            output, states = step(moment, states)
+        for step_inputs in zip(*unstacked, strict=True):
+            output, states = step(step_inputs, states)
             outputs.append(output)
         if not all_outputs:
             outputs = outputs[-1:]
         return [tf.stack(outputs), *states]
 
     length = sequences[0].shape[0]
-    steps = _steps_per_turn(length, states)
-    turns, rest = divmod(length, steps)
+    steps = _steps_per_chunk(length, states)
+    chunks, remainder = divmod(length, steps)
     sequence_specs = [tf.TensorSpec((steps, *x.shape[1:]), x.dtype) for x in sequences]
     state_specs = [tf.TensorSpec(state.shape, state.dtype) for state in states]
     program = trace(chunk, sequence_specs + state_specs)
     slots = sorted({program.slot(op) for op in program.operations if op.type == "ReadVariableOp"})
     shapes = [tuple(tensor.shape) for tensor in program.outputs]
     if all_outputs:
-        shapes[0] = (turns * steps, *shapes[0][1:])
+        shapes[0] = (chunks * steps, *shapes[0][1:])
 
     def shapes_only(*inputs: Tensor) -> list[Tensor]:
         return [_zeros(shape, tf.shape(inputs[0])[1]) for shape in shapes]
 
-    whole = sequences
-    if rest:
-        whole = [x[: turns * steps] for x in sequences]
+    chunked = sequences
+    if remainder:
+        chunked = [x[: chunks * steps] for x in sequences]
     weights = [program.variables[slot].read_value() for slot in slots]
-    inputs = [*whole, *states, *program.captured, *weights]
-    marker = _FUNCTION(shapes_only, autograph=False).get_concrete_function(*inputs)
-    scans[tf.compat.as_str(marker.name)] = Scan(program, slots, steps, turns, len(sequences), len(states), all_outputs)
+    inputs = [*chunked, *states, *program.captured, *weights]
+    marker = _ORIGINAL_TF_FUNCTION(shapes_only, autograph=False).get_concrete_function(*inputs)
+    scans[tf.compat.as_str(marker.name)] = Scan(program, slots, steps, chunks, len(sequences), len(states), all_outputs)
     outputs, *states = marker(*inputs)
-    if rest:
-        left_over = [x[turns * steps :] for x in sequences]
-        more, *states = chunk(*left_over, *states)
-        outputs = tf.concat([outputs, more], 0) if all_outputs else more
+    if remainder:
+        left_over = [x[chunks * steps :] for x in sequences]
+        remaining_outputs, *states = chunk(*left_over, *states)
+        outputs = tf.concat([outputs, remaining_outputs], 0) if all_outputs else remaining_outputs
     return outputs, list(states)
 
 
@@ -185,14 +187,14 @@ def _scan(
 class Scan:
     """A recurrent layer that was traced.
 
-    The call's inputs are the sequences (steps first), the states, what else the cell takes from outside (such as a mask
-    of dropout), and the weights.
+    The call's inputs are the time-major sequences, the states, any other tensors that the cell captures (such as a
+    dropout mask), and the weights.
 
     Attributes:
         program: a chunk of steps.
         slots: indices of the weights that it reads.
         steps: number of steps in one chunk.
-        turns: number of chunks.
+        chunks: number of chunks.
         sequences: number of sequences.
         states: number of states.
         all_outputs: whether each step has an output, or only the last one.
@@ -201,7 +203,7 @@ class Scan:
     program: Chunk
     slots: list[int]
     steps: int
-    turns: int
+    chunks: int
     sequences: int
     states: int
     all_outputs: bool

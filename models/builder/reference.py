@@ -10,7 +10,7 @@ import tensorflow as tf
 from numpy.typing import NDArray
 
 from fleetfed.models.builder import noise
-from fleetfed.models.builder.objective import Objective, total
+from fleetfed.models.builder.objective import Objective, batch_loss
 from fleetfed.models.builder.precision import computing_in
 
 Array = NDArray[Any]
@@ -24,7 +24,7 @@ def gradients(
     Args:
         objective: the model's objective. Its moving statistics are updated.
         feeds: the batch, from `fleetfed.shared.model.feeds.loss_feeds`.
-        step: number of the step, which decides what dropout drops.
+        step: the step number, which determines the dropout masks.
         precise: whether to compute in float64.
 
     Returns:
@@ -32,23 +32,25 @@ def gradients(
     """
     model = objective.interface.model
     batch = tf.nest.map_structure(tf.constant, feeds)
-    drawn = noise.UniformNoise(float(step))
+    generator = noise.UniformNoise(float(step))
     with (
-        noise.replaced(lambda s: drawn.uniform(list(map(int, s))), lambda s: drawn.normal(list(map(int, s)))),
+        noise.random_ops_replaced(
+            lambda s: generator.uniform(list(map(int, s))), lambda s: generator.normal(list(map(int, s)))
+        ),
         computing_in(model, "float64") if precise else contextlib.nullcontext(),
         tf.GradientTape() as tape,
     ):
         _, terms = objective.terms(batch, training=True)
-        loss = total(terms, objective.shares(batch, terms))
+        loss = batch_loss(terms, objective.shares(batch, terms))
     variables = [variable.value for variable in model.trainable_weights]
-    found = tape.gradient(loss, variables, unconnected_gradients=tf.UnconnectedGradients.ZERO)
-    return float(loss), [tf.convert_to_tensor(gradient).numpy() for gradient in found]
+    weight_gradients = tape.gradient(loss, variables, unconnected_gradients=tf.UnconnectedGradients.ZERO)
+    return float(loss), [tf.convert_to_tensor(gradient).numpy() for gradient in weight_gradients]
 
 
-def judgment(objective: Objective, feeds: Mapping[str, Array]) -> tuple[list[Array], float, float]:
+def evaluate(objective: Objective, feeds: Mapping[str, Array]) -> tuple[list[Array], float, float]:
     """Return the outputs and the sums of loss and metric, without dropout and with the moving statistics."""
     batch = tf.nest.map_structure(tf.constant, feeds)
-    with noise.averaged():
+    with noise.random_ops_averaged():
         outputs, terms = objective.terms(batch, training=False)
     sums = objective.evaluation(batch, outputs, terms)
-    return [each.numpy() for each in outputs], float(sums["loss"]), float(sums["score"])
+    return [output.numpy() for output in outputs], float(sums["loss"]), float(sums["score"])

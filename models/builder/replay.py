@@ -15,18 +15,18 @@ import tensorflow as tf
 from fleetfed.models.assembly.problems import UnsupportedOperationError, unsupported
 from fleetfed.models.builder.node import Node, Part
 from fleetfed.models.builder.noise import UniformNoise
-from fleetfed.models.builder.rules import BACKWARD, FORWARD
+from fleetfed.models.builder.rules import BACKWARD_RULES, FORWARD_RULES
 from fleetfed.models.builder.rules.table import as_list
-from fleetfed.models.builder.trace import READ, Program
+from fleetfed.models.builder.trace import READ_VARIABLE_OPERATION, Program
 
 Tensor = Any
 Operation = Any
 
-_CHEAP = frozenset({"Mul", "AddV2", "Sub", "BiasAdd", "Relu", "Relu6"})
-"""Results of these are made again on the way back, and do not wait in memory."""
+_RECOMPUTED_OPERATIONS = frozenset({"Mul", "AddV2", "Sub", "BiasAdd", "Relu", "Relu6"})
+"""The backward pass recomputes the results of these cheap operations instead of keeping them in memory."""
 
 
-def copied(operation: Operation, inputs: Sequence[Tensor]) -> list[Tensor]:
+def copy_operation(operation: Operation, inputs: Sequence[Tensor]) -> list[Tensor]:
     """Return the same operation on other inputs, in the graph that is being built."""
     copy = tf.compat.v1.get_default_graph().create_op(
         operation.type,
@@ -62,12 +62,12 @@ class Replay:
             program: what to replay.
             read: returns the current value of a variable by its index.
             write: assigns a variable (moving statistics) and returns the operation; None leaves them alone.
-            mask: (1, batch) float32, one over the number of real examples for each of them and 0 for the padding of a
-                short batch; None if all count.
+            mask: float32 of shape (1, batch). It is 1 / k for each of the k real examples, and 0 for the padding of a
+                short batch. None if all examples count.
             noise: draws the numbers of dropout; None in a program that needs none.
-            split: gives the parts that a variable is kept in, or none.
-            constant: whether an export will make constants of the weights, which runtimes and chips have faster
-                operations for.
+            split: returns the parts that a variable is stored in, or nothing if it is not split.
+            constant: whether an export will turn the weights into constants, for which runtimes and accelerators have
+                faster operations.
         """
         self.program = program
         self.read = read
@@ -76,8 +76,8 @@ class Replay:
         self._noise = noise
         self.split = split
         self.constant = constant
-        self.kept: dict[str, Any] = {}
-        """What a rule leaves for its own way back, by the operation's name."""
+        self.saved: dict[str, Any] = {}
+        """Values that a forward rule saves for its gradient, by the operation's name."""
         self._values: dict[str, Tensor] = {}
         self._last: Operation | None = None
 
@@ -122,7 +122,7 @@ class Replay:
         return [self.value(tensor) for tensor in program.outputs]
 
     def backward(self, seeds: Sequence[Tensor | None], consume: Callable[..., Operation | None]) -> list[Tensor | None]:
-        """Walk back from the outputs to the trained weights.
+        """Emit the backward pass from the outputs to the trained weights.
 
         Args:
             seeds: gradient of each output; None for one that does not count.
@@ -137,22 +137,22 @@ class Replay:
             UnsupportedOperationError: an operation on the way has no rule, or an option that its rule does not cover.
         """
         program = self.program
-        self._forget_what_is_cheap()
+        self._drop_recomputed_values()
         readers = self._readers()
-        flows: dict[str, Tensor] = {}
+        tensor_gradients: dict[str, Tensor] = {}
         for tensor, seed in zip(program.outputs, seeds, strict=True):
             if seed is not None:
-                self._add(flows, tensor, seed)
+                self._accumulate(tensor_gradients, tensor, seed)
         for operation in reversed(program.operations):
-            if operation.type == READ:
+            if operation.type == READ_VARIABLE_OPERATION:
                 continue
-            incoming = [flows.pop(tensor.name, None) for tensor in operation.outputs]
-            if any(flow is not None for flow in incoming) and program.is_active(operation.inputs):
-                self._walk(operation, incoming, flows, consume)
-            self._hand_out(operation, flows, readers, consume)
+            incoming = [tensor_gradients.pop(tensor.name, None) for tensor in operation.outputs]
+            if any(gradient is not None for gradient in incoming) and program.is_active(operation.inputs):
+                self._backpropagate(operation, incoming, tensor_gradients, consume)
+            self._emit_finished_gradients(operation, tensor_gradients, readers, consume)
             for tensor in operation.outputs:
                 self._values.pop(tensor.name, None)
-        return [flows.get(name) for name in program.inputs]
+        return [tensor_gradients.get(name) for name in program.inputs]
 
     def _in_order(self) -> AbstractContextManager[Any]:
         """Order everything that is emitted now after everything emitted before."""
@@ -160,7 +160,7 @@ class Replay:
         return context
 
     def _emit(self, operation: Operation) -> None:
-        if operation.type == READ:
+        if operation.type == READ_VARIABLE_OPERATION:
             if self.program.slot(operation) < 0:
                 raise unsupported(operation, "it reads a variable that is not among the model's weights")
             outputs = [self.read(self.program.slot(operation))]
@@ -168,8 +168,8 @@ class Replay:
             if self.write is not None:
                 self._last = self.write(self.program.slot(operation), self.value(operation.inputs[1]))
             return
-        elif operation.type in FORWARD:
-            outputs = as_list(FORWARD[operation.type](Node(self, operation)))
+        elif operation.type in FORWARD_RULES:
+            outputs = as_list(FORWARD_RULES[operation.type](Node(self, operation)))
         else:
             outputs = self._copy(operation)
         self._values.update((tensor.name, value) for tensor, value in zip(operation.outputs, outputs, strict=True))
@@ -180,107 +180,120 @@ class Replay:
                 operation,
                 "strings and lookup tables are not supported; encode them as numbers before they reach the model",
             )
-        return copied(operation, [self.value(tensor) for tensor in operation.inputs])
+        return copy_operation(operation, [self.value(tensor) for tensor in operation.inputs])
 
-    def _forget_what_is_cheap(self) -> None:
+    def _drop_recomputed_values(self) -> None:
         outputs = {tensor.name for tensor in self.program.outputs}
         for operation in self.program.operations:
-            if operation.type in _CHEAP and operation.outputs[0].name not in outputs:
+            if operation.type in _RECOMPUTED_OPERATIONS and operation.outputs[0].name not in outputs:
                 self._values.pop(operation.outputs[0].name, None)
 
     def _readers(self) -> dict[Any, tuple[list[str], set[Operation]]]:
-        """By variable: the names under which it is read, and the operations that take them and were not walked yet."""
+        """Return, by variable, the names of its reads and the operations that use them and are not yet visited."""
         readers: dict[Any, tuple[list[str], set[Operation]]] = {}
         for operation in self.program.operations:
-            if operation.type == READ and self.program.is_active(operation.outputs):
+            if operation.type == READ_VARIABLE_OPERATION and self.program.is_active(operation.outputs):
                 name = operation.outputs[0].name
                 names, users = readers.setdefault(self.program.slot(operation), ([], set()))
                 names.append(name)
                 users.update(self.program.uses.get(name, []))
         return readers
 
-    def _add(self, flows: dict[str, Tensor], tensor: Tensor, gradient: Tensor) -> None:
-        flows[tensor.name] = flows[tensor.name] + gradient if tensor.name in flows else gradient
+    def _accumulate(self, tensor_gradients: dict[str, Tensor], tensor: Tensor, gradient: Tensor) -> None:
+        tensor_gradients[tensor.name] = (
+            tensor_gradients[tensor.name] + gradient if tensor.name in tensor_gradients else gradient
+        )
 
-    def _walk(
+    def _backpropagate(
         self,
         operation: Operation,
         incoming: Sequence[Tensor | None],
-        flows: dict[str, Tensor],
+        tensor_gradients: dict[str, Tensor],
         consume: Callable[..., Operation | None],
     ) -> None:
-        """Add the gradients of one operation's inputs to the flows."""
+        """Add the gradients of one operation's inputs to ``tensor_gradients``."""
         node = Node(self, operation)
-        if operation.type not in BACKWARD:
+        if operation.type not in BACKWARD_RULES:
             raise node.rejection("its gradient is not implemented")
         with self._in_order():
-            gradients = as_list(BACKWARD[operation.type](node, *incoming))
+            gradients = as_list(BACKWARD_RULES[operation.type](node, *incoming))
         for tensor, gradient in zip(operation.inputs, gradients, strict=True):
             if gradient is None or not self.program.is_active([tensor]):
                 continue
             if isinstance(gradient, list):
                 # For a split weight, each part is finished before the next begins.
-                for part, make in enumerate(gradient):
+                for part, make_gradient in enumerate(gradient):
                     with self._in_order():
-                        self._last = consume(self.program.slot(tensor.op), make(), part) or self._last
+                        self._last = consume(self.program.slot(tensor.op), make_gradient(), part) or self._last
                 continue
             with self._in_order():
-                self._add(flows, tensor, gradient() if callable(gradient) else gradient)
-            self._last = flows[tensor.name].op
+                self._accumulate(tensor_gradients, tensor, gradient() if callable(gradient) else gradient)
+            self._last = tensor_gradients[tensor.name].op
 
-    def _hand_out(
+    def _emit_finished_gradients(
         self,
         operation: Operation,
-        flows: dict[str, Tensor],
+        tensor_gradients: dict[str, Tensor],
         readers: dict[Any, tuple[list[str], set[Operation]]],
         consume: Callable[..., Operation | None],
     ) -> None:
         """Emit the gradients of the variables that no other operation reads before this one."""
-        for slot in dict.fromkeys(self.program.slot(t.op) for t in operation.inputs if t.op.type == READ):
+        for slot in dict.fromkeys(
+            self.program.slot(t.op) for t in operation.inputs if t.op.type == READ_VARIABLE_OPERATION
+        ):
             names, users = readers.get(slot, ([], set()))
             users.discard(operation)
-            if not users and (found := [flows.pop(name) for name in names if name in flows]):
+            if not users and (
+                contributions := [tensor_gradients.pop(name) for name in names if name in tensor_gradients]
+            ):
                 with self._in_order():
-                    self._last = consume(slot, tf.add_n(found) if len(found) > 1 else found[0]) or self._last
+                    self._last = (
+                        consume(slot, tf.add_n(contributions) if len(contributions) > 1 else contributions[0])
+                        or self._last
+                    )
 
 
 class _Inspection(Replay):
-    """A pass that notes what cannot be trained, and continues with zeros in its place."""
+    """A pass that records the operations that cannot be trained, and continues with zeros as their results."""
 
     def __init__(
         self,
         program: Program,
         read: Callable[[Any], Tensor],
-        found: list[UnsupportedOperationError],
+        errors: list[UnsupportedOperationError],
         mask: Tensor | None = None,
     ) -> None:
         super().__init__(program, read, lambda *_: None, mask=mask, noise=UniformNoise(0.0))
-        self._found = found
+        self._errors = errors
 
     def within(self, program: Program, read: Callable[[Any], Tensor]) -> Replay:
-        return _Inspection(program, read, self._found)
+        return _Inspection(program, read, self._errors)
 
     def _emit(self, operation: Operation) -> None:
-        if not self._works(operation, lambda: super(_Inspection, self)._emit(operation), forwards=True):
+        if not self._attempt(operation, lambda: super(_Inspection, self)._emit(operation), forwards=True):
             self._values.update((tensor.name, _zeros(tensor)) for tensor in operation.outputs)
 
-    def _walk(self, operation: Operation, incoming: Any, flows: dict[str, Tensor], consume: Any) -> None:
-        if not self._works(operation, lambda: super(_Inspection, self)._walk(operation, incoming, flows, consume)):
+    def _backpropagate(
+        self, operation: Operation, incoming: Any, tensor_gradients: dict[str, Tensor], consume: Any
+    ) -> None:
+        if not self._attempt(
+            operation, lambda: super(_Inspection, self)._backpropagate(operation, incoming, tensor_gradients, consume)
+        ):
             for tensor in operation.inputs:
-                if self.program.is_active([tensor]) and tensor.name not in flows:
-                    flows[tensor.name] = _zeros(tensor)
+                if self.program.is_active([tensor]) and tensor.name not in tensor_gradients:
+                    tensor_gradients[tensor.name] = _zeros(tensor)
 
-    def _works(self, operation: Operation, act: Callable[[], None], *, forwards: bool = False) -> bool:
+    def _attempt(self, operation: Operation, action: Callable[[], None], *, forwards: bool = False) -> bool:
         try:
-            act()
+            action()
         except UnsupportedOperationError as error:
-            found = error
+            rejection = error
         except (LookupError, TypeError, ValueError, tf.errors.OpError) as error:
-            found = unsupported(operation, str(error))
+            rejection = unsupported(operation, str(error))
         else:
             return True
-        found.forwards = forwards
-        self._found.append(found)
+        rejection.forwards = forwards
+        self._errors.append(rejection)
         return False
 
 
@@ -294,15 +307,15 @@ def missing_rules(program: Program) -> list[UnsupportedOperationError]:
     Args:
         program: one that was traced for training, with a fixed batch as the first axis of its first input.
     """
-    found: list[UnsupportedOperationError] = []
+    errors: list[UnsupportedOperationError] = []
 
     def diagnose(*feeds: Tensor) -> None:
         def read(slot: int) -> Tensor:
             return _zeros(program.variables[slot])
 
-        replay = _Inspection(program, read, found, tf.ones([1, feeds[0].shape[0]]))
+        replay = _Inspection(program, read, errors, tf.ones([1, feeds[0].shape[0]]))
         outputs = replay.forward(*feeds)
         replay.backward([tf.ones_like(output) for output in outputs], lambda *_: None)
 
     tf.function(diagnose, autograph=False).get_concrete_function(*program.specs)
-    return list({str(error): error for error in found}.values())
+    return list({str(error): error for error in errors}.values())

@@ -14,13 +14,13 @@ and only those inputs that they still need.
 - ``base(inputs [1, ...]) -> base_features [1, size]``
 - ``head(inputs, base_features [n, size])``: the results of ``infer``
 
-`fleetfed.shared.model.feeds` names the targets and weights. `fleetfed.shared.model.optimizers` has the rule of a step
-and its numbers. ``live`` exists only with batch normalization, ``clip`` only where it was asked for. Each number has
-the shape (1,). No input is a scalar, because LiteRT's aarch64 wheels overwrite the heap when they resize one.
+`fleetfed.shared.model.feeds` names the targets and weights. `fleetfed.shared.model.optimizers` defines the update rule
+and its ``numbers``. ``live`` exists only with batch normalization, and ``clip`` only on request. Each number has the
+shape (1,). No input is a scalar, because LiteRT's aarch64 wheels corrupt the heap when they resize one.
 
-The optimizer's slots and the anchor start as copies of the weights. In the file these are one and the same constant, so
-the weights appear in it exactly once and slots cost no bytes; the first step multiplies them by 0. `set_weights` writes
-slots and anchor too: a value that overflowed cannot outlive it.
+The optimizer's slots and the anchor start as copies of the weights. In the file they all share one constant, so the
+weights appear exactly once and the slots take no space. The first step multiplies the slots by 0. `set_weights` also
+overwrites the slots and the anchor, which clears any value that has overflowed.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ from numpy.typing import NDArray
 from fleetfed.models.builder.base import Base
 from fleetfed.models.builder.node import Part
 from fleetfed.models.builder.noise import UniformNoise
-from fleetfed.models.builder.objective import real_examples, total
+from fleetfed.models.builder.objective import batch_loss, real_examples
 from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.replay import Replay
 from fleetfed.models.builder.trace import Program
-from fleetfed.shared.model.card import FEATURES, TensorKind
-from fleetfed.shared.model.optimizers import ADAM_CONSTANTS, COMMON_CONSTANTS
+from fleetfed.shared.model.card import FEATURES_NAME, TensorKind
+from fleetfed.shared.model.optimizers import ADAM_CONSTANT_NAMES, COMMON_CONSTANT_NAMES
 
 Tensor = Any
 
 
 class Signatures:
-    """Variables of one file, and its functions over them.
+    """The variables of one file, and the functions that use them.
 
     Args:
         programs: the model's traced programs.
-        values: first values of the variables, one array per piece.
+        values: initial values of the variables, one array per piece.
         clip: whether the training signatures can clip gradients.
         base: the frozen base that gets its own signature, or None.
     """
@@ -62,24 +62,24 @@ class Signatures:
         self._programs = programs
         self._pieces = programs.pieces
         self._clip = clip
-        # Tensors, which the functions share: each copy of an array in a graph is copied again dozens of times.
+        # The functions share these tensors. An array would be copied into each graph, and then dozens of times more.
         self._frozen = [tf.constant(np.asarray(variable)) for variable in programs.interface.model.weights]
-        self._places: dict[int, list[int]] = {}
-        for place, piece in enumerate(self._pieces):
-            self._places.setdefault(piece.weight, []).append(place)
-        self._theta, self._anchor, self._first, self._second = (
+        self._piece_indices: dict[int, list[int]] = {}
+        for index, piece in enumerate(self._pieces):
+            self._piece_indices.setdefault(piece.weight, []).append(index)
+        self._weights, self._anchor, self._first_moments, self._second_moments = (
             [tf.Variable(value) for value in values] for _ in range(4)
         )
-        self._moving = [place for place, piece in enumerate(self._pieces) if piece.kind is TensorKind.TRAINED]
+        self._trained_indices = [index for index, piece in enumerate(self._pieces) if piece.kind is TensorKind.TRAINED]
         self.state = tf.Module()
-        self.state.variables_ = [*self._theta, *self._anchor, *self._first, *self._second]
+        self.state.variables_ = [*self._weights, *self._anchor, *self._first_moments, *self._second_moments]
 
     def functions(self) -> list[Any]:
         """Return every signature as a concrete function, whose name the converter gives to the signature."""
         number = tf.TensorSpec((1,))
-        optional = [name for name, wanted in (("live", self._programs.live), ("clip", self._clip)) if wanted]
-        numbers = dict.fromkeys([*COMMON_CONSTANTS, *optional], number)
-        weights = {f"w{place:03}": _spec(f"w{place:03}", value) for place, value in enumerate(self._theta)}
+        optional = [name for name, is_enabled in (("live", self._programs.live), ("clip", self._clip)) if is_enabled]
+        numbers = dict.fromkeys([*COMMON_CONSTANT_NAMES, *optional], number)
+        weights = {f"w{index:03}": _spec(f"w{index:03}", value) for index, value in enumerate(self._weights)}
         slots = {name: _spec(name, variable) for name, variable in self._slots().items()}
 
         inputs = self._programs.interface.feeds
@@ -95,7 +95,7 @@ class Signatures:
             return tf.function(signature, autograph=False).get_concrete_function(*specs, **named)
 
         batch = examples(self._programs.batch)
-        adam = dict.fromkeys(ADAM_CONSTANTS, number)
+        adam = dict.fromkeys(ADAM_CONSTANT_NAMES, number)
         functions = [
             function("infer", self._infer, *inputs(None)),
             function("evaluate", self._evaluate, *examples(None)),
@@ -112,115 +112,132 @@ class Signatures:
         return functions
 
     def _after_base(self, specs: list[Any]) -> list[Any]:
-        """Replace the specs of the inputs that only the base takes by that of its features."""
+        """Replace the specs of the inputs that only the base takes with the spec of its features."""
         if self._base is None:
             return specs
-        unused = {each.name for each in self._programs.interface.inputs} - set(self._base.inputs)
-        features = tf.TensorSpec((specs[0].shape[0], self._base.size), name=FEATURES)
+        unused = {model_input.name for model_input in self._programs.interface.inputs} - set(self._base.inputs)
+        features = tf.TensorSpec((specs[0].shape[0], self._base.size), name=FEATURES_NAME)
         return [*(spec for spec in specs if spec.name not in unused), features]
 
     def _head(self, program: Program, feeds: Sequence[Tensor]) -> tuple[Program, list[Tensor], list[Tensor]]:
         """Return what follows the base in a program, its feeds with None for unused inputs, and the base's tensors."""
         if self._base is None:
             return program, list(feeds), []
-        given = iter(feeds[:-1])
-        inputs = [next(given) if each.name in self._base.inputs else None for each in self._programs.interface.inputs]
-        return program.after(self._base.names), [*inputs, *given], self._base.split(feeds[-1])
+        remaining_feeds = iter(feeds[:-1])
+        inputs = [
+            next(remaining_feeds) if model_input.name in self._base.inputs else None
+            for model_input in self._programs.interface.inputs
+        ]
+        return program.after(self._base.names), [*inputs, *remaining_feeds], self._base.split(feeds[-1])
 
     def _read(self, weight: int) -> Tensor:
         """Return a whole weight, put together from its parts."""
-        if weight not in self._places:
+        if weight not in self._piece_indices:
             return self._frozen[weight]
-        parts = [self._theta[place].read_value() for place in self._places[weight]]
+        parts = [self._weights[index].read_value() for index in self._piece_indices[weight]]
         value = tf.concat(parts, 0) if len(parts) > 1 else parts[0]
         return value if self._frozen[weight].shape.rank else tf.reshape(value, [])
 
     def _split(self, weight: int) -> list[Part]:
-        places = self._places.get(weight, [])
-        if len(places) < 2:
+        indices = self._piece_indices.get(weight, [])
+        if len(indices) < 2:
             return []
-        return [(self._theta[place].read_value, *self._pieces[place].rows) for place in places]  # type: ignore[misc]
+        return [(self._weights[index].read_value, *self._pieces[index].rows) for index in indices]  # type: ignore[misc]
 
     def _infer(self, *feeds: Tensor) -> dict[str, Tensor]:
-        return self._named(Replay(self._programs.infer, self._read, split=self._split, constant=True).forward(*feeds))
+        return self._name_outputs(
+            Replay(self._programs.infer, self._read, split=self._split, constant=True).forward(*feeds)
+        )
 
     def _features(self, *feeds: Tensor) -> dict[str, Tensor]:
         assert self._base is not None
         replay = Replay(self._programs.infer.before(self._base.names), self._read, constant=True)
-        return {FEATURES: self._base.join(replay.forward(*feeds))}
+        return {FEATURES_NAME: self._base.join(replay.forward(*feeds))}
 
-    def _infer_head(self, *given: Tensor) -> dict[str, Tensor]:
-        program, feeds, features = self._head(self._programs.infer, given)
-        return self._named(Replay(program, self._read, split=self._split).forward(*feeds, *features))
+    def _infer_head(self, *arguments: Tensor) -> dict[str, Tensor]:
+        program, feeds, features = self._head(self._programs.infer, arguments)
+        return self._name_outputs(Replay(program, self._read, split=self._split).forward(*feeds, *features))
 
-    def _named(self, outputs: Sequence[Tensor]) -> dict[str, Tensor]:
-        names = [each.name for each in self._programs.objective.outputs]
+    def _name_outputs(self, outputs: Sequence[Tensor]) -> dict[str, Tensor]:
+        names = [output.name for output in self._programs.objective.outputs]
         return dict(zip(names if len(names) > 1 else ["scores"], outputs, strict=True))
 
-    def _evaluate(self, *given: Tensor) -> dict[str, Tensor]:
+    def _evaluate(self, *arguments: Tensor) -> dict[str, Tensor]:
         objective = self._programs.objective
-        program, feeds, features = self._head(self._programs.judge, given)
+        program, feeds, features = self._head(self._programs.evaluation, arguments)
         results = Replay(program, self._read, split=self._split).forward(*feeds, *features)
         count = len(objective.heads)
-        return objective.evaluation(objective.named(feeds), results[:count], results[count:])
+        return objective.evaluation(objective.as_batch(feeds), results[:count], results[count:])
 
-    def _train(self, *given: Tensor, **numbers: Tensor) -> dict[str, Tensor]:
+    def _train(self, *arguments: Tensor, **hyperparameters: Tensor) -> dict[str, Tensor]:
         objective = self._programs.objective
-        program, feeds, features = self._head(self._programs.train, given)
-        batch = objective.named(feeds)
-        numbers = {name: tf.reshape(value, []) for name, value in numbers.items()}
+        program, feeds, features = self._head(self._programs.train, arguments)
+        batch = objective.as_batch(feeds)
+        hyperparameters = {name: tf.reshape(value, []) for name, value in hyperparameters.items()}
         real = real_examples(batch)
         mask = tf.reshape(real / tf.maximum(tf.reduce_sum(real), 1.0), [1, -1])
 
         def update(weight: int, gradient: Tensor, part: int = 0) -> Any:
-            return self._update(self._places[weight][part], gradient, numbers)
+            return self._update(self._piece_indices[weight][part], gradient, hyperparameters)
 
-        def move(weight: int, value: Tensor) -> Any:
-            (place,) = self._places[weight]
-            old = self._theta[place].read_value()
-            return self._theta[place].assign(old + numbers["live"] * (value - old), read_value=False)
+        def update_statistic(weight: int, value: Tensor) -> Any:
+            (index,) = self._piece_indices[weight]
+            old = self._weights[index].read_value()
+            return self._weights[index].assign(old + hyperparameters["live"] * (value - old), read_value=False)
 
-        replay = Replay(program, self._read, move, mask=mask, noise=UniformNoise(numbers["step"]), split=self._split)
-        terms = replay.forward(*feeds, *([numbers["live"]] if self._programs.live else []), *features)
+        replay = Replay(
+            program,
+            self._read,
+            update_statistic,
+            mask=mask,
+            noise=UniformNoise(hyperparameters["step"]),
+            split=self._split,
+        )
+        terms = replay.forward(*feeds, *([hyperparameters["live"]] if self._programs.live else []), *features)
         shares = objective.shares(batch, terms)
         replay.backward(shares, update)
-        return {"loss": total(terms, shares)}
+        return {"loss": batch_loss(terms, shares)}
 
-    def _update(self, place: int, gradient: Tensor, numbers: dict[str, Tensor]) -> Any:
+    def _update(self, index: int, gradient: Tensor, hyperparameters: dict[str, Tensor]) -> Any:
         """Take the optimizer's step of one tensor; see `fleetfed.shared.model.optimizers` for the rule."""
         # Read the step's inputs only once the gradient exists. The interpreter plans memory by first and last use, so
         # they would otherwise occupy it from the first operation on.
         with tf.control_dependencies([gradient]):
-            value = self._theta[place].read_value()
-            g = tf.reshape(gradient, value.shape) + numbers["mu"] * (value - self._anchor[place].read_value())
-            if "clip" in numbers:
-                g *= tf.minimum(numbers["clip"] * tf.math.rsqrt(tf.reduce_sum(g * g) + 1e-30), 1.0)
-            first = self._first[place].read_value() * numbers["keep"] + g * numbers["take"]
-            self._first[place].assign(first)
-            move = first * numbers["rate"] + g * numbers["fresh"]
-            if "take2" in numbers:
-                second = self._second[place].read_value() * numbers["keep2"] + g * g * numbers["take2"]
-                self._second[place].assign(second)
-                move /= tf.sqrt(second) + numbers["floor"]
-            value = value * (1.0 - numbers["decay"]) - move
-            constraint = self._pieces[place].constraint
-            return self._theta[place].assign(constraint(value) if constraint else value, read_value=False)
+            value = self._weights[index].read_value()
+            g = tf.reshape(gradient, value.shape) + hyperparameters["mu"] * (value - self._anchor[index].read_value())
+            if "clip" in hyperparameters:
+                g *= tf.minimum(hyperparameters["clip"] * tf.math.rsqrt(tf.reduce_sum(g * g) + 1e-30), 1.0)
+            first_moment = (
+                self._first_moments[index].read_value() * hyperparameters["keep"] + g * hyperparameters["take"]
+            )
+            self._first_moments[index].assign(first_moment)
+            move = first_moment * hyperparameters["rate"] + g * hyperparameters["fresh"]
+            if "take2" in hyperparameters:
+                second_moment = (
+                    self._second_moments[index].read_value() * hyperparameters["keep2"]
+                    + g * g * hyperparameters["take2"]
+                )
+                self._second_moments[index].assign(second_moment)
+                move /= tf.sqrt(second_moment) + hyperparameters["floor"]
+            value = value * (1.0 - hyperparameters["decay"]) - move
+            constraint = self._pieces[index].constraint
+            return self._weights[index].assign(constraint(value) if constraint else value, read_value=False)
 
     def _get_weights(self) -> dict[str, Tensor]:
-        return {f"w{place:03}": variable.read_value() for place, variable in enumerate(self._theta)}
+        return {f"w{index:03}": variable.read_value() for index, variable in enumerate(self._weights)}
 
     def _set_weights(self, **weights: Tensor) -> dict[str, Tensor]:
-        for place in range(len(self._theta)):
-            for variables in (self._theta, self._anchor, self._first, self._second):
-                if variables is self._theta or place in self._moving:
-                    variables[place].assign(weights[f"w{place:03}"])
-        return {"parameters": tf.constant(sum(int(np.prod(variable.shape)) for variable in self._theta))}
+        for index in range(len(self._weights)):
+            for variables in (self._weights, self._anchor, self._first_moments, self._second_moments):
+                if variables is self._weights or index in self._trained_indices:
+                    variables[index].assign(weights[f"w{index:03}"])
+        return {"parameters": tf.constant(sum(int(np.prod(variable.shape)) for variable in self._weights))}
 
     def _slots(self) -> dict[str, Any]:
         return {
-            f"{letter}{place:03}": variables[place]
-            for letter, variables in (("f", self._first), ("s", self._second))
-            for place in self._moving
+            f"{letter}{index:03}": variables[index]
+            for letter, variables in (("f", self._first_moments), ("s", self._second_moments))
+            for index in self._trained_indices
         }
 
     def _get_slots(self) -> dict[str, Tensor]:

@@ -22,8 +22,7 @@ from fleetfed.shared.system import plugins
 
 _log = logging.getLogger(__name__)
 
-_KERAS_DEFAULT = re.compile(r"(sequential|functional|model)(_\d+)?")
-"""Names that Keras gives to a model without one."""
+_KERAS_DEFAULT_NAME_PATTERN = re.compile(r"(sequential|functional|model)(_\d+)?")
 
 
 def load(source: str, *, compiled: bool = True) -> Any:
@@ -55,16 +54,16 @@ def load(source: str, *, compiled: bool = True) -> Any:
             return function()
     # The function is the user's own, and may raise anything.
     except Exception as error:
-        place = traceback.extract_tb(error.__traceback__)[1:2]
-        where = "".join(f" on line {frame.lineno} of {frame.filename}" for frame in place)
-        raise ConfigError(f"{source} failed{where}: {reason_of(error)}") from error
+        frames = traceback.extract_tb(error.__traceback__)[1:2]
+        location = "".join(f" on line {frame.lineno} of {frame.filename}" for frame in frames)
+        raise ConfigError(f"{source} failed{location}: {reason_of(error)}") from error
 
 
 def name_of(source: str, model: Any) -> str:
     """Name the model after its file or function, unless its author gave it a name."""
-    own = str(model.name)
-    if _KERAS_DEFAULT.fullmatch(own) is None:
-        return valid_name(own)
+    model_name = str(model.name)
+    if _KERAS_DEFAULT_NAME_PATTERN.fullmatch(model_name) is None:
+        return valid_name(model_name)
     return valid_name(source.rpartition(":")[2] if ":" in source else Path(source).stem)
 
 
@@ -129,7 +128,7 @@ def _function_of_file(path: Path, name: str) -> Any:
     assert specification is not None
     assert specification.loader is not None
     module = importlib.util.module_from_spec(specification)
-    # Keras finds the classes that a file defines by their module's name, and the file its neighbors as a script would.
+    # Keras finds the file's classes by their module's name. The file can import its neighbors, as a script can.
     sys.modules[module_name] = module
     sys.path.insert(0, str(path.parent.absolute()))
     try:

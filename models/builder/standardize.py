@@ -34,7 +34,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, ModelCard, Output, Scaling, Task, main_output
 from fleetfed.shared.model.scores import last_row, output_moments
 
-_MOMENTS: Final = ("mean", "variance", "target_mean", "target_variance")
+_MOMENT_NAMES: Final = ("mean", "variance", "target_mean", "target_variance")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Standardization:
 
     @property
     def output_moments(self) -> tuple[Any, Any]:
-        """The mean and the standard deviation that scale the output back, or twice None."""
+        """The mean and the standard deviation that scale the output back, or (None, None)."""
         return output_moments(self.input, self.output) or (None, None)
 
     def describe(self, card: ModelCard) -> ModelCard:
@@ -94,7 +94,7 @@ def choose_standardization(programs: Programs, statistics: Statistics | Path | N
             return None
         channels = first.shape[-1]
         return Standardization(_standardized_input(programs, np.zeros(channels), np.ones(channels)), output)
-    mean, variance, target_mean, target_variance = _read(statistics)
+    mean, variance, target_mean, target_variance = _read_moments(statistics)
     if _can_scale_targets(programs) and target_mean.size == math.prod(output.shape):
         output = replace(output, mean=tuple(target_mean.tolist()), std=_deviations(target_mean, target_variance))
         if not mean.size or find_scalings(programs.interface) != [Scaling.NONE]:
@@ -120,7 +120,7 @@ def _standardized_input(programs: Programs, mean: Any, variance: Any) -> Input:
     first = programs.interface.inputs[0]
     output = main_output(programs.objective.outputs)
     returns_rows = output.forecasts or output.autoencodes or output.task is Task.RECONSTRUCTION
-    if programs.takes_whole_numbers() != [False]:
+    if programs.takes_integers() != [False]:
         problem = "it needs a single input of measured values, not token IDs"
     elif mean.shape != first.shape[-1:]:
         problem = f"the statistics have {mean.size} features, but the input's last axis has {first.shape[-1]}"
@@ -138,24 +138,24 @@ def _standardized_input(programs: Programs, mean: Any, variance: Any) -> Input:
 
 
 def _deviations(mean: Any, variance: Any) -> tuple[float, ...]:
-    # A deviation below the resolution of float32 is that of a constant feature.
+    # A standard deviation below the resolution of float32 indicates a constant feature.
     return tuple(np.where(variance > np.square(1e-7 * mean), np.sqrt(variance), 1.0).tolist())
 
 
-def _read(statistics: Statistics | Path) -> list[Any]:
-    """Return the `_MOMENTS` as flat arrays. Those of either the input or the targets may be empty."""
+def _read_moments(statistics: Statistics | Path) -> list[Any]:
+    """Return the `_MOMENT_NAMES` as flat arrays. Those of either the input or the targets may be empty."""
     if isinstance(statistics, Statistics):
-        return [getattr(statistics, name) for name in _MOMENTS]
+        return [getattr(statistics, name) for name in _MOMENT_NAMES]
     problem, remedy = (
         f"{statistics} has no readable mean and variance",
         "Create it with `fleetfed data describe --json`",
     )
     try:
-        found = dict(json.loads(statistics.read_bytes()))
-        moments = [np.array(found.get(name, ()), float).ravel() for name in _MOMENTS]
+        table = dict(json.loads(statistics.read_bytes()))
+        moments = [np.array(table.get(name, ()), float).ravel() for name in _MOMENT_NAMES]
     except (OSError, ValueError, TypeError) as error:
         raise ConfigError(f"{problem} ({error}). {remedy}") from error
-    sizes = [each.size for each in moments]
+    sizes = [moment.size for moment in moments]
     if not any(sizes) or sizes[0::2] != sizes[1::2]:
         raise ConfigError(f"{problem}. {remedy}")
     return moments

@@ -13,13 +13,13 @@ from typing import Any
 import keras
 
 from fleetfed.models.builder.layers import layers_of
-from fleetfed.shared.model.optimizers import MOMENTUM
+from fleetfed.shared.model.optimizers import MOVING_STATISTIC_MOMENTUM
 
 Tensor = Any
 
 
 @contextlib.contextmanager
-def switched(live: Tensor) -> Iterator[None]:
+def switchable_statistics(live: Tensor) -> Iterator[None]:
     """Let batch normalization take the batch's statistics where ``live`` is 1, and the moving ones where it is 0."""
     layer = keras.layers.BatchNormalization
     original = layer._moments
@@ -38,12 +38,12 @@ def switched(live: Tensor) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def steady(model: keras.Model) -> Iterator[None]:
+def with_device_momentum(model: keras.Model) -> Iterator[None]:
     """Give moving statistics the momentum that devices assume (`optimizers.MOMENTUM`) while a file is built."""
-    layers = [each for each in layers_of(model) if isinstance(each, keras.layers.BatchNormalization)]
-    original = [each.momentum for each in layers]
+    layers = [candidate for candidate in layers_of(model) if isinstance(candidate, keras.layers.BatchNormalization)]
+    original = [layer.momentum for layer in layers]
     for layer in layers:
-        layer.momentum = MOMENTUM
+        layer.momentum = MOVING_STATISTIC_MOMENTUM
     try:
         yield
     finally:
@@ -51,6 +51,6 @@ def steady(model: keras.Model) -> Iterator[None]:
             layer.momentum = momentum
 
 
-def moves(model: keras.Model) -> bool:
-    """Return whether a model may have statistics that training moves."""
-    return any(isinstance(each, keras.layers.BatchNormalization) and each.trainable for each in layers_of(model))
+def has_moving_statistics(model: keras.Model) -> bool:
+    """Return whether a model may have moving statistics that training updates."""
+    return any(isinstance(layer, keras.layers.BatchNormalization) and layer.trainable for layer in layers_of(model))

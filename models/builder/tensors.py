@@ -16,8 +16,8 @@ from fleetfed.shared.model.table import FLOAT32, TensorSlot, WeightTable
 from fleetfed.shared.system import extras
 from fleetfed.shared.wire import limits
 
-_MEAN: Final = re.compile(r"(^|[./])(running|moving)_mean$")
-_VARIANCE: Final = re.compile(r"(^|[./])(running|moving)_var(iance)?$")
+_MOVING_MEAN_NAME_PATTERN: Final = re.compile(r"(^|[./])(running|moving)_mean$")
+_MOVING_VARIANCE_NAME_PATTERN: Final = re.compile(r"(^|[./])(running|moving)_var(iance)?$")
 """Names that PyTorch, Flax and Keras give to the moving averages of batch normalization."""
 
 
@@ -65,9 +65,9 @@ def build_from_tensors(
         if not np.isfinite(value).all():
             raise ConfigError(f"tensor {key!r} contains NaN, infinity or a number that is too large for float32")
     data = save({**weights, **(constants or {})}, {metadata[0]: json.dumps(metadata[1])} if metadata else None)
-    if len(data) > limits.MAX_BLOB:
+    if len(data) > limits.MAX_BLOB_BYTES:
         raise ConfigError(
-            f"model {name} is too large: its file has {len(data)} bytes, and the limit is {limits.MAX_BLOB}. "
+            f"model {name} is too large: its file has {len(data)} bytes, and the limit is {limits.MAX_BLOB_BYTES}. "
             "Train fewer tensors, and leave the frozen ones on the devices. See docs/how-to/pytorch.md"
         )
     slots = tuple(slot for slot in _slots(data) if slot.name in weights)
@@ -104,8 +104,8 @@ def read_arrays(path: Path) -> dict[str, Any]:
         ConfigError: it cannot be read, or is of another kind.
     """
     try:
-        if path.stat().st_size > 2 * limits.MAX_BLOB:
-            raise ConfigError(f"{path} exceeds the limit of {2 * limits.MAX_BLOB} bytes")
+        if path.stat().st_size > 2 * limits.MAX_BLOB_BYTES:
+            raise ConfigError(f"{path} exceeds the limit of {2 * limits.MAX_BLOB_BYTES} bytes")
         if path.suffix == ".npz":
             with np.load(path, allow_pickle=False) as file:
                 return {name: file[name] for name in file.files}
@@ -132,14 +132,14 @@ def _slots(data: bytes) -> tuple[TensorSlot, ...]:
     start = 8 + int.from_bytes(data[:8], "little")
     header = json.loads(data[8:start])
     header.pop("__metadata__", None)
-    places = sorted(header.items(), key=lambda item: item[1]["data_offsets"])
+    entries = sorted(header.items(), key=lambda item: item[1]["data_offsets"])
     return tuple(
         TensorSlot(name=name, shape=tuple(entry["shape"]), dtype=FLOAT32, offset=start + entry["data_offsets"][0])
-        for name, entry in places
+        for name, entry in entries
     )
 
 
 def _kind(name: str) -> TensorKind:
-    if _MEAN.search(name):
+    if _MOVING_MEAN_NAME_PATTERN.search(name):
         return TensorKind.MEAN
-    return TensorKind.VARIANCE if _VARIANCE.search(name) else TensorKind.TRAINED
+    return TensorKind.VARIANCE if _MOVING_VARIANCE_NAME_PATTERN.search(name) else TensorKind.TRAINED

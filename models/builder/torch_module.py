@@ -14,7 +14,7 @@ from torch import nn
 
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.data.tokens import IGNORED, MASK, repeats_tokens, token_input
+from fleetfed.shared.data.tokens import IGNORED_LABEL, MASK_INPUT_NAME, repeats_tokens, token_input
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
@@ -24,10 +24,9 @@ from fleetfed.shared.model.torch_outputs import main_tensor
 from fleetfed.shared.model.torch_state import copy_module, find_base, hash_base
 from fleetfed.shared.wire import limits
 
-_TRIAL: Final = 2
-"""Examples in the trial batch."""
-_STATISTIC: Final = re.compile(r"(^|\.)running_(mean|var)$")
-_VIEW: Final = re.compile("(View|Squeeze|Unsqueeze|Reshape|Permute|Transpose|Clone)")
+_TRIAL_BATCH_SIZE: Final = 2
+_RUNNING_STATISTIC_NAME_PATTERN: Final = re.compile(r"(^|\.)running_(mean|var)$")
+_VIEW_OPERATION_PATTERN: Final = re.compile("(View|Squeeze|Unsqueeze|Reshape|Permute|Transpose|Clone)")
 
 
 def build_from_module(
@@ -53,7 +52,7 @@ def build_from_module(
     Raises:
         ConfigError: The module cannot be trained on these examples.
     """
-    trained = {key: each for key, each in module.named_parameters() if each.requires_grad}
+    trained = {key: parameter for key, parameter in module.named_parameters() if parameter.requires_grad}
     if not trained:
         raise ConfigError("the module has no trainable parameters")
     for key, parameter in trained.items():
@@ -61,7 +60,7 @@ def build_from_module(
             raise ConfigError(f"parameter {key} is not float32. Call module.float()")
     base = find_base(module, trained)
     local = {} if send_base else base
-    pinned = hash_base(module, local) if local else b""
+    base_hash = hash_base(module, local) if local else b""
     module = copy_module(module, base).eval()
     inputs, feeds, raw = _find_inputs(module, data)
     output = _describe_output(module, raw, data, inputs, feeds, task)
@@ -72,7 +71,7 @@ def build_from_module(
     constants = set()
     weights = {}
     for key, array in arrays.items():
-        if key not in base and (key in trained or _STATISTIC.search(key)):
+        if key not in base and (key in trained or _RUNNING_STATISTIC_NAME_PATTERN.search(key)):
             weights[key] = array
         else:
             constants.add(key)
@@ -84,41 +83,43 @@ def build_from_module(
         metadata=("aliases", aliases) if aliases else None,
     )
     outputs = (replace(output, class_names=names),)
-    card = replace(card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch, clips=True, local_base=pinned)
+    card = replace(
+        card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch, clips=True, local_base=base_hash
+    )
     card.check_readable()
     return file, ModelCard.decode(card.encode())
 
 
 def _default_name(module: Any) -> str:
     name = re.sub(r"[^a-z0-9_-]", "", type(module).__name__.lower())
-    return name[: limits.MAX_ID] or "module"
+    return name[: limits.MAX_ID_CHARACTERS] or "module"
 
 
 def _read_tensors(module: Any, *, without: Collection[str]) -> tuple[dict[str, Array], dict[str, str]]:
-    """Return copies of a module's tensors, and the first name of a tied tensor for each of its further names."""
+    """Return copies of a module's tensors, and a map from each alias of a tied tensor to its first name."""
     arrays = {}
     aliases = {}
-    first = dict[int, str]()
+    first_names = dict[int, str]()
     for key, tensor in module.state_dict(keep_vars=True).items():
         if key in without:
             continue
-        if first.setdefault(id(tensor), key) == key:
+        if first_names.setdefault(id(tensor), key) == key:
             # NumPy has no bfloat16.
             arrays[key] = (tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy(force=True).copy("C")
         else:
-            aliases[key] = first[id(tensor)]
+            aliases[key] = first_names[id(tensor)]
     return arrays, aliases
 
 
 def _warn_of_lost_buffers(module: Any, inputs: Sequence[Input], feeds: Mapping[str, Array]) -> None:
     """Run the module in training mode, and warn if that changes a buffer that is not aggregated."""
-    buffers = module.state_dict().keys() & {key for key, each in module.named_buffers() if each.is_floating_point()}
-    before = {key: module.get_buffer(key).clone() for key in buffers if not _STATISTIC.search(key)}
+    buffers = module.state_dict().keys() & {key for key, buffer in module.named_buffers() if buffer.is_floating_point()}
+    before = {key: module.get_buffer(key).clone() for key in buffers if not _RUNNING_STATISTIC_NAME_PATTERN.search(key)}
     with seeded(0), torch.no_grad():
         forward(module.train(), inputs, feeds)
-    if moved := [key for key, each in before.items() if not torch.equal(module.get_buffer(key), each)]:
+    if changed := [key for key, buffer in before.items() if not torch.equal(module.get_buffer(key), buffer)]:
         warnings.warn(
-            f"training changes {min(moved)}, but it is reset in every round. Only trainable parameters and running "
+            f"training changes {min(changed)}, but it is reset in every round. Only trainable parameters and running "
             "statistics are aggregated",
             stacklevel=2,
         )
@@ -126,13 +127,13 @@ def _warn_of_lost_buffers(module: Any, inputs: Sequence[Input], feeds: Mapping[s
 
 def _find_inputs(module: Any, data: Dataset) -> tuple[tuple[Input, ...], dict[str, Array], Any]:
     """Return the inputs, a trial batch and its prediction. Integer data is tried as indices, and then as numbers."""
-    parts = {name: part[np.arange(_TRIAL) % len(part)] for name, part in data.all_inputs.items()}
+    parts = {name: part[np.arange(_TRIAL_BATCH_SIZE) % len(part)] for name, part in data.all_inputs.items()}
     if hasattr(module, "prepare_decoder_input_ids_from_labels") and "decoder_input_ids" not in parts:
         raise ConfigError(
             f"an encoder-decoder model needs the input decoder_input_ids, but the examples have {', '.join(parts)}. "
             "Add it, for example with DataCollatorForSeq2Seq(tokenizer, model)"
         )
-    has_table = any(isinstance(each, nn.Embedding | nn.EmbeddingBag) for each in module.modules())
+    has_table = any(isinstance(submodule, nn.Embedding | nn.EmbeddingBag) for submodule in module.modules())
     failure: Exception | None = None
     for dtype in (INT32, FLOAT32) if has_table else (FLOAT32,):
         feeds = {name: part.astype(dtype if part.dtype.kind in "iu" else FLOAT32) for name, part in parts.items()}
@@ -155,17 +156,18 @@ def _find_inputs(module: Any, data: Dataset) -> tuple[tuple[Input, ...], dict[st
 def _check_prediction(module: Any, outputs: Any) -> Any:
     """Return the prediction among a trial batch's outputs. Warn if its loss would leave layers untrained."""
     main = main_tensor(outputs)
-    if main is None or main.shape[:1] != (_TRIAL,):
-        found = f"a {type(outputs).__name__} without a tensor" if main is None else f"shape {tuple(main.shape)}"
+    if main is None or main.shape[:1] != (_TRIAL_BATCH_SIZE,):
+        actual = f"a {type(outputs).__name__} without a tensor" if main is None else f"shape {tuple(main.shape)}"
         raise ConfigError(
-            f"the module returns {found} for a batch of {_TRIAL}, expected a tensor with a row for each example. "
+            f"the module returns {actual} for a batch of {_TRIAL_BATCH_SIZE}, "
+            "expected a tensor with a row for each example. "
             "Of several outputs, return the prediction first, or name it `logits`"
         )
     if main is not outputs and not hasattr(outputs, "logits") and custom_loss(module) is None:
-        unused = trained = {key: each for key, each in module.named_parameters() if each.requires_grad}
+        unused = trained = {key: parameter for key, parameter in module.named_parameters() if parameter.requires_grad}
         if main.requires_grad:
             gradients = torch.autograd.grad(main, list(trained.values()), torch.ones_like(main), allow_unused=True)
-            unused = {key: each for key, each in zip(trained, gradients, strict=True) if each is None}
+            unused = {key: gradient for key, gradient in zip(trained, gradients, strict=True) if gradient is None}
         if unused:
             warnings.warn(
                 f"{min(unused)} is not trained, because the loss uses only the module's `logits` or first output. "
@@ -178,11 +180,11 @@ def _check_prediction(module: Any, outputs: Any) -> Any:
 def _is_causal(module: Any, inputs: Sequence[Input], feeds: Mapping[str, Array]) -> bool:
     """Return whether the first step's output is independent of later tokens, as a language model's is."""
     name = token_input(feeds)
-    unmasked = {key: np.ones_like(each) if key == MASK else each for key, each in feeds.items()}
+    unmasked = {key: np.ones_like(feed) if key == MASK_INPUT_NAME else feed for key, feed in feeds.items()}
     changed = feeds[name].copy()
     changed[:, 1:] = changed[:, 1:] == 0
     with seeded(0), torch.no_grad():
-        first = [main_tensor(forward(module, inputs, each))[:, 0] for each in (unmasked, unmasked | {name: changed})]
+        first = [main_tensor(forward(module, inputs, batch))[:, 0] for batch in (unmasked, unmasked | {name: changed})]
     return bool(torch.allclose(*first, atol=1e-5))
 
 
@@ -215,7 +217,7 @@ def _describe_output(
     autoencodes = task is Task.CUSTOM and not y.size
     if task is Task.CUSTOM and custom is None:
         raise ConfigError("the objective `custom` needs a module with an attribute `loss`")
-    if task is Task.RECONSTRUCTION and [each.shape for each in inputs] != [shape]:
+    if task is Task.RECONSTRUCTION and [model_input.shape for model_input in inputs] != [shape]:
         raise ConfigError(
             f"the examples have no targets, and the output's shape {shape} is not the input's. Pass (x, y)"
         )
@@ -225,8 +227,8 @@ def _describe_output(
     elif task is Task.MULTI_LABEL:
         classes = shape[-1]
     is_categorical = task is Task.CLASSIFICATION and shape[-1] > 1
-    ignored = getattr(custom, "ignore_index", IGNORED)
-    ignores_labels = is_categorical and (len(shape) > 1 or ignored != IGNORED)
+    ignored = getattr(custom, "ignore_index", IGNORED_LABEL)
+    ignores_labels = is_categorical and (len(shape) > 1 or ignored != IGNORED_LABEL)
     custom_target: tuple[int, ...] = ()
     if autoencodes:
         custom_target = inputs[0].shape
@@ -277,12 +279,12 @@ def _guess_task(shape: tuple[int, ...], y: Array, *, has_loss: bool) -> Task:
 
 
 def _are_indices(y: Array, scores: int) -> bool:
-    """Return whether labels are integers. A single score can only tell 0 from 1, so it is a regression otherwise."""
+    """Return whether labels are class indices. With a single score, only the labels 0 and 1 are."""
     return bool(y.size) and y.dtype.kind == "i" and (scores > 1 or bool(np.isin(y, (0, 1)).all()))
 
 
 def _ends_in_probabilities(raw: Any) -> bool:
     step = raw.grad_fn
-    while step is not None and _VIEW.search(step.name()):
+    while step is not None and _VIEW_OPERATION_PATTERN.search(step.name()):
         step = step.next_functions[0][0]
     return step is not None and step.name().startswith(("Softmax", "Sigmoid"))

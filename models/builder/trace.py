@@ -15,36 +15,36 @@ from fleetfed.models.builder import functions, recurrent
 Tensor = Any
 Operation = Any
 
-READ = "ReadVariableOp"
-RANDOM = frozenset({"StatelessRandomUniformV2", "StatelessRandomUniformIntV2", "StatelessRandomNormalV2"})
-FLAT = frozenset(
+READ_VARIABLE_OPERATION = "ReadVariableOp"
+RANDOM_OPERATIONS = frozenset({"StatelessRandomUniformV2", "StatelessRandomUniformIntV2", "StatelessRandomNormalV2"})
+ZERO_GRADIENT_OPERATIONS = frozenset(
     {"StopGradient", "Sign", "Floor", "FloorDiv", "Ceil", "Round", "Rint", "ZerosLike", "OnesLike", "Shape"}
 )
-"""Operations whose results do not change with a small change of their inputs: no gradient passes them."""
-_CARRIERS = frozenset({tf.variant, tf.resource, tf.complex64})
-"""Types of values that hold other ones, such as a loop's lists: a gradient flows through these too."""
-_FUNCTION = tf.function  # `_in_place` replaces TensorFlow's own while a model is traced.
+"""A small change of their inputs does not change their results, so no gradient passes through them."""
+_CONTAINER_DTYPES = frozenset({tf.variant, tf.resource, tf.complex64})
+"""Values of these types hold other values, such as a loop's lists, so gradients flow through them too."""
+_ORIGINAL_TF_FUNCTION = tf.function  # `_inline_functions` replaces `tf.function` while a model is traced.
 
 
 class Program:
     """The operations between inputs, weights and outputs of a function, in order.
 
     Attributes:
-        operations: those that the outputs and the assignments need. Seeds of random numbers are dropped here.
-        inputs: names of the inputs, then of what is captured.
+        operations: the operations that the outputs and the assignments need. Random seeds are dropped.
+        inputs: names of the inputs, followed by those of the captured tensors.
         captured: tensors of an outer graph that the function takes without an argument.
-        constants: by name, what the function takes from outside of any graph.
-        variables: those that it may read or assign.
+        constants: the values that the function captures from outside of any graph, by name.
+        variables: the variables that it may read or assign.
         outputs: tensors of the traced graph.
-        uses: by a tensor's name, the operations that it goes into.
+        uses: the operations that consume each tensor, by the tensor's name.
         data: names of the tensors that depend on more than trained weights: for example on inputs or random numbers.
         active: names of the tensors that a gradient flows through.
         trainable: indices of the variables to be trained.
         specs: `tf.TensorSpec` of each input that is not captured.
-        scans: recurrent layers, by the name of the function whose call stands for each.
+        scans: recurrent layers, by the name of the placeholder function that represents each.
     """
 
-    _whole: Program | None = None
+    _full_program: Program | None = None
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class Program:
 
         Args:
             function: takes a tensor per spec and returns a list of tensors.
-            variables: those that it may read or assign; from here on they are known by their index.
+            variables: the variables that it may read or assign. They are identified by their index afterward.
             specs: `tf.TensorSpec` of each input.
             trainable: indices of the variables whose gradients are wanted.
         """
@@ -66,30 +66,30 @@ class Program:
         def nested(body: Callable[..., Sequence[Tensor]], specs: Sequence[Any]) -> Program:
             return Program(body, variables, specs, trainable)
 
-        with recurrent.rolled(nested) as self.scans, _in_place():
-            concrete = _FUNCTION(function, autograph=False).get_concrete_function(*specs)
+        with recurrent.chunked_rnn(nested) as self.scans, _inline_functions():
+            concrete = _ORIGINAL_TF_FUNCTION(function, autograph=False).get_concrete_function(*specs)
         self._function = function
         self.specs = specs
         self.variables = variables
         handles = {id(variable.handle): index for index, variable in enumerate(variables)}
         graph = concrete.graph
-        self._alive = concrete  # The graph lives as long as this.
+        self._graph_owner = concrete  # The graph lives as long as this.
         slots = {inner.name: handles[id(outer)] for outer, inner in graph.captures if id(outer) in handles}
         others = [pair for pair in graph.captures if pair[1].name not in slots]
         self.constants = {inner.name: outer for outer, inner in others if not tf.is_symbolic_tensor(outer)}
-        taken = [(outer, inner) for outer, inner in others if inner.name not in self.constants]
-        self.captured = [outer for outer, _ in taken]
-        inputs = [*graph.inputs[: len(specs)], *(inner for _, inner in taken)]
+        symbolic_captures = [(outer, inner) for outer, inner in others if inner.name not in self.constants]
+        self.captured = [outer for outer, _ in symbolic_captures]
+        inputs = [*graph.inputs[: len(specs)], *(inner for _, inner in symbolic_captures)]
         self._set_up(graph, inputs, list(graph.structured_outputs), slots, trainable)
 
     def called(self, name: str) -> Program:
         """Return the program of a function that an operation calls, such as a branch of `tf.cond`."""
         program = Program.__new__(Program)
-        program._alive, inputs, outputs = functions.rebuild(name, self.functions)
+        program._graph_owner, inputs, outputs = functions.rebuild(name, self.functions)
         program.functions = self.functions
         program.scans = self.scans
         program.constants = {}
-        program._set_up(program._alive, inputs, outputs, {}, frozenset())
+        program._set_up(program._graph_owner, inputs, outputs, {}, frozenset())
         return program
 
     def before(self, names: Sequence[str]) -> Program:
@@ -97,15 +97,15 @@ class Program:
         part = copy.copy(self)
         tensors = self.tensors
         part.outputs = [tensors[name] for name in names]
-        part.operations = part._needed([op for op in self.operations if op.outputs])
+        part.operations = part._needed_operations([op for op in self.operations if op.outputs])
         return part
 
     def after(self, names: Sequence[str]) -> Program:
-        """Return the part that is left if these tensors are given, as further inputs."""
+        """Return the part that remains if these tensors become additional inputs."""
         part = copy.copy(self)
-        part._whole = self
+        part._full_program = self
         part.inputs = [*self.inputs, *names]
-        part.operations = part._needed(self.operations)
+        part.operations = part._needed_operations(self.operations)
         return part
 
     @property
@@ -114,15 +114,15 @@ class Program:
         return {tensor.name: tensor for operation in self.operations for tensor in operation.outputs}
 
     @property
-    def taken(self) -> set[str]:
+    def consumed_tensors(self) -> set[str]:
         """Names of the tensors that an operation reads, or that the program returns."""
-        read = (tensor for op in self.operations if op.type not in RANDOM for tensor in op.inputs)
+        read = (tensor for op in self.operations if op.type not in RANDOM_OPERATIONS for tensor in op.inputs)
         return {tensor.name for tensor in (*read, *self.outputs)}
 
     @cached_property
     def functions(self) -> dict[str, functions.Definition]:
         """Definitions of the functions that the operations call, by their names."""
-        return functions.definitions(self._alive.graph)
+        return functions.definitions(self._graph_owner.graph)
 
     def _set_up(
         self,
@@ -136,42 +136,48 @@ class Program:
         self.inputs = [tensor.name for tensor in inputs]
         self.outputs = outputs
         self.trainable = trainable
-        self.operations = self._needed(graph.get_operations())
+        self.operations = self._needed_operations(graph.get_operations())
         assigned = {self.slot(op) for op in self.operations if op.type.startswith("Assign")}
         # A moving statistic has changed by the backward pass, so its value is kept like data-dependent ones.
-        self.data = {op.outputs[0].name for op in self.operations if op.type == READ and self.slot(op) in assigned}
+        self.data = {
+            op.outputs[0].name
+            for op in self.operations
+            if op.type == READ_VARIABLE_OPERATION and self.slot(op) in assigned
+        }
         self.data.update(self.inputs)
         self.uses: dict[str, list[Operation]] = {}
         for operation in self.operations:
             for tensor in operation.inputs:
                 self.uses.setdefault(tensor.name, []).append(operation)
-            if operation.type in RANDOM or any(tensor.name in self.data for tensor in operation.inputs):
+            if operation.type in RANDOM_OPERATIONS or any(tensor.name in self.data for tensor in operation.inputs):
                 self.data.update(tensor.name for tensor in operation.outputs)
         self.activate([False] * len(inputs))
 
-    def _needed(self, every: Sequence[Operation]) -> list[Operation]:
-        given = set(self.inputs)
-        todo = [tensor.op for tensor in self.outputs if tensor.name not in given]
-        todo += [op for op in every if op.type.startswith("Assign") and self.slot(op) >= 0]
+    def _needed_operations(self, operations: Sequence[Operation]) -> list[Operation]:
+        input_names = set(self.inputs)
+        todo = [tensor.op for tensor in self.outputs if tensor.name not in input_names]
+        todo += [op for op in operations if op.type.startswith("Assign") and self.slot(op) >= 0]
         needed = set()
         while todo:
             operation = todo.pop()
             if operation not in needed:
                 needed.add(operation)
-                if operation.type not in RANDOM:
-                    todo += [tensor.op for tensor in operation.inputs if tensor.name not in given]
-        return [op for op in every if op in needed and op.type != "Placeholder"]
+                if operation.type not in RANDOM_OPERATIONS:
+                    todo += [tensor.op for tensor in operation.inputs if tensor.name not in input_names]
+        return [op for op in operations if op in needed and op.type != "Placeholder"]
 
     def activate(self, inputs: Iterable[bool]) -> Program:
-        """Find what gradients flow through: all that depends on a trained weight, or on an input marked here."""
-        self.active = {name for name, wanted in zip(self.inputs, inputs, strict=True) if wanted}
+        """Mark the tensors that gradients flow through: those that depend on a trained weight or a selected input."""
+        self.active = {name for name, is_selected in zip(self.inputs, inputs, strict=True) if is_selected}
         for operation in self.operations:
-            if operation.type == READ:
+            if operation.type == READ_VARIABLE_OPERATION:
                 if self.slot(operation) in self.trainable:
                     self.active.add(operation.outputs[0].name)
-            elif operation.type not in FLAT and self.is_active(operation.inputs):
+            elif operation.type not in ZERO_GRADIENT_OPERATIONS and self.is_active(operation.inputs):
                 self.active.update(
-                    tensor.name for tensor in operation.outputs if tensor.dtype.is_floating or tensor.dtype in _CARRIERS
+                    tensor.name
+                    for tensor in operation.outputs
+                    if tensor.dtype.is_floating or tensor.dtype in _CONTAINER_DTYPES
                 )
         return self
 
@@ -180,14 +186,14 @@ class Program:
         return any(tensor.name in self.active for tensor in tensors)
 
     def slot(self, operation: Operation) -> int:
-        """Return the index of the variable that an operation reads or assigns; -1 for one that is not among ours."""
+        """Return the index of the variable that an operation reads or assigns, or -1 if it is not in `variables`."""
         return self._slots.get(operation.inputs[0].name, -1)
 
     @cached_property
     def batched(self) -> Collection[str]:
-        """Names of the tensors whose first axis holds the examples, which a second trace with one more shows."""
-        if self._whole is not None:
-            return self._whole.batched
+        """Names of the tensors whose first axis is the batch. A second trace with a larger batch reveals them."""
+        if self._full_program is not None:
+            return self._full_program.batched
         larger = [
             tf.TensorSpec((spec.shape[0] + 1, *spec.shape[1:]), spec.dtype) if spec.shape.rank else spec
             for spec in self.specs
@@ -203,14 +209,14 @@ class Program:
 
 
 @contextlib.contextmanager
-def _in_place() -> Iterator[None]:
-    """Trace functions within the model in place, such as the one that Keras wraps a grouped convolution in."""
+def _inline_functions() -> Iterator[None]:
+    """Inline the `tf.function` calls within the model, such as the one around a grouped convolution in Keras."""
 
-    def plain(body: Any = None, **_: Any) -> Any:
+    def undecorated(body: Any = None, **_: Any) -> Any:
         return body or (lambda body: body)
 
     original = tf.function
-    tf.function = plain
+    tf.function = undecorated
     try:
         yield
     finally:

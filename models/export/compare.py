@@ -17,11 +17,11 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
-from fleetfed.shared.model.ordinary import quantized, real_values
+from fleetfed.shared.model.ordinary import dequantize, quantize
 from fleetfed.shared.model.scores import score_examples
-from fleetfed.shared.wire.metric import AP50, Metric, Score
+from fleetfed.shared.wire.metric import AP50_KEY, Metric, Score
 
-_MAX_EXAMPLES: Final = 2000
+_MAX_SCORED_EXAMPLES: Final = 2000
 
 
 class Comparison:
@@ -33,7 +33,7 @@ class Comparison:
 
     Attributes:
         examples: the number of examples that are scored.
-        notes: what reading them has skipped or found odd.
+        notes: remarks on skipped or suspicious examples.
 
     Raises:
         ConfigError: the examples cannot be read, or do not fit the model.
@@ -41,12 +41,12 @@ class Comparison:
 
     def __init__(self, path: Path, card: ModelCard) -> None:
         data = dataset.load(DataConfig(path=path), card)
-        chosen = np.random.default_rng(0).permutation(len(data))[:_MAX_EXAMPLES]
-        self._data = data.take(chosen)
+        rows = np.random.default_rng(0).permutation(len(data))[:_MAX_SCORED_EXAMPLES]
+        self._data = data.take(rows)
         self._card = card
-        self.examples = len(chosen)
+        self.examples = len(rows)
         self.notes = data.notes
-        self._first: Array | None = None
+        self._reference_outputs: Array | None = None
 
     @cached_property
     def x(self) -> Array:
@@ -62,12 +62,12 @@ class Comparison:
             score = self.score_outputs(outputs)
             return {score.metric: score.value}
         # One picture's candidates take megabytes.
-        batches = (data.batch(np.array([at]))[0] for at in range(len(data)))
+        batches = (data.batch(np.array([row]))[0] for row in range(len(data)))
         pictures: list[Matches] = []
         for outputs, target in zip(run(batches), data.y, strict=True):
             pictures += match(outputs, target[None], objects)
         scores = measure_matches(pictures, objects).values
-        if AP50 not in scores:
+        if AP50_KEY not in scores:
             raise ConfigError("cannot score the object detector: no label has a trained class. Add such pictures")
         return scores
 
@@ -91,8 +91,8 @@ class Comparison:
         if card.task not in (Task.CUSTOM, Task.NONE):
             mean = float(score_examples(card, outputs, self.x, self._data.y).mean())
             return Score(Metric.for_classes(card.classes), mean, in_percent=card.has_error_in_percent)
-        self._first = main if self._first is None else self._first
-        return Score(Metric.ERROR, float(np.abs(main - self._first).mean()))
+        self._reference_outputs = main if self._reference_outputs is None else self._reference_outputs
+        return Score(Metric.ERROR, float(np.abs(main - self._reference_outputs).mean()))
 
 
 def predict(file: bytes, x: Array) -> Array:
@@ -108,7 +108,9 @@ def predict(file: bytes, x: Array) -> Array:
     results = []
     for example in x:
         parts = {name: example if x.dtype.names is None else example[name] for name in inputs}
-        fed = {name: quantized(part, inputs[name])[None] for name, part in parts.items()}
-        results.append(runner(**fed))
-    outputs = {name: real_values(np.concatenate([each[name] for each in results]), details[name]) for name in details}
+        feeds = {name: quantize(part, inputs[name])[None] for name, part in parts.items()}
+        results.append(runner(**feeds))
+    outputs = {
+        name: dequantize(np.concatenate([result[name] for result in results]), details[name]) for name in details
+    }
     return join(outputs) if len(outputs) > 1 else next(iter(outputs.values()))

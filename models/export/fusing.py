@@ -9,39 +9,39 @@ from ai_edge_litert import schema_py_generated as schema
 
 from fleetfed.models.export.graph import Graph, Operator
 
-_NONE: Final = schema.ActivationFunctionType.NONE
-_ACTIVATIONS: Final = {
+_NO_ACTIVATION: Final = schema.ActivationFunctionType.NONE
+_FUSED_ACTIVATION_BY_OPERATOR: Final = {
     Operator.RELU: schema.ActivationFunctionType.RELU,
     Operator.RELU6: schema.ActivationFunctionType.RELU6,
 }
-_PRODUCTS: Final = {Operator.CONV_2D: 0, Operator.DEPTHWISE_CONV_2D: 3, Operator.FULLY_CONNECTED: 0}
-"""Which axis of the kernel holds the output's channels."""
+_CHANNEL_AXIS_BY_PRODUCT: Final = {Operator.CONV_2D: 0, Operator.DEPTHWISE_CONV_2D: 3, Operator.FULLY_CONNECTED: 0}
+"""The axis of each operator's kernel that holds the output channels."""
 
 
 def fuse(graph: Graph) -> None:
     """Convert products with constant matrices to dense layers, and fuse the following operators into them."""
-    turned: dict[int, int] = {}
-    for each in graph.operators(Operator.BATCH_MATMUL):
-        _make_dense(graph, each, turned)
-    for each in graph.operators(Operator.FULLY_CONNECTED):
-        _make_convolution(graph, each)
-    for each in graph.operators(*_PRODUCTS):
-        while _take_next(graph, each):
+    transposes: dict[int, int] = {}
+    for operator in graph.operators(Operator.BATCH_MATMUL):
+        _make_dense(graph, operator, transposes)
+    for operator in graph.operators(Operator.FULLY_CONNECTED):
+        _make_convolution(graph, operator)
+    for operator in graph.operators(*_CHANNEL_AXIS_BY_PRODUCT):
+        while _fuse_next(graph, operator):
             pass
 
 
-def _make_dense(graph: Graph, operator: Any, turned: dict[int, int]) -> None:
-    """Make a dense layer of a product with a constant matrix, which ``turned`` leads to its transpose."""
+def _make_dense(graph: Graph, operator: Any, transposes: dict[int, int]) -> None:
+    """Convert a product with a constant matrix to a dense layer. ``transposes`` caches each matrix's transpose."""
     left, right = (int(tensor) for tensor in operator.inputs)
     kernel = graph.constant(right)
     options = operator.builtinOptions
     if kernel is None or kernel.ndim != 2 or kernel.dtype != np.float32 or options.adjX:
         return
-    if right not in turned:
-        turned[right] = right if options.adjY else graph.add_constant(kernel.T)
+    if right not in transposes:
+        transposes[right] = right if options.adjY else graph.add_constant(kernel.T)
     dense = schema.FullyConnectedOptionsT()
     dense.keepNumDims = len(graph.body.tensors[left].shape) > 2
-    operator.inputs = [left, turned[right], -1]
+    operator.inputs = [left, transposes[right], -1]
     operator.builtinOptions = dense
     operator.builtinOptionsType = schema.BuiltinOptions.FullyConnectedOptions
     operator.opcodeIndex = graph.code(Operator.FULLY_CONNECTED, 5 if dense.keepNumDims else 1)
@@ -49,7 +49,9 @@ def _make_dense(graph: Graph, operator: Any, turned: dict[int, int]) -> None:
 
 def _make_convolution(graph: Graph, dense: Any) -> None:
     """Restore the 1x1 convolution that the builder writes as a product between two reshapes."""
-    before = next((each for each in graph.operators(Operator.RESHAPE) if dense.inputs[0] in each.outputs), None)
+    before = next(
+        (reshape for reshape in graph.operators(Operator.RESHAPE) if dense.inputs[0] in reshape.outputs), None
+    )
     after = graph.reader(int(dense.outputs[0]))
     kernel = graph.constant(int(dense.inputs[1]))
     if before is None or after is None or kernel is None or graph.kind(after) != Operator.RESHAPE:
@@ -75,18 +77,18 @@ def _make_convolution(graph: Graph, dense: Any) -> None:
     graph.remove([after] if graph.uses(int(before.outputs[0])) else [before, after])
 
 
-def _take_next(graph: Graph, product: Any) -> bool:
+def _fuse_next(graph: Graph, product: Any) -> bool:
     """Fuse the next operator into a product if its kind allows that. Return whether it was fused."""
     output = int(product.outputs[0])
     following = graph.reader(output)
-    if following is None or product.builtinOptions.fusedActivationFunction != _NONE:
+    if following is None or product.builtinOptions.fusedActivationFunction != _NO_ACTIVATION:
         return False
     kind = graph.kind(following)
-    if kind in _ACTIVATIONS:
-        activation = _ACTIVATIONS[kind]
-    elif kind in (Operator.ADD, Operator.SUB, Operator.MUL) and _apply(graph, product, following, kind):
+    if kind in _FUSED_ACTIVATION_BY_OPERATOR:
+        activation = _FUSED_ACTIVATION_BY_OPERATOR[kind]
+    elif kind in (Operator.ADD, Operator.SUB, Operator.MUL) and _fold_into_weights(graph, product, following, kind):
         # An operator without options has no activation.
-        activation = getattr(following.builtinOptions, "fusedActivationFunction", _NONE)
+        activation = getattr(following.builtinOptions, "fusedActivationFunction", _NO_ACTIVATION)
     else:
         return False
     product.builtinOptions.fusedActivationFunction = activation
@@ -95,8 +97,8 @@ def _take_next(graph: Graph, product: Any) -> bool:
     return True
 
 
-def _apply(graph: Graph, product: Any, following: Any, kind: int) -> bool:
-    """Put a constant that is the same for all examples and places into kernel and bias; return whether it could be."""
+def _fold_into_weights(graph: Graph, product: Any, following: Any, kind: int) -> bool:
+    """Fold a scalar or per-channel constant into the kernel and bias. Return whether that was possible."""
     first, second = (int(tensor) for tensor in following.inputs)
     if kind == Operator.SUB and second == int(product.outputs[0]):
         return False
@@ -104,7 +106,7 @@ def _apply(graph: Graph, product: Any, following: Any, kind: int) -> bool:
     kernel = graph.constant(int(product.inputs[1]))
     if factor is None or kernel is None or kernel.dtype != np.float32:
         return False
-    axis = _PRODUCTS[graph.kind(product)]
+    axis = _CHANNEL_AXIS_BY_PRODUCT[graph.kind(product)]
     channels = kernel.shape[axis]
     if factor.size not in (1, channels) or (factor.ndim and factor.shape[-1] != factor.size):
         return False

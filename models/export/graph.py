@@ -14,11 +14,10 @@ from fleetfed.shared.model.flatbuffer import address_of
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
 
 Operator = schema.BuiltinOperator
-_ALIGNMENT: Final = 16
-"""Of constants in a file: microcontrollers read them where they are."""
-_LARGE: Final = 1024
-"""Bytes."""
-_TYPES: Final = {
+_BUFFER_ALIGNMENT_BYTES: Final = 16
+"""Microcontrollers read constants in place, so they must be aligned in the file."""
+_DEDUPLICATION_THRESHOLD_BYTES: Final = 1024
+_DTYPE_BY_TENSOR_TYPE: Final = {
     schema.TensorType.FLOAT32: np.float32,
     schema.TensorType.FLOAT16: np.float16,
     schema.TensorType.INT32: np.int32,
@@ -43,12 +42,12 @@ class Graph:
 
     def kind(self, operator: Any) -> int:
         """Return an operator's builtin code, one of `Operator`."""
-        found = self.model.operatorCodes[operator.opcodeIndex]
-        return int(max(found.builtinCode, found.deprecatedBuiltinCode))
+        code = self.model.operatorCodes[operator.opcodeIndex]
+        return int(max(code.builtinCode, code.deprecatedBuiltinCode))
 
     def operators(self, *kinds: int) -> Iterator[Any]:
         """Return all operators of some kinds, in order."""
-        return (each for each in list(self.body.operators) if self.kind(each) in kinds)
+        return (operator for operator in list(self.body.operators) if self.kind(operator) in kinds)
 
     def constant(self, tensor: int) -> NDArray[Any] | None:
         """Return a tensor's values where the file holds them; None where they are computed or fed."""
@@ -56,19 +55,19 @@ class Graph:
             return None
         entry = self.body.tensors[tensor]
         data = self.model.buffers[entry.buffer].data
-        if data is None or not len(data) or entry.type not in _TYPES:
+        if data is None or not len(data) or entry.type not in _DTYPE_BY_TENSOR_TYPE:
             return None
         shape = () if entry.shape is None else tuple(entry.shape)
-        return np.frombuffer(np.asarray(data, np.uint8).tobytes(), _TYPES[entry.type]).reshape(shape)
+        return np.frombuffer(np.asarray(data, np.uint8).tobytes(), _DTYPE_BY_TENSOR_TYPE[entry.type]).reshape(shape)
 
     def make_constant(self, tensor: int, values: NDArray[Any]) -> None:
-        """Let a tensor hold values from now on."""
+        """Turn a tensor into a constant with these values."""
         entry = self.body.tensors[tensor]
         buffer = schema.BufferT()
         buffer.data = np.frombuffer(np.ascontiguousarray(values).tobytes(), np.uint8)
         self.model.buffers.append(buffer)
         entry.buffer = len(self.model.buffers) - 1
-        entry.type = next(number for number, dtype in _TYPES.items() if dtype == values.dtype)
+        entry.type = next(number for number, dtype in _DTYPE_BY_TENSOR_TYPE.items() if dtype == values.dtype)
         entry.shape = np.asarray(values.shape, np.int32)
         entry.shapeSignature = None
 
@@ -82,31 +81,31 @@ class Graph:
 
     def producers(self) -> dict[int, Any]:
         """Return the operator that computes each tensor."""
-        return {int(tensor): each for each in self.body.operators for tensor in each.outputs}
+        return {int(tensor): operator for operator in self.body.operators for tensor in operator.outputs}
 
     def uses(self, tensor: int) -> int:
         """Return how often a tensor is read or returned."""
-        reads = sum(int(np.count_nonzero(np.asarray(each.inputs) == tensor)) for each in self.body.operators)
+        reads = sum(int(np.count_nonzero(np.asarray(operator.inputs) == tensor)) for operator in self.body.operators)
         return reads + int(np.count_nonzero(np.asarray(self.body.outputs) == tensor))
 
     def remove(self, operators: Sequence[Any]) -> None:
         """Remove operators."""
-        gone = {id(each) for each in operators}
-        self.body.operators = [each for each in self.body.operators if id(each) not in gone]
+        removed_ids = {id(operator) for operator in operators}
+        self.body.operators = [operator for operator in self.body.operators if id(operator) not in removed_ids]
 
     def reader(self, tensor: int) -> Any:
         """Return the only operator that reads a tensor; None if there are several, or if the tensor is returned."""
         if self.uses(tensor) != 1:
             return None
-        return next((each for each in self.body.operators if tensor in each.inputs), None)
+        return next((operator for operator in self.body.operators if tensor in operator.inputs), None)
 
     def code(self, kind: int, version: int) -> int:
-        """Return the number of an operator's code in the file; it is added where it is missing."""
-        for number, each in enumerate(self.model.operatorCodes):
-            if max(each.builtinCode, each.deprecatedBuiltinCode) == kind and each.version >= version:
+        """Return the index of an operator's code in the file, and add the code if it is missing."""
+        for number, existing in enumerate(self.model.operatorCodes):
+            if max(existing.builtinCode, existing.deprecatedBuiltinCode) == kind and existing.version >= version:
                 return number
         code = schema.OperatorCodeT()
-        # Readers older than the wide field look into the narrow one.
+        # Readers that predate `builtinCode` use the narrower `deprecatedBuiltinCode`.
         code.builtinCode, code.deprecatedBuiltinCode, code.version = kind, min(kind, 127), version
         self.model.operatorCodes.append(code)
         return len(self.model.operatorCodes) - 1
@@ -148,27 +147,27 @@ def constants(data: bytes) -> tuple[TensorSlot, ...]:
     """Find the float32 constants of a file, in the order of their offsets."""
     root = schema.Model.GetRootAsModel(data, 0)
     start = address_of(np.frombuffer(data, np.uint8))
-    found: dict[int, tuple[int, ...]] = {}
+    shape_by_offset: dict[int, tuple[int, ...]] = {}
     for graph in (root.Subgraphs(index) for index in range(root.SubgraphsLength())):
         for tensor in (graph.Tensors(index) for index in range(graph.TensorsLength())):
             content = root.Buffers(tensor.Buffer())
             if tensor.Type() == schema.TensorType.FLOAT32 and not content.DataIsNone():
                 shape = tuple(map(int, tensor.ShapeAsNumpy())) if tensor.ShapeLength() else (1,)
-                found[address_of(content.DataAsNumpy()) - start] = shape
+                shape_by_offset[address_of(content.DataAsNumpy()) - start] = shape
     return tuple(
-        TensorSlot(name=f"constant_{number:03}", shape=found[offset], dtype=FLOAT32, offset=offset)
-        for number, offset in enumerate(sorted(found))
+        TensorSlot(name=f"constant_{number:03}", shape=shape_by_offset[offset], dtype=FLOAT32, offset=offset)
+        for number, offset in enumerate(sorted(shape_by_offset))
     )
 
 
 class _AlignedBuffer(schema.BufferT):  # type: ignore[misc]
-    """A buffer whose content begins at a multiple of `_ALIGNMENT`."""
+    """A buffer whose content begins at a multiple of `_BUFFER_ALIGNMENT_BYTES`."""
 
     def Pack(self, builder: Any) -> Any:  # noqa: N802
         content = b"" if self.data is None else np.asarray(self.data, np.uint8).tobytes()
         vector = 0
         if content:
-            builder.StartVector(1, len(content), _ALIGNMENT)
+            builder.StartVector(1, len(content), _BUFFER_ALIGNMENT_BYTES)
             builder.head -= len(content)
             builder.Bytes[builder.head : builder.head + len(content)] = content
             vector = builder.EndVector()
@@ -181,20 +180,20 @@ class _AlignedBuffer(schema.BufferT):  # type: ignore[misc]
 def _drop_unused(model: Any) -> None:
     codes: dict[int, int] = {}
     buffers: dict[int, int] = {0: 0}
-    first: dict[bytes, int] = {}
+    first_buffers: dict[bytes, int] = {}
     for graph in model.subgraphs:
-        places = _drop_unused_tensors(graph)
+        new_numbers = _drop_unused_tensors(graph)
         for operator in graph.operators:
             operator.opcodeIndex = codes.setdefault(operator.opcodeIndex, len(codes))
         if graph is model.subgraphs[0]:
             for end in (*model.signatureDefs[0].inputs, *model.signatureDefs[0].outputs):
-                end.tensorIndex = places[end.tensorIndex]
+                end.tensorIndex = new_numbers[end.tensorIndex]
         for tensor in graph.tensors:
             content = model.buffers[tensor.buffer].data
-            # Steps of a loop compute the same constants. Small ones, or such of one value, may be equal by chance in
-            # one version and not in the next, whose weight table would differ then.
-            if content is not None and len(content) > _LARGE and np.ptp(content):
-                tensor.buffer = first.setdefault(np.asarray(content).tobytes(), tensor.buffer)
+            # The steps of a loop compute the same constants. Small or uniform constants are not merged: they may be
+            # equal by chance in one version but not in the next, which would change the weight table.
+            if content is not None and len(content) > _DEDUPLICATION_THRESHOLD_BYTES and np.ptp(content):
+                tensor.buffer = first_buffers.setdefault(np.asarray(content).tobytes(), tensor.buffer)
             tensor.buffer = buffers.setdefault(tensor.buffer, len(buffers))
     # The converter's metadata, such as the minimum runtime version, does not apply to a rewritten file.
     model.metadata = model.metadataBuffer = None
@@ -209,12 +208,12 @@ def _drop_unused_tensors(graph: Any) -> dict[int, int]:
         for tensor in (*operator.inputs, *operator.outputs):
             if tensor >= 0:
                 used.add(int(tensor))
-    kept = sorted(used)
-    places = {old: new for new, old in enumerate(kept)}
+    old_numbers = sorted(used)
+    new_numbers = {old: new for new, old in enumerate(old_numbers)}
     # This number stands for an omitted input.
-    places[-1] = -1
+    new_numbers[-1] = -1
     for user in (*graph.operators, graph):
-        user.inputs = [places[int(tensor)] for tensor in user.inputs]
-        user.outputs = [places[int(tensor)] for tensor in user.outputs]
-    graph.tensors = [graph.tensors[old] for old in kept]
-    return places
+        user.inputs = [new_numbers[int(tensor)] for tensor in user.inputs]
+        user.outputs = [new_numbers[int(tensor)] for tensor in user.outputs]
+    graph.tensors = [graph.tensors[old] for old in old_numbers]
+    return new_numbers

@@ -15,10 +15,10 @@ from fleetfed.models.export import folding, fusing, lowering
 from fleetfed.models.export.graph import Graph, constants, parse, write
 from fleetfed.models.export.standardization import remove_standardization
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import INFERENCE, ModelCard, file_fields
+from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard, file_fields
 
-_SIGNATURE: Final = b"infer"
-_LINKS: Final = ("condSubgraphIndex", "bodySubgraphIndex", "thenSubgraphIndex", "elseSubgraphIndex")
+_INFER_SIGNATURE_KEY: Final = b"infer"
+_SUBGRAPH_INDEX_FIELDS: Final = ("condSubgraphIndex", "bodySubgraphIndex", "thenSubgraphIndex", "elseSubgraphIndex")
 
 
 def make_inference_file(data: bytes, *, unpack: bool = False, standardized: ModelCard | None = None) -> bytes:
@@ -37,26 +37,28 @@ def make_inference_file(data: bytes, *, unpack: bool = False, standardized: Mode
         ConfigError: the file has no signature ``infer``.
     """
     model = parse(data)
-    signatures = [each for each in model.signatureDefs or [] if each.signatureKey == _SIGNATURE]
+    signatures = [
+        signature for signature in model.signatureDefs or [] if signature.signatureKey == _INFER_SIGNATURE_KEY
+    ]
     if not signatures:
         raise ConfigError("the file has no `infer` signature; use a file created by `fleetfed model build`")
     variables = folding.variables_of(model)
-    _keep(model, signatures[0])
+    _keep_only_signature(model, signatures[0])
     graphs = [Graph(model, index) for index in range(len(model.subgraphs))]
     for graph in graphs:
         folding.read_variables(graph, variables)
-    folding.settle_shapes(model)
-    free = True
+    folding.resolve_shapes(model)
+    has_dynamic_batch = True
     # From the outside in: a loop's constants become those of its body.
     for graph in graphs:
-        free &= folding.fold(graph, unpack=unpack)
-        folding.open_loops(graph)
+        has_dynamic_batch &= folding.fold(graph, unpack=unpack)
+        folding.hoist_loop_constants(graph)
         if standardized is not None and graph is graphs[0]:
             remove_standardization(graph, standardized)
         fusing.fuse(graph)
         lowering.lower(graph)
     protect_views(model, model.subgraphs[0])
-    if not free:
+    if not has_dynamic_batch:
         for body in model.subgraphs:
             for tensor in body.tensors:
                 tensor.shapeSignature = None
@@ -71,24 +73,24 @@ def inference_card(data: bytes, card: ModelCard) -> ModelCard:
         card: the card of the file that it was made from.
     """
     without_training = replace(card, kinds=(), clips=False, features=None, origin=None, rehearsal=None)
-    return replace(without_training, signatures=INFERENCE, **file_fields(data, constants(data)))
+    return replace(without_training, signatures=INFERENCE_SIGNATURES, **file_fields(data, constants(data)))
 
 
-def _keep(model: Any, signature: Any) -> None:
+def _keep_only_signature(model: Any, signature: Any) -> None:
     """Drop all signatures but one, whose subgraph becomes the first, and all subgraphs that it does not run.
 
     Each loop and branch gets its own subgraphs: loops with different weights may share one in the trained file.
     """
-    kept = [copy.deepcopy(model.subgraphs[signature.subgraphIndex])]
+    subgraphs = [copy.deepcopy(model.subgraphs[signature.subgraphIndex])]
     # The other outputs only protect views, and most of those become constants.
     returned = {end.tensorIndex for end in signature.outputs}
-    kept[0].outputs = [int(each) for each in kept[0].outputs if each in returned]
-    for graph in kept:
+    subgraphs[0].outputs = [int(tensor) for tensor in subgraphs[0].outputs if tensor in returned]
+    for graph in subgraphs:
         for operator in graph.operators:
-            for name in _LINKS:
+            for name in _SUBGRAPH_INDEX_FIELDS:
                 if hasattr(operator.builtinOptions, name):
-                    kept.append(copy.deepcopy(model.subgraphs[getattr(operator.builtinOptions, name)]))
-                    setattr(operator.builtinOptions, name, len(kept) - 1)
-    model.subgraphs = kept
+                    subgraphs.append(copy.deepcopy(model.subgraphs[getattr(operator.builtinOptions, name)]))
+                    setattr(operator.builtinOptions, name, len(subgraphs) - 1)
+    model.subgraphs = subgraphs
     signature.subgraphIndex = 0
     model.signatureDefs = [signature]

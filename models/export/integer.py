@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.export.folding import settle_shapes
+from fleetfed.models.export.folding import resolve_shapes
 from fleetfed.models.export.graph import Graph, Operator, parse, write
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.models.export.standardization import standardize
@@ -16,8 +16,8 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
 
-MAX_EXAMPLES: Final = 500
-"""More of them hardly change the ranges that are found."""
+MAX_CALIBRATION_EXAMPLES: Final = 500
+"""More examples hardly change the calibrated ranges."""
 
 
 def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
@@ -29,17 +29,17 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
         data: a .tflite that infers and trains.
         card: its card.
         examples: representative examples, as `Dataset.batch` returns them. The ranges of all values follow from the
-            first `MAX_EXAMPLES`.
+            first `MAX_CALIBRATION_EXAMPLES`.
 
     Raises:
         ConfigError: TensorFlow is not installed, or the model has an operation without an integer form.
     """
     extras.require("model", "tensorflow", purpose="exporting an int8 model")
     examples = standardize(examples, card)
-    plain = make_inference_file(data, unpack=True, standardized=card)
-    graph = Graph(parse(plain), 0)
-    ends = {end.tensorIndex: end.name.decode() for end in graph.model.signatureDefs[0].inputs}
-    names = [ends[int(tensor)] for tensor in graph.body.inputs]
+    float_file = make_inference_file(data, unpack=True, standardized=card)
+    graph = Graph(parse(float_file), 0)
+    input_names = {end.tensorIndex: end.name.decode() for end in graph.model.signatureDefs[0].inputs}
+    names = [input_names[int(tensor)] for tensor in graph.body.inputs]
     if next(graph.operators(Operator.WHILE), None) is not None:
         raise ConfigError(
             "recurrent layers cannot be exported as int8; export with --keras and convert the result with TensorFlow"
@@ -54,13 +54,13 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
     from tensorflow.lite.python.optimize.calibrator import Calibrator
 
     def feeds() -> Iterator[list[Array]]:
-        for example in examples[:MAX_EXAMPLES]:
+        for example in examples[:MAX_CALIBRATION_EXAMPLES]:
             parts = [example] if examples.dtype.names is None else [example[name] for name in names]
             yield [np.asarray(part)[None] for part in parts]
 
     try:
         with environment.quiet_converter():
-            calibrated = Calibrator(plain).calibrate(feeds)
+            calibrated = Calibrator(float_file).calibrate(feeds)
             quantized = mlir_quantize(
                 calibrated, fully_quantize=True, input_data_type=tf.int8, output_data_type=tf.int8
             )
@@ -69,5 +69,5 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
         raise ConfigError(f"TensorFlow's quantizer rejected the model: {error}") from error
     # The quantizer writes 1 for a first axis that is a multiple of the batch, and TFLite Micro relies on that length.
     model = parse(bytes(quantized))
-    settle_shapes(model)
+    resolve_shapes(model)
     return write(model)

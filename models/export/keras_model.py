@@ -16,9 +16,9 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.scores import output_moments
 from fleetfed.shared.model.table import read_weights, split_weights
 
-_PART: Final = re.compile(r"(.+)\[(\d+):(\d+)\]")
-"""A large kernel stands in the file in parts of whole rows, see `builder.layout`."""
-_STATISTICS: Final = ("moving_mean", "moving_variance")
+_KERNEL_PART_NAME_PATTERN: Final = re.compile(r"(.+)\[(\d+):(\d+)\]")
+"""A large kernel is stored in parts of whole rows. See `builder.layout`."""
+_MOVING_STATISTIC_NAMES: Final = ("moving_mean", "moving_variance")
 
 
 def save_keras(source: str, data: bytes, card: ModelCard, out: Path) -> None:
@@ -36,7 +36,7 @@ def save_keras(source: str, data: bytes, card: ModelCard, out: Path) -> None:
     from fleetfed.models.builder import source as sources
 
     model = sources.load(source)
-    fill(model, data, card)
+    load_weights(model, data, card)
     for_raw_values(model, card).save(out)
 
 
@@ -48,11 +48,13 @@ def for_raw_values(model: Any, card: ModelCard) -> Any:
     import keras
     from keras import layers
 
-    inputs = [keras.Input(each.shape, dtype=each.dtype, name=each.name) for each in card.inputs]
+    inputs = [
+        keras.Input(model_input.shape, dtype=model_input.dtype, name=model_input.name) for model_input in card.inputs
+    ]
     x = inputs[0] if len(inputs) == 1 else keras.tree.pack_sequence_as(getattr(model, "input", inputs), inputs)
     if card.output.forecasts:
         last = layers.Cropping1D((first.shape[0] - 1, 0))(x)
-        y = model(layers.Rescaling([1 / each for each in first.std])(layers.Subtract()([x, last])))
+        y = model(layers.Rescaling([1 / deviation for deviation in first.std])(layers.Subtract()([x, last])))
         last = layers.Flatten()(last) if len(card.output.shape) == 1 else last
         return keras.Model(x, layers.Add()([layers.Rescaling(first.std)(y), last]))
     y = model(layers.Normalization(mean=first.mean, variance=np.square(first.std).tolist())(x) if first.std else x)
@@ -62,53 +64,59 @@ def for_raw_values(model: Any, card: ModelCard) -> Any:
     return keras.Model(x, y)
 
 
-def fill(model: Any, data: bytes, card: ModelCard) -> None:
-    """Set a Keras model's weights to a file's; what the fleet did not train keeps its values.
+def load_weights(model: Any, data: bytes, card: ModelCard) -> None:
+    """Set a Keras model's weights to a file's. Weights that the fleet did not train keep their values.
 
     Raises:
         ConfigError: a weight of the file is not in the model, or has another shape there.
     """
     variables = dict(zip(_names(model), model.weights, strict=True))
     values = split_weights(read_weights(data, card.table), card.table)
-    found: dict[str, list[Any]] = {}
+    parts_by_name: dict[str, list[Any]] = {}
     for slot, value in zip(card.tensors, values, strict=True):
-        part = _PART.fullmatch(slot.name)
-        found.setdefault(part[1] if part else slot.name, []).append(value)
-    wholes = {name: np.concatenate(parts) for name, parts in found.items()}
+        part = _KERNEL_PART_NAME_PATTERN.fullmatch(slot.name)
+        parts_by_name.setdefault(part[1] if part else slot.name, []).append(value)
+    weights = {name: np.concatenate(parts) for name, parts in parts_by_name.items()}
     # Keras numbers the layers of a second instance anew, so names may differ although the architecture is the same.
-    matches = [variables[name] for name in wholes] if wholes.keys() <= variables.keys() else _in_order(model, wholes)
-    pairs = list(zip_longest(wholes.items(), matches))
-    for (name, whole), variable in pairs:
-        if variable is None or whole.shape != (tuple(variable.shape) or (1,)):
+    matches = (
+        [variables[name] for name in weights]
+        if weights.keys() <= variables.keys()
+        else _match_by_position(model, weights)
+    )
+    pairs = list(zip_longest(weights.items(), matches))
+    for (name, weight), variable in pairs:
+        if variable is None or weight.shape != (tuple(variable.shape) or (1,)):
             raise ConfigError(
-                f"the file has a weight {name} of shape {whole.shape}, but the Keras model has no matching weight; "
+                f"the file has a weight {name} of shape {weight.shape}, but the Keras model has no matching weight; "
                 "use the source that the file was built from"
             )
-    for (_, whole), variable in pairs:
-        variable.assign(whole.reshape(variable.shape))
+    for (_, weight), variable in pairs:
+        variable.assign(weight.reshape(variable.shape))
 
 
-def _in_order(model: Any, names: Iterable[str]) -> list[Any]:
+def _match_by_position(model: Any, names: Iterable[str]) -> list[Any]:
     """Return the variables that correspond to these weights by position; fewer if the architectures differ."""
-    left = [each for each in model.weights if each.trainable or each.name in _STATISTICS]
+    remaining = [
+        variable for variable in model.weights if variable.trainable or variable.name in _MOVING_STATISTIC_NAMES
+    ]
     matches: list[Any] = []
     for name in names:
         kind = name.rpartition("/")[2].partition("~")[0]
         # Frozen batch normalization has statistics that are not in the file.
-        while left and left[0].name != kind and not left[0].trainable:
-            del left[0]
-        if not left or left[0].name != kind:
+        while remaining and remaining[0].name != kind and not remaining[0].trainable:
+            del remaining[0]
+        if not remaining or remaining[0].name != kind:
             return matches
-        matches.append(left.pop(0))
-    return matches[:-1] if any(each.trainable for each in left) else matches
+        matches.append(remaining.pop(0))
+    return matches[:-1] if any(variable.trainable for variable in remaining) else matches
 
 
 def _names(model: Any) -> list[str]:
     """Name the weights as the builder does: paths without the model's own name, numbered where they occur twice."""
-    seen = Counter[str]()
+    occurrences = Counter[str]()
     names = []
     for variable in model.weights:
         path = variable.path.removeprefix(f"{model.name}/")[:150]
-        seen[path] += 1
-        names.append(path if seen[path] == 1 else f"{path}~{seen[path]}")
+        occurrences[path] += 1
+        names.append(path if occurrences[path] == 1 else f"{path}~{occurrences[path]}")
     return names

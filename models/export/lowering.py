@@ -11,21 +11,21 @@ from fleetfed.models.export.graph import Graph, Operator
 
 
 def lower(graph: Graph) -> None:
-    """Rewrite a graph in place. Its constants must be folded, and its shapes settled."""
+    """Rewrite a graph in place. Its constants must be folded, and its shapes resolved."""
     _replace_selects(graph)
     _replace_expansions(graph)
 
 
 def _replace_expansions(graph: Graph) -> None:
     """Add axes to masks and indices with RESHAPE, because TFLite Micro's EXPAND_DIMS rejects their types."""
-    for each in graph.operators(Operator.EXPAND_DIMS):
-        result = graph.body.tensors[int(each.outputs[0])]
+    for operator in graph.operators(Operator.EXPAND_DIMS):
+        result = graph.body.tensors[int(operator.outputs[0])]
         shape = np.asarray(result.shape if result.shapeSignature is None else result.shapeSignature, np.int32)
         if result.type in (schema.TensorType.BOOL, schema.TensorType.INT32) and np.count_nonzero(shape < 0) <= 1:
-            each.opcodeIndex = graph.code(Operator.RESHAPE, 1)
-            each.inputs = [int(each.inputs[0]), graph.add_constant(shape)]
-            each.builtinOptionsType = schema.BuiltinOptions.NONE
-            each.builtinOptions = None
+            operator.opcodeIndex = graph.code(Operator.RESHAPE, 1)
+            operator.inputs = [int(operator.inputs[0]), graph.add_constant(shape)]
+            operator.builtinOptionsType = schema.BuiltinOptions.NONE
+            operator.builtinOptions = None
 
 
 def _replace_selects(graph: Graph) -> None:
@@ -53,5 +53,5 @@ def _replace_selects(graph: Graph) -> None:
         add.inputs = [values, shifted]
         add.outputs = select.outputs
         graph.remove([add])
-        place = graph.body.operators.index(select)
-        graph.body.operators[place : place + 1] = [cast, product, add]
+        position = graph.body.operators.index(select)
+        graph.body.operators[position : position + 1] = [cast, product, add]

@@ -10,27 +10,27 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import WeightTable, read_weights, write_weights
 from fleetfed.shared.patch.delta import PatchResult, make_patch
 
-_BITS: Final = 8
-"""One level is a ninth of the rms of what a tensor's weights moved by: errors do not add up from export to export."""
+_PATCH_QUANTIZATION_BITS: Final = 8
+"""One level is a ninth of the RMS change of a tensor's weights. Errors do not accumulate from export to export."""
 
 
-def round_to_patch(previous: bytes, wanted: bytes, table: WeightTable) -> PatchResult:
-    """Return the file next to ``wanted`` that a small patch makes of ``previous``, and that patch.
+def round_to_patch(previous: bytes, target: bytes, table: WeightTable) -> PatchResult:
+    """Return a small patch from ``previous`` to a file that is close to ``target``, and that file.
 
     Args:
         previous: the export that devices hold.
-        wanted: the new export of the same model.
+        target: the new export of the same model.
         table: where the weights are, in both.
 
     Raises:
         ConfigError: they differ in more than their weights.
     """
-    if len(previous) == len(wanted):
-        moved = bytearray(previous)
-        write_weights(moved, table, read_weights(wanted, table))
-        if moved == wanted:
-            step = read_weights(wanted, table).astype(np.float64) - read_weights(previous, table)
-            return make_patch(previous, step, table, bits=_BITS)
+    if len(previous) == len(target):
+        patched = bytearray(previous)
+        write_weights(patched, table, read_weights(target, table))
+        if patched == target:
+            step = read_weights(target, table).astype(np.float64) - read_weights(previous, table)
+            return make_patch(previous, step, table, bits=_PATCH_QUANTIZATION_BITS)
     raise ConfigError(
         "--after: the file is not an earlier export of this model; omit the option or specify a different file"
     )

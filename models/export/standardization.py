@@ -1,6 +1,6 @@
 """Remove a model's standardization from its graph.
 
-An int8 tensor has one scale for all features. In raw units, it would round a quiet feature to a constant.
+An int8 tensor has one scale for all features. In raw units, it would round a low-variance feature to a constant.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ def remove_standardization(graph: Graph, card: ModelCard) -> None:
 
 def _remove_last_row(graph: Graph) -> None:
     """Remove the operators that subtract the last row from a forecaster's input, and add it to the output."""
-    subtractions = [each for each in graph.operators(Operator.SUB) if each.inputs[0] in graph.body.inputs]
-    additions = [each for each in graph.operators(Operator.ADD) if each.outputs[0] in graph.body.outputs]
+    subtractions = [operator for operator in graph.operators(Operator.SUB) if operator.inputs[0] in graph.body.inputs]
+    additions = [operator for operator in graph.operators(Operator.ADD) if operator.outputs[0] in graph.body.outputs]
     _bypass(graph, subtractions)
     _bypass(graph, additions)
     drop_dead(graph)
@@ -72,8 +72,8 @@ def _remove_constant(graph: Graph, kind: int, values: NDArray[np.float64]) -> No
     """Remove the first operator of a kind whose second operand is this constant."""
 
     def has_values(operator: Any) -> bool:
-        found = graph.constant(int(operator.inputs[1]))
-        return found is not None and found.size in (1, values.size) and np.allclose(found.flat, values, atol=0)
+        operand = graph.constant(int(operator.inputs[1]))
+        return operand is not None and operand.size in (1, values.size) and np.allclose(operand.flat, values, atol=0)
 
     # The converter omits an operator that has no effect.
     neutral = 1 if kind == Operator.MUL else 0
@@ -83,7 +83,9 @@ def _remove_constant(graph: Graph, kind: int, values: NDArray[np.float64]) -> No
 
 def _bypass(graph: Graph, candidates: Iterable[Any]) -> None:
     """Replace the first of these operators that has no activation by its first operand."""
-    operator = next((each for each in candidates if not each.builtinOptions.fusedActivationFunction), None)
+    operator = next(
+        (candidate for candidate in candidates if not candidate.builtinOptions.fusedActivationFunction), None
+    )
     if operator is None:
         raise ConfigError(
             "the int8 export cannot separate the model's standardization from its layers. Export it as float32, or "
@@ -92,13 +94,13 @@ def _bypass(graph: Graph, candidates: Iterable[Any]) -> None:
     graph.remove([operator])
     source = int(operator.inputs[0])
     result = int(operator.outputs[0])
-    moved = {result: source}
+    replacements = {result: source}
     tensors = graph.body.tensors
     if result in graph.body.outputs:
         # The quantizer drops a signature whose output has no name.
         tensors[source].name = tensors[result].name
-    for each in graph.body.operators:
-        each.inputs = [moved.get(tensor, tensor) for tensor in each.inputs]
-    graph.body.outputs = [moved.get(tensor, tensor) for tensor in graph.body.outputs]
+    for consumer in graph.body.operators:
+        consumer.inputs = [replacements.get(tensor, tensor) for tensor in consumer.inputs]
+    graph.body.outputs = [replacements.get(tensor, tensor) for tensor in graph.body.outputs]
     for end in graph.model.signatureDefs[0].outputs:
-        end.tensorIndex = moved.get(end.tensorIndex, end.tensorIndex)
+        end.tensorIndex = replacements.get(end.tensorIndex, end.tensorIndex)

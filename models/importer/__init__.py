@@ -3,7 +3,7 @@
 `build` runs these stages, in a child process that `isolation` starts:
 
 1. `network` reads the file. `support` cuts it at the chosen outputs, and reports what cannot be trained.
-2. `original` runs it, which settles every shape. `head` replaces the last layer if the user wants other classes.
+2. `original` runs it, which resolves every shape. `head` replaces the last layer if the user wants other classes.
 3. `interface` chooses each output's task, `layers` finds the weights, and `normalization` restores batch normalization.
 4. `trainable` makes a program whose forward pass is a `replay` of the operators by their `rules`.
 5. `fleetfed.models.autodiff` derives its gradients, and writes it with a loss and a training step.

@@ -16,7 +16,7 @@ from fleetfed.models.autodiff.signatures import write_program
 from fleetfed.models.importer import growth, head, normalization, verify
 from fleetfed.models.importer.description import Description
 from fleetfed.models.importer.examples import by_input, random_examples, read_examples
-from fleetfed.models.importer.interface import End, describe_outputs
+from fleetfed.models.importer.interface import OutputSpec, describe_outputs
 from fleetfed.models.importer.layers import find_layers, has_clearly_trained_head, looks_untrained, without_front_end
 from fleetfed.models.importer.network import Network, read_network
 from fleetfed.models.importer.notes import note_on_forgetting, notes_on_interface, notes_on_training
@@ -25,8 +25,8 @@ from fleetfed.models.importer.objects.families import Family, find_family
 from fleetfed.models.importer.objects.others import name_grid_detector
 from fleetfed.models.importer.objects.program import choose_classes, describe_training, make_program
 from fleetfed.models.importer.options import ImportOptions
-from fleetfed.models.importer.origin import RELEASES_TRAINABLE, attach_original
-from fleetfed.models.importer.original import Original, settled
+from fleetfed.models.importer.origin import RELEASES_TRAINABLE_NOTE, attach_original
+from fleetfed.models.importer.original import Original, with_resolved_shapes
 from fleetfed.models.importer.rehearsal import attach_examples
 from fleetfed.models.importer.support import choose_outputs, find_problems
 from fleetfed.models.importer.trainable import Trainable
@@ -38,21 +38,19 @@ from fleetfed.shared.model.detections import decode
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.wire.messages import Optimizer
 
-VERSION: Final = 4
-"""Of the importer: raised whenever it would build another file from the same original."""
-_FINE_TUNING_RATE: Final = 1e-4
-_TRAINING_RATE: Final = 1e-3
+IMPORTER_VERSION: Final = 4
+"""Increase it whenever the importer would produce a different file from the same original."""
+_FINE_TUNING_LEARNING_RATE: Final = 1e-4
+_FROM_SCRATCH_LEARNING_RATE: Final = 1e-3
 """Adam's learning rate for an untrained model, or for a head alone. It would ruin layers with folded normalization."""
-_CLASS_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=0.03, epsilon=0.05)
+_CLASS_LAYER_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=0.03, epsilon=0.05)
 """With a tiny epsilon, a device that never sees a class lowers its score as fast as another device raises it."""
-_HIDDEN_LAYERS_RATE: Final = 0.01
-"""The learning rate of an object detector whose hidden layers learn too."""
-_DETECTOR_BATCH: Final = 4
+_DETECTOR_HIDDEN_LAYERS_LEARNING_RATE: Final = 0.01
+_DETECTOR_BATCH_SIZE: Final = 4
 """A camera has few labeled pictures, and a larger batch would leave it one step per round."""
 _NEW_HEAD_GAIN: Final = 8.0
-"""Makes a new head learn about as fast as it would alone, while the layers before it are fine-tuned."""
-_COMPARED: Final = 4
-"""The number of examples on which scores are compared."""
+"""With this gain, a new head learns about as fast as it would alone, while the layers before it are fine-tuned."""
+_VERIFIED_EXAMPLES: Final = 4
 
 
 def build(data: bytes, options: ImportOptions) -> BuiltModel:
@@ -64,7 +62,9 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     """
     original = choose_outputs(read_network(data), options.outputs)
     if family := find_family(data, original):
-        return _build_object_detector(data, original, family, replace(options, batch=options.batch or _DETECTOR_BATCH))
+        return _build_object_detector(
+            data, original, family, replace(options, batch=options.batch or _DETECTOR_BATCH_SIZE)
+        )
     options = replace(options, batch=options.batch or DEFAULT_BATCH)
     _check_trainable(original, options)
     source = data
@@ -73,8 +73,8 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         data, options, notes_on_labels = _with_added_classes(data, original, options)
         original = choose_outputs(read_network(data), options.outputs)
     is_trained = not looks_untrained(original, find_layers(original))
-    described = Description(data, original, options)
-    inputs = described.inputs(is_trained=is_trained)
+    description = Description(data, original, options)
+    inputs = description.inputs(is_trained=is_trained)
     examples = None
     notes_on_examples: list[str] = []
     if options.examples is None:
@@ -82,12 +82,12 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     else:
         examples, notes_on_examples = read_examples(options.examples, inputs)
         x, _ = examples.batch(np.arange(len(examples)))
-    original, runs = _run(data, original, by_input(x[:_COMPARED], inputs))
+    original, runs = _run(data, original, by_input(x[:_VERIFIED_EXAMPLES], inputs))
 
     network = original
     if options.classes:
         network = head.with_new_head(original, options.classes, multi_label=options.objective == Task.MULTI_LABEL)
-    ends = described.outputs(network)
+    output_specs = description.outputs(network)
     layers = without_front_end(network, find_layers(network))[-options.last_layers :]
     if not layers:
         raise ConfigError("it has no weights to train. Choose a later tensor with --output-tensor")
@@ -97,36 +97,36 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     normalizations = {}
     if options.examples is not None:
         normalizations = normalization.restore(network, layers[:-1], by_input(x, inputs))
-    trainable = Trainable(network, inputs, ends, layers, normalizations=normalizations, gains=gains)
+    trainable = Trainable(network, inputs, output_specs, layers, normalizations=normalizations, gains=gains)
 
     program = replace(trainable.program(), rehearses=options.rehearse)
-    optimizer = _adam(_FINE_TUNING_RATE if is_fine_tuned else _TRAINING_RATE)
+    optimizer = _adam(_FINE_TUNING_LEARNING_RATE if is_fine_tuned else _FROM_SCRATCH_LEARNING_RATE)
     if options.add_classes and len(layers) == 1:
-        optimizer = _CLASS_OPTIMIZER
+        optimizer = _CLASS_LAYER_OPTIMIZER
     file, card = _write(program, source, options, optimizer)
     is_pretrained = not options.classes and has_clearly_trained_head(original)
     card = replace(card, is_pretrained=is_pretrained, added_classes=options.add_classes)
     batch = x[np.arange(options.batch) % len(x)]
-    built = assemble(file, card, program.first_weights(), "float32")
+    built = assemble(file, card, program.initial_weights(), "float32")
     with Model(built.data, card) as model:
-        agreement = verify.verify_scores(model, original, [] if options.classes else ends, x, runs)
+        agreement = verify.verify_scores(model, original, [] if options.classes else output_specs, x, runs)
         slope = verify.verify_gradient(model, batch)
     if options.frozen != "float32":
-        built = assemble(file, card, program.first_weights(), options.frozen, batch)
+        built = assemble(file, card, program.initial_weights(), options.frozen, batch)
     built = built.with_notes(
         *notes_on_training(network, layers, card),
         *filter(None, [trainable.caching]),
-        *notes_on_interface(network, ends, card, options),
-        *dict.fromkeys([*notes_on_labels, *described.notes]),
+        *notes_on_interface(network, output_specs, card, options),
+        *dict.fromkeys([*notes_on_labels, *description.notes]),
         *notes_on_examples,
         f"Verified: {agreement}, and a difference quotient is {slope:.2f} times the gradient.",
     )
     if options.classes:
-        built = built.with_notes(f"The new head does not fit the original file. {RELEASES_TRAINABLE}")
+        built = built.with_notes(f"The new head does not fit the original file. {RELEASES_TRAINABLE_NOTE}")
     elif card.scales_on_device:
-        built = built.with_notes(f"Devices standardize its input. {RELEASES_TRAINABLE}")
+        built = built.with_notes(f"Devices standardize its input. {RELEASES_TRAINABLE_NOTE}")
     else:
-        built = attach_original(built, data, original, layers, [end.tensor for end in ends])
+        built = attach_original(built, data, original, layers, [output_spec.tensor for output_spec in output_specs])
     if options.rehearse and examples is not None:
         built = attach_examples(built, examples, data, original)
     elif is_trained and not options.classes:
@@ -149,42 +149,44 @@ def _check_trainable(network: Network, options: ImportOptions) -> None:
         raise ConfigError("it is not an object detector. Omit --train-class and --threshold")
 
 
-def _build_object_detector(data: bytes, whole: Network, family: Family, options: ImportOptions) -> BuiltModel:
-    network = whole.ending_at({str(each): each for each in family.outputs if not whole.is_constant(each)})
+def _build_object_detector(data: bytes, full_network: Network, family: Family, options: ImportOptions) -> BuiltModel:
+    network = full_network.ending_at(
+        {str(tensor): tensor for tensor in family.outputs if not full_network.is_constant(tensor)}
+    )
     if problems := find_problems(network, has_decoder=True):
         raise CannotBuildError(options.name, problems)
     if options.examples is not None and not options.rehearse:
         raise ConfigError("an object detector uses --examples only to rehearse them. Add --rehearse, or omit them")
-    described = Description(data, network, options)
-    inputs = described.inputs(is_trained=True)
-    objects = choose_classes(family, described.object_names(family.objects.classes), options)
+    description = Description(data, network, options)
+    inputs = description.inputs(is_trained=True)
+    objects = choose_classes(family, description.object_names(family.objects.classes), options)
     x = random_examples(inputs, 1)
     network, (run,) = _run(data, network, by_input(x, inputs))
-    family.settle(run)
-    tensors = [run[each] if each in run else whole.tensors[each].values() for each in family.outputs]
+    family.infer_box_format(run)
+    tensors = [run[tensor] if tensor in run else full_network.tensors[tensor].values() for tensor in family.outputs]
     candidates = decode(tensors, family.scales, objects.classes)
     output = Output(shape=candidates.shape, task=Task.OBJECT_DETECTION, loss="box_crossentropy", objects=objects)
 
     layers = choose_layers(network, family, options.last_layers or 1, objects.trained)
     program, caching = make_program(network, family, inputs, layers, output)
-    optimizer = replace(_CLASS_OPTIMIZER, epsilon=family.epsilon)
+    optimizer = replace(_CLASS_LAYER_OPTIMIZER, epsilon=family.epsilon)
     if objects.trains_hidden_layers:
-        optimizer = replace(optimizer, learning_rate=_HIDDEN_LAYERS_RATE)
+        optimizer = replace(optimizer, learning_rate=_DETECTOR_HIDDEN_LAYERS_LEARNING_RATE)
     file, card = _write(replace(program, rehearses=options.rehearse), data, options, optimizer)
     card = replace(card, is_pretrained=True)
-    built = assemble(file, card, program.first_weights(), "float32")
+    built = assemble(file, card, program.initial_weights(), "float32")
     # The candidates are not a tensor of the file, so they get the next free number.
-    end = End(output=output, tensor=len(network.tensors), scores=family.logits)
+    output_spec = OutputSpec(output=output, tensor=len(network.tensors), scores=family.logits)
     with Model(built.data, card) as model:
-        agreement = verify.verify_scores(model, network, [end], x, [run | {end.tensor: candidates}])
+        agreement = verify.verify_scores(model, network, [output_spec], x, [run | {output_spec.tensor: candidates}])
         slope = verify.verify_gradient(model, model.after_base(x).repeat(card.batch, axis=0))
     if options.frozen != "float32":
-        built = assemble(file, card, program.first_weights(), options.frozen, x)
+        built = assemble(file, card, program.initial_weights(), options.frozen, x)
     built = built.with_notes(
         describe_training(family, objects),
         *notes_on_training(network, layers, card),
         *filter(None, [caching]),
-        *described.notes,
+        *description.notes,
         f"Verified: {agreement}, and a difference quotient is {slope:.2f} times the gradient.",
     )
     built = attach_original(built, data, network, layers, family.outputs, box_scales=family.scales)
@@ -196,12 +198,12 @@ def _build_object_detector(data: bytes, whole: Network, family: Family, options:
 
 
 def _run(data: bytes, network: Network, examples: Sequence[Sequence[Array]]) -> tuple[Network, list[dict[int, Array]]]:
-    """Run the original. Return its network with settled shapes, and the values of all tensors for each example."""
+    """Run the original. Return its network with resolved shapes, and the values of all tensors for each example."""
     computed = [tensor for node in network.nodes for tensor in node.outputs]
     original = Original(data, network, [*computed, *network.inputs.values()])
-    runs = [original.run(each) for each in examples]
+    runs = [original.run(example) for example in examples]
     weights = [tensor for layer in find_layers(network) for tensor in layer.weights.values()]
-    return settled(network, runs[0], network.following([*network.inputs.values(), *weights])), runs
+    return with_resolved_shapes(network, runs[0], network.with_dependents([*network.inputs.values(), *weights])), runs
 
 
 def _with_added_classes(
@@ -214,15 +216,15 @@ def _with_added_classes(
             "Use --classes for a new head, or --objective if the output does hold one score per class"
         )
     grown = growth.add_classes(data, network, options.add_classes)
-    described = Description(data, network, options)
-    grown, names = described.label_grown_file(grown)
-    return grown, replace(options, class_names=names, last_layers=options.last_layers or 1), described.notes
+    description = Description(data, network, options)
+    grown, names = description.label_grown_file(grown)
+    return grown, replace(options, class_names=names, last_layers=options.last_layers or 1), description.notes
 
 
 def _is_autoencoder(network: Network, options: ImportOptions) -> bool:
     if options.card is not None and options.card.classes:
         return False
-    return any(end.output.autoencodes for end in describe_outputs(network, options.objective, None))
+    return any(output_spec.output.autoencodes for output_spec in describe_outputs(network, options.objective, None))
 
 
 def _adam(rate: float) -> OptimizerSettings:
@@ -238,6 +240,6 @@ def _write(
         clip=options.clip,
         metadata={"fleetfed_import": hashlib.sha256(original).digest()},
         name=options.name,
-        builder=f"fleetfed importer {VERSION}",
+        builder=f"fleetfed importer {IMPORTER_VERSION}",
         optimizer=optimizer,
     )

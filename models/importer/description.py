@@ -7,11 +7,16 @@ from dataclasses import replace
 
 from fleetfed.models.assembly.built import check_names, describe_input
 from fleetfed.models.assembly.pictures import describe_pixels
-from fleetfed.models.importer.interface import End, describe_inputs, describe_outputs
+from fleetfed.models.importer.interface import OutputSpec, describe_inputs, describe_outputs
 from fleetfed.models.importer.metadata import Metadata, read_metadata
 from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.options import ImportOptions
-from fleetfed.models.importer.pixel_range import check_held, note_difference, quantized_range, with_pixel_range
+from fleetfed.models.importer.pixel_range import (
+    check_range_representable,
+    note_difference,
+    quantized_range,
+    with_pixel_range,
+)
 from fleetfed.models.labels import pack_more_labels, packed_labels, read_label_file
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Task, main_output
@@ -25,7 +30,7 @@ class Description:
         options: the options of the import.
 
     Attributes:
-        notes: where each fact so far has come from, and what was ignored.
+        notes: the source of each fact found so far, and what was ignored.
     """
 
     def __init__(self, data: bytes, original: Network, options: ImportOptions) -> None:
@@ -46,29 +51,33 @@ class Description:
         inputs = list(describe_inputs(network))
         has_card = options.card is not None and len(options.card.inputs) == len(inputs)
         if options.card is not None and has_card:
-            known = {each.name: each for each in options.card.inputs}
-            inputs = [known[described.name] for described in inputs] if len(inputs) > 1 else list(known.values())
-        for at, number in enumerate(network.inputs.values()):
-            if inputs[at].pixel_rule is None:
+            card_inputs = {card_input.name: card_input for card_input in options.card.inputs}
+            inputs = (
+                [card_inputs[model_input.name] for model_input in inputs]
+                if len(inputs) > 1
+                else list(card_inputs.values())
+            )
+        for position, number in enumerate(network.inputs.values()):
+            if inputs[position].pixel_rule is None:
                 continue
-            inputs[at] = replace(inputs[at], quantized_range=quantized_range(network, number))
-            is_given = has_card or (at == 0 and options.input_range is not None)
-            if not is_given:
+            inputs[position] = replace(inputs[position], quantized_range=quantized_range(network, number))
+            is_specified = has_card or (position == 0 and options.input_range is not None)
+            if not is_specified:
                 declared = self._metadata.pixels.get(number)
-                inputs[at], reason = with_pixel_range(inputs[at], declared, is_trained=is_trained)
+                inputs[position], reason = with_pixel_range(inputs[position], declared, is_trained=is_trained)
                 # An input without a channel axis more often takes sensor windows.
-                if len(inputs[at].shape) == 3:
-                    self.notes.append(describe_pixels(inputs[at], reason))
-        described = describe_input(inputs, options.input_range, options.input_unit, options.columns)
-        pixels = described[0].pixel_rule
+                if len(inputs[position].shape) == 3:
+                    self.notes.append(describe_pixels(inputs[position], reason))
+        described_inputs = describe_input(inputs, options.input_range, options.input_unit, options.columns)
+        pixels = described_inputs[0].pixel_rule
         if options.input_range is not None and pixels is not None:
             first = next(iter(network.inputs.values()))
-            check_held(inputs[0].quantized_range, pixels)
-            own, source = with_pixel_range(inputs[0], self._metadata.pixels.get(first), is_trained=True)
-            self.notes += note_difference(pixels, own.pixels, source)
-        return described
+            check_range_representable(inputs[0].quantized_range, pixels)
+            detected, source = with_pixel_range(inputs[0], self._metadata.pixels.get(first), is_trained=True)
+            self.notes += note_difference(pixels, detected.pixels, source)
+        return described_inputs
 
-    def outputs(self, network: Network) -> list[End]:
+    def outputs(self, network: Network) -> list[OutputSpec]:
         """Return the outputs of the network that learns. Raise `ConfigError` if the options do not fit."""
         options = self._options
         card = self._options.card
@@ -78,18 +87,18 @@ class Description:
         if card is not None and len(card.outputs) == 1 and card.classes and keeps_outputs:
             task = task or card.task
             names = names or card.class_names
-        ends = describe_outputs(network, task, options.y)
-        main = _main_end(ends)
+        output_specs = describe_outputs(network, task, options.y)
+        main = _main_output_spec(output_specs)
         # Without a softmax or targets, only class names show that an output holds logits.
-        may_be_logits = len(ends) == 1 and not (task or main.output.classes) and options.y is None
+        may_be_logits = len(output_specs) == 1 and not (task or main.output.classes) and options.y is None
         if not (names or options.has_new_head) and (main.output.classes or may_be_logits):
             names = self._find_names(main)
         if (names and may_be_logits) or (options.add_classes and not main.output.classes):
-            ends = describe_outputs(network, Task.CLASSIFICATION, None)
-            main = ends[0]
+            output_specs = describe_outputs(network, Task.CLASSIFICATION, None)
+            main = output_specs[0]
         check_names(options.name, names, main.output.classes)
-        named = replace(main, output=replace(main.output, class_names=names))
-        return [named if end is main else end for end in ends]
+        named_main = replace(main, output=replace(main.output, class_names=names))
+        return [named_main if output_spec is main else output_spec for output_spec in output_specs]
 
     def object_names(self, classes: int) -> tuple[str, ...]:
         """Return an object detector's class names, if any. Raise `ConfigError` if the given ones do not fit."""
@@ -139,12 +148,12 @@ class Description:
         except ValueError as error:
             raise ConfigError(f"its packed files cannot be copied: {error}. Convert the model again") from error
 
-    def _find_names(self, end: End) -> tuple[str, ...]:
-        classes = end.output.classes or math.prod(end.output.shape)
-        names = self._packed_names(end.tensor, classes) if classes > 1 else ()
+    def _find_names(self, output_spec: OutputSpec) -> tuple[str, ...]:
+        classes = output_spec.output.classes or math.prod(output_spec.output.shape)
+        names = self._packed_names(output_spec.tensor, classes) if classes > 1 else ()
         if names:
             self.notes.append("The class names come from the label file that is packed into the model.")
-        elif end.output.classes:
+        elif output_spec.output.classes:
             names = self._nearby_names(classes)
             if not names:
                 self.notes.append("The file does not name its classes. If your data does, pass --label-file.")
@@ -188,6 +197,6 @@ def _check_order(names: tuple[str, ...], old_names: tuple[str, ...]) -> None:
             )
 
 
-def _main_end(ends: list[End]) -> End:
-    main = main_output([end.output for end in ends])
-    return next(end for end in ends if end.output is main)
+def _main_output_spec(output_specs: list[OutputSpec]) -> OutputSpec:
+    main = main_output([output_spec.output for output_spec in output_specs])
+    return next(output_spec for output_spec in output_specs if output_spec.output is main)

@@ -11,15 +11,15 @@ import numpy as np
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.data.targets import UNUSED_LABELS
+from fleetfed.shared.data.targets import UNUSED_LABELS_NOTE
 from fleetfed.shared.model.arrays import Array, join, part_of
-from fleetfed.shared.model.attachments import MAX_EXAMPLES
+from fleetfed.shared.model.attachments import MAX_REHEARSAL_EXAMPLES
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.model.table import INT32
 
 
 def read_examples(source: Any, inputs: Sequence[Input]) -> tuple[Dataset, list[str]]:
-    """Read examples as a device does. Return at most 256 of them in random order, and notes on odd values.
+    """Read examples as a device does. Return at most 256 of them in random order, and notes on suspicious values.
 
     Args:
         source: a path or arrays, in any format that devices read. Targets are not needed.
@@ -44,26 +44,26 @@ def read_examples(source: Any, inputs: Sequence[Input]) -> tuple[Dataset, list[s
         data = dataset.load(DataConfig(path=Path(source)), card)
     else:
         data = dataset.load(DataConfig(), card, arrays=source)
-    chosen = data.take(np.random.default_rng(0).permutation(len(data))[:MAX_EXAMPLES])
-    return chosen, [f"In the examples, {note}." for note in data.notes if note != UNUSED_LABELS]
+    sample = data.take(np.random.default_rng(0).permutation(len(data))[:MAX_REHEARSAL_EXAMPLES])
+    return sample, [f"In the examples, {note}." for note in data.notes if note != UNUSED_LABELS_NOTE]
 
 
 def random_examples(inputs: Sequence[Input], count: int) -> Array:
     """Return random examples within the inputs' ranges, or between 0 and 1, as `Model` takes them."""
     rng = np.random.default_rng(0)
     parts = {}
-    for each in inputs:
-        low, high = each.range or (0, 1)
-        shape = count, *each.shape
-        if each.dtype == INT32 or high - low == 255:
-            parts[each.name] = rng.integers(int(low), int(high), shape, endpoint=True).astype(each.dtype)
+    for model_input in inputs:
+        low, high = model_input.range or (0, 1)
+        shape = count, *model_input.shape
+        if model_input.dtype == INT32 or high - low == 255:
+            parts[model_input.name] = rng.integers(int(low), int(high), shape, endpoint=True).astype(model_input.dtype)
         else:
             # Full-scale noise would saturate a quantized model in every example.
-            loudness = rng.uniform(0.1, 1, (count, *[1] * len(each.shape)))
-            parts[each.name] = (rng.uniform(low, high, shape) * loudness).astype(each.dtype)
+            amplitude = rng.uniform(0.1, 1, (count, *[1] * len(model_input.shape)))
+            parts[model_input.name] = (rng.uniform(low, high, shape) * amplitude).astype(model_input.dtype)
     return join(parts) if len(parts) > 1 else parts[inputs[0].name]
 
 
 def by_input(x: Array, inputs: Sequence[Input]) -> list[list[Array]]:
     """Return each example as a list with an array for each input."""
-    return [[part_of(x, each.name)[at] for each in inputs] for at in range(len(x))]
+    return [[part_of(x, model_input.name)[row] for model_input in inputs] for row in range(len(x))]

@@ -8,13 +8,13 @@ import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 
 from fleetfed.models.export.graph import Graph, encode_aligned
-from fleetfed.models.importer.head import PER_CLASS_OPERATORS, find_head, without_squash
-from fleetfed.models.importer.interface import SQUASHES
-from fleetfed.models.importer.network import ABSENT, Network, Node, parse_original, read_network
+from fleetfed.models.importer.head import PER_CLASS_OPERATORS, find_head, without_output_activation
+from fleetfed.models.importer.interface import OUTPUT_ACTIVATIONS
+from fleetfed.models.importer.network import ABSENT_TENSOR, Network, Node, parse_original, read_network
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.stored import Stored
+from fleetfed.shared.model.stored import StoredTensor
 
-_MEMORY_PLAN: Final = b"OfflineMemoryAllocation"
+_MEMORY_PLAN_METADATA_NAME: Final = b"OfflineMemoryAllocation"
 """TFLite Micro's metadata with the offsets of all tensors. Larger tensors would overlap."""
 
 
@@ -31,47 +31,49 @@ def add_classes(data: bytes, network: Network, count: int) -> bytes:
     Raises:
         ConfigError: The network has several outputs, or the file does not end in one score per class.
     """
-    head = find_head(without_squash(network))
+    head = find_head(without_output_activation(network))
     if head is None or network.tensors[head.inputs[1]].shape[0] < 2:
         raise ConfigError("it does not end in a layer with one score per class. Use --classes for a new head")
     classes = network.tensors[head.inputs[1]].shape[0] + count
-    weights = [number for number in head.inputs[1:] if number != ABSENT]
-    whole = read_network(data)
-    followers = _followers(whole, head, weights)
+    weights = [number for number in head.inputs[1:] if number != ABSENT_TENSOR]
+    full_network = read_network(data)
+    followers = _followers(full_network, head, weights)
 
     graph = Graph(parse_original(data), 0)
     tensors = graph.body.tensors
     for number, unpacked in zip(weights, graph.body.operators[head.number].inputs[1:], strict=False):
-        _append_mean_rows(graph, tensors[number], whole.tensors[number], count)
+        _append_mean_rows(graph, tensors[number], full_network.tensors[number], count)
         # The operator reads a float16 weight through a float32 copy.
         _resize(tensors[unpacked], 0, classes)
     for node in (head, *followers):
         _resize(tensors[node.outputs[0]], -1, classes)
         if node.kind == "RESHAPE":
             _set_target_shape(graph, graph.body.operators[node.number])
-    graph.model.metadata = [entry for entry in graph.model.metadata or () if entry.name != _MEMORY_PLAN]
+    graph.model.metadata = [entry for entry in graph.model.metadata or () if entry.name != _MEMORY_PLAN_METADATA_NAME]
     return encode_aligned(graph.model)
 
 
-def _followers(whole: Network, head: Node, weights: list[int]) -> list[Node]:
+def _followers(full_network: Network, head: Node, weights: list[int]) -> list[Node]:
     """Return the operators after the head. Raise `ConfigError` if one depends on the number of classes."""
-    winners = (node.outputs[0] for node in whole.nodes if node.kind == "ARG_MAX")
-    changing = whole.following(weights) - whole.following(winners)
-    scores = whole.following(head.outputs)
-    classes = whole.tensors[head.outputs[0]].shape[-1:]
-    followers = [node for node in whole.nodes if node.outputs[0] in changing and node.number != head.number]
+    winners = (node.outputs[0] for node in full_network.nodes if node.kind == "ARG_MAX")
+    changing = full_network.with_dependents(weights) - full_network.with_dependents(winners)
+    scores = full_network.with_dependents(head.outputs)
+    classes = full_network.tensors[head.outputs[0]].shape[-1:]
+    followers = [node for node in full_network.nodes if node.outputs[0] in changing and node.number != head.number]
     for node in followers:
-        keeps_classes = node.outputs[0] in scores and whole.tensors[node.outputs[0]].shape[-1:] == classes
-        if not keeps_classes or node.kind not in {*PER_CLASS_OPERATORS, *SQUASHES}:
-            raise ConfigError(f"{whole.describe(node)} depends on the number of classes. Use --classes for a new head")
+        keeps_classes = node.outputs[0] in scores and full_network.tensors[node.outputs[0]].shape[-1:] == classes
+        if not keeps_classes or node.kind not in {*PER_CLASS_OPERATORS, *OUTPUT_ACTIVATIONS}:
+            raise ConfigError(
+                f"{full_network.describe(node)} depends on the number of classes. Use --classes for a new head"
+            )
     return followers
 
 
-def _append_mean_rows(graph: Graph, tensor: Any, stored: Stored, count: int) -> None:
+def _append_mean_rows(graph: Graph, tensor: Any, stored: StoredTensor, count: int) -> None:
     assert stored.raw is not None
     mean = stored.values().mean(axis=0, keepdims=True)
     if stored.grid is not None:
-        # With one scale per class, the largest holds the mean. Kernel and bias have it in the same class.
+        # With one scale per class, the largest scale can represent the mean. The same class has it in kernel and bias.
         widest = stored.grid.scale.argmax()
         scale = stored.grid.scale.flat[widest]
         zero = stored.grid.zero.flat[widest]
@@ -99,7 +101,7 @@ def _resize(tensor: Any, axis: int, length: int) -> None:
 
 
 def _set_target_shape(graph: Graph, reshape: Any) -> None:
-    """Make a reshape produce its output's shape. The first axis stays free, for applications that run batches."""
+    """Make a reshape produce its output's shape. The first axis stays dynamic, for applications that run batches."""
     shape = np.array([-1, *graph.body.tensors[reshape.outputs[0]].shape[1:]], np.int32)
     reshape.inputs = [reshape.inputs[0], graph.add_constant(shape)]
     if reshape.builtinOptions is not None:

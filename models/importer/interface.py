@@ -16,16 +16,16 @@ import numpy as np
 
 from fleetfed.models.assembly.names import feed_names, targets_of
 from fleetfed.models.importer.network import Network, Node
-from fleetfed.models.importer.rules.shapes import PASSING
+from fleetfed.models.importer.rules.shapes import PASS_THROUGH_OPERATORS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Output, Scaling, Task
 from fleetfed.shared.model.table import INT32
 
-SQUASHES: Final = ("SOFTMAX", "LOG_SOFTMAX", "LOGISTIC")
+OUTPUT_ACTIVATIONS: Final = ("SOFTMAX", "LOG_SOFTMAX", "LOGISTIC")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class End:
+class OutputSpec:
     """One output of a network.
 
     Attributes:
@@ -47,18 +47,18 @@ def describe_inputs(network: Network) -> tuple[Input, ...]:
     inputs = []
     for name, number in zip(names, network.inputs.values(), strict=True):
         tensor = network.tensors[number]
-        described = Input(name=name, shape=example_shape(tensor.shape), scaling=Scaling.OTHER)
+        model_input = Input(name=name, shape=example_shape(tensor.shape), scaling=Scaling.OTHER)
         rows = _rows_of_table(network, number)
         if tensor.grid is not None:
-            described = replace(described, range=tensor.limits)
+            model_input = replace(model_input, range=tensor.limits)
         elif rows > 1:
-            described = replace(described, dtype=INT32, range=(0.0, rows - 1.0), scaling=Scaling.RAW)
+            model_input = replace(model_input, dtype=INT32, range=(0.0, rows - 1.0), scaling=Scaling.RAW)
         elif tensor.dtype.itemsize == 1 and tensor.dtype.kind in "iu":
             integers = np.iinfo(tensor.dtype)
-            described = replace(described, range=(float(integers.min), float(integers.max)), scaling=Scaling.RAW)
+            model_input = replace(model_input, range=(float(integers.min), float(integers.max)), scaling=Scaling.RAW)
         elif not tensor.is_real:
-            described = replace(described, dtype=INT32, scaling=Scaling.RAW)
-        inputs.append(described)
+            model_input = replace(model_input, dtype=INT32, scaling=Scaling.RAW)
+        inputs.append(model_input)
     return tuple(inputs)
 
 
@@ -76,7 +76,9 @@ def _rows_of_table(network: Network, number: int) -> int:
             if index in indices and network.is_constant(table):
                 return network.tensors[table].shape[0]
         # Keras counts negative indices from the end, with a selection.
-        elif node.kind in PASSING | {"CAST", "SELECT", "SELECT_V2"} and indices.intersection(node.inputs):
+        elif node.kind in PASS_THROUGH_OPERATORS | {"CAST", "SELECT", "SELECT_V2"} and indices.intersection(
+            node.inputs
+        ):
             indices.update(node.outputs)
     return 0
 
@@ -84,16 +86,16 @@ def _rows_of_table(network: Network, number: int) -> int:
 def last_operator(network: Network, tensor: int) -> Node | None:
     """Return the last operator before a tensor that changes values, or None."""
     node = network.producer(tensor)
-    while node is not None and node.kind in PASSING:
+    while node is not None and node.kind in PASS_THROUGH_OPERATORS:
         node = network.producer(node.inputs[0])
     return node
 
 
-def describe_outputs(network: Network, task: str, y: Any) -> list[End]:
+def describe_outputs(network: Network, task: str, y: Any) -> list[OutputSpec]:
     """Return the outputs with their tasks.
 
     Args:
-        network: a network with settled shapes.
+        network: a network with resolved shapes.
         task: the task of every output, or empty to infer it.
         y: the targets of some examples, or None.
 
@@ -101,54 +103,54 @@ def describe_outputs(network: Network, task: str, y: Any) -> list[End]:
         ConfigError: an output cannot have that task.
     """
     names = feed_names(network.outputs) if len(network.outputs) > 1 else ["y"]
-    ends = []
+    output_specs = []
     for name, tensor in zip(names, network.outputs.values(), strict=True):
-        ends.append(_describe_output(network, name, tensor, task, targets_of(y, names, name)))
-    return ends
+        output_specs.append(_describe_output(network, name, tensor, task, targets_of(y, names, name)))
+    return output_specs
 
 
-def _describe_output(network: Network, name: str, tensor: int, task: str, y: Any) -> End:
+def _describe_output(network: Network, name: str, tensor: int, task: str, y: Any) -> OutputSpec:
     shape = example_shape(network.tensors[tensor].shape)
     last = last_operator(network, tensor)
     if last is None or not network.tensors[tensor].is_real:
         raise ConfigError(
             f"output {network.tensors[tensor].name!r} holds no scores. Choose another with --output-tensor"
         )
-    squash = last.kind if last.kind in SQUASHES else ""
-    if "SOFTMAX" in squash and network.tensors[last.outputs[0]].shape[-1] != shape[-1]:
-        squash = ""
-    input_shapes = [example_shape(network.tensors[each].shape) for each in network.inputs.values()]
+    activation = last.kind if last.kind in OUTPUT_ACTIVATIONS else ""
+    if "SOFTMAX" in activation and network.tensors[last.outputs[0]].shape[-1] != shape[-1]:
+        activation = ""
+    input_shapes = [example_shape(network.tensors[number].shape) for number in network.inputs.values()]
     mirrors_input = input_shapes == [shape] and math.prod(shape) > 1
-    chosen = Task(task) if task else _infer_task(shape, squash, y, mirrors_input)
-    if chosen is Task.RECONSTRUCTION and not mirrors_input:
+    output_task = Task(task) if task else _infer_task(shape, activation, y, mirrors_input)
+    if output_task is Task.RECONSTRUCTION and not mirrors_input:
         raise ConfigError("reconstruction requires an output with the same shape as the input. Omit --objective")
-    if chosen in (Task.REGRESSION, Task.RECONSTRUCTION):
+    if output_task in (Task.REGRESSION, Task.RECONSTRUCTION):
         autoencodes = mirrors_input and y is None and not task and name == "y"
-        output = Output(name=name, shape=shape, task=chosen, loss="mean_squared_error", autoencodes=autoencodes)
-        return End(output=replace(output, steps=shape[:-1]), tensor=tensor, scores=tensor)
+        output = Output(name=name, shape=shape, task=output_task, loss="mean_squared_error", autoencodes=autoencodes)
+        return OutputSpec(output=replace(output, steps=shape[:-1]), tensor=tensor, scores=tensor)
     if math.prod(shape) == shape[-1]:
         shape = shape[-1:]
-    is_binary = chosen is Task.MULTI_LABEL or shape[-1] == 1
-    probabilities = squash == ("LOGISTIC" if is_binary else "SOFTMAX")
+    is_binary = output_task is Task.MULTI_LABEL or shape[-1] == 1
+    probabilities = activation == ("LOGISTIC" if is_binary else "SOFTMAX")
     output = Output(
         name=name,
         shape=shape,
-        task=chosen,
+        task=output_task,
         loss="binary_crossentropy" if is_binary else "sparse_categorical_crossentropy",
-        classes=shape[-1] if chosen is Task.MULTI_LABEL else max(shape[-1], 2),
+        classes=shape[-1] if output_task is Task.MULTI_LABEL else max(shape[-1], 2),
         probabilities=probabilities,
         steps=shape[:-1],
     )
-    scores = last.inputs[0] if squash else tensor
+    scores = last.inputs[0] if activation else tensor
     if probabilities:
-        return End(output=output, tensor=tensor, scores=scores, factor=last.options.get("beta", 1.0))
-    if squash == "LOG_SOFTMAX" and not is_binary:
-        return End(output=output, tensor=tensor, scores=tensor)
-    return End(output=output, tensor=scores, scores=scores)
+        return OutputSpec(output=output, tensor=tensor, scores=scores, factor=last.options.get("beta", 1.0))
+    if activation == "LOG_SOFTMAX" and not is_binary:
+        return OutputSpec(output=output, tensor=tensor, scores=tensor)
+    return OutputSpec(output=output, tensor=scores, scores=scores)
 
 
-def _infer_task(shape: tuple[int, ...], squash: str, y: Any, mirrors_input: bool) -> Task:
-    if mirrors_input and "SOFTMAX" not in squash:
+def _infer_task(shape: tuple[int, ...], activation: str, y: Any, mirrors_input: bool) -> Task:
+    if mirrors_input and "SOFTMAX" not in activation:
         if y is None:
             return Task.REGRESSION
         # One label per example cannot be the target of such an output. It may mark anomalies.
@@ -158,8 +160,8 @@ def _infer_task(shape: tuple[int, ...], squash: str, y: Any, mirrors_input: bool
     if has_targets and y.dtype.kind == "f" and np.any(y % 1):
         return Task.REGRESSION
     has_indices = has_targets and shape[-1] > 1 and y[0].size == math.prod(shape[:-1])
-    if "SOFTMAX" in squash or has_indices:
+    if "SOFTMAX" in activation or has_indices:
         return Task.CLASSIFICATION
-    if squash == "LOGISTIC":
+    if activation == "LOGISTIC":
         return Task.CLASSIFICATION if shape[-1] == 1 else Task.MULTI_LABEL
     return Task.REGRESSION

@@ -16,17 +16,17 @@ from typing import Final
 
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.assembly.problems import CannotBuildError, Problem, reason_of
-from fleetfed.models.builder.environment import uncollected
+from fleetfed.models.builder.environment import gc_disabled
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.errors import FleetFedError
 
 _log = logging.getLogger(__name__)
 
-_BASE_SECONDS: Final = 30
-_SECONDS_PER_MB: Final = 30
-"""Together the limit of CPU time for a batch of 16. Real models take less than a tenth of it on a laptop."""
-_MAX_LINES: Final = 20
-_MIN_MEMORY: Final = 4 << 30
+_BASE_CPU_SECONDS: Final = 30
+_CPU_SECONDS_PER_MB: Final = 30
+"""These two give the CPU time limit for a batch of 16. Real models take less than a tenth of it on a laptop."""
+_MAX_LOGGED_STDERR_LINES: Final = 20
+_MIN_MEMORY_LIMIT_BYTES: Final = 4 << 30
 
 
 def import_model(data: bytes, options: ImportOptions) -> BuiltModel:
@@ -42,29 +42,29 @@ def import_model(data: bytes, options: ImportOptions) -> BuiltModel:
     Raises:
         CannotBuildError: the file is corrupt, cannot be trained, or does not fit the options.
     """
-    seconds = int((_BASE_SECONDS + _SECONDS_PER_MB * len(data) / 1e6) * max(options.batch / 16, 1))
+    seconds = int((_BASE_CPU_SECONDS + _CPU_SECONDS_PER_MB * len(data) / 1e6) * max(options.batch / 16, 1))
     with tempfile.TemporaryDirectory(prefix="fleetfed-import-") as directory:
-        answer = Path(directory, "answer")
-        done = subprocess.run(
-            (sys.executable, "-P", "-m", __name__, str(answer), str(seconds)),
+        result_file = Path(directory, "answer")
+        process = subprocess.run(
+            (sys.executable, "-P", "-m", __name__, str(result_file), str(seconds)),
             input=pickle.dumps((data, options)),
             capture_output=True,
             # Each of NumPy's threads would spin, and count toward the limit.
             env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},
             check=False,
         )
-        if done.returncode:
-            raise CannotBuildError(options.name, [_crash(done.returncode, done.stderr, seconds)])
-        for line in dict.fromkeys(done.stderr.decode(errors="replace").splitlines()[:_MAX_LINES]):
+        if process.returncode:
+            raise CannotBuildError(options.name, [_describe_crash(process.returncode, process.stderr, seconds)])
+        for line in dict.fromkeys(process.stderr.decode(errors="replace").splitlines()[:_MAX_LOGGED_STDERR_LINES]):
             # The runtime quotes names from the file, which may hold control characters.
             _log.warning("the importer printed %r", line[:300])
-        result = pickle.loads(answer.read_bytes())  # noqa: S301 - our own child wrote it
+        result = pickle.loads(result_file.read_bytes())  # noqa: S301 - our own child wrote it
     if isinstance(result, BuiltModel):
         return result
     raise CannotBuildError(options.name, result)
 
 
-def _crash(code: int, log: bytes, seconds: int) -> Problem:
+def _describe_crash(code: int, log: bytes, seconds: int) -> Problem:
     if code == -signal.SIGXCPU:
         return Problem(f"the import took more than {seconds} s of CPU time", "check the file, or use a smaller --batch")
     if code == -signal.SIGKILL:
@@ -75,34 +75,34 @@ def _crash(code: int, log: bytes, seconds: int) -> Problem:
     return Problem(f"the importer failed ({last_line[:300]!r})", "check the installation")
 
 
-def _limit(seconds: int) -> None:
-    memory = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2, _MIN_MEMORY)
+def _set_resource_limits(seconds: int) -> None:
+    memory = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2, _MIN_MEMORY_LIMIT_BYTES)
     for kind, limit in ((resource.RLIMIT_CPU, seconds), (resource.RLIMIT_AS, memory), (resource.RLIMIT_CORE, 0)):
         # The user's own limit may be lower, and macOS does not limit the address space.
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1]))
 
 
-def attempt(data: bytes, options: ImportOptions) -> BuiltModel | list[Problem]:
+def try_import(data: bytes, options: ImportOptions) -> BuiltModel | list[Problem]:
     """Import in this process, and return the model or what prevents it."""
     from fleetfed.models.importer.build import build
 
     try:
-        with uncollected():
+        with gc_disabled():
             return build(data, options)
     except CannotBuildError as error:
         return list(error.problems)
     except FleetFedError as error:
-        what, _, instead = str(error).partition(". ")
-        return [Problem(what, instead[:1].lower() + instead[1:] or "check the file and the options")]
+        description, _, remedy = str(error).partition(". ")
+        return [Problem(description, remedy[:1].lower() + remedy[1:] or "check the file and the options")]
     except MemoryError:
         return [Problem("the import ran out of memory", "check the file, or use a smaller --batch")]
     # The runtime accepts some inconsistent files, on which any step can fail.
     except Exception as error:  # noqa: BLE001
-        instead = "copy or convert the model again. If it runs in your application, please report this as a bug"
-        return [Problem(f"the file is inconsistent ({reason_of(error)!r})", instead)]
+        remedy = "copy or convert the model again. If it runs in your application, please report this as a bug"
+        return [Problem(f"the file is inconsistent ({reason_of(error)!r})", remedy)]
 
 
 if __name__ == "__main__":
-    _limit(int(sys.argv[2]))
-    Path(sys.argv[1]).write_bytes(pickle.dumps(attempt(*pickle.load(sys.stdin.buffer))))  # noqa: S301
+    _set_resource_limits(int(sys.argv[2]))
+    Path(sys.argv[1]).write_bytes(pickle.dumps(try_import(*pickle.load(sys.stdin.buffer))))  # noqa: S301

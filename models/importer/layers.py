@@ -10,30 +10,30 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.importer.network import ABSENT, LSTM, Network, Node
-from fleetfed.shared.model.write_back import BIAS, KERNEL, filter_gains
+from fleetfed.models.importer.network import ABSENT_TENSOR, LSTM, Network, Node
+from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE, filter_gains
 
-_GATES: Final = ("input", "forget", "cell", "output")
-_ROLES: Final[dict[str, dict[str, int]]] = {
+_LSTM_GATES: Final = ("input", "forget", "cell", "output")
+_WEIGHT_INPUTS_BY_OPERATOR: Final[dict[str, dict[str, int]]] = {
     "BATCH_MATMUL": {"left": 0, "right": 1},
-    "CONV_2D": {KERNEL: 1, BIAS: 2},
-    "DEPTHWISE_CONV_2D": {KERNEL: 1, BIAS: 2},
+    "CONV_2D": {KERNEL_ROLE: 1, BIAS_ROLE: 2},
+    "DEPTHWISE_CONV_2D": {KERNEL_ROLE: 1, BIAS_ROLE: 2},
     "EMBEDDING_LOOKUP": {"embeddings": 1},
-    "FULLY_CONNECTED": {KERNEL: 1, BIAS: 2},
+    "FULLY_CONNECTED": {KERNEL_ROLE: 1, BIAS_ROLE: 2},
     "GATHER": {"embeddings": 0},
     "PRELU": {"slope": 1},
-    "TRANSPOSE_CONV": {KERNEL: 1, BIAS: 3},
+    "TRANSPOSE_CONV": {KERNEL_ROLE: 1, BIAS_ROLE: 3},
     LSTM: {
-        f"{gate}_{role}": first + at
+        f"{gate}_{role}": first + offset
         for role, first in (("kernel", 1), ("recurrent", 5), ("bias", 12))
-        for at, gate in enumerate(_GATES)
+        for offset, gate in enumerate(_LSTM_GATES)
     },
 }
 """The inputs of each operator that are weights. Other constants stay frozen, except for `_added_bias`."""
-_EXPONENTIALS: Final = ("EXP", "LOGISTIC", "SOFTMAX")
+_EXPONENTIAL_OPERATORS: Final = ("EXP", "LOGISTIC", "SOFTMAX")
 """A logarithm after one of these is part of an activation, such as softplus."""
-_UNIFORM_PEAK: Final = 1.85
-"""The largest of uniform random values is 1.73 times their root mean square. Training leaves larger ones."""
+_MIN_TRAINED_PEAK_TO_RMS_RATIO: Final = 1.85
+"""The peak of uniform random values is 1.73 times their root mean square. Training increases that ratio."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +57,7 @@ class Layer:
 
     def input(self, role: str) -> int:
         """Return the tensor that its first operator has in a role, trained or not."""
-        return self.nodes[0].input(_ROLES[self.nodes[0].kind][role])
+        return self.nodes[0].input(_WEIGHT_INPUTS_BY_OPERATOR[self.nodes[0].kind][role])
 
     @property
     def is_depthwise(self) -> bool:
@@ -73,8 +73,8 @@ def find_layers(network: Network) -> list[Layer]:
     """
     users: dict[tuple[object, ...], list[Node]] = defaultdict(list)
     for node in network.nodes:
-        constants = [node.input(place) for place in _ROLES.get(node.kind, {}).values()]
-        constants = [each for each in constants if network.is_constant(each) and network.tensors[each].is_real]
+        constants = [node.input(position) for position in _WEIGHT_INPUTS_BY_OPERATOR.get(node.kind, {}).values()]
+        constants = [number for number in constants if network.is_constant(number) and network.tensors[number].is_real]
         if constants:
             # In the first step of an unrolled recurrent layer, the state on the left is a constant too.
             users[node.kind, constants[-1 if node.kind == "BATCH_MATMUL" else 0]].append(node)
@@ -83,20 +83,20 @@ def find_layers(network: Network) -> list[Layer]:
         for tensor in node.inputs:
             readers[tensor].append(node)
     layers = []
-    added = {ABSENT}
+    used_biases = {ABSENT_TENSOR}
     for nodes in users.values():
         weights = {}
-        for role, place in _ROLES[nodes[0].kind].items():
-            tensor = nodes[0].input(place)
+        for role, position in _WEIGHT_INPUTS_BY_OPERATOR[nodes[0].kind].items():
+            tensor = nodes[0].input(position)
             stored = network.tensors[tensor]
-            is_private = len(readers[tensor]) == sum(each.input(place) == tensor for each in nodes)
-            if network.is_constant(tensor) and stored.is_real and stored.is_own and is_private:
+            is_private = len(readers[tensor]) == sum(user.input(position) == tensor for user in nodes)
+            if network.is_constant(tensor) and stored.is_real and stored.is_unshared and is_private:
                 weights[role] = tensor
         if "right" in weights:
-            bias, *others = {_added_bias(network, each, readers) for each in nodes}
-            if not others and bias not in added and len(readers[bias]) == len(nodes):
-                weights[BIAS] = bias
-                added.add(bias)
+            bias, *others = {_added_bias(network, user, readers) for user in nodes}
+            if not others and bias not in used_biases and len(readers[bias]) == len(nodes):
+                weights[BIAS_ROLE] = bias
+                used_biases.add(bias)
         if weights:
             layers.append(Layer(nodes=nodes, weights=weights))
     return layers
@@ -110,52 +110,59 @@ def without_front_end(network: Network, layers: Sequence[Layer]) -> list[Layer]:
     outputs = {layer.nodes[0].outputs[0] for layer in layers}
     front_end: set[int] = set()
     for node in reversed(network.nodes):
-        is_inner_log = node.kind == "LOG" and not outputs.isdisjoint(network.following(node.outputs))
-        if is_inner_log or (node.kind not in _EXPONENTIALS and not front_end.isdisjoint(node.outputs)):
+        is_inner_log = node.kind == "LOG" and not outputs.isdisjoint(network.with_dependents(node.outputs))
+        if is_inner_log or (node.kind not in _EXPONENTIAL_OPERATORS and not front_end.isdisjoint(node.outputs)):
             front_end.update(node.inputs)
     return [layer for layer in layers if layer.nodes[0].outputs[0] not in front_end]
 
 
 def _added_bias(network: Network, product: Node, readers: dict[int, list[Node]]) -> int:
-    """Return the float vector that is added to a matrix product, as ONNX writes a bias; else `ABSENT`."""
+    """Return the float vector that is added to a matrix product, as ONNX writes a bias; else `ABSENT_TENSOR`."""
     tensor = product.outputs[0]
     vector = network.tensors[product.input(1)].shape[-1:]
     # A recurrent layer first adds another product.
     for _ in range(2):
-        if [each.kind for each in readers[tensor]] != ["ADD"]:
+        if [reader.kind for reader in readers[tensor]] != ["ADD"]:
             break
         (addition,) = readers[tensor]
         for number in addition.inputs:
             stored = network.tensors[number]
-            if network.is_constant(number) and stored.is_own and stored.dtype.kind == "f" and stored.shape == vector:
+            if (
+                network.is_constant(number)
+                and stored.is_unshared
+                and stored.dtype.kind == "f"
+                and stored.shape == vector
+            ):
                 return number
         tensor = addition.outputs[0]
-    return ABSENT
+    return ABSENT_TENSOR
 
 
 def gain_of(network: Network, layer: Layer, role: str) -> NDArray[np.float32]:
     """Return the factor by which a weight is divided for training: `filter_gains` for a kernel, else 1."""
     kernel = network.values(layer.weights[role])
-    if role != KERNEL or kernel is None:
+    if role != KERNEL_ROLE or kernel is None:
         return np.ones((), np.float32)
     return filter_gains(kernel, is_depthwise=layer.is_depthwise)
 
 
 def looks_untrained(network: Network, layers: Sequence[Layer]) -> bool:
     """Return whether all kernels still have the uniform random values with which Keras and PyTorch begin."""
-    peaks = _peaks(network, layers)
-    return bool(peaks) and bool(np.median(peaks) < _UNIFORM_PEAK)
+    peaks = _peak_to_rms_ratios(network, layers)
+    return bool(peaks) and bool(np.median(peaks) < _MIN_TRAINED_PEAK_TO_RMS_RATIO)
 
 
 def has_clearly_trained_head(network: Network) -> bool:
-    """Return whether the last kernel that is large enough to tell has left its uniform random values."""
-    return any(peak >= _UNIFORM_PEAK for peak in _peaks(network, find_layers(network))[-1:])
+    """Return whether the last sufficiently large kernel no longer has its initial uniform random values."""
+    return any(
+        peak >= _MIN_TRAINED_PEAK_TO_RMS_RATIO for peak in _peak_to_rms_ratios(network, find_layers(network))[-1:]
+    )
 
 
-def _peaks(network: Network, layers: Sequence[Layer]) -> list[float]:
+def _peak_to_rms_ratios(network: Network, layers: Sequence[Layer]) -> list[float]:
     peaks = []
     for layer in layers:
-        kernel = network.values(layer.weights.get(KERNEL, layer.weights.get("right", ABSENT)))
+        kernel = network.values(layer.weights.get(KERNEL_ROLE, layer.weights.get("right", ABSENT_TENSOR)))
         if kernel is not None and kernel.size >= 100:
             peaks.append(np.abs(kernel).max() / max(np.sqrt(np.square(kernel).mean()), 1e-30))
     return peaks

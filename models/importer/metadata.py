@@ -16,20 +16,20 @@ from fleetfed.shared.model.flatbuffer import Table
 from fleetfed.shared.model.pixels import Pixels
 
 # The numbers of fields and of types in that schema.
-_MODEL_SUBGRAPHS: Final = 3
-_SUBGRAPH_INPUTS: Final = 2
-_SUBGRAPH_OUTPUTS: Final = 3
-_TENSOR_PROCESS_UNITS: Final = 4
-_TENSOR_FILES: Final = 6
-_UNIT_TYPE: Final = 0
-_UNIT_OPTIONS: Final = 1
-_NORMALIZATION_MEAN: Final = 0
-_NORMALIZATION_STD: Final = 1
-_FILE_NAME: Final = 0
-_FILE_TYPE: Final = 2
-_NORMALIZATION: Final = 1
-_AXIS_LABELS: Final = 2
-_MAX_ENTRIES: Final = 64
+_MODEL_SUBGRAPHS_FIELD: Final = 3
+_SUBGRAPH_INPUTS_FIELD: Final = 2
+_SUBGRAPH_OUTPUTS_FIELD: Final = 3
+_TENSOR_PROCESS_UNITS_FIELD: Final = 4
+_TENSOR_FILES_FIELD: Final = 6
+_UNIT_TYPE_FIELD: Final = 0
+_UNIT_OPTIONS_FIELD: Final = 1
+_NORMALIZATION_MEAN_FIELD: Final = 0
+_NORMALIZATION_STD_FIELD: Final = 1
+_FILE_NAME_FIELD: Final = 0
+_FILE_TYPE_FIELD: Final = 2
+_NORMALIZATION_UNIT_TYPE: Final = 1
+_AXIS_LABELS_FILE_TYPE: Final = 2
+_MAX_VECTOR_ENTRIES: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Metadata:
 
     Attributes:
         pixels: the range of each input that has a mean and a standard deviation. It may not fit the input.
-        label_files: the name of each output's packed label file. Of several languages, it is the first.
+        label_files: the name of each output's packed label file. If there are several languages, it is the first.
     """
 
     pixels: dict[int, Pixels] = field(default_factory=dict)
@@ -63,27 +63,29 @@ def read_metadata(data: bytes) -> Metadata:
 
 def parse_metadata(content: bytes, inputs: list[int], outputs: list[int]) -> Metadata:
     """Read the metadata of a graph with these input and output tensors. Raise `ValueError` if it is corrupt."""
-    found = Metadata()
-    for graph in _entries(Table.root(content, b"M001"), _MODEL_SUBGRAPHS)[:1]:
-        for number, tensor in zip(inputs, _entries(graph, _SUBGRAPH_INPUTS), strict=False):
-            for unit in _entries(tensor, _TENSOR_PROCESS_UNITS):
-                options = unit.table(_UNIT_OPTIONS)
-                if options is not None and unit.integer(_UNIT_TYPE, "u1") == _NORMALIZATION:
-                    found.pixels.setdefault(number, _pixels(options))
-        for number, tensor in zip(outputs, _entries(graph, _SUBGRAPH_OUTPUTS), strict=False):
-            for file in _entries(tensor, _TENSOR_FILES):
-                if file.integer(_FILE_TYPE, "i1") == _AXIS_LABELS:
-                    found.label_files.setdefault(number, file.vector(_FILE_NAME, "u1")[:1000].tobytes().decode())
-    return found
+    metadata = Metadata()
+    for graph in _entries(Table.root(content, b"M001"), _MODEL_SUBGRAPHS_FIELD)[:1]:
+        for number, tensor in zip(inputs, _entries(graph, _SUBGRAPH_INPUTS_FIELD), strict=False):
+            for unit in _entries(tensor, _TENSOR_PROCESS_UNITS_FIELD):
+                options = unit.table(_UNIT_OPTIONS_FIELD)
+                if options is not None and unit.integer(_UNIT_TYPE_FIELD, "u1") == _NORMALIZATION_UNIT_TYPE:
+                    metadata.pixels.setdefault(number, _pixels(options))
+        for number, tensor in zip(outputs, _entries(graph, _SUBGRAPH_OUTPUTS_FIELD), strict=False):
+            for file in _entries(tensor, _TENSOR_FILES_FIELD):
+                if file.integer(_FILE_TYPE_FIELD, "i1") == _AXIS_LABELS_FILE_TYPE:
+                    metadata.label_files.setdefault(
+                        number, file.vector(_FILE_NAME_FIELD, "u1")[:1000].tobytes().decode()
+                    )
+    return metadata
 
 
 def _entries(table: Table, vector: int) -> list[Table]:
-    return [table.entry(vector, index) for index in range(min(table.count(vector), _MAX_ENTRIES))]
+    return [table.entry(vector, index) for index in range(min(table.count(vector), _MAX_VECTOR_ENTRIES))]
 
 
 def _pixels(normalization: Table) -> Pixels:
-    mean = normalization.vector(_NORMALIZATION_MEAN, "<f4")[:_MAX_ENTRIES]
-    std = normalization.vector(_NORMALIZATION_STD, "<f4")[:_MAX_ENTRIES]
+    mean = normalization.vector(_NORMALIZATION_MEAN_FIELD, "<f4")[:_MAX_VECTOR_ENTRIES]
+    std = normalization.vector(_NORMALIZATION_STD_FIELD, "<f4")[:_MAX_VECTOR_ENTRIES]
     if not (mean.size and std.size and np.isfinite(mean).all() and np.isfinite(std).all() and std.min() > 0):
         raise ValueError("an input's mean or standard deviation is invalid")
     black, white = ((byte - mean.astype(np.float64)) / std for byte in (0, 255))

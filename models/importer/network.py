@@ -16,20 +16,20 @@ from fleetfed.models.assembly.flatfile import kind_of, needed_operators
 from fleetfed.models.export.graph import parse
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.flatbuffer import address_of
-from fleetfed.shared.model.stored import Grid, Stored, make_grid
+from fleetfed.shared.model.stored import Grid, StoredTensor, make_grid
 
 LSTM: Final = "UNIDIRECTIONAL_SEQUENCE_LSTM"
-ABSENT: Final = -1
+ABSENT_TENSOR: Final = -1
 """The tensor number of an optional input that an operator does not have."""
 
-_KINDS: Final = {code: name for name, code in vars(schema.BuiltinOperator).items() if name.isupper()}
-_DTYPES: Final = {
+_OPERATOR_NAME_BY_CODE: Final = {code: name for name, code in vars(schema.BuiltinOperator).items() if name.isupper()}
+_DTYPE_BY_TENSOR_TYPE: Final = {
     getattr(schema.TensorType, name.upper()): np.dtype(name)
     for name in ("float32", "float16", "int64", "int32", "int16", "int8", "uint8", "bool", "complex64")
 }
-_UNKNOWN: Final = np.dtype(object)
-_MAX_ENTRIES: Final = 200_000
-"""Of tensors and operators. The parser would otherwise follow millions of references to the same few bytes."""
+_UNSUPPORTED_DTYPE: Final = np.dtype(object)
+_MAX_TENSORS_AND_OPERATORS: Final = 200_000
+"""Without a limit, the parser could follow millions of references to the same few bytes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,16 +43,16 @@ class Node:
     options: Mapping[str, Any] = field(default_factory=dict)
     is_custom: bool = False
 
-    def input(self, place: int) -> int:
-        """Return the number of an optional input, or `ABSENT`."""
-        return self.inputs[place] if place < len(self.inputs) else ABSENT
+    def input(self, position: int) -> int:
+        """Return the number of an optional input, or `ABSENT_TENSOR`."""
+        return self.inputs[position] if position < len(self.inputs) else ABSENT_TENSOR
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Network:
     """The main subgraph of a file. Nodes, inputs and outputs refer to tensors by their numbers."""
 
-    tensors: Sequence[Stored]
+    tensors: Sequence[StoredTensor]
     nodes: Sequence[Node]
     inputs: Mapping[str, int]
     outputs: Mapping[str, int]
@@ -60,13 +60,13 @@ class Network:
     def values(self, tensor: int) -> NDArray[Any] | None:
         """Return the values of a constant, as float32 if they are real numbers; None for other tensors."""
         stored = self.tensors[tensor]
-        if tensor == ABSENT or stored.raw is None:
+        if tensor == ABSENT_TENSOR or stored.raw is None:
             return None
         return stored.values()
 
     def is_constant(self, tensor: int) -> bool:
         """Return whether the file holds a tensor's values."""
-        return tensor != ABSENT and self.tensors[tensor].raw is not None
+        return tensor != ABSENT_TENSOR and self.tensors[tensor].raw is not None
 
     def producer(self, tensor: int) -> Node | None:
         """Return the operator that computes a tensor, or None."""
@@ -77,22 +77,22 @@ class Network:
         nodes = needed_operators(self.nodes, outputs.values())
         used = {tensor for node in nodes for tensor in node.inputs}
         inputs = {name: tensor for name, tensor in self.inputs.items() if tensor in used}
-        # Training a constant that the rest of the file reads too would change that rest.
+        # A constant that the rest of the file also reads must not be trained, because that would change the rest.
         tensors = list(self.tensors)
-        kept = {node.number for node in nodes}
+        kept_numbers = {node.number for node in nodes}
         for node in self.nodes:
-            if node.number not in kept:
-                for shared in used.intersection(node.inputs) - {ABSENT}:
-                    tensors[shared] = replace(tensors[shared], is_own=False)
+            if node.number not in kept_numbers:
+                for shared in used.intersection(node.inputs) - {ABSENT_TENSOR}:
+                    tensors[shared] = replace(tensors[shared], is_unshared=False)
         return replace(self, tensors=tensors, nodes=nodes, inputs=inputs, outputs=outputs)
 
-    def following(self, tensors: Iterable[int]) -> set[int]:
-        """Return some tensors together with all whose values depend on theirs."""
-        found = set(tensors)
+    def with_dependents(self, tensors: Iterable[int]) -> set[int]:
+        """Return these tensors together with all tensors whose values depend on them."""
+        dependents = set(tensors)
         for node in self.nodes:
-            if node.kind not in ("SHAPE", "ZEROS_LIKE") and not found.isdisjoint(node.inputs):
-                found.update(node.outputs)
-        return found
+            if node.kind not in ("SHAPE", "ZEROS_LIKE") and not dependents.isdisjoint(node.inputs):
+                dependents.update(node.outputs)
+        return dependents
 
     def describe(self, node: Node) -> str:
         """Name an operator as a viewer such as Netron shows it."""
@@ -105,10 +105,10 @@ def parse_original(data: bytes | bytearray) -> Any:
         raise ValueError("it does not begin with TFLite's file identifier")
     root = schema.Model.GetRootAsModel(data, 0)
     entries = root.BuffersLength() + root.SubgraphsLength()
-    for index in range(min(root.SubgraphsLength(), _MAX_ENTRIES)):
+    for index in range(min(root.SubgraphsLength(), _MAX_TENSORS_AND_OPERATORS)):
         entries += root.Subgraphs(index).TensorsLength() + root.Subgraphs(index).OperatorsLength()
-    if entries > _MAX_ENTRIES:
-        raise ValueError(f"it lists {entries:,} tensors and operators, and the limit is {_MAX_ENTRIES:,}")
+    if entries > _MAX_TENSORS_AND_OPERATORS:
+        raise ValueError(f"it lists {entries:,} tensors and operators, and the limit is {_MAX_TENSORS_AND_OPERATORS:,}")
     model = parse(data)
     for buffer in model.buffers:
         if buffer.offset > 1:
@@ -133,13 +133,13 @@ def read_network(data: bytes | bytearray) -> Network:
 
 def _read(model: Any) -> Network:
     signatures = model.signatureDefs or []
-    if any(each.signatureKey == b"train_sgd" for each in signatures):
+    if any(candidate.signatureKey == b"train_sgd" for candidate in signatures):
         raise ConfigError("FleetFed has built it, but its .card file is missing. Put the card in the same directory")
     body = model.subgraphs[0]
-    tensors = _with_owners([_stored(model, number, each) for number, each in enumerate(body.tensors)])
-    signature = next((each for each in signatures if each.subgraphIndex == 0), schema.SignatureDefT())
-    inputs = _named(body.inputs, signature.inputs, tensors)
-    outputs = _named(body.outputs, signature.outputs, tensors)
+    tensors = _mark_unshared([_stored(model, number, tensor) for number, tensor in enumerate(body.tensors)])
+    signature = next((candidate for candidate in signatures if candidate.subgraphIndex == 0), schema.SignatureDefT())
+    inputs = _name_tensors(body.inputs, signature.inputs, tensors)
+    outputs = _name_tensors(body.outputs, signature.outputs, tensors)
     # A packed constant, such as a float16 kernel, takes the place of its unpacked copy.
     packed: dict[int, int] = {}
     nodes = []
@@ -148,18 +148,20 @@ def _read(model: Any) -> Network:
         if node.kind == "DEQUANTIZE" and tensors[node.inputs[0]].raw is not None:
             packed[node.outputs[0]] = node.inputs[0]
         elif node.outputs:
-            nodes.append(replace(node, inputs=tuple(packed.get(each, each) for each in node.inputs)))
+            nodes.append(
+                replace(node, inputs=tuple(packed.get(input_number, input_number) for input_number in node.inputs))
+            )
     return Network(tensors=tensors, nodes=nodes, inputs=inputs, outputs=outputs)
 
 
-def _stored(model: Any, number: int, tensor: Any) -> Stored:
+def _stored(model: Any, number: int, tensor: Any) -> StoredTensor:
     name = _text(tensor.name) or str(number)
     shape = _integers(tensor.shape)
-    dtype = _DTYPES.get(tensor.type, _UNKNOWN)
+    dtype = _DTYPE_BY_TENSOR_TYPE.get(tensor.type, _UNSUPPORTED_DTYPE)
     if tensor.sparsity is not None:
-        dtype = _UNKNOWN
-    if dtype == _UNKNOWN:
-        return Stored(name=name, shape=shape, dtype=dtype)
+        dtype = _UNSUPPORTED_DTYPE
+    if dtype == _UNSUPPORTED_DTYPE:
+        return StoredTensor(name=name, shape=shape, dtype=dtype)
     content = model.buffers[tensor.buffer].data
     raw = None
     try:
@@ -169,7 +171,7 @@ def _stored(model: Any, number: int, tensor: Any) -> Stored:
     except ValueError as error:
         raise ValueError(f"tensor {name!r}: {error}") from error
     sizes = zip(_integers(tensor.shapeSignature)[1:], shape[1:], strict=False)
-    return Stored(name=name, shape=shape, dtype=dtype, raw=raw, grid=grid, is_resizable=(-1, 1) in sizes)
+    return StoredTensor(name=name, shape=shape, dtype=dtype, raw=raw, grid=grid, is_resizable=(-1, 1) in sizes)
 
 
 def _grid(quantization: Any, shape: tuple[int, ...]) -> Grid | None:
@@ -179,18 +181,18 @@ def _grid(quantization: Any, shape: tuple[int, ...]) -> Grid | None:
     return make_grid(quantization.scale, zero, quantization.quantizedDimension, shape)
 
 
-def _with_owners(tensors: Sequence[Stored]) -> list[Stored]:
+def _mark_unshared(tensors: Sequence[StoredTensor]) -> list[StoredTensor]:
     """Mark the constants that can change without changing another. Converters store equal values only once."""
 
-    def addresses(tensor: Stored) -> list[int]:
+    def addresses(tensor: StoredTensor) -> list[int]:
         arrays = tensor.raw, tensor.grid.scale if tensor.grid else None
-        return [address_of(each) for each in arrays if each is not None]
+        return [address_of(array) for array in arrays if array is not None]
 
-    users = Counter(address for each in tensors for address in addresses(each))
+    users = Counter(address for tensor in tensors for address in addresses(tensor))
     marked = []
-    for each in tensors:
-        is_own = each.raw is not None and all(users[address] == 1 for address in addresses(each))
-        marked.append(replace(each, is_own=is_own))
+    for tensor in tensors:
+        is_unshared = tensor.raw is not None and all(users[address] == 1 for address in addresses(tensor))
+        marked.append(replace(tensor, is_unshared=is_unshared))
     return marked
 
 
@@ -200,11 +202,13 @@ def _node(model: Any, number: int, operator: Any, tensors: int) -> Node:
     is_custom = code == schema.BuiltinOperator.CUSTOM
     inputs = _integers(operator.inputs)
     outputs = _integers(operator.outputs)
-    if not all(ABSENT <= each < tensors for each in inputs) or not all(0 <= each < tensors for each in outputs):
+    if not all(ABSENT_TENSOR <= tensor < tensors for tensor in inputs) or not all(
+        0 <= tensor < tensors for tensor in outputs
+    ):
         raise ValueError(f"operator {number} refers to a tensor that does not exist")
     return Node(
         number=number,
-        kind=custom if is_custom else _KINDS.get(code, f"builtin {code}"),
+        kind=custom if is_custom else _OPERATOR_NAME_BY_CODE.get(code, f"builtin {code}"),
         inputs=inputs,
         outputs=outputs,
         options=getattr(operator.builtinOptions, "__dict__", {}),
@@ -212,17 +216,17 @@ def _node(model: Any, number: int, operator: Any, tensors: int) -> Node:
     )
 
 
-def _named(numbers: Any, ends: Sequence[Any] | None, tensors: Sequence[Stored]) -> dict[str, int]:
+def _name_tensors(numbers: Any, tensor_maps: Sequence[Any] | None, tensors: Sequence[StoredTensor]) -> dict[str, int]:
     """Return inputs or outputs by their names in the signature, or else by the names of their tensors."""
     listed = _integers(numbers)
     if not listed or min(listed) < 0 or max(listed) >= len(tensors):
         raise ValueError("an input or an output is missing")
-    named = {_text(each.name): int(each.tensorIndex) for each in ends or ()}
+    named = {_text(tensor_map.name): int(tensor_map.tensorIndex) for tensor_map in tensor_maps or ()}
     # An export may return further tensors, to keep tflite-runtime from overwriting them.
     if named and set(named.values()) <= set(listed):
         return named
-    named = {tensors[each].name.removeprefix("serving_default_").removesuffix(":0"): each for each in listed}
-    return named if len(named) == len(listed) else {f"tensor_{each}": each for each in listed}
+    named = {tensors[number].name.removeprefix("serving_default_").removesuffix(":0"): number for number in listed}
+    return named if len(named) == len(listed) else {f"tensor_{number}": number for number in listed}
 
 
 def _integers(vector: Any) -> tuple[int, ...]:

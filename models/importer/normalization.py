@@ -18,7 +18,7 @@ from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.model.runtime import make_interpreter
-from fleetfed.shared.model.write_back import BIAS, EPSILON, KERNEL
+from fleetfed.shared.model.write_back import BATCH_NORM_EPSILON, BIAS_ROLE, KERNEL_ROLE
 
 
 def can_normalize(network: Network, layer: Layer) -> bool:
@@ -27,24 +27,28 @@ def can_normalize(network: Network, layer: Layer) -> bool:
     if node.kind not in ("CONV_2D", "DEPTHWISE_CONV_2D") or len(layer.nodes) > 1:
         return False
     # The statistics of a single pixel in a small batch are too noisy.
-    return layer.weights.keys() == {KERNEL, BIAS} and math.prod(network.tensors[node.outputs[0]].shape[:-1]) > 1
+    return (
+        layer.weights.keys() == {KERNEL_ROLE, BIAS_ROLE} and math.prod(network.tensors[node.outputs[0]].shape[:-1]) > 1
+    )
 
 
 def restore(network: Network, layers: Sequence[Layer], examples: Sequence[Sequence[Array]]) -> dict[str, Weight]:
     """Return the weights of a batch normalization, which changes nothing yet, for each layer that can have one.
 
     Args:
-        network: a network with settled shapes.
+        network: a network with resolved shapes.
         layers: the hidden layers that learn.
         examples: inputs like those that the network was trained on. Each has an array for each input.
     """
-    layers = [each for each in layers if can_normalize(network, each)]
+    layers = [layer for layer in layers if can_normalize(network, layer)]
     if not layers:
         return {}
-    runner = _measuring(network, layers)
+    runner = _make_measuring_runner(network, layers)
     sums: dict[str, NDArray[np.float64]] = {}
     for example in examples:
-        feeds = {str(at): np.asarray(values, np.float32).reshape(1, -1) for at, values in enumerate(example)}
+        feeds = {
+            str(position): np.asarray(values, np.float32).reshape(1, -1) for position, values in enumerate(example)
+        }
         outputs = runner(**feeds)
         for name, pixels in outputs.items():
             moments = np.array([pixels.mean(0, np.float64), np.square(pixels).mean(0, np.float64)])
@@ -53,14 +57,14 @@ def restore(network: Network, layers: Sequence[Layer], examples: Sequence[Sequen
     for layer in layers:
         mean, squares = sums[layer.name] / len(examples)
         variance = np.maximum(squares - mean**2, 0).astype(np.float32)
-        weights[f"{layer.name}/gamma"] = Weight(np.sqrt(variance + np.float32(EPSILON)))
+        weights[f"{layer.name}/gamma"] = Weight(np.sqrt(variance + np.float32(BATCH_NORM_EPSILON)))
         weights[f"{layer.name}/beta"] = Weight(mean.astype(np.float32))
         weights[f"{layer.name}/moving_mean"] = Weight(mean.astype(np.float32), TensorKind.MEAN)
         weights[f"{layer.name}/moving_variance"] = Weight(variance, TensorKind.VARIANCE)
     return weights
 
 
-def _measuring(network: Network, layers: Sequence[Layer]) -> Any:
+def _make_measuring_runner(network: Network, layers: Sequence[Layer]) -> Any:
     """Return a function that computes each layer's pixels before the activation, for one example."""
     file = File()
     names = {layer.nodes[0].number: layer.name for layer in layers}
@@ -73,9 +77,9 @@ def _measuring(network: Network, layers: Sequence[Layer]) -> Any:
         return y
 
     replay = Replay(network, graph, before_activation=measure)
-    for at, number in enumerate(network.inputs.values()):
+    for position, number in enumerate(network.inputs.values()):
         size = math.prod(network.tensors[number].shape)
-        replay.feed({number: Tensor.of(graph, graph.input(str(at), (size,), batched=True))})
+        replay.feed({number: Tensor.of(graph, graph.input(str(position), (size,), batched=True))})
     replay.compute(layer.nodes[0].outputs[0] for layer in layers)
     graph.add_signature("measure", list(graph.inputs), measured)
     return make_interpreter(model_content=file.encode()).get_signature_runner()

@@ -4,54 +4,57 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from fleetfed.models.importer.interface import End, last_operator
+from fleetfed.models.importer.interface import OutputSpec, last_operator
 from fleetfed.models.importer.layers import Layer
 from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.normalization import can_normalize
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.write_back import BIAS, KERNEL
+from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE
 
 
 def notes_on_training(network: Network, layers: Sequence[Layer], card: ModelCard) -> Iterator[str]:
     """Yield notes on the optimizer, and on what does not learn as it did in the source model."""
     assert card.optimizer is not None
     yield (
-        f"{card.parameters:,} weights in {_layers(len(layers))} learn by Adam at a rate of "
+        f"{card.parameters:,} weights in {_format_layer_count(len(layers))} learn by Adam at a rate of "
         f"{card.optimizer.learning_rate:g}, each filter relative to its length. The file has lost dropout and "
         "regularizers; set weight_decay if the model overfits."
     )
     if card.statistics:
-        yield f"Batch normalization is restored in {_layers(len(card.statistics) // 2)}, from the examples."
-    elif not card.objects and any(can_normalize(network, each) for each in layers[:-1]):
+        yield f"Batch normalization is restored in {_format_layer_count(len(card.statistics) // 2)}, from the examples."
+    elif not card.objects and any(can_normalize(network, layer) for layer in layers[:-1]):
         yield (
             "If the model had batch normalization, the converter has folded it into the weights. About 64 inputs like "
             "its original training data restore it (--examples), and it then adapts better."
         )
-    without_bias = [each for each in layers if KERNEL in each.weights and BIAS not in each.weights]
+    without_bias = [layer for layer in layers if KERNEL_ROLE in layer.weights and BIAS_ROLE not in layer.weights]
     if without_bias:
         yield (
-            f"No bias learns in {_layers(len(without_bias))}, such as {without_bias[0].name}. A converter drops or "
+            f"No bias learns in {_format_layer_count(len(without_bias))}, such as {without_bias[0].name}. "
+            "A converter drops or "
             "merges biases that are all zero, so train the model a little before you convert it."
         )
 
 
-def notes_on_interface(network: Network, ends: Sequence[End], card: ModelCard, options: ImportOptions) -> Iterator[str]:
+def notes_on_interface(
+    network: Network, output_specs: Sequence[OutputSpec], card: ModelCard, options: ImportOptions
+) -> Iterator[str]:
     """Yield notes on the values that the model takes and returns."""
-    for each, number in zip(card.inputs, network.inputs.values(), strict=True):
+    for model_input, number in zip(card.inputs, network.inputs.values(), strict=True):
         if network.tensors[number].grid is not None:
             low, high = network.tensors[number].limits
-            yield f"Input {each.name} takes unquantized values from {low:.4g} to {high:.4g}."
-    for end in ends:
-        output = end.output
-        stored = network.tensors[end.tensor]
+            yield f"Input {model_input.name} takes unquantized values from {low:.4g} to {high:.4g}."
+    for output_spec in output_specs:
+        output = output_spec.output
+        stored = network.tensors[output_spec.tensor]
         if output.autoencodes:
             yield f"Output {output.name} learns as an autoencoder, or as a regression if the data has targets."
         elif output.task is Task.REGRESSION and not options.objective:
             yield f"Output {output.name} learns as a regression. For class scores, set --objective classification."
         elif not options.objective:
             yield f"Output {output.name} has the objective {output.task}. To change that, set --objective."
-        last = last_operator(network, end.tensor)
+        last = last_operator(network, output_spec.tensor)
         if not output.classes and last is not None and network.tensors[last.outputs[0]].grid is not None:
             low, high = network.tensors[last.outputs[0]].limits
             yield f"The original file, and so every release, limits {stored.name!r} to {low:.4g} to {high:.4g}."
@@ -67,5 +70,5 @@ def note_on_forgetting(card: ModelCard) -> str:
     )
 
 
-def _layers(count: int) -> str:
+def _format_layer_count(count: int) -> str:
     return "1 layer" if count == 1 else f"{count} layers"

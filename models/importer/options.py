@@ -11,7 +11,7 @@ from fleetfed.models.assembly.built import DEFAULT_BATCH, InputRange, check_opti
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task
 
-_TASKS = (Task.CLASSIFICATION, Task.MULTI_LABEL, Task.REGRESSION, Task.RECONSTRUCTION)
+_IMPORTABLE_TASKS = (Task.CLASSIFICATION, Task.MULTI_LABEL, Task.REGRESSION, Task.RECONSTRUCTION)
 _MAX_CLASSES = 65_536
 
 
@@ -63,8 +63,8 @@ class ImportOptions:
 
     def __post_init__(self) -> None:
         check_options(self.batch or DEFAULT_BATCH, self.frozen, self.input_range)
-        if self.objective and self.objective not in _TASKS:
-            raise ConfigError(f"`objective` must be one of {', '.join(_TASKS)}, not {self.objective!r}")
+        if self.objective and self.objective not in _IMPORTABLE_TASKS:
+            raise ConfigError(f"`objective` must be one of {', '.join(_IMPORTABLE_TASKS)}, not {self.objective!r}")
         if self.last_layers < 0:
             raise ConfigError(f"`last_layers` must not be negative, got {self.last_layers}")
         if self.threshold is not None and not 0 < self.threshold < 1:

@@ -8,16 +8,16 @@ from typing import Any, Final
 
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.importer.layers import Layer
-from fleetfed.models.importer.network import ABSENT, Network, parse_original
+from fleetfed.models.importer.network import ABSENT_TENSOR, Network, parse_original
 from fleetfed.shared.model.attachments import Origin, OriginLayer
 from fleetfed.shared.model.flatbuffer import address_of
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.probe import random_examples
 from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.model.write_back import BIAS, KERNEL, hash_weights, write_back
+from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE, hash_weights, write_back
 from fleetfed.shared.system.output import format_size
 
-RELEASES_TRAINABLE: Final = (
+RELEASES_TRAINABLE_NOTE: Final = (
     "So applications on devices get the trainable float32 file, not the original's form, and must be adapted to it."
 )
 
@@ -28,7 +28,7 @@ def attach_original(
     """Return a model that carries its original if it can be written back, with notes on what applications get.
 
     Args:
-        built: the trainable model, with its first weights.
+        built: the trainable model, with its initial weights.
         data: the original file.
         network: the imported part of it, whose constants are views of ``data``.
         layers: the layers that learn.
@@ -38,12 +38,12 @@ def attach_original(
         ConfigError: the original's tensors overlap.
     """
     if _shares_weights(data, network, layers):
-        return built.with_notes(f"Another subgraph of the file uses the trained weights too. {RELEASES_TRAINABLE}")
+        return built.with_notes(f"Another subgraph of the file uses the trained weights too. {RELEASES_TRAINABLE_NOTE}")
     built, span = built.attach(data)
     origin = Origin(
         file=span,
         first_weights=hash_weights(read_weights(built.data, built.card.table)),
-        layers=tuple(place_of(network, layer) for layer in layers),
+        layers=tuple(origin_layer_of(network, layer) for layer in layers),
         inputs=tuple(network.inputs.values()),
         outputs=tuple(outputs),
         is_runnable=True,
@@ -51,7 +51,7 @@ def attach_original(
     )
     card = replace(built.card, origin=origin)
     notes = [f"Applications on devices get the original file ({format_size(len(data))}) with the trained weights."]
-    if any(each.grid is not None and each.raw is None for each in network.tensors):
+    if any(tensor.grid is not None and tensor.raw is None for tensor in network.tensors):
         notes[0] += " For an Edge TPU, each release must be compiled again."
     written = write_back(built.data, card)
     try:
@@ -65,12 +65,12 @@ def attach_original(
     return replace(built, card=card).with_notes(*notes)
 
 
-def place_of(network: Network, layer: Layer) -> OriginLayer:
+def origin_layer_of(network: Network, layer: Layer) -> OriginLayer:
     """Return what the write-back must know about a layer."""
-    bias = layer.input(BIAS) if KERNEL in layer.weights else ABSENT
-    has_integer_bias = bias != ABSENT and network.tensors[bias].grid is not None
+    bias = layer.input(BIAS_ROLE) if KERNEL_ROLE in layer.weights else ABSENT_TENSOR
+    has_integer_bias = bias != ABSENT_TENSOR and network.tensors[bias].grid is not None
     # Such a bias has the kernel's scale times the input's. If it belongs to other operators too, the kernel is clipped.
-    keeps_scales = has_integer_bias and (BIAS not in layer.weights or len(layer.nodes) > 1)
+    keeps_scales = has_integer_bias and (BIAS_ROLE not in layer.weights or len(layer.nodes) > 1)
     return OriginLayer(
         name=layer.name,
         weights=layer.weights,
@@ -84,5 +84,5 @@ def _shares_weights(data: bytes, network: Network, layers: Sequence[Layer]) -> b
     model = parse_original(data)
     others = [model.buffers[tensor.buffer].data for graph in model.subgraphs[1:] for tensor in graph.tensors or ()]
     trained = [network.tensors[number].raw for layer in layers for number in layer.weights.values()]
-    addresses = {address_of(each) for each in others if each is not None}
-    return any(address_of(each) in addresses for each in trained if each is not None)
+    addresses = {address_of(array) for array in others if array is not None}
+    return any(address_of(array) in addresses for array in trained if array is not None)

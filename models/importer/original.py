@@ -14,7 +14,7 @@ from fleetfed.models.importer.network import Network, parse_original
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.ordinary import OrdinaryModel, quantized, real_values
+from fleetfed.shared.model.ordinary import OrdinaryModel, dequantize, quantize
 from fleetfed.shared.model.runtime import make_interpreter
 
 
@@ -33,11 +33,11 @@ class Original:
     def __init__(self, data: bytes, network: Network, tensors: Collection[int]) -> None:
         self._inputs = list(network.inputs.values())
         try:
-            content = _shortened(data, self._inputs, list(tensors))
+            content = _truncate_model(data, self._inputs, list(tensors))
             self._interpreter = make_interpreter(model_content=content, delegate=False)
             self._interpreter.allocate_tensors()
         except (ValueError, RuntimeError) as error:
-            raise _rejected(error) from error
+            raise _runtime_error(error) from error
 
     def run(self, example: Sequence[Array]) -> dict[int, Array]:
         """Return the tensors for one example, which has an array for each input. Real values go in and come out."""
@@ -45,11 +45,11 @@ class Original:
         try:
             interpreter.reset_all_variables()
             for detail, values in zip(interpreter.get_input_details(), example, strict=True):
-                interpreter.set_tensor(detail["index"], quantized(values, detail).reshape(detail["shape"]))
+                interpreter.set_tensor(detail["index"], quantize(values, detail).reshape(detail["shape"]))
             interpreter.invoke()
             return {int(detail["index"]): self._read(detail) for detail in interpreter.get_output_details()}
         except (ValueError, RuntimeError) as error:
-            raise _rejected(error) from error
+            raise _runtime_error(error) from error
 
     def _read(self, detail: dict[str, Any]) -> Array:
         if not np.prod(detail["shape"]):
@@ -57,7 +57,7 @@ class Original:
         values: Array = self._interpreter.get_tensor(detail["index"])
         if values.dtype.kind == "c":
             return np.stack([values.real, values.imag], -1)
-        return real_values(values, detail) if detail["quantization"][0] else values
+        return dequantize(values, detail) if detail["quantization"][0] else values
 
 
 def predict(file: bytes, card: ModelCard, x: Array) -> Array:
@@ -71,17 +71,17 @@ def predict_batches(file: bytes, card: ModelCard, batches: Iterable[Array]) -> I
     assert card.origin is not None
     origin = card.origin
     if not origin.is_runnable:
-        file = _shortened(file, list(origin.inputs), list(origin.outputs))
+        file = _truncate_model(file, list(origin.inputs), list(origin.outputs))
     try:
         yield from map(OrdinaryModel(file, card).infer, batches)
     except (ValueError, RuntimeError) as error:
-        raise _rejected(error) from error
+        raise _runtime_error(error) from error
 
 
-def settled(network: Network, computed: dict[int, Array], varying: Collection[int]) -> Network:
-    """Return a network with the shapes that a run has shown, in which all that does not vary is a constant.
+def with_resolved_shapes(network: Network, computed: dict[int, Array], varying: Collection[int]) -> Network:
+    """Return a network with the shapes observed in a run, in which every non-varying tensor is a constant.
 
-    Converters leave shapes open that depend on the batch size, and compute them with operators.
+    Converters omit the shapes that depend on the batch size, and compute them with operators.
 
     Args:
         network: the network that ran.
@@ -92,16 +92,18 @@ def settled(network: Network, computed: dict[int, Array], varying: Collection[in
     for number, values in computed.items():
         tensors[number] = replace(tensors[number], shape=values.shape)
         if number not in varying:
-            tensors[number] = replace(tensors[number], raw=values, dtype=values.dtype, grid=None, is_own=False)
+            tensors[number] = replace(tensors[number], raw=values, dtype=values.dtype, grid=None, is_unshared=False)
     return replace(network, tensors=tensors)
 
 
-def _shortened(data: bytes, inputs: list[int], outputs: list[int]) -> bytes:
+def _truncate_model(data: bytes, inputs: list[int], outputs: list[int]) -> bytes:
     model = parse_original(data)
     body = model.subgraphs[0]
     body.inputs = inputs
     body.outputs = outputs
-    body.operators = needed_operators([each for each in body.operators if each.outputs is not None], outputs)
+    body.operators = needed_operators(
+        [candidate for candidate in body.operators if candidate.outputs is not None], outputs
+    )
     codes: dict[int, int] = {}
     for operator in body.operators:
         operator.opcodeIndex = codes.setdefault(operator.opcodeIndex, len(codes))
@@ -112,6 +114,6 @@ def _shortened(data: bytes, inputs: list[int], outputs: list[int]) -> bytes:
     return encode(model)
 
 
-def _rejected(error: Exception) -> ConfigError:
+def _runtime_error(error: Exception) -> ConfigError:
     reason = "".join(filter(str.isprintable, str(error).replace("\n", " ")))[:300].strip()
     return ConfigError(f"the TFLite runtime cannot run it ({reason}). Copy or convert the model again")

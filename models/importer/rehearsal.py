@@ -15,7 +15,7 @@ from fleetfed.models.importer.original import Original
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.attachments import MAX_EXAMPLE_BYTES, Rehearsal
+from fleetfed.shared.model.attachments import MAX_REHEARSAL_BYTES, Rehearsal
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.detections import as_target
 from fleetfed.shared.model.interpreter import Model
@@ -23,9 +23,9 @@ from fleetfed.shared.model.scores import answers_of
 from fleetfed.shared.system.output import format_size
 
 _MIN_EXAMPLES: Final = 16
-_MIN_PICTURES: Final = 10
-"""For an object detector. Only 13 pictures of 640 x 640 pixels fit."""
-_HELD_OUT: Final = 0.2
+_MIN_DETECTOR_PICTURES: Final = 10
+"""The minimum for an object detector is lower, because only 13 pictures of 640 x 640 pixels fit."""
+_HELD_OUT_FRACTION: Final = 0.2
 _UNLIKELY_LOGIT: Final = -10.0
 
 
@@ -48,15 +48,15 @@ def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: 
         )
     x = examples.x if examples.x.dtype == np.uint8 else examples.x.astype(card.inputs[0].dtype)
     example_bytes = x[0].nbytes + 4 * math.prod(card.output.rehearsed_shape)
-    x = x[: MAX_EXAMPLE_BYTES // example_bytes]
-    fewest = _MIN_PICTURES if card.objects else _MIN_EXAMPLES
-    if len(x) < fewest:
+    x = x[: MAX_REHEARSAL_BYTES // example_bytes]
+    min_examples = _MIN_DETECTOR_PICTURES if card.objects else _MIN_EXAMPLES
+    if len(x) < min_examples:
         raise ConfigError(
-            f"rehearsal needs at least {fewest} examples within {format_size(MAX_EXAMPLE_BYTES)}, but got "
+            f"rehearsal needs at least {min_examples} examples within {format_size(MAX_REHEARSAL_BYTES)}, but got "
             f"{len(examples)} of {format_size(example_bytes)} each. Pass more --examples, or omit --rehearse"
         )
     examples = examples.take(np.arange(len(x)))
-    held_out = round(_HELD_OUT * len(x))
+    held_out = round(_HELD_OUT_FRACTION * len(x))
     y = _detections(built, examples) if card.objects else _logits(built, examples, held_out, data, network)
 
     built, x_span = built.attach(x.tobytes())
@@ -75,28 +75,32 @@ def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: 
 
 def _logits(built: BuiltModel, examples: Dataset, held_out: int, data: bytes, network: Network) -> Array:
     card = built.card
-    (end,) = describe_outputs(network, card.task, None)
-    original = Original(data, network, [end.scores])
-    scores = [original.run([each])[end.scores] * end.factor for each in examples.batch(np.arange(len(examples)))[0]]
-    logits = np.reshape(scores, (len(examples), *end.output.shape))
+    (output_spec,) = describe_outputs(network, card.task, None)
+    original = Original(data, network, [output_spec.scores])
+    scores = [
+        original.run([example])[output_spec.scores] * output_spec.factor
+        for example in examples.batch(np.arange(len(examples)))[0]
+    ]
+    logits = np.reshape(scores, (len(examples), *output_spec.output.shape))
     if not np.isfinite(logits).all():
         raise ConfigError("its output has NaN or infinity for some of the examples. Check their range")
     y: Array = logits.astype(np.float32)
     if card.added_classes:
         y[..., -card.added_classes :] = np.minimum(y.min(axis=-1, keepdims=True), _UNLIKELY_LOGIT)
-    # Rounding alone can change a third of a quantized file's answers. Against its float32 copy, only training counts.
+    # Rounding alone can change a third of a quantized file's answers. So the held-out answers come from the float32
+    # copy, and only training can change them.
     with Model(built.data, card) as model:
-        first = model.infer(examples.batch(np.arange(len(examples))[-held_out:])[0], chunk=1)
-    y[-held_out:] = first - 0.5 if card.output.probabilities else first
+        initial_outputs = model.infer(examples.batch(np.arange(len(examples))[-held_out:])[0], chunk=1)
+    y[-held_out:] = initial_outputs - 0.5 if card.output.probabilities else initial_outputs
     return y
 
 
 def _detections(built: BuiltModel, examples: Dataset) -> Array:
     objects = built.card.objects
     assert objects is not None
-    pictures = (examples.batch(np.array([at]))[0] for at in range(len(examples)))
+    pictures = (examples.batch(np.array([row]))[0] for row in range(len(examples)))
     with Model(built.data, built.card) as model:
-        return np.stack([as_target(model.infer(each, chunk=1)[0], objects) for each in pictures])
+        return np.stack([as_target(model.infer(picture, chunk=1)[0], objects) for picture in pictures])
 
 
 def _classes_in(y: Array, card: ModelCard) -> Array:

@@ -11,10 +11,10 @@ from ai_edge_litert.schema_py_generated import ActivationFunctionType as Activat
 
 from fleetfed.models.autodiff.functions import clip, tanh
 from fleetfed.models.autodiff.graph import Graph
-from fleetfed.models.autodiff.tensor import HUGE, Tensor, unary
+from fleetfed.models.autodiff.tensor import FINITE_INFINITY, Tensor, unary
 from fleetfed.models.importer.network import LSTM, Network, Node
-from fleetfed.models.importer.rules import RULES, Call
-from fleetfed.models.importer.rules.shapes import PASSING
+from fleetfed.models.importer.rules import OPERATOR_RULES, Call
+from fleetfed.models.importer.rules.shapes import PASS_THROUGH_OPERATORS
 from fleetfed.shared.errors import ConfigError
 
 _ACTIVATION_LIMITS: Final = {
@@ -22,25 +22,24 @@ _ACTIVATION_LIMITS: Final = {
     Activation.RELU6: (0.0, 6.0),
     Activation.RELU_N1_TO_1: (-1.0, 1.0),
 }
-_SATURATING: Final = frozenset(
+_SATURATING_OPERATORS: Final = frozenset(
     {"ADD", "SUB", "MUL", "DIV", "SQUARED_DIFFERENCE", "MEAN", "SUM", "QUANTIZE", "PRELU", "LEAKY_RELU", "HARD_SWISH"}
     | {"RELU", "CONV_2D", "DEPTHWISE_CONV_2D", "TRANSPOSE_CONV", "FULLY_CONNECTED", "BATCH_MATMUL"}
 )
 """The operators whose results can leave the range of a quantized output."""
-_ROUNDING: Final = _SATURATING | {"LOGISTIC", "SOFTMAX", "TANH"}
+_ROUNDING_OPERATORS: Final = _SATURATING_OPERATORS | {"LOGISTIC", "SOFTMAX", "TANH"}
 """The operators whose results can lie between the steps of a quantized output."""
-_INDICES: Final = {"GATHER": 1, "EMBEDDING_LOOKUP": 0}
-"""Which input of a lookup holds the indices."""
+_INDEX_INPUT_BY_LOOKUP: Final = {"GATHER": 1, "EMBEDDING_LOOKUP": 0}
 
 
 class Replay:
     """One forward pass through a network.
 
-    Each quantized tensor is clipped to its range. A quantizer drops a ReLU whose work the range does. Clipping also
-    keeps the ranges valid for the trained weights, so that they can be written back without calibration.
+    Each quantized tensor is clipped to its range, because a quantizer drops a ReLU that the range already implements.
+    Clipping also keeps the ranges valid for the trained weights, so that they can be written back without calibration.
 
     Args:
-        network: a network with settled shapes.
+        network: a network with resolved shapes.
         graph: the graph that gets the operators.
         weight: returns a tensor that is trained, by its number; None for all others.
         before_activation: may change the result of an operator before its fused activation.
@@ -64,19 +63,19 @@ class Replay:
         self._before_activation = before_activation
         self._unclipped = unclipped
         self._rounded = rounded
-        self._known: dict[int, Tensor] = {}
+        self._computed: dict[int, Tensor] = {}
         self._integers: dict[int, Tensor] = {}
 
-    def feed(self, given: Mapping[int, Tensor]) -> None:
+    def feed(self, tensors: Mapping[int, Tensor]) -> None:
         """Set tensors by their numbers. Each has the examples along its first axis, in any shape of the right size."""
-        for number, x in given.items():
+        for number, x in tensors.items():
             stored = self._network.tensors[number]
             if x.stored.dtype != "float32":
                 self._integers[number] = x
                 x = x.apply("CAST", shape=x.shape)
             if number in self._network.inputs.values():
                 x = self._round(number, clip(x, *stored.limits))
-            self._known[number] = x.reshape(-1, *stored.shape)
+            self._computed[number] = x.reshape(-1, *stored.shape)
 
     def compute(self, tensors: Iterable[int]) -> list[Tensor]:
         """Run the operators between the known tensors and these, and return them in the shape (n, *shape).
@@ -86,20 +85,20 @@ class Replay:
         """
         numbers = list(tensors)
         nodes = []
-        wanted = set(numbers)
+        needed = set(numbers)
         for node in reversed(self._network.nodes):
-            missing = wanted.intersection(node.outputs).difference(self._known)
+            missing = needed.intersection(node.outputs).difference(self._computed)
             if missing and not self._network.is_constant(node.outputs[0]):
-                wanted.update(node.inputs)
+                needed.update(node.inputs)
                 nodes.append(node)
         for node in reversed(nodes):
-            self._known.update(zip(node.outputs, self.run(node), strict=True))
-        return [self._known[each] for each in numbers]
+            self._computed.update(zip(node.outputs, self.run(node), strict=True))
+        return [self._computed[number] for number in numbers]
 
     def run(self, node: Node) -> list[Tensor]:
         """Return the outputs of one operator whose inputs are known."""
         try:
-            results = RULES[node.kind](Call(self._network, node), *self._operands(node))
+            results = OPERATOR_RULES[node.kind](Call(self._network, node), *self._operands(node))
             listed = results if isinstance(results, list) else [results]
             return [self._finish(node, number, y) for number, y in zip(node.outputs, listed, strict=True)]
         except ValueError as error:
@@ -110,22 +109,22 @@ class Replay:
 
     def _operands(self, node: Node) -> list[Tensor | None]:
         """Return an operator's inputs. Indices that were fed stay integers, because an int8 export rounds floats."""
-        operands = [self._get(each) for each in node.inputs]
-        if node.kind in _INDICES:
-            place = _INDICES[node.kind]
-            source = _source_of_indices(self._network, node.inputs[place])
-            operands[place] = self._integers.get(source, operands[place])
+        operands = [self._get(number) for number in node.inputs]
+        if node.kind in _INDEX_INPUT_BY_LOOKUP:
+            position = _INDEX_INPUT_BY_LOOKUP[node.kind]
+            source = _source_of_indices(self._network, node.inputs[position])
+            operands[position] = self._integers.get(source, operands[position])
         return operands
 
     def _get(self, number: int) -> Tensor | None:
-        if number not in self._known and self._network.is_constant(number):
+        if number not in self._computed and self._network.is_constant(number):
             tensor = self._weight(number)
             if tensor is None:
                 values = self._network.values(number)
                 assert values is not None
-                tensor = Tensor.of(self._graph, np.clip(values, -HUGE, HUGE, dtype=np.float32))
-            self._known[number] = tensor.reshape(1, *self._network.tensors[number].shape)
-        return self._known.get(number)
+                tensor = Tensor.of(self._graph, np.clip(values, -FINITE_INFINITY, FINITE_INFINITY, dtype=np.float32))
+            self._computed[number] = tensor.reshape(1, *self._network.tensors[number].shape)
+        return self._computed.get(number)
 
     def _finish(self, node: Node, number: int, y: Tensor) -> Tensor:
         """Give a result its shape, and apply its fused activation and its quantized range."""
@@ -140,13 +139,13 @@ class Replay:
         if activation == Activation.TANH:
             y = tanh(y)
         low, high = _ACTIVATION_LIMITS.get(activation, (-math.inf, math.inf))
-        if node.kind in _SATURATING and number not in self._unclipped:
+        if node.kind in _SATURATING_OPERATORS and number not in self._unclipped:
             low, high = max(low, stored.limits[0]), min(high, stored.limits[1])
-        elif node.kind in _SATURATING and stored.limits[0] == 0:
+        elif node.kind in _SATURATING_OPERATORS and stored.limits[0] == 0:
             low = 0.0
         # A quantizer rounds the range of a ReLU6, which has a faster operator.
         y = clip(y, low, 6.0 if math.isclose(high, 6.0, rel_tol=1e-3) else high)
-        return self._round(number, y) if node.kind in _ROUNDING else y
+        return self._round(number, y) if node.kind in _ROUNDING_OPERATORS else y
 
     def _round(self, number: int, y: Tensor) -> Tensor:
         grid = self._network.tensors[number].grid
@@ -161,7 +160,7 @@ def _source_of_indices(network: Network, tensor: int) -> int:
     for node in reversed(network.nodes):
         if tensor not in node.outputs:
             continue
-        if node.kind in PASSING or node.kind == "CAST":
+        if node.kind in PASS_THROUGH_OPERATORS or node.kind == "CAST":
             tensor = node.inputs[0]
         elif node.kind in ("SELECT", "SELECT_V2") and _tests_sign(network, node.inputs[0], node.inputs[2]):
             tensor = node.inputs[2]

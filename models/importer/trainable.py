@@ -9,33 +9,33 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.assembly.features import USUAL_FEATURES, reason_not_to_cache
+from fleetfed.models.assembly.features import DEFAULT_MAX_FEATURES, reason_not_to_cache
 from fleetfed.models.autodiff.graph import Graph
 from fleetfed.models.autodiff.program import Base, Program, Variables, Weight
-from fleetfed.models.autodiff.shapes import concatenate, cut_axis, take
+from fleetfed.models.autodiff.shapes import concatenate, slice_axis, take
 from fleetfed.models.autodiff.tensor import Tensor
-from fleetfed.models.importer.interface import End, last_operator
+from fleetfed.models.importer.interface import OutputSpec, last_operator
 from fleetfed.models.importer.layers import Layer, gain_of
 from fleetfed.models.importer.network import LSTM, Network, Node
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import FEATURES, Input, Task
-from fleetfed.shared.model.write_back import BIAS, NORMALIZATION
+from fleetfed.shared.model.card import FEATURES_NAME, Input, Task
+from fleetfed.shared.model.write_back import BATCH_NORM_ROLES, BIAS_ROLE
 
-_PRODUCTS: Final = frozenset({"CONV_2D", "DEPTHWISE_CONV_2D", "TRANSPOSE_CONV", "FULLY_CONNECTED", LSTM})
+_PRODUCT_OPERATORS: Final = frozenset({"CONV_2D", "DEPTHWISE_CONV_2D", "TRANSPOSE_CONV", "FULLY_CONNECTED", LSTM})
 
 
 class Trainable:
     """A network, and the choice of what learns in it.
 
     Args:
-        network: a network with settled shapes.
+        network: a network with resolved shapes.
         inputs: the descriptions of its inputs.
-        ends: its outputs.
+        output_specs: its outputs.
         layers: the layers that learn.
         normalizations: the weights of restored batch normalization; see `normalization.restore`.
         gains: a factor for some tensors, which replaces that of `gain_of`.
-        most_features: the limit on what devices cache for one example.
+        max_features: the limit on what devices cache for one example.
         rounds_base: whether the frozen layers round their results as the quantized original does.
 
     Attributes:
@@ -49,26 +49,26 @@ class Trainable:
         self,
         network: Network,
         inputs: Sequence[Input],
-        ends: Sequence[End],
+        output_specs: Sequence[OutputSpec],
         layers: Sequence[Layer],
         *,
         normalizations: Mapping[str, Weight],
         gains: Mapping[int, float],
-        most_features: int = USUAL_FEATURES,
+        max_features: int = DEFAULT_MAX_FEATURES,
         rounds_base: bool = False,
     ) -> None:
-        self._most_features = most_features
+        self._max_features = max_features
         self._network = network
         self._inputs = dict(zip(inputs, network.inputs.values(), strict=True))
-        self._ends = ends
+        self._output_specs = output_specs
         self._weights: dict[str, Weight] = {}
         self._trained: dict[int, tuple[str, NDArray[np.float32]]] = {}
         self._filters: dict[int, list[int]] = {}
         self._normalized: dict[int, str] = {}
         for layer in layers:
-            self._add(layer, normalizations, gains)
-        self._unclipped = _unclipped_tensors(network, ends)
-        frozen = network.following(network.inputs.values()) - network.following(self._trained)
+            self._add_layer(layer, normalizations, gains)
+        self._unclipped = _unclipped_tensors(network, output_specs)
+        frozen = network.with_dependents(network.inputs.values()) - network.with_dependents(self._trained)
         self._rounded = frozen if rounds_base else set()
         self._features, self.caching = self._find_features()
 
@@ -76,20 +76,20 @@ class Trainable:
         """Return the program."""
         return Program(
             inputs=tuple(self._inputs),
-            outputs=tuple(end.output for end in self._ends),
+            outputs=tuple(output_spec.output for output_spec in self._output_specs),
             weights=self._weights,
             forward=self._forward,
             base=self._base(),
         )
 
-    def _add(self, layer: Layer, normalizations: Mapping[str, Weight], gains: Mapping[int, float]) -> None:
+    def _add_layer(self, layer: Layer, normalizations: Mapping[str, Weight], gains: Mapping[int, float]) -> None:
         is_normalized = f"{layer.name}/beta" in normalizations
         for role, tensor in layer.weights.items():
             values = self._network.values(tensor)
             if values is None or not np.isfinite(values).all():
                 raise ConfigError(f"the {role} of {self._network.describe(layer.nodes[0])} has NaN or infinity")
             # A normalization subtracts the bias again.
-            if role == BIAS and is_normalized:
+            if role == BIAS_ROLE and is_normalized:
                 continue
             gain = np.asarray(gains[tensor], np.float32) if tensor in gains else gain_of(self._network, layer, role)
             if layer.filters:
@@ -100,7 +100,7 @@ class Trainable:
             self._weights[f"{layer.name}/{role}"] = Weight(np.atleast_1d(values / gain))
         if is_normalized:
             self._normalized[layer.nodes[0].number] = layer.name
-            for role in NORMALIZATION:
+            for role in BATCH_NORM_ROLES:
                 self._weights[f"{layer.name}/{role}"] = normalizations[f"{layer.name}/{role}"]
 
     def _forward(self, variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
@@ -123,15 +123,17 @@ class Trainable:
             rounded=self._rounded,
         )
         replay.feed(self._by_number(feeds))
-        if FEATURES in feeds:
+        if FEATURES_NAME in feeds:
             start = 0
             for tensor, size in self._features.items():
-                replay.feed({tensor: cut_axis(feeds[FEATURES], 1, start, start + size)})
+                replay.feed({tensor: slice_axis(feeds[FEATURES_NAME], 1, start, start + size)})
                 start += size
         results = []
-        for end, scores in zip(self._ends, replay.compute(end.scores for end in self._ends), strict=True):
-            scaled = scores if end.factor == 1 else scores * end.factor
-            results.append(scaled.reshape(variables.graph.examples, *end.output.shape))
+        for output_spec, scores in zip(
+            self._output_specs, replay.compute(output_spec.scores for output_spec in self._output_specs), strict=True
+        ):
+            scaled = scores if output_spec.factor == 1 else scores * output_spec.factor
+            results.append(scaled.reshape(variables.graph.examples, *output_spec.output.shape))
         return results
 
     def _with_frozen_filters(self, tensor: int, trained: Tensor) -> Tensor:
@@ -143,25 +145,27 @@ class Trainable:
         return take(joined, 0, np.argsort([*filters, *frozen]))
 
     def _by_number(self, feeds: Mapping[str, Tensor]) -> dict[int, Tensor]:
-        return {number: feeds[each.name] for each, number in self._inputs.items() if each.name in feeds}
+        return {
+            number: feeds[model_input.name] for model_input, number in self._inputs.items() if model_input.name in feeds
+        }
 
-    def _taken_from_frozen_part(self) -> set[int]:
+    def _frozen_boundary_tensors(self) -> set[int]:
         """Return the tensors that depend on the example, but not on a trained weight, and that the rest needs."""
         network = self._network
-        learning = network.following(self._trained)
-        taken = {tensor for node in network.nodes if node.outputs[0] in learning for tensor in node.inputs}
-        taken.update(end.scores for end in self._ends)
-        return taken & network.following(network.inputs.values()) - learning
+        learning = network.with_dependents(self._trained)
+        consumed = {tensor for node in network.nodes if node.outputs[0] in learning for tensor in node.inputs}
+        consumed.update(output_spec.scores for output_spec in self._output_specs)
+        return consumed & network.with_dependents(network.inputs.values()) - learning
 
     def _find_features(self) -> tuple[dict[int, int], str]:
         """Return the size of each tensor that devices cache, and the text for `caching`."""
         network = self._network
-        tensors = sorted(self._taken_from_frozen_part().difference(network.inputs.values()))
+        tensors = sorted(self._frozen_boundary_tensors().difference(network.inputs.values()))
         sizes = {tensor: math.prod(network.tensors[tensor].shape) for tensor in tensors}
-        work = _work(network.ending_at({str(each): each for each in tensors}))
+        work = _count_multiplications(network.ending_at({str(tensor): tensor for tensor in tensors}))
         if not work:
             return {}, ""
-        reason = reason_not_to_cache(sum(sizes.values()), work, _work(network), self._most_features)
+        reason = reason_not_to_cache(sum(sizes.values()), work, _count_multiplications(network), self._max_features)
         if reason:
             return {}, f"The frozen base runs in every epoch, because {reason}."
         cached = 4 * sum(sizes.values())
@@ -174,30 +178,33 @@ class Trainable:
         def features(graph: Graph, feeds: Mapping[str, Tensor]) -> Tensor:
             replay = Replay(self._network, graph, unclipped=self._unclipped, rounded=self._rounded)
             replay.feed(self._by_number(feeds))
-            return concatenate([each.reshape(graph.examples, -1) for each in replay.compute(self._features)], 1)
+            return concatenate([feature.reshape(graph.examples, -1) for feature in replay.compute(self._features)], 1)
 
-        taken = self._taken_from_frozen_part()
-        if any(end.output.autoencodes or end.output.task is Task.RECONSTRUCTION for end in self._ends):
-            taken.update(self._inputs.values())
-        inputs = tuple(each.name for each, number in self._inputs.items() if number in taken)
+        consumed = self._frozen_boundary_tensors()
+        if any(
+            output_spec.output.autoencodes or output_spec.output.task is Task.RECONSTRUCTION
+            for output_spec in self._output_specs
+        ):
+            consumed.update(self._inputs.values())
+        inputs = tuple(model_input.name for model_input, number in self._inputs.items() if number in consumed)
         return Base(size=sum(self._features.values()), inputs=inputs, features=features)
 
 
-def _unclipped_tensors(network: Network, ends: Sequence[End]) -> Collection[int]:
+def _unclipped_tensors(network: Network, output_specs: Sequence[OutputSpec]) -> Collection[int]:
     """Return the tensors that hold the scores. Clipped to their range, a very wrong answer would have no gradient."""
-    found = set()
-    for end in ends:
-        last = last_operator(network, end.scores)
+    unclipped = set()
+    for output_spec in output_specs:
+        last = last_operator(network, output_spec.scores)
         if last is not None:
-            found |= network.following(last.outputs)
-    return found
+            unclipped |= network.with_dependents(last.outputs)
+    return unclipped
 
 
-def _work(network: Network) -> int:
+def _count_multiplications(network: Network) -> int:
     """Estimate the multiplications of one example."""
     work = 0
     for node in network.nodes:
-        if node.kind in _PRODUCTS:
+        if node.kind in _PRODUCT_OPERATORS:
             output = network.tensors[node.outputs[0]].shape
             work += math.prod(output[:-1]) * math.prod(network.tensors[node.inputs[1]].shape)
     return work

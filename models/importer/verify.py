@@ -10,8 +10,8 @@ import numpy as np
 
 from fleetfed.models.assembly.samples import distance, random_targets
 from fleetfed.models.autodiff.graph import File, Graph
-from fleetfed.models.autodiff.tensor import HUGE, Tensor
-from fleetfed.models.importer.interface import End
+from fleetfed.models.autodiff.tensor import FINITE_INFINITY, Tensor
+from fleetfed.models.importer.interface import OutputSpec
 from fleetfed.models.importer.network import Network, Node
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
@@ -20,53 +20,54 @@ from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Sgd
 from fleetfed.shared.model.runtime import make_interpreter
 
-_FLOAT_TOLERANCE: Final = 2e-3
-"""The relative error of an output that float32 explains. What is right usually lies below 1e-5."""
-_QUANTIZED_TOLERANCE: Final = 0.05
-_ROUNDING_STEPS: Final = 1.5
-"""How many steps of its quantization an operator's output may be off, as a root mean square."""
-_SLOPE_TOLERANCE: Final = 0.1
-_LOSS_CHANGES: Final = (1e-3, 1e-4, 1e-2, 1e-5, 1e-1)
-"""The steps of the difference quotient, as parts of the loss. Long ones cross ReLUs; short ones drown in rounding."""
-_BUG: Final = "The file was not written. Please report this as a bug"
+_FLOAT_RELATIVE_TOLERANCE: Final = 2e-3
+"""Rounding in float32 explains an error up to this size. A correct file usually stays below 1e-5."""
+_QUANTIZED_RELATIVE_TOLERANCE: Final = 0.05
+_MAX_RMS_ERROR_QUANTIZATION_STEPS: Final = 1.5
+_GRADIENT_RATIO_TOLERANCE: Final = 0.1
+_LOSS_CHANGE_FRACTIONS: Final = (1e-3, 1e-4, 1e-2, 1e-5, 1e-1)
+"""The step sizes of the difference quotient. Large steps cross a ReLU's kink, and small ones are lost in rounding."""
+_REPORT_BUG_MESSAGE: Final = "The file was not written. Please report this as a bug"
 
 
 def verify_scores(
-    model: Model, original: Network, ends: Sequence[End], x: Array, runs: Sequence[Mapping[int, Array]]
+    model: Model, original: Network, output_specs: Sequence[OutputSpec], x: Array, runs: Sequence[Mapping[int, Array]]
 ) -> str:
     """Compare a model with its original, and return the result as a clause.
 
     Args:
         model: the imported model.
-        original: the original network, with settled shapes.
-        ends: the outputs that both have. It is empty for a new head, and then only the operators are compared.
+        original: the original network, with resolved shapes.
+        output_specs: the outputs that both have. It is empty for a new head, and then only the operators are compared.
         x: examples.
         runs: the values of the original's tensors for the first examples.
 
     Raises:
         ConfigError: they differ by more than rounding explains.
     """
-    if not ends:
+    if not output_specs:
         _verify_operators(original, runs[0])
         return "each operator agrees with the original"
-    error = _score_error(model, ends, x, runs)
-    if error < _FLOAT_TOLERANCE:
+    error = _score_error(model, output_specs, x, runs)
+    if error < _FLOAT_RELATIVE_TOLERANCE:
         return f"the scores differ from the original's by {error:.1e} (relative)"
     _verify_operators(original, runs[0])
-    if not (math.isfinite(error) and any(each.grid for each in original.tensors)):
-        raise ConfigError(f"its scores differ from the original's by {error:.1e} (relative). {_BUG}")
+    if not (math.isfinite(error) and any(tensor.grid for tensor in original.tensors)):
+        raise ConfigError(f"its scores differ from the original's by {error:.1e} (relative). {_REPORT_BUG_MESSAGE}")
     return f"the scores differ from the original's by {error:.1%}, which its quantization explains"
 
 
-def _score_error(model: Model, ends: Sequence[End], x: Array, runs: Sequence[Mapping[int, Array]]) -> float:
+def _score_error(
+    model: Model, output_specs: Sequence[OutputSpec], x: Array, runs: Sequence[Mapping[int, Array]]
+) -> float:
     """Return the largest relative error of an output, on the examples for which ``runs`` has the original's tensors."""
-    found = model.infer(x[: len(runs)])
+    actual = model.infer(x[: len(runs)])
     errors = []
-    for end in ends:
-        expected = np.stack([run[end.tensor].reshape(end.output.shape) for run in runs])
+    for output_spec in output_specs:
+        expected = np.stack([run[output_spec.tensor].reshape(output_spec.output.shape) for run in runs])
         if not np.isfinite(expected).all():
             raise ConfigError("its output has NaN or infinity for the test inputs. Pass real inputs with --examples")
-        errors.append(distance(part_of(found, end.output.name), expected))
+        errors.append(distance(part_of(actual, output_spec.output.name), expected))
     return float(np.max(errors))
 
 
@@ -77,7 +78,7 @@ def _verify_operators(network: Network, run: Mapping[int, Array]) -> None:
     copy. One operator differs only by its own rounding.
 
     Args:
-        network: a network with settled shapes.
+        network: a network with resolved shapes.
         run: the values of its inputs and of all that it computes, for one example.
 
     Raises:
@@ -87,32 +88,37 @@ def _verify_operators(network: Network, run: Mapping[int, Array]) -> None:
     graph = Graph(file)
     replay = Replay(network, graph)
     nodes = [node for node in network.nodes if not network.is_constant(node.outputs[0])]
-    fed = {number: np.clip(values, -HUGE, HUGE, dtype=np.float32).reshape(1, -1) for number, values in run.items()}
-    for number in {each for node in nodes for each in node.inputs if each in run and not network.is_constant(each)}:
-        replay.feed({number: Tensor.of(graph, graph.input(f"in{number}", fed[number].shape[1:], batched=True))})
+    feeds = {
+        number: np.clip(values, -FINITE_INFINITY, FINITE_INFINITY, dtype=np.float32).reshape(1, -1)
+        for number, values in run.items()
+    }
+    for number in {
+        operand for node in nodes for operand in node.inputs if operand in run and not network.is_constant(operand)
+    }:
+        replay.feed({number: Tensor.of(graph, graph.input(f"in{number}", feeds[number].shape[1:], batched=True))})
     results = {}
     for node in nodes:
         for number, y in zip(node.outputs, replay.run(node), strict=True):
             results[str(number)] = (y.reshape(1, -1) * 1.0).value
     graph.add_signature("operators", list(graph.inputs), results)
     runner = make_interpreter(model_content=file.encode(), delegate=False).get_signature_runner()
-    found = runner(**{name: fed[int(name.removeprefix("in"))] for name in graph.inputs})
+    actual = runner(**{name: feeds[int(name.removeprefix("in"))] for name in graph.inputs})
     for node in nodes:
-        is_quantized = any(network.tensors[each].grid for each in node.inputs)
+        is_quantized = any(network.tensors[operand].grid for operand in node.inputs)
         for number in node.outputs:
             grid = network.tensors[number].grid
-            expected = fed[number].astype(np.float64)
+            expected = feeds[number].astype(np.float64)
             size = float(np.linalg.norm(expected))
-            limit = size * (_QUANTIZED_TOLERANCE if is_quantized else _FLOAT_TOLERANCE) + 1e-5
+            limit = size * (_QUANTIZED_RELATIVE_TOLERANCE if is_quantized else _FLOAT_RELATIVE_TOLERANCE) + 1e-5
             if grid is not None:
-                limit += _ROUNDING_STEPS * float(grid.scale.max()) * math.sqrt(expected.size)
+                limit += _MAX_RMS_ERROR_QUANTIZATION_STEPS * float(grid.scale.max()) * math.sqrt(expected.size)
             elif is_quantized:
                 limit += _input_rounding(network, node, run) * math.sqrt(expected.size)
-            error = float(np.linalg.norm(found[str(number)] - expected))
+            error = float(np.linalg.norm(actual[str(number)] - expected))
             if not error <= limit:
                 raise ConfigError(
                     f"{network.describe(node)} differs from the original by {error:.2g}, but the limit is "
-                    f"{limit:.2g}. {_BUG}, or train up to an earlier tensor with --output-tensor"
+                    f"{limit:.2g}. {_REPORT_BUG_MESSAGE}, or train up to an earlier tensor with --output-tensor"
                 )
 
 
@@ -152,16 +158,18 @@ def verify_gradient(model: Model, x: Array) -> float:
     for part in card.table.splits():
         direction[part] /= max(float(np.linalg.norm(direction[part])), 0.01 * length)
     ratios = []
-    for change in _LOSS_CHANGES:
+    for change in _LOSS_CHANGE_FRACTIONS:
         step = direction * change * loss / (direction @ gradient)
-        ends = [(start + step).astype(np.float32), (start - step).astype(np.float32)]
+        probes = [(start + step).astype(np.float32), (start - step).astype(np.float32)]
         losses = []
-        for weights in ends:
+        for weights in probes:
             model.set_weights(weights)
             losses.append(model.evaluate(x, y).loss_sum / len(x))
-        expected = float((ends[0].astype(np.float64) - ends[1]) @ gradient)
+        expected = float((probes[0].astype(np.float64) - probes[1]) @ gradient)
         ratios.append((losses[0] - losses[1]) / max(expected, 1e-300))
-        if abs(ratios[-1] - 1) < _SLOPE_TOLERANCE:
+        if abs(ratios[-1] - 1) < _GRADIENT_RATIO_TOLERANCE:
             return ratios[-1]
     closest = min(ratios, key=lambda ratio: abs(ratio - 1))
-    raise ConfigError(f"the difference quotient of its loss is {closest:.2f} times the gradient, expected 1. {_BUG}")
+    raise ConfigError(
+        f"the difference quotient of its loss is {closest:.2f} times the gradient, expected 1. {_REPORT_BUG_MESSAGE}"
+    )

@@ -18,11 +18,11 @@ from fleetfed.shared.model.series import MAX_CHANNELS, MAX_ROWS, Channel, Period
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system import extras
 
-BUILT_IN: Final = ("detector", "forecaster", "classifier")
-_WINDOW: Final = 30
-_GAP_PERIODS: Final = 5
-_DEVIATIONS_IN_RANGE: Final = 20
-"""A Keras forecaster takes changes in this fraction of a channel's range."""
+BUILT_IN_MODELS: Final = ("detector", "forecaster", "classifier")
+_DEFAULT_WINDOW_ROWS: Final = 30
+_DEFAULT_MAX_GAP_PERIODS: Final = 5
+_STANDARD_DEVIATIONS_PER_RANGE: Final = 20
+"""A Keras forecaster's changes are standardized with the channel's range divided by this number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +39,7 @@ class Description:
     """The content of the file.
 
     Attributes:
-        model: one of `BUILT_IN`, or the user's model as for `fleetfed model build`.
+        model: one of `BUILT_IN_MODELS`, or the user's model as for `fleetfed model build`.
         period, horizon: as in `Series`.
         window: the rows in a window. It defaults to 30, or to those that the user's model takes.
         classes: the names of a classifier's classes.
@@ -58,7 +58,7 @@ class Description:
             raise ConfigError(problem)
         if len(self.classes) == 1 or len(set(self.classes)) != len(self.classes):
             raise ConfigError("`classes` must list at least two names, and each only once")
-        if self.model not in BUILT_IN:
+        if self.model not in BUILT_IN_MODELS:
             return
         if bool(self.horizon) != (self.model == "forecaster"):
             raise ConfigError("a forecaster needs `horizon`, the number of periods ahead. Other models take none")
@@ -70,9 +70,9 @@ class Description:
         """The part that goes into the card."""
         channels = []
         for name, table in self.channels.items():
-            max_gap = table.max_gap or _GAP_PERIODS * self.period
+            max_gap = table.max_gap or _DEFAULT_MAX_GAP_PERIODS * self.period
             channels.append(Channel(name=name, unit=table.unit, range=table.range, max_gap=max_gap))
-        is_built_in = self.model in BUILT_IN and self.horizon > 0
+        is_built_in = self.model in BUILT_IN_MODELS and self.horizon > 0
         return Series(period=self.period, horizon=self.horizon, channels=tuple(channels), earlier_days=is_built_in)
 
 
@@ -92,14 +92,16 @@ def build(path: Path, seed: int = 0) -> BuiltModel:
     description = config.load(Description, path)
     name = valid_name(path.stem)
     check_names(name, description.classes, len(description.classes))
-    if description.model in BUILT_IN:
+    if description.model in BUILT_IN_MODELS:
         extras.require("coordinator", "ai_edge_litert", purpose="building a model")
         from fleetfed.models.sensors.networks import build_network
 
-        built = build_network(name, description.series, description.window or _WINDOW, description.classes, seed)
+        built = build_network(
+            name, description.series, description.window or _DEFAULT_WINDOW_ROWS, description.classes, seed
+        )
     else:
-        built = _build_own(description, path)
-    # A model that scales its input, or was imported, expects the values that it has always had.
+        built = _build_custom(description, path)
+    # A model that scales its input, or was imported, still expects the values that it was trained on.
     if built.card.is_detector and built.card.inputs[0].scaling is Scaling.NONE:
         built = scaled_on_device(built)
     card = _describe(replace(built.card, name=name), description)
@@ -113,14 +115,14 @@ def build(path: Path, seed: int = 0) -> BuiltModel:
         raise ConfigError(f"{path}: {error.detail}") from error
 
 
-def _build_own(description: Description, path: Path) -> BuiltModel:
+def _build_custom(description: Description, path: Path) -> BuiltModel:
     source = description.model
     if tflite_source.is_tflite(source):
         file = path.parent / source
         is_classifier = description.classes and tflite_source.is_ordinary(file)
         return tflite_source.build(file, objective="classification" if is_classifier else "")
     if not keras_source.is_keras_model(source):
-        choices = f"{', '.join(BUILT_IN)}, a .tflite or .keras file, or file.py:function"
+        choices = f"{', '.join(BUILT_IN_MODELS)}, a .tflite or .keras file, or file.py:function"
         raise ConfigError(f"{path}: `model` is {source!r}, but must be {choices}")
     if (path.parent / source.partition(":")[0]).exists():
         source = str(path.parent / source)
@@ -129,7 +131,7 @@ def _build_own(description: Description, path: Path) -> BuiltModel:
     ranges = [channel.range for channel in description.channels.values()]
     statistics = {
         "mean": [(low + high) / 2 for low, high in ranges],
-        "variance": [((high - low) / _DEVIATIONS_IN_RANGE) ** 2 for low, high in ranges],
+        "variance": [((high - low) / _STANDARD_DEVIATIONS_PER_RANGE) ** 2 for low, high in ranges],
     }
     with tempfile.NamedTemporaryFile("w", suffix=".json") as scales:
         json.dump(statistics, scales)

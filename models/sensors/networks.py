@@ -16,27 +16,27 @@ from fleetfed.models.assembly.built import DEFAULT_BATCH, BuiltModel, assemble
 from fleetfed.models.autodiff import functions as f
 from fleetfed.models.autodiff.products import matmul
 from fleetfed.models.autodiff.program import Program, Variables, Weight
-from fleetfed.models.autodiff.shapes import concatenate, cut_axis, take, transpose
+from fleetfed.models.autodiff.shapes import concatenate, slice_axis, take, transpose
 from fleetfed.models.autodiff.signatures import write_program
-from fleetfed.models.autodiff.tensor import Tensor, total
+from fleetfed.models.autodiff.tensor import Tensor, reduce_sum
 from fleetfed.models.zoo import initial_weights
-from fleetfed.shared.data.own_statistics import DEVIATIONS_IN_RANGE
+from fleetfed.shared.data.machine_statistics import STDS_PER_CHANNEL_RANGE
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import Input, Output, Scaling, Task
 from fleetfed.shared.model.compiled import OptimizerSettings
-from fleetfed.shared.model.series import DAY_ROWS, Series, find_normal_class
+from fleetfed.shared.model.series import EARLIER_DAY_ROWS, Series, find_normal_class
 from fleetfed.shared.wire.messages import Optimizer
 
-VERSION: Final = 2
-"""Raised whenever the same description would give another file."""
-_ADAM: Final = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=1e-3)
-_SGD: Final = OptimizerSettings(optimizer=Optimizer.SGD, learning_rate=0.05)
-_HIDDEN: Final = 64
-_LARGEST_CODE: Final = 8
-_FORECASTER_HIDDEN: Final = 32
+SENSOR_NETWORKS_VERSION: Final = 2
+"""Increase it whenever the same description would produce a different file."""
+_DEFAULT_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=1e-3)
+_CLASSIFIER_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.SGD, learning_rate=0.05)
+_HIDDEN_UNITS: Final = 64
+_MAX_LATENT_UNITS: Final = 8
+_FORECASTER_HIDDEN_UNITS: Final = 32
 _RECENT_ROWS: Final = 3
-_BLOCKS: Final = 4
-_RESOLUTION: Final = 1e-3
+_SUMMARY_BLOCKS: Final = 4
+_MIN_SPREAD_FRACTION: Final = 1e-3
 """The fraction of a channel's range that counts as the spread of a constant window."""
 
 
@@ -54,22 +54,22 @@ def build_network(name: str, series: Series, window: int, classes: Sequence[str]
         clip=False,
         metadata={},
         name=name,
-        builder=f"fleetfed sensors {VERSION}",
+        builder=f"fleetfed sensors {SENSOR_NETWORKS_VERSION}",
         # With Adam, a device that knows one class would move the weights as far as one with a rare fault.
-        optimizer=_SGD if classes else _ADAM,
+        optimizer=_CLASSIFIER_OPTIMIZER if classes else _DEFAULT_OPTIMIZER,
         series=series,
     )
     weights = initial_weights(card, seed)
     if series.horizon:
         # Without its last layer, the untrained forecaster repeats the last value.
-        weights[-_FORECASTER_HIDDEN - 1 :] = 0
+        weights[-_FORECASTER_HIDDEN_UNITS - 1 :] = 0
     return assemble(data, card, weights, "float32")
 
 
 def _detector(window: int, channels: int) -> Program:
     """Return a dense autoencoder. Its code is much smaller than a window, so that it cannot copy a fault."""
     size = window * channels
-    code = min(max(size // 8, 1), _LARGEST_CODE)
+    code = min(max(size // 8, 1), _MAX_LATENT_UNITS)
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
         x = feeds["x"]
@@ -80,7 +80,7 @@ def _detector(window: int, channels: int) -> Program:
     return Program(
         inputs=(Input(shape=shape, scaling=Scaling.DEVICE),),
         outputs=(Output(shape=shape, task=Task.RECONSTRUCTION, loss="mean_squared_error", steps=(window,)),),
-        weights=_weights("encoder", size, _HIDDEN, code) | _weights("decoder", code, _HIDDEN, size),
+        weights=_weights("encoder", size, _HIDDEN_UNITS, code) | _weights("decoder", code, _HIDDEN_UNITS, size),
         forward=forward,
     )
 
@@ -92,16 +92,16 @@ def _forecaster(series: Series, window: int) -> Program:
     """
     channels = len(series.channels)
     widths = _widths(series)
-    inputs = _RECENT_ROWS + _BLOCKS + DAY_ROWS + channels
+    inputs = _RECENT_ROWS + _SUMMARY_BLOCKS + EARLIER_DAY_ROWS + channels
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
         x = feeds["x"]
-        last = cut_axis(x, 1, DAY_ROWS + window - 1, None)
+        last = slice_axis(x, 1, EARLIER_DAY_ROWS + window - 1, None)
         changes = (x - last) / widths
-        at_target = cut_axis(changes, 1, DAY_ROWS // 2, DAY_ROWS)
-        usual_changes = at_target - cut_axis(changes, 1, 0, DAY_ROWS // 2)
-        median_change = cut_axis(usual_changes, 1, 2, None)
-        recent = cut_axis(changes, 1, DAY_ROWS, None)
+        at_target = slice_axis(changes, 1, EARLIER_DAY_ROWS // 2, EARLIER_DAY_ROWS)
+        usual_changes = at_target - slice_axis(changes, 1, 0, EARLIER_DAY_ROWS // 2)
+        median_change = slice_axis(usual_changes, 1, 2, None)
+        recent = slice_axis(changes, 1, EARLIER_DAY_ROWS, None)
         # A flat window, such as solar power before sunrise, must still allow the usual change.
         spread = f.sqrt(f.square(_spread(recent)) + f.square(median_change * 0.5))
         days = f.clip(concatenate([usual_changes, at_target], 1) / spread, -3.0, 3.0)
@@ -111,11 +111,11 @@ def _forecaster(series: Series, window: int) -> Program:
         return [_flat(last) + change * _flat(spread) * widths]
 
     return Program(
-        inputs=(Input(shape=(DAY_ROWS + window, channels), scaling=Scaling.OTHER),),
+        inputs=(Input(shape=(EARLIER_DAY_ROWS + window, channels), scaling=Scaling.OTHER),),
         outputs=(Output(shape=(channels,), task=Task.REGRESSION, loss="mean_absolute_error"),),
-        weights=_weights("dense", inputs, _FORECASTER_HIDDEN, 1),
+        weights=_weights("dense", inputs, _FORECASTER_HIDDEN_UNITS, 1),
         forward=forward,
-        # Squares would chase the jumps that no window announces. The loss is in percent of each range.
+        # A squared loss would be dominated by unpredictable jumps. The loss is in percent of each range.
         distance=lambda difference: f.absolute(difference / (widths / 100)),
     )
 
@@ -124,9 +124,9 @@ def _summarize(x: Tensor) -> Tensor:
     """Return the three rows before the last, and the means of the first four fifths. A short window repeats rows."""
     rows = x.shape[1]
     recent = take(x, 1, np.maximum(np.arange(-_RECENT_ROWS, 0) + rows - 1, 0))
-    size = max(rows // (_BLOCKS + 1), 1)
-    starts = [min(number * size, rows - 1) for number in range(_BLOCKS)]
-    return concatenate([recent, *(_mean_over_rows(cut_axis(x, 1, start, start + size)) for start in starts)], 1)
+    size = max(rows // (_SUMMARY_BLOCKS + 1), 1)
+    starts = [min(number * size, rows - 1) for number in range(_SUMMARY_BLOCKS)]
+    return concatenate([recent, *(_mean_over_rows(slice_axis(x, 1, start, start + size)) for start in starts)], 1)
 
 
 def _classifier(series: Series, window: int, classes: Sequence[str]) -> Program:
@@ -137,18 +137,18 @@ def _classifier(series: Series, window: int, classes: Sequence[str]) -> Program:
         widths = _widths(series)
         centers = np.array([np.mean(channel.range) for channel in series.channels], np.float32)
     else:
-        # A fault often moves a channel by a tiny part of its range, and by less than machines differ.
+        # A fault often moves a channel by a tiny part of its range, and by less than the difference between machines.
         scaling = Scaling.DEVICE
-        widths = np.full(channels, DEVIATIONS_IN_RANGE, np.float32)
+        widths = np.full(channels, STDS_PER_CHANNEL_RANGE, np.float32)
         centers = np.zeros(channels, np.float32)
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
         x = (feeds["x"] - centers) / widths
         level = _mean_over_rows(x)
         spread = _spread(x - level)
-        roughness = _spread(cut_axis(x, 1, 1, None) - cut_axis(x, 1, 0, window - 1))
+        roughness = _spread(slice_axis(x, 1, 1, None) - slice_axis(x, 1, 0, window - 1))
         shape = (x - level) / spread
-        trend = _mean_over_rows(cut_axis(shape, 1, window // 2, None))
+        trend = _mean_over_rows(slice_axis(shape, 1, window // 2, None))
         correlation = _mean_over_rows(shape * take(shape, 2, np.roll(np.arange(channels), 1)))
         # The constants bring usual values to about 1.
         features = [level * 8.0, f.log(spread * 50.0), f.log(roughness * 50.0), trend * 2.0, correlation * 2.0]
@@ -157,13 +157,13 @@ def _classifier(series: Series, window: int, classes: Sequence[str]) -> Program:
     return Program(
         inputs=(Input(shape=(window, channels), scaling=scaling),),
         outputs=(Output(shape=(len(classes),), classes=len(classes), class_names=tuple(classes), probabilities=True),),
-        weights=_weights("dense", 5 * channels, _HIDDEN, len(classes)),
+        weights=_weights("dense", 5 * channels, _HIDDEN_UNITS, len(classes)),
         forward=forward,
     )
 
 
 def _weights(name: str, *sizes: int) -> dict[str, Weight]:
-    """Return the weights of consecutive dense layers. They get their first values later."""
+    """Return the weights of consecutive dense layers. They get their initial values later."""
     weights = {}
     for number, (inputs, outputs) in enumerate(itertools.pairwise(sizes)):
         weights[f"{name}_{number}/kernel"] = Weight(np.zeros((inputs, outputs), np.float32))
@@ -189,8 +189,8 @@ def _flat(x: Tensor) -> Tensor:
 
 
 def _mean_over_rows(x: Tensor) -> Tensor:
-    return total(x, [1]) * (1 / x.shape[1])
+    return reduce_sum(x, [1]) * (1 / x.shape[1])
 
 
 def _spread(x: Tensor) -> Tensor:
-    return f.sqrt(_mean_over_rows(f.square(x)) + _RESOLUTION**2)
+    return f.sqrt(_mean_over_rows(f.square(x)) + _MIN_SPREAD_FRACTION**2)

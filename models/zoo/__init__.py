@@ -19,7 +19,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire import compression
 
-NAMES = ("digits", "fedkeeper_cnn", "fedkeeper_dense", "flox_cnn", "wrist")
+MODEL_NAMES = ("digits", "fedkeeper_cnn", "fedkeeper_dense", "flox_cnn", "wrist")
 
 
 def load_card(name: str) -> ModelCard:
@@ -28,8 +28,8 @@ def load_card(name: str) -> ModelCard:
     Raises:
         ConfigError: there is no such model.
     """
-    if name not in NAMES:
-        raise ConfigError(f"there is no built-in model {name!r}; choose one of: {', '.join(NAMES)}")
+    if name not in MODEL_NAMES:
+        raise ConfigError(f"there is no built-in model {name!r}; choose one of: {', '.join(MODEL_NAMES)}")
     return ModelCard.decode(_read(f"{name}.card"))
 
 
@@ -37,7 +37,7 @@ def load(name: str, seed: int = 0) -> BuiltModel:
     """Return a built-in model with fresh weights.
 
     Args:
-        name: one of `NAMES`.
+        name: one of `MODEL_NAMES`.
         seed: the seed of the initial weights, not negative. Equal seeds give equal files on every machine.
 
     Raises:
@@ -64,23 +64,23 @@ def initial_weights(card: ModelCard, seed: int) -> NDArray[np.float32]:
     Returns:
         Flat float32 vector in table order.
     """
-    # A large kernel is kept in parts of whole rows; its rule is that of the whole.
+    # A large kernel is stored in parts of whole rows. Each part is initialized with the whole kernel's fan-in.
     rows = Counter[str]()
     for slot in card.tensors:
-        rows[_whole(slot.name)] += slot.shape[0]
+        rows[_unsplit_name(slot.name)] += slot.shape[0]
     raw = np.random.PCG64(seed)
     flat = np.zeros(card.parameters, dtype=np.float32)
     for slot, part in zip(card.tensors, card.table.splits(), strict=True):
         if slot.name.endswith("/bias"):
             continue
-        *field, inputs, outputs = rows[_whole(slot.name)], *slot.shape[1:]
+        *field, inputs, outputs = rows[_unsplit_name(slot.name)], *slot.shape[1:]
         limit = np.sqrt(6.0 / (math.prod(field) * (inputs + outputs)))
         unit = (np.asarray(raw.random_raw(slot.size)) >> np.uint64(11)).astype(np.float64) * 2.0**-53
         flat[part] = ((2.0 * unit - 1.0) * limit).astype(np.float32)
     return flat
 
 
-def _whole(name: str) -> str:
+def _unsplit_name(name: str) -> str:
     """Name of the tensor that a part, such as ``hidden/kernel[0:128]``, belongs to."""
     return name.partition("[")[0]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import keras
 
-_L = keras.layers
+_layers = keras.layers
 
 
 def digits() -> keras.Model:
@@ -12,12 +12,12 @@ def digits() -> keras.Model:
     return keras.Sequential(
         [
             keras.Input((8, 8, 1)),
-            _L.Conv2D(16, 3, padding="same", activation="relu", name="conv1"),
-            _L.MaxPooling2D(2, name="pool1"),
-            _L.Conv2D(32, 3, padding="same", activation="relu", name="conv2"),
-            _L.MaxPooling2D(2, name="pool2"),
-            _L.Flatten(name="flatten"),
-            _L.Dense(10, activation="softmax", name="scores"),
+            _layers.Conv2D(16, 3, padding="same", activation="relu", name="conv1"),
+            _layers.MaxPooling2D(2, name="pool1"),
+            _layers.Conv2D(32, 3, padding="same", activation="relu", name="conv2"),
+            _layers.MaxPooling2D(2, name="pool2"),
+            _layers.Flatten(name="flatten"),
+            _layers.Dense(10, activation="softmax", name="scores"),
         ],
         name="digits",
     )
@@ -28,13 +28,13 @@ def fedkeeper_cnn() -> keras.Model:
     return keras.Sequential(
         [
             keras.Input((28, 28, 1)),
-            _L.Conv2D(32, 5, activation="relu", name="conv1"),
-            _L.MaxPooling2D(2, name="pool1"),
-            _L.Conv2D(64, 5, activation="relu", name="conv2"),
-            _L.MaxPooling2D(2, name="pool2"),
-            _L.Flatten(name="flatten"),
-            _L.Dense(512, activation="relu", name="hidden"),
-            _L.Dense(10, activation="softmax", name="scores"),
+            _layers.Conv2D(32, 5, activation="relu", name="conv1"),
+            _layers.MaxPooling2D(2, name="pool1"),
+            _layers.Conv2D(64, 5, activation="relu", name="conv2"),
+            _layers.MaxPooling2D(2, name="pool2"),
+            _layers.Flatten(name="flatten"),
+            _layers.Dense(512, activation="relu", name="hidden"),
+            _layers.Dense(10, activation="softmax", name="scores"),
         ],
         name="fedkeeper_cnn",
     )
@@ -45,9 +45,9 @@ def fedkeeper_dense() -> keras.Model:
     return keras.Sequential(
         [
             keras.Input((28, 28, 1)),
-            _L.Flatten(name="flatten"),
-            _L.Dense(500, activation="relu", name="hidden"),
-            _L.Dense(10, activation="softmax", name="scores"),
+            _layers.Flatten(name="flatten"),
+            _layers.Dense(500, activation="relu", name="hidden"),
+            _layers.Dense(10, activation="softmax", name="scores"),
         ],
         name="fedkeeper_dense",
     )
@@ -58,12 +58,12 @@ def flox_cnn() -> keras.Model:
     return keras.Sequential(
         [
             keras.Input((28, 28, 1)),
-            _L.Conv2D(32, 3, activation="relu", name="conv1"),
-            _L.MaxPooling2D(2, name="pool1"),
-            _L.Conv2D(64, 3, activation="relu", name="conv2"),
-            _L.MaxPooling2D(2, name="pool2"),
-            _L.Flatten(name="flatten"),
-            _L.Dense(10, activation="softmax", name="scores"),
+            _layers.Conv2D(32, 3, activation="relu", name="conv1"),
+            _layers.MaxPooling2D(2, name="pool1"),
+            _layers.Conv2D(64, 3, activation="relu", name="conv2"),
+            _layers.MaxPooling2D(2, name="pool2"),
+            _layers.Flatten(name="flatten"),
+            _layers.Dense(10, activation="softmax", name="scores"),
         ],
         name="flox_cnn",
     )
@@ -74,13 +74,13 @@ def wrist() -> keras.Model:
     return keras.Sequential(
         [
             keras.Input((128, 3)),
-            _L.Conv1D(32, 7, strides=2, padding="same", activation="relu", name="conv1"),
-            _L.MaxPooling1D(2, name="pool1"),
-            _L.Conv1D(48, 5, padding="same", activation="relu", name="conv2"),
-            _L.MaxPooling1D(2, name="pool2"),
-            _L.Conv1D(64, 3, padding="same", activation="relu", name="conv3"),
-            _L.GlobalAveragePooling1D(name="average"),
-            _L.Dense(14, activation="softmax", name="scores"),
+            _layers.Conv1D(32, 7, strides=2, padding="same", activation="relu", name="conv1"),
+            _layers.MaxPooling1D(2, name="pool1"),
+            _layers.Conv1D(48, 5, padding="same", activation="relu", name="conv2"),
+            _layers.MaxPooling1D(2, name="pool2"),
+            _layers.Conv1D(64, 3, padding="same", activation="relu", name="conv3"),
+            _layers.GlobalAveragePooling1D(name="average"),
+            _layers.Dense(14, activation="softmax", name="scores"),
         ],
         name="wrist",
     )

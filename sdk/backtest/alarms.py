@@ -12,14 +12,14 @@ from fleetfed.device.sensors.messages import ResultState
 from fleetfed.sdk.backtest.playback import STATES, MachineLog
 from fleetfed.sdk.backtest.replay import FLEET, Backtest
 from fleetfed.sdk.backtest.summary import Summary, Table, percent
-from fleetfed.sdk.backtest.timeline import WEEK, format_duration
+from fleetfed.sdk.backtest.timeline import WEEK_SECONDS, format_duration
 from fleetfed.shared.data.readings.recording import Stretch
-from fleetfed.shared.data.readings.windows import DAY, row_of
+from fleetfed.shared.data.readings.windows import DAY_SECONDS, row_of
 from fleetfed.shared.model.arrays import Array
 
-_TOO_MUCH: Final = 0.25
-_WINDOWS_AFTER: Final = 2
-"""After a fault, one window still holds it, and the off-delay takes another. An alarm is not false in that time."""
+_WARNING_TIME_FRACTION: Final = 0.25
+_GRACE_WINDOWS: Final = 2
+"""After a fault, one window still contains it, and the off-delay takes another. An alarm is not false in that time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,7 +33,7 @@ class Alarm:
         fault: the label of the first fault that it overlaps, or an empty string.
         is_open: whether it lasts until the end of the log.
         is_learned: whether it has ended by being learned as normal.
-        is_outage: whether ``channel`` says which sensor is missing or stuck. The score is then 0.
+        is_outage: whether it is an outage. ``channel`` then names the missing or stuck sensor, and the score is 0.
     """
 
     machine: str
@@ -52,9 +52,10 @@ class Figures:
     """The figures of one detector. Shares are from 0 to 1, and durations in seconds.
 
     Attributes:
-        machine_days: the recorded time of all machines since they have learned.
+        machine_days: the recorded time of all machines after their learning phase.
         alarms, alarms_per_machine_day: the number of alarms.
-        time_in_alarm, worst_month: their share of that time, and of the worst calendar month with a week of it.
+        time_in_alarm, worst_month: the share of that time in alarm, overall and in the worst calendar month with at
+        least a week of data.
         time_missing, time_stuck: the shares in which a sensor was missing or stuck.
         time_without_score: the share in which no channel was scored.
         faults, faults_found: the labeled faults in the replay, and those during which an alarm was open.
@@ -62,7 +63,8 @@ class Figures:
         median_delay: from the start of a found fault to its alarm.
         fault_time_in_alarm: the share of the faults' time with an alarm.
         false_alarms: the alarms that overlap no labeled fault. Without labels, these are all.
-        false_time_in_alarm, longest_false_alarm: the share of the time outside faults, and the longest such stretch.
+        false_time_in_alarm, longest_false_alarm: the share of the time outside faults that has an alarm, and the
+        longest such stretch.
     """
 
     machine_days: float
@@ -85,11 +87,11 @@ class Figures:
 
 def faults_of(log: MachineLog) -> list[Stretch]:
     """Return a machine's labeled faults."""
-    return [each for each in log.recording.stretches if not each.is_normal]
+    return [stretch for stretch in log.recording.stretches if not stretch.is_normal]
 
 
 def during_faults(log: MachineLog, results: Array, after: float = 0.0) -> Array:
-    """Return for each result whether it lies in a labeled fault, or at most ``after`` seconds behind one."""
+    """Return for each result whether it lies in a labeled fault, or at most ``after`` seconds after one."""
     is_during = np.zeros(len(results), np.bool_)
     for fault in faults_of(log):
         is_during[_between(results, fault.since, fault.before + after)] = True
@@ -102,12 +104,12 @@ def list_alarms(backtest: Backtest, kind: str) -> list[Alarm]:
     for name, results in backtest.results[kind].items():
         log = backtest.logs[name]
         faults = faults_of(log)
-        after = _aftermath(backtest, log)
+        after = _grace_seconds(backtest, log)
         for first, end in _runs(results["alarm"]):
             since = float(results["time"][first])
             before = float(results["time"][end - 1]) + log.series.period
             high = results[first:end][results["score"][first:end] >= 1]
-            labels = (each.label for each in faults if each.since < before and since < each.before + after)
+            labels = (fault.label for fault in faults if fault.since < before and since < fault.before + after)
             alarm = Alarm(
                 machine=name,
                 since=since,
@@ -119,7 +121,7 @@ def list_alarms(backtest: Backtest, kind: str) -> list[Alarm]:
                 is_learned=end < len(results) and bool(results["learned"][end]),
             )
             alarms.append(alarm)
-    return sorted(alarms, key=lambda each: each.since)
+    return sorted(alarms, key=lambda entry: entry.since)
 
 
 def list_outages(backtest: Backtest) -> list[Alarm]:
@@ -159,7 +161,7 @@ def summarize(backtest: Backtest) -> Summary:
         remarks.append("The replay has no labeled fault, so it cannot show how many faults these alarms miss.")
     if learned := sum(alarm.is_learned for alarm in list_alarms(backtest, FLEET)):
         remarks.append(f"Alarms that lasted so long that they were learned as normal: {learned}. The table marks them.")
-    table = Table.of("", {kind: _described(each) for kind, each in figures.items()})
+    table = Table.of("", {kind: _format_figures(kind_figures) for kind, kind_figures in figures.items()})
     return Summary(
         figures=figures, tables=[table], remarks=remarks, warnings=_advice(figures[FLEET], list_outages(backtest))
     )
@@ -172,21 +174,21 @@ def count_alarms(backtest: Backtest, kind: str) -> Figures:
     outside_faults = []
     delays: list[float | None] = []
     longest = 0.0
-    for name, everything in backtest.results[kind].items():
+    for name, all_results in backtest.results[kind].items():
         log = backtest.logs[name]
-        delays += _delays(log, everything)
-        in_faults.append(everything["alarm"][during_faults(log, everything)])
-        results = everything[everything["state"] != STATES.index(ResultState.LEARNING)]
+        delays += _delays(log, all_results)
+        in_faults.append(all_results["alarm"][during_faults(log, all_results)])
+        results = all_results[all_results["state"] != STATES.index(ResultState.LEARNING)]
         watched.append(results)
-        is_normal = ~during_faults(log, results, _aftermath(backtest, log))
+        is_normal = ~during_faults(log, results, _grace_seconds(backtest, log))
         outside_faults.append(results["alarm"][is_normal])
         for first, end in _runs(results["alarm"] & is_normal):
             longest = max(longest, float(results["time"][end - 1] - results["time"][first]) + log.series.period)
     results = np.concatenate(watched)
     alarms = list_alarms(backtest, kind)
     period = next(iter(backtest.logs.values())).series.period
-    days = max(len(results), 1) * period / DAY
-    found = [each for each in delays if each is not None]
+    days = max(len(results), 1) * period / DAY_SECONDS
+    found_delays = [delay for delay in delays if delay is not None]
     return Figures(
         machine_days=days,
         alarms=len(alarms),
@@ -197,17 +199,17 @@ def count_alarms(backtest: Backtest, kind: str) -> Figures:
         time_stuck=_share(results["state"] == STATES.index(ResultState.STUCK)),
         time_without_score=_share(np.isnan(results["score"])),
         faults=len(delays),
-        faults_found=len(found),
-        faults_in_earlier_alarm=sum(_faults_within(backtest.logs[each.machine], each) for each in alarms),
-        median_delay=float(np.median(found)) if found else None,
+        faults_found=len(found_delays),
+        faults_in_earlier_alarm=sum(_faults_within(backtest.logs[alarm.machine], alarm) for alarm in alarms),
+        median_delay=float(np.median(found_delays)) if found_delays else None,
         fault_time_in_alarm=_share(np.concatenate(in_faults)),
-        false_alarms=sum(not each.fault for each in alarms),
+        false_alarms=sum(not alarm.fault for alarm in alarms),
         false_time_in_alarm=_share(np.concatenate(outside_faults)),
         longest_false_alarm=longest,
     )
 
 
-def _described(figures: Figures) -> dict[str, str]:
+def _format_figures(figures: Figures) -> dict[str, str]:
     rows = {
         "machine-days": f"{figures.machine_days:.4g}",
         "alarms": str(figures.alarms),
@@ -233,12 +235,12 @@ def _described(figures: Figures) -> dict[str, str]:
 def _advice(figures: Figures, outages: list[Alarm]) -> list[str]:
     """Return warnings about figures that usually mean a wrong setup."""
     warnings = []
-    if (figures.false_time_in_alarm or 0) > _TOO_MUCH:
+    if (figures.false_time_in_alarm or 0) > _WARNING_TIME_FRACTION:
         warnings.append(
             "much of the replay is in alarm. If the machines were healthy, the first part lacks some of their usual "
             "states, such as a whole day. Pass a longer log, or raise --learn"
         )
-    if (figures.time_missing or 0) + (figures.time_stuck or 0) > _TOO_MUCH:
+    if (figures.time_missing or 0) + (figures.time_stuck or 0) > _WARNING_TIME_FRACTION:
         longest = max(outages, key=lambda outage: outage.before - outage.since)
         warnings.append(
             f"much of the replay has a broken sensor, and does not train. In the longest outage, {longest.channel}. "
@@ -248,7 +250,7 @@ def _advice(figures: Figures, outages: list[Alarm]) -> list[str]:
 
 
 def _faults_within(log: MachineLog, alarm: Alarm) -> int:
-    return sum(alarm.since < each.since <= alarm.before - log.series.period for each in faults_of(log))
+    return sum(alarm.since < fault.since <= alarm.before - log.series.period for fault in faults_of(log))
 
 
 def _delays(log: MachineLog, results: Array) -> list[float | None]:
@@ -264,12 +266,12 @@ def _delays(log: MachineLog, results: Array) -> list[float | None]:
 
 def _worst_month(results: Array) -> float | None:
     months = results["time"].astype(np.int64).astype("datetime64[s]").astype("datetime64[M]")
-    parts = (results[months == each] for each in np.unique(months))
-    return max((float(each["alarm"].mean()) for each in parts if np.ptp(each["time"]) >= WEEK), default=None)
+    parts = (results[months == month] for month in np.unique(months))
+    return max((float(part["alarm"].mean()) for part in parts if np.ptp(part["time"]) >= WEEK_SECONDS), default=None)
 
 
-def _aftermath(backtest: Backtest, log: MachineLog) -> float:
-    return _WINDOWS_AFTER * backtest.run.card.window * log.series.period
+def _grace_seconds(backtest: Backtest, log: MachineLog) -> float:
+    return _GRACE_WINDOWS * backtest.run.card.window * log.series.period
 
 
 def _between(results: Array, since: float, before: float) -> slice:

@@ -18,7 +18,7 @@ from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 
-MOST_FREQUENT: Final = "most frequent"
+MOST_FREQUENT_BASELINE: Final = "most frequent"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,8 +29,8 @@ class ClassFigures:
         windows: the number of scored windows of each class that has any.
         accuracy: the share of them with the right answer. A window without an answer is wrong.
         unanswered: the share without an answer, because the machine was learning or a sensor seemed stuck.
-        named, mean_recall: for each of those classes, the share of its windows with its name; and their mean.
-        false: for each class, the share of the other classes' windows with its name.
+        named, mean_recall: the recall of each of those classes, and their mean.
+        false: for each class, the share of the other classes' windows that were assigned to it.
         machines: the accuracy of each machine that has a scored window.
     """
 
@@ -56,15 +56,18 @@ def summarize(backtest: Backtest) -> Summary:
     frequent = np.bincount(truth[truth >= 0]).argmax()
     figures = {}
     for kind, results in backtest.results.items():
-        figures[kind] = _count(truths, {name: each["label"] for name, each in results.items()}, names)
-    figures[MOST_FREQUENT] = _count(
-        truths, {name: np.full_like(each, frequent) for name, each in truths.items()}, names
+        figures[kind] = _compute_figures(
+            truths, {name: machine_results["label"] for name, machine_results in results.items()}, names
+        )
+    figures[MOST_FREQUENT_BASELINE] = _compute_figures(
+        truths, {name: np.full_like(machine_truth, frequent) for name, machine_truth in truths.items()}, names
     )
 
-    tables = [Table.of("", {kind: _described(each, backtest) for kind, each in figures.items()})]
+    tables = [Table.of("", {kind: _format_figures(kind_figures, backtest) for kind, kind_figures in figures.items()})]
     if len(truths) > 1:
         cells = {
-            kind: {name: percent(share) for name, share in each.machines.items()} for kind, each in figures.items()
+            kind: {name: percent(share) for name, share in kind_figures.machines.items()}
+            for kind, kind_figures in figures.items()
         }
         tables.append(Table.of("The accuracy of each machine:", cells))
     scored = ", ".join(f"{count} of {name}" for name, count in figures[FLEET].windows.items())
@@ -75,7 +78,7 @@ def summarize(backtest: Backtest) -> Summary:
     warnings = _check_labels(backtest)
     if len(figures[FLEET].windows) == 1:
         warnings.append(f"all scored windows are {names[frequent]}, so the figures say little. Label other classes too")
-    elif figures[FLEET].accuracy <= figures[MOST_FREQUENT].accuracy:
+    elif figures[FLEET].accuracy <= figures[MOST_FREQUENT_BASELINE].accuracy:
         warnings.append(
             f"the classifier does not beat always answering {names[frequent]}. Weigh what it names against its false "
             "answers, label more stretches, or add a channel that shows the difference"
@@ -102,8 +105,10 @@ def true_classes(backtest: Backtest, name: str) -> Array:
     return truth
 
 
-def _count(truths: Mapping[str, Array], answers: Mapping[str, Array], names: tuple[str, ...]) -> ClassFigures:
-    pairs = {name: np.stack([each, answers[name]])[:, each >= 0] for name, each in truths.items()}
+def _compute_figures(truths: Mapping[str, Array], answers: Mapping[str, Array], names: tuple[str, ...]) -> ClassFigures:
+    pairs = {
+        name: np.stack([machine_truth, answers[name]])[:, machine_truth >= 0] for name, machine_truth in truths.items()
+    }
     truth, answer = np.concatenate(list(pairs.values()), axis=1)
     windows = {}
     named = {}
@@ -122,11 +127,11 @@ def _count(truths: Mapping[str, Array], answers: Mapping[str, Array], names: tup
         named=named,
         mean_recall=float(np.mean(list(named.values()))),
         false=false,
-        machines={name: float(np.mean(each[0] == each[1])) for name, each in pairs.items() if each.size},
+        machines={name: float(np.mean(pair[0] == pair[1])) for name, pair in pairs.items() if pair.size},
     )
 
 
-def _described(figures: ClassFigures, backtest: Backtest) -> dict[str, str]:
+def _format_figures(figures: ClassFigures, backtest: Backtest) -> dict[str, str]:
     card = backtest.run.card
     rows = {"accuracy": percent(figures.accuracy), "mean recall": percent(figures.mean_recall)}
     for number, name in enumerate(class_names(card)):
@@ -145,8 +150,8 @@ def _check_labels(backtest: Backtest) -> list[str]:
             f"no window of {first_names(untaught)} has trained. Rows without a label never train. Label such rows, "
             "raise --learn, or lower --renew"
         )
-    stretches = [each for log in backtest.logs.values() for each in log.recording.stretches]
-    if unknown := {each.label for each, number in classify_stretches(stretches, card, Skipped()) if number < 0}:
+    stretches = [stretch for log in backtest.logs.values() for stretch in log.recording.stretches]
+    if unknown := {stretch.label for stretch, number in classify_stretches(stretches, card, Skipped()) if number < 0}:
         warnings.append(
             f"the labels {first_names(sorted(unknown))} neither train nor count. Correct them, or extend `classes`"
         )

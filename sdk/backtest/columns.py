@@ -10,16 +10,16 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from fleetfed.shared.data.readings import log_times
-from fleetfed.shared.data.readings.layout import LABEL_KEYS, TIME_KEYS, Layout, channel_name, matching, split_unit
-from fleetfed.shared.data.readings.log_records import UNNAMED
+from fleetfed.shared.data.readings.layout import LABEL_KEYS, TIME_KEYS, Layout, best_matches, channel_name, split_unit
+from fleetfed.shared.data.readings.log_records import UNNAMED_COLUMN
 from fleetfed.shared.data.readings.selection import MACHINE_KEYS, TAG_KEYS, key_of
 from fleetfed.shared.data.sensor_config import ChannelSource
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 
 _LABEL_WORDS: Final = frozenset({"label", "anomaly", "fault", "failure", "changepoint"})
-_FLAGS: Final = frozenset({"0", "1", "0.0", "1.0"})
-_NOT_MEASURED: Final = frozenset({*TIME_KEYS, "id", "index", "millitm", "unnamed0", key_of(UNNAMED)})
+_FLAG_VALUES: Final = frozenset({"0", "1", "0.0", "1.0"})
+_NON_MEASUREMENT_KEYS: Final = frozenset({*TIME_KEYS, "id", "index", "millitm", "unnamed0", key_of(UNNAMED_COLUMN)})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +34,7 @@ class Hints:
         period: the seconds between the model's rows.
         channels: the columns or tags to keep, even if they are constant.
         files: ``machines`` if each file is a machine, or ``parts`` if all belong to one.
-        learn: the seconds from which a description is proposed.
+        learn: the length of the first part in seconds, from which a description is proposed.
     """
 
     time_column: str = ""
@@ -56,13 +56,13 @@ def choose_times(layouts: Sequence[Layout], hints: Hints, notes: list[str]) -> l
     columns = {layout: _time_column(layout, hints.time_column) for layout in layouts}
     notes.append(f"The time is in {first_names(sorted(set(columns.values())))}. Without an offset, it counts as UTC.")
     formats = dict.fromkeys(layouts, hints.time_format)
-    unclear = [layout for layout in layouts if not hints.time_format and layout.unclear_date(columns[layout])]
+    unclear = [layout for layout in layouts if not hints.time_format and layout.ambiguous_date(columns[layout])]
     formats |= {layout: log_times.symmetric_format(layout.times(columns[layout])) for layout in unclear}
     unclear = [layout for layout in unclear if not formats[layout]]
     if unclear:
-        proven = {each for layout in unclear for each in layout.date_formats(columns[layout])}
+        proven = {date_format for layout in unclear for date_format in layout.date_formats(columns[layout])}
         if len(proven) != 1:
-            example = unclear[0].unclear_date(columns[unclear[0]])
+            example = unclear[0].ambiguous_date(columns[unclear[0]])
             problem = f"{unclear[0].path}: dates such as {example!r} may begin with the day or the month"
             raise ConfigError(f"{problem}. Pass --time-format {log_times.format_choices(example)}")
         formats |= dict.fromkeys(unclear, min(proven))
@@ -70,7 +70,7 @@ def choose_times(layouts: Sequence[Layout], hints: Hints, notes: list[str]) -> l
     dotted = [layout for layout in layouts if not hints.time_format and _has_dotted_dates(layout, columns[layout])]
     dates = itertools.chain.from_iterable(layout.times(columns[layout]) for layout in dotted)
     if log_times.begins_with_year(dates):
-        formats |= dict.fromkeys(dotted, log_times.YEAR_FIRST)
+        formats |= dict.fromkeys(dotted, log_times.YEAR_FIRST_FORMAT)
         notes.append("Dotted dates begin with the year, because their last part counts the days.")
     elif dotted:
         notes.append("Dotted dates begin with the day.")
@@ -86,9 +86,9 @@ def _has_dotted_dates(layout: Layout, column: str) -> bool:
     return any(re.match(r"\d\d?\.\d\d?\.", str(cell)) for cell in cells)
 
 
-def _time_column(layout: Layout, given: str) -> str:
-    if given:
-        parts = [given] if given in layout.columns else given.split("+")
+def _time_column(layout: Layout, requested: str) -> str:
+    if requested:
+        parts = [requested] if requested in layout.columns else requested.split("+")
         column = "+".join(named_column(layout, part, "--time-column") for part in parts)
         return layout.time if column in layout.time.split("+") else column
     if not layout.time:
@@ -99,26 +99,26 @@ def _time_column(layout: Layout, given: str) -> str:
 
 def named_column(layout: Layout, name: str, option: str) -> str:
     """Return the column that an option names, or raise `ConfigError`."""
-    found = matching(name, layout.columns)
-    if len(found) != 1:
-        problem = f"{layout.path} has no single column {name!r} (found {first_names(found or list(layout.columns))})"
+    matches = best_matches(name, layout.columns)
+    if len(matches) != 1:
+        problem = f"{layout.path} has no single column {name!r} (found {first_names(matches or list(layout.columns))})"
         raise ConfigError(f"{problem}. Correct {option}")
-    return found[0]
+    return matches[0]
 
 
-def choose_labels(layouts: Sequence[Layout], given: str, notes: list[str]) -> list[str]:
+def choose_labels(layouts: Sequence[Layout], requested: str, notes: list[str]) -> list[str]:
     """Return each file's label column, or an empty string.
 
     Raises:
-        ConfigError: no file has the given column.
+        ConfigError: no file has the requested column.
     """
-    if given == "none":
+    if requested == "none":
         return [""] * len(layouts)
-    labels = [layout.find([key_of(split_unit(given)[0])] if given else LABEL_KEYS) for layout in layouts]
-    if not given and not any(labels):
+    labels = [layout.find([key_of(split_unit(requested)[0])] if requested else LABEL_KEYS) for layout in layouts]
+    if not requested and not any(labels):
         labels = [_only_flag_column(layout) for layout in layouts]
-    if given and not any(labels):
-        named_column(layouts[0], given, "--label-column")
+    if requested and not any(labels):
+        named_column(layouts[0], requested, "--label-column")
     if any(labels):
         notes.append(f"The labels are in {first_names(sorted(set(labels) - {''}))}. --label-column changes that.")
     return labels
@@ -126,7 +126,7 @@ def choose_labels(layouts: Sequence[Layout], given: str, notes: list[str]) -> li
 
 def _only_flag_column(layout: Layout) -> str:
     """Return the only column that is named like a label and begins with 0 or 1, or an empty string."""
-    flags = [name for name, cells in layout.columns.items() if _is_label(name) and set(map(str, cells)) <= _FLAGS]
+    flags = [name for name, cells in layout.columns.items() if _is_label(name) and set(map(str, cells)) <= _FLAG_VALUES]
     return flags[0] if len(flags) == 1 else ""
 
 
@@ -139,10 +139,10 @@ def find_sources(
         ConfigError: the given machine column does not exist.
     """
     machine = hints.machine_column and named_column(layout, hints.machine_column, "--machine-column")
-    senders = [each for each in dict.fromkeys([*layout.senders, machine]) if each and each != label]
+    senders = [sender for sender in dict.fromkeys([*layout.senders, machine]) if sender and sender != label]
     combinations = layout.combinations(senders)
     tag = "" if layout.tag == machine else layout.tag
-    machine = machine or _machine_column(layout, [each for each in senders if each != tag], combinations)
+    machine = machine or _machine_column(layout, [sender for sender in senders if sender != tag], combinations)
     if machine:
         notes.append(f"The column {machine!r} names the machine. --machine-column changes that.")
     if tag:
@@ -151,17 +151,19 @@ def find_sources(
     for column in senders:
         if _varies(column, [machine, *selectors], combinations):
             selectors.append(column)
-    taken = {*senders, label, time.time, *time.time.split("+")}
-    fields = [layout.value] if layout.value else _measured(layout, taken, hints, notes)
+    used_columns = {*senders, label, time.time, *time.time.split("+")}
+    fields = [layout.value] if layout.value else _measurement_columns(layout, used_columns, hints, notes)
     sources = {}
     for combination in combinations:
-        where: dict[str, str | int | bool] = {each: combination[each] for each in selectors if combination[each]}
-        names = [combination[each] for each in reversed(selectors) if combination[each]]
+        where: dict[str, str | int | bool] = {
+            selector: combination[selector] for selector in selectors if combination[selector]
+        }
+        names = [combination[selector] for selector in reversed(selectors) if combination[selector]]
         if machine:
             where[machine] = "+"
         for field in fields:
             heading = " ".join(names if tag else [*names, field])
-            if _is_label(heading) and not any(matching(name, [heading]) for name in hints.channels):
+            if _is_label(heading) and not any(best_matches(name, [heading]) for name in hints.channels):
                 notes.append(
                     f"{heading!r} looks like a label, and is not a channel. If it marks faults, pass --label-column."
                 )
@@ -171,13 +173,17 @@ def find_sources(
     return sources
 
 
-def _measured(layout: Layout, taken: set[str], hints: Hints, notes: list[str]) -> list[str]:
-    others = [column for column in layout.columns if column not in taken]
-    wanted = {column for name in hints.channels for column in matching(name, others)}
-    unused = [each for each in others if each not in wanted and (layout.is_text(each) or key_of(each) in _NOT_MEASURED)]
+def _measurement_columns(layout: Layout, used_columns: set[str], hints: Hints, notes: list[str]) -> list[str]:
+    candidates = [column for column in layout.columns if column not in used_columns]
+    requested = {column for name in hints.channels for column in best_matches(name, candidates)}
+    unused = [
+        column
+        for column in candidates
+        if column not in requested and (layout.is_text(column) or key_of(column) in _NON_MEASUREMENT_KEYS)
+    ]
     if unused:
         notes.append(f"Not used, because they hold text, times or row numbers: {first_names(unused)}.")
-    return [column for column in others if column not in unused]
+    return [column for column in candidates if column not in unused]
 
 
 def _is_label(heading: str) -> bool:
@@ -188,15 +194,15 @@ def _is_label(heading: str) -> bool:
 def _varies(column: str, fixed: list[str], combinations: list[dict[str, str]]) -> bool:
     """Return whether a column has several values in records that agree in the fixed columns."""
     values = defaultdict(set)
-    for each in combinations:
-        values[tuple(each.get(name) for name in fixed)].add(each[column])
-    return any(len(found) > 1 for found in values.values())
+    for combination in combinations:
+        values[tuple(combination.get(name) for name in fixed)].add(combination[column])
+    return any(len(distinct) > 1 for distinct in values.values())
 
 
 def _machine_column(layout: Layout, senders: list[str], combinations: list[dict[str, str]]) -> str:
-    # Columns that say what was measured only name a machine if they stand beside several quantities.
+    # A column that specifies what was measured names a machine only if it appears with several quantities.
     excluded = TAG_KEYS if layout.tag else ("measurement",)
-    candidates = [each for each in senders if key_of(each) not in excluded or key_of(each).startswith("sensor")]
+    candidates = [sender for sender in senders if key_of(sender) not in excluded or key_of(sender).startswith("sensor")]
     varying = [column for column in candidates if _varies(column, [layout.tag], combinations)]
     if varying:
         return layout.find(MACHINE_KEYS, varying) or varying[0]
@@ -225,8 +231,8 @@ def find_heading(name: str, names: dict[str, str], remedy: str) -> str:
     Raises:
         ConfigError: none or several fit.
     """
-    found = [heading for heading, each in names.items() if each == name] or matching(name, names)
-    if len(found) != 1:
-        shown = first_names(found or list(names))
+    matches = [heading for heading, channel in names.items() if channel == name] or best_matches(name, names)
+    if len(matches) != 1:
+        shown = first_names(matches or list(names))
         raise ConfigError(f"the logs have no single column or tag for the channel {name!r} (found {shown}). {remedy}")
-    return found[0]
+    return matches[0]

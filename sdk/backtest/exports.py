@@ -19,10 +19,10 @@ from fleetfed.shared.data import files
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings import log_times
 from fleetfed.shared.data.readings.layout import Layout, split_unit
-from fleetfed.shared.data.readings.log_reader import LogReader, unambiguous
+from fleetfed.shared.data.readings.log_reader import LogReader, drop_ambiguous
 from fleetfed.shared.data.readings.log_records import read_records
 from fleetfed.shared.data.readings.logs import complete_sources
-from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS, Cause, Skipped
+from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS_CHANNEL, Cause, Skipped
 from fleetfed.shared.data.readings.recording import Recording, Stretch
 from fleetfed.shared.data.sensor_config import ChannelSource
 from fleetfed.shared.data.text_table import first_names
@@ -32,11 +32,11 @@ from fleetfed.shared.model.series import Series
 
 __all__ = ["Exports", "Hints", "read_exports"]
 
-_SUFFIXES: Final = frozenset({".csv", ".tsv", ".txt", ".log", ".dat", ".jsonl", ".ndjson", ".json"})
-_STRAY_SECONDS: Final = 365 * 86_400
-_MAX_STRAY: Final = 0.01
-_EARLY_END: Final = 0.9
-_PROGRESS_RECORDS: Final = 5000
+_LOG_SUFFIXES: Final = frozenset({".csv", ".tsv", ".txt", ".log", ".dat", ".jsonl", ".ndjson", ".json"})
+_STRAY_DISTANCE_SECONDS: Final = 365 * 86_400
+_MAX_STRAY_FRACTION: Final = 0.01
+_EARLY_END_FRACTION: Final = 0.9
+_RECORDS_PER_PROGRESS_UPDATE: Final = 5000
 
 
 @dataclass
@@ -88,7 +88,7 @@ def read_exports(
     notes: list[str] = []
     skipped = Skipped()
     try:
-        logs, units = _plan(_open(paths, notes), hints, series, config or DataConfig(), notes)
+        logs, units = _plan_reading(_open_logs(paths, notes), hints, series, config or DataConfig(), notes)
         parts = _read(logs, series, units, skipped, progress)
     except DataError as error:
         raise ConfigError(str(error)) from error
@@ -110,13 +110,15 @@ def read_exports(
         if missing := [channel for channel in channels if channel not in readings]:
             incomplete.append(f"{name!r} has no valid reading of {first_names(missing)}")
         else:
-            machines[name] = Recording({each: readings[each] for each in channels}, _labels(groups[name], period))
+            machines[name] = Recording(
+                {channel: readings[channel] for channel in channels}, _labels(groups[name], period)
+            )
     counts = _describe_skipped(skipped, channels)
     if not machines:
         raise ConfigError(" ".join([f"{incomplete[0]}.", *counts, "Choose other channels, or pass --files parts"]))
-    notes += [f"{each}, and is left out." for each in incomplete]
-    read = {part.path for part in parts}
-    notes += [f"{log.layout.path} has no usable reading." for log in logs if log.layout.path not in read]
+    notes += [f"{problem}, and is left out." for problem in incomplete]
+    read_paths = {part.path for part in parts}
+    notes += [f"{log.layout.path} has no usable reading." for log in logs if log.layout.path not in read_paths]
     notes += _describe_early_ends(machines)
     return Exports(machines, description, _settings(logs[0], channels), list(dict.fromkeys(notes + counts)))
 
@@ -130,26 +132,28 @@ def _check_hints(hints: Hints, series: Series | None) -> None:
         raise ConfigError("the description sets the channels and the period. Edit it, and omit --channel and --period")
 
 
-def _open(paths: Sequence[Path], notes: list[str]) -> list[Layout]:
-    found = []
-    passed = []
+def _open_logs(paths: Sequence[Path], notes: list[str]) -> list[Layout]:
+    log_files = []
+    ignored = []
     for path in paths:
         if not path.exists():
             raise ConfigError(f"{path}: no such file or directory")
         if not path.is_dir():
-            found.append(path)
+            log_files.append(path)
         for file in sorted(filter(Path.is_file, path.rglob("*"))):
             if any(name.startswith(".") for name in file.relative_to(path).parts):
                 continue
-            is_table = not _SUFFIXES.isdisjoint(map(str.lower, file.suffixes))
+            is_table = not _LOG_SUFFIXES.isdisjoint(map(str.lower, file.suffixes))
             if is_table and file.stat().st_size and file.stem.upper() not in ("README", "LICENSE"):
-                found.append(file)
+                log_files.append(file)
             else:
-                passed.append(file.name)
-    layouts = [Layout(path) for path in dict.fromkeys(each.parent.resolve() / each.name for each in found)]
-    passed += [layout.path.name for layout in layouts if not layout.columns]
-    if passed:
-        notes.append(f"Not read, because they are empty or not tables: {first_names(passed)}.")
+                ignored.append(file.name)
+    layouts = [
+        Layout(path) for path in dict.fromkeys(log_file.parent.resolve() / log_file.name for log_file in log_files)
+    ]
+    ignored += [layout.path.name for layout in layouts if not layout.columns]
+    if ignored:
+        notes.append(f"Not read, because they are empty or not tables: {first_names(ignored)}.")
     layouts = [layout for layout in layouts if layout.columns]
     if not layouts:
         raise ConfigError(f"{', '.join(map(str, paths))}: found no rows. Pass CSV files with a header, or JSON Lines")
@@ -165,12 +169,12 @@ def _open(paths: Sequence[Path], notes: list[str]) -> list[Layout]:
     return layouts
 
 
-def _plan(
+def _plan_reading(
     layouts: list[Layout], hints: Hints, series: Series | None, config: DataConfig, notes: list[str]
 ) -> tuple[list[_Log], dict[str, str]]:
     """Return how to read each file, and the unit of each channel."""
-    given = _given_sources(config, series, notes)
-    for source in given.values():
+    configured = _configured_sources(config, series, notes)
+    for source in configured.values():
         machine = next((column for column, value in source.where.items() if value == "+"), "")
         hints = replace(
             hints,
@@ -178,12 +182,12 @@ def _plan(
             time_format=hints.time_format or source.time_format,
             machine_column=hints.machine_column or machine,
         )
-    own_label = "" if config.label == DataConfig().label else config.label_columns[0]
+    configured_label = "" if config.label == DataConfig().label else config.label_columns[0]
     times = columns.choose_times(layouts, hints, notes)
-    labels = columns.choose_labels(layouts, hints.label_column or own_label, notes)
+    labels = columns.choose_labels(layouts, hints.label_column or configured_label, notes)
     if series is not None:
         hints = replace(hints, channels=series.names)
-    needs_search = not given or any(name not in given for name in hints.channels)
+    needs_search = not configured or any(name not in configured for name in hints.channels)
     logs = []
     for layout, time, label in zip(layouts, times, labels, strict=True):
         logs.append(
@@ -192,22 +196,24 @@ def _plan(
     names = columns.name_channels([heading for log in logs for heading in log.sources])
     if series is not None:
         remedy = "Correct the description, or set `field` or `where` in the device's settings"
-        names = {columns.find_heading(name, names, remedy): name for name in series.names if name not in given}
+        names = {columns.find_heading(name, names, remedy): name for name in series.names if name not in configured}
     elif hints.channels:
-        wanted = [
-            columns.find_heading(each, names, "Correct --channel") for each in hints.channels if each not in given
+        requested = [
+            columns.find_heading(channel, names, "Correct --channel")
+            for channel in hints.channels
+            if channel not in configured
         ]
-        names = {heading: names[heading] for heading in wanted}
-    given = {name: source for name, source in given.items() if not hints.channels or name in hints.channels}
+        names = {heading: names[heading] for heading in requested}
+    configured = {name: source for name, source in configured.items() if not hints.channels or name in hints.channels}
     for log, time in zip(logs, times, strict=True):
         log.sources = {names[heading]: source for heading, source in log.sources.items() if heading in names}
-        own = {name: _with_hints(source, time, hints, log.layout) for name, source in given.items()}
-        log.sources |= complete_sources(own, log.layout)
+        hinted = {name: _with_hints(source, time, hints, log.layout) for name, source in configured.items()}
+        log.sources |= complete_sources(hinted, log.layout)
     units = {name: split_unit(heading)[1] for heading, name in names.items()}
-    return logs, units | {name: source.unit for name, source in given.items()}
+    return logs, units | {name: source.unit for name, source in configured.items()}
 
 
-def _given_sources(config: DataConfig, series: Series | None, notes: list[str]) -> dict[str, ChannelSource]:
+def _configured_sources(config: DataConfig, series: Series | None, notes: list[str]) -> dict[str, ChannelSource]:
     if config.sensors is None:
         return {}
     if config.listens:
@@ -238,17 +244,17 @@ def _read(
     parts = []
     channels = series.channels if series else ()
     cell_units: dict[str, str] = {}
-    for done, log in enumerate(logs):
+    for index, log in enumerate(logs):
         path = log.layout.path
         with files.data_errors(path):
             lines = files.count_lines(path)
         reader = LogReader(
-            log.layout, log.sources, skipped, channels=channels, label=log.label, most_bytes=None, units=cell_units
+            log.layout, log.sources, skipped, channels=channels, label=log.label, max_bytes=None, units=cell_units
         )
         for number, record in enumerate(read_records(path, skipped, may_grow=False)):
             reader.add(record)
-            if number % _PROGRESS_RECORDS == 0:
-                progress((done + min(number / lines, 1)) / len(logs))
+            if number % _RECORDS_PER_PROGRESS_UPDATE == 0:
+                progress((index + min(number / lines, 1)) / len(logs))
         parts += [Part(path, machine, readings, reader) for machine, readings in reader.readings().items()]
     units |= cell_units
     progress(1.0)
@@ -261,7 +267,7 @@ def _join(parts: list[Part], skipped: Skipped) -> dict[str, Array]:
     joined = {}
     for name in dict.fromkeys(name for part in parts for name in part.readings):
         readings = np.concatenate([part.readings[name] for part in parts if name in part.readings])
-        if len(readings := unambiguous(readings, name, skipped)):
+        if len(readings := drop_ambiguous(readings, name, skipped)):
             joined[name] = readings
     return joined
 
@@ -269,18 +275,18 @@ def _join(parts: list[Part], skipped: Skipped) -> dict[str, Array]:
 def _without_stray_times(readings: dict[str, Array], skipped: Skipped) -> dict[str, Array]:
     """Skip a few readings that are over a year from all others, such as those of a logger whose clock was not set."""
     times = max(readings.values(), key=len)["time"]
-    outer = int(_MAX_STRAY * len(times))
-    first, last = times[outer] - _STRAY_SECONDS, times[-1 - outer] + _STRAY_SECONDS
-    kept = {name: each[(each["time"] >= first) & (each["time"] <= last)] for name, each in readings.items()}
-    for name, each in readings.items():
-        if len(kept[name]) < len(each):
-            skipped[name, Cause.BAD_TIME] += len(each) - len(kept[name])
-    return {name: each for name, each in kept.items() if len(each)}
+    trimmed_count = int(_MAX_STRAY_FRACTION * len(times))
+    first, last = times[trimmed_count] - _STRAY_DISTANCE_SECONDS, times[-1 - trimmed_count] + _STRAY_DISTANCE_SECONDS
+    filtered = {name: values[(values["time"] >= first) & (values["time"] <= last)] for name, values in readings.items()}
+    for name, values in readings.items():
+        if len(filtered[name]) < len(values):
+            skipped[name, Cause.BAD_TIME] += len(values) - len(filtered[name])
+    return {name: values for name, values in filtered.items() if len(values)}
 
 
 def _describe_span(machines: dict[str, dict[str, Array]]) -> str:
-    ends = np.concatenate([each["time"][[0, -1]] for readings in machines.values() for each in readings.values()])
-    first, last = (datetime.fromtimestamp(each, UTC) for each in (ends.min(), ends.max()))
+    ends = np.concatenate([values["time"][[0, -1]] for readings in machines.values() for values in readings.values()])
+    first, last = (datetime.fromtimestamp(seconds, UTC) for seconds in (ends.min(), ends.max()))
     return f"The logs run from {first:%Y-%m-%d %H:%M} to {last:%Y-%m-%d %H:%M}. If that is wrong, pass --time-format."
 
 
@@ -288,27 +294,28 @@ def _describe_early_ends(machines: dict[str, Recording]) -> list[str]:
     """Name the channels that fall silent long before their machine does, as after a column was renamed."""
     notes = []
     for machine, recording in machines.items():
-        start = min(each["time"][0] for each in recording.readings.values())
-        ends = {name: each["time"][-1] for name, each in recording.readings.items()}
+        start = min(readings["time"][0] for readings in recording.readings.values())
+        ends = {name: readings["time"][-1] for name, readings in recording.readings.items()}
         for name, end in ends.items():
-            if end - start < _EARLY_END * (max(ends.values()) - start):
+            if end - start < _EARLY_END_FRACTION * (max(ends.values()) - start):
                 notes.append(f"{machine!r} has no reading of {name} after {datetime.fromtimestamp(end, UTC):%F %R}.")
     return notes
 
 
 def _check_readings(machines: dict[str, dict[str, Array]], layout: Layout, skipped: Skipped) -> None:
-    """Ask if most of a channel's readings are lost. An hour that daylight saving time repeats is far less."""
+    """Raise `ConfigError` if most of a channel's readings are lost. Daylight saving time loses far fewer."""
     for (name, cause), count in skipped.items():
         if count <= sum(len(readings.get(name, ())) for readings in machines.values()):
             continue
         if cause is Cause.AMBIGUOUS:
             problem = f"{count} readings of {name} are ambiguous: they differ at one time, or in their sender or unit"
-            found = first_names(list(layout.columns))
+            column_names = first_names(list(layout.columns))
             raise ConfigError(
-                f"{problem}. Pass --machine-column, --files machines or --time-column (found {found}). If one sensor "
+                f"{problem}. Pass --machine-column, --files machines or --time-column (found {column_names}). "
+                "If one sensor "
                 "has several readings a second, export the times with milliseconds. In Grafana, turn off Formatted data"
             )
-        if cause is Cause.BAD_TIME and (not machines or any(name in each for each in machines.values())):
+        if cause is Cause.BAD_TIME and (not machines or any(name in readings for readings in machines.values())):
             remedy = 'Pass --time-column, or a --time-format such as "%d/%m/%Y %H:%M"'
             raise ConfigError(f"the times of {count} readings of {name} cannot be read. {remedy}")
     if not machines:
@@ -320,7 +327,7 @@ def _check_readings(machines: dict[str, dict[str, Array]], layout: Layout, skipp
 def _labels(parts: list[Part], period: float) -> list[Stretch]:
     """Return a machine's labels in order. A fault that spans two files is one stretch."""
     merged: list[Stretch] = []
-    for stretch in sorted(each for part in parts for each in part.reader.stretches(part.machine, period)):
+    for stretch in sorted(labeled for part in parts for labeled in part.reader.stretches(part.machine, period)):
         if merged and merged[-1].label == stretch.label and stretch.since <= merged[-1].before + period:
             merged[-1] = merged[-1]._replace(before=max(stretch.before, merged[-1].before))
         else:
@@ -331,9 +338,9 @@ def _labels(parts: list[Part], period: float) -> list[Stretch]:
 def _describe_skipped(skipped: Skipped, channels: Sequence[str]) -> list[str]:
     counts: dict[Cause, list[str]] = {}
     for (name, cause), count in sorted(skipped.items()):
-        if name in (*channels, ANY_CHANNEL, LABELS):
+        if name in (*channels, ANY_CHANNEL, LABELS_CHANNEL):
             counts.setdefault(cause, []).append(f"{count}" if name == ANY_CHANNEL else f"{count} of {name}")
-    return [f"Skipped as {cause}: {', '.join(each)}." for cause, each in counts.items()]
+    return [f"Skipped as {cause}: {', '.join(entries)}." for cause, entries in counts.items()]
 
 
 def _settings(log: _Log, channels: Sequence[str]) -> str:

@@ -16,8 +16,8 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Series
 
-LAST_VALUE: Final = "last value"
-_RELATIVE: Final = "relative to the last value"
+LAST_VALUE_BASELINE: Final = "last value"
+_RELATIVE_ERROR_LABEL: Final = "relative to the last value"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,11 +25,11 @@ class ForecastFigures:
     """The figures of one forecaster. Where it has published nothing, the last value counts as its forecast.
 
     Attributes:
-        forecasts: the number of rows that are complete, and whose target is.
+        forecasts: the number of complete rows that have a complete target.
         unanswered: the share of them without a forecast, from 0 to 1.
         errors: each channel's mean absolute error, in its unit.
-        relative_error: the mean of the channels' errors, each divided by that of the last value. A channel that never
-            changes is left out. It is None if none changes.
+        relative_error: the mean of the channels' errors, each divided by the error of the last value. A channel that
+            never changes is left out. It is None if no channel changes.
         machines: the same for each machine.
     """
 
@@ -44,7 +44,7 @@ def summarize(backtest: Backtest) -> Summary:
     """Compare the forecasters on the same rows. Raise `ConfigError` if no forecast's target is in the logs."""
     series = series_of(backtest.run.card)
     ahead = format_duration(series.horizon * series.period)
-    sums: dict[str, dict[str, Array]] = {kind: {} for kind in (*backtest.results, LAST_VALUE)}
+    sums: dict[str, dict[str, Array]] = {kind: {} for kind in (*backtest.results, LAST_VALUE_BASELINE)}
     unanswered = dict.fromkeys(sums, 0)
     count = 0
     for name, log in backtest.logs.items():
@@ -55,7 +55,7 @@ def summarize(backtest: Backtest) -> Summary:
         last = last[is_scored]
         truth = truth[is_scored].astype(np.float64)
         count += len(truth)
-        sums[LAST_VALUE][name] = np.abs(last - truth).sum(axis=0)
+        sums[LAST_VALUE_BASELINE][name] = np.abs(last - truth).sum(axis=0)
         for kind, machines in backtest.results.items():
             results = machines[name][is_scored]
             has_forecast = is_answered(results)
@@ -63,21 +63,26 @@ def summarize(backtest: Backtest) -> Summary:
             unanswered[kind] += int(np.count_nonzero(~has_forecast))
     if not count:
         raise ConfigError(f"no replayed row has a reading {ahead} later. Pass a longer log, or lower --learn")
-    figures = {kind: _count(each, sums[LAST_VALUE], count, unanswered[kind], series) for kind, each in sums.items()}
+    figures = {
+        kind: _compute_figures(kind_sums, sums[LAST_VALUE_BASELINE], count, unanswered[kind], series)
+        for kind, kind_sums in sums.items()
+    }
 
     title = f"The mean absolute error of {count} forecasts, {ahead} ahead:"
-    tables = [Table.of(title, {kind: _described(each, series) for kind, each in figures.items()})]
+    tables = [Table.of(title, {kind: _format_figures(kind_figures, series) for kind, kind_figures in figures.items()})]
     if len(backtest.logs) > 1:
-        cells = {kind: {name: _ratio(each) for name, each in figures[kind].machines.items()} for kind in figures}
-        tables.append(Table.of(f"The error of each machine, {_RELATIVE}:", cells))
+        cells = {kind: {name: _ratio(error) for name, error in figures[kind].machines.items()} for kind in figures}
+        tables.append(Table.of(f"The error of each machine, {_RELATIVE_ERROR_LABEL}:", cells))
     remarks = [verdict(_skills(figures[FLEET]), _skills(figures[ALONE]))] if ALONE in figures else []
     warnings = []
-    if worse := [name for name, error in figures[FLEET].errors.items() if error >= figures[LAST_VALUE].errors[name]]:
+    if worse := [
+        name for name, error in figures[FLEET].errors.items() if error >= figures[LAST_VALUE_BASELINE].errors[name]
+    ]:
         warnings.append(f"the forecaster does not beat the last value for {', '.join(worse)}. Use that value instead")
     return Summary(figures=figures, tables=tables, remarks=remarks, warnings=warnings)
 
 
-def _count(
+def _compute_figures(
     sums: Mapping[str, Array], trivial: Mapping[str, Array], count: int, unanswered: int, series: Series
 ) -> ForecastFigures:
     """Return the figures from each machine's summed errors, and from those of the last value."""
@@ -87,7 +92,7 @@ def _count(
         unanswered=unanswered / count,
         errors=dict(zip(series.names, (total / count).tolist(), strict=True)),
         relative_error=_relative(total, np.sum(list(trivial.values()), axis=0)),
-        machines={name: _relative(each, trivial[name]) for name, each in sums.items()},
+        machines={name: _relative(errors, trivial[name]) for name, errors in sums.items()},
     )
 
 
@@ -100,9 +105,9 @@ def _relative(errors: Array, trivial: Array) -> float | None:
     return float(np.mean(errors[changes] / trivial[changes])) if changes.any() else None
 
 
-def _described(figures: ForecastFigures, series: Series) -> dict[str, str]:
+def _format_figures(figures: ForecastFigures, series: Series) -> dict[str, str]:
     rows = {name: f"{error:.4g} {series.units[name]}".rstrip() for name, error in figures.errors.items()}
-    return rows | {_RELATIVE: _ratio(figures.relative_error), "no forecast": percent(figures.unanswered)}
+    return rows | {_RELATIVE_ERROR_LABEL: _ratio(figures.relative_error), "no forecast": percent(figures.unanswered)}
 
 
 def _ratio(value: float | None) -> str:

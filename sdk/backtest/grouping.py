@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fleetfed.sdk.backtest.timeline import WEEK
+from fleetfed.sdk.backtest.timeline import WEEK_SECONDS
 from fleetfed.shared.data.readings.log_reader import LogReader
 from fleetfed.shared.model.arrays import Array
 
@@ -24,7 +24,7 @@ class Part:
     Attributes:
         path: the file, as an absolute path.
         machine: the name in its machine column, or an empty string.
-        readings: an array of `READING` for each channel, in order of time and not empty.
+        readings: an array of `READING_DTYPE` for each channel, in order of time and not empty.
         reader: has the labels.
     """
 
@@ -36,7 +36,7 @@ class Part:
     @functools.cached_property
     def spans(self) -> dict[str, list[float]]:
         """The Unix times between which each channel has its readings, without the outer 1 % of stray times."""
-        return {name: np.quantile(each["time"], [0.01, 0.99]).tolist() for name, each in self.readings.items()}
+        return {name: np.quantile(values["time"], [0.01, 0.99]).tolist() for name, values in self.readings.items()}
 
 
 def group_parts(parts: Sequence[Part], files: str, notes: list[str]) -> dict[str, list[Part]]:
@@ -51,7 +51,7 @@ def group_parts(parts: Sequence[Part], files: str, notes: list[str]) -> dict[str
         groups.setdefault(part.machine or directory or root.name or "machine", []).append(part)
     if not files:
         pairs = (pair for group in groups.values() for pair in itertools.combinations(group, 2))
-        if any(_compete(*pair) for pair in pairs):
+        if any(_conflict(*pair) for pair in pairs):
             files = "machines"
             notes.append("Each file is a machine, because their times overlap. --files parts joins them.")
         elif len(groups) == 1 and not parts[0].machine and _are_far_apart(parts):
@@ -80,19 +80,24 @@ def _directory_name(directory: Path, root: Path) -> str:
 def _are_far_apart(parts: Sequence[Part]) -> bool:
     """Return whether the usual gap between parts is longer than two weeks, and than any of them."""
     starts, ends = np.array(sorted(min(part.spans.values()) for part in parts)).T
-    return bool(np.median(starts[1:] - ends[:-1]) > max(2 * WEEK, *(ends - starts)))
+    return bool(np.median(starts[1:] - ends[:-1]) > max(2 * WEEK_SECONDS, *(ends - starts)))
 
 
-def _compete(first: Part, second: Part) -> bool:
+def _conflict(first: Part, second: Part) -> bool:
     """Return whether two parts give a channel different readings for over a tenth of the shorter one's time."""
     for name in first.readings.keys() & second.readings.keys():
-        ours = first.readings[name]
-        theirs = second.readings[name]
+        first_readings = first.readings[name]
+        second_readings = second.readings[name]
         (start, end), (other_start, other_end) = first.spans[name], second.spans[name]
         overlap = min(end, other_end) - max(start, other_start)
         if overlap <= min(end - start, other_end - other_start) / 10:
             continue
-        _, here, there = np.intersect1d(ours["time"], theirs["time"], assume_unique=True, return_indices=True)
-        if not len(here) or np.mean(ours["value"][here] != theirs["value"][there]) > 0.1:
+        _, first_indices, second_indices = np.intersect1d(
+            first_readings["time"], second_readings["time"], assume_unique=True, return_indices=True
+        )
+        if (
+            not len(first_indices)
+            or np.mean(first_readings["value"][first_indices] != second_readings["value"][second_indices]) > 0.1
+        ):
             return True
     return False

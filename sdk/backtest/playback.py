@@ -1,4 +1,4 @@
-"""Replay one machine's log as a device would live through it, with the device's own calibration and `Monitor`."""
+"""Replay one machine's log as a device would process it, with the device's own calibration and `Monitor`."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from fleetfed.device.serving.loaded_model import LoadedModel
 from fleetfed.device.serving.release import describe
 from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.training.anomaly import Anomaly
-from fleetfed.device.training.calibrate import Inferring, calibrate_machine
+from fleetfed.device.training.calibrate import InferenceModel, calibrate_machine
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.readings.examples import MachineExamples, choose, windows_per_machine
+from fleetfed.shared.data.readings.examples import MachineExamples, choose_windows, windows_per_machine
 from fleetfed.shared.data.readings.faults import is_kept, kept_spans
 from fleetfed.shared.data.readings.payloads import Skipped
-from fleetfed.shared.data.readings.recording import READING, Recording, Stretch
+from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording, Stretch
 from fleetfed.shared.data.readings.thinning import survives_thinning
 from fleetfed.shared.data.readings.windows import Grid, Rows, row_of
 from fleetfed.shared.data.sensor_config import SensorConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.series import ENOUGH_WINDOWS, Series
+from fleetfed.shared.model.series import MIN_NORMAL_WINDOWS, Series
 
 STATES: Final = tuple(ResultState)
-_BATCH_VALUES: Final = 1 << 19
+_MAX_VALUES_PER_BATCH: Final = 1 << 19
 _MAX_ROWS: Final = 100_000_000
 
 
@@ -79,10 +79,10 @@ class MachineLog:
         self.recording = recording
         self.series = series
         self.keep_seconds = (config.sensors or SensorConfig()).keep_seconds
-        self.capacity_seconds = config.readings_bytes // (READING.itemsize * len(series.channels)) * series.period
+        self.capacity_seconds = config.readings_bytes // (READING_DTYPE.itemsize * len(series.channels)) * series.period
         self.grid = Grid(series, recording, min(self.keep_seconds, self.capacity_seconds))
         self.rows = self.grid.rows_of_any_channel(_MAX_ROWS)
-        silent = [each for each in series.names if not len(recording.readings.get(each, ()))]
+        silent = [channel_name for channel_name in series.names if not len(recording.readings.get(channel_name, ()))]
         if silent or not len(self.rows):
             raise ConfigError(f"machine {name} has no valid reading of {', '.join(silent or series.names)}")
 
@@ -93,7 +93,7 @@ class MachineLog:
 
     def rows_between(self, since: float, before: float) -> Rows:
         """Return the rows from one Unix time up to, but not including, another."""
-        first, end = np.searchsorted(self.rows, [row_of(each, self.series.period) for each in (since, before)])
+        first, end = np.searchsorted(self.rows, [row_of(time, self.series.period) for time in (since, before)])
         return self.rows[first:end]
 
 
@@ -105,8 +105,8 @@ class ReplayedMachine:
         card: the model's card.
         config: the device's ``[data]`` table.
         margin: its ``release.anomaly_margin``.
-        start: when the replay begins. Only a classifier learns from later labels. For a detector, they judge the
-            alarms, because nobody may send them in time.
+        start: when the replay begins. Only a classifier learns from later labels. For a detector, later labels only
+            judge the alarms, because they may not be sent in time.
 
     Attributes:
         entry: its latest calibration; empty before the first release.
@@ -131,10 +131,10 @@ class ReplayedMachine:
 
     def examples(self, now: float, *, for_calibration: bool = False) -> MachineExamples:
         """Return the windows that a device would choose from its store at this time."""
-        self._alarms |= {each.since: each for each in self._monitor.take_alarms()}
-        known = now if self._card.classes else self._start
-        early = (each for each in self._log.recording.stretches if each.since < known)
-        labels = [each._replace(before=min(each.before, known)) for each in early]
+        self._alarms |= {alarm.since: alarm for alarm in self._monitor.take_alarms()}
+        labels_until = now if self._card.classes else self._start
+        early = (stretch for stretch in self._log.recording.stretches if stretch.since < labels_until)
+        labels = [stretch._replace(before=min(stretch.before, labels_until)) for stretch in early]
         keeps_faults = self._card.classes and (self._config.sensors or SensorConfig()).keeps_faults
         faults = kept_spans(labels if keeps_faults else [], self._log.series.period)
         stored = {}
@@ -146,11 +146,11 @@ class ReplayedMachine:
             )
             stored[name] = readings[is_stored | (is_kept(times, faults) & (times < now))]
         recording = Recording(stored, [*self._alarms.values(), *labels])
-        most = windows_per_machine(self._config, self._card, 1)
-        return choose(recording, self._card, most, Skipped(), for_calibration=for_calibration)
+        max_windows = windows_per_machine(self._config, self._card, 1)
+        return choose_windows(recording, self._card, max_windows, Skipped(), for_calibration=for_calibration)
 
     def serve(
-        self, model: Inferring | None, version: int, since: float, before: float, on_rows: Callable[[int], object]
+        self, model: InferenceModel | None, version: int, since: float, before: float, on_rows: Callable[[int], object]
     ) -> None:
         """Release a version, and compute the results until the next one. ``model`` is None before any training."""
         if model is None:
@@ -160,7 +160,7 @@ class ReplayedMachine:
         checks = _checks_after(since)
         while len(rows := self._log.rows_between(since, before)):
             earliest = self._earliest_renewal(rows, windows)
-            check = min(next(each for each in checks if each >= min(earliest, before)), before)
+            check = min(next(time for time in checks if time >= min(earliest, before)), before)
             self._score(self._release(model, version), self._log.rows_between(since, check), on_rows)
             since = check
             if check < before:
@@ -171,7 +171,7 @@ class ReplayedMachine:
         series = self._log.series
         # Each row adds at most one window.
         doubled = rows[0] + calibration.windows_to_renew(self.entry) - windows
-        ready = rows[0] + (ENOUGH_WINDOWS - windows if has_alarms(self._card) else 0)
+        ready = rows[0] + (MIN_NORMAL_WINDOWS - windows if has_alarms(self._card) else 0)
         due = row_of(self.entry["time"] + calibration.RENEWAL_SECONDS, series.period) - 1
         if dead := self.entry.get("dead"):
             values = self._log.grid.values(np.insert(rows, 0, rows[0] - 1))[:, np.isin(series.names, dead)]
@@ -179,7 +179,7 @@ class ReplayedMachine:
             due = rows[has_new_value].min(initial=due)
         return float(max(min(doubled, due), ready, rows[0] + 1)) * series.period
 
-    def _calibrate(self, model: Inferring, now: float, rule: Callable[..., Any]) -> int:
+    def _calibrate(self, model: InferenceModel, now: float, rule: Callable[..., Any]) -> int:
         """Apply a rule of `calibration`, and return the machine's number of windows, with those in alarms."""
         old = {"machines": {"": self.entry}} if self.entry else {}
         examples = self.examples(now, for_calibration=True)
@@ -189,7 +189,7 @@ class ReplayedMachine:
             self.entry = chosen["machines"][""]
         return int(entry["windows"]) + examples.alarm_rows
 
-    def _release(self, model: Inferring, version: int) -> LoadedModel:
+    def _release(self, model: InferenceModel, version: int) -> LoadedModel:
         def run(**inputs: Array) -> dict[str, Array]:
             (x,) = inputs.values()
             return {"scores": model.infer(x, chunk=256)}
@@ -202,14 +202,14 @@ class ReplayedMachine:
     def _score(self, release: LoadedModel | None, rows: Rows, on_rows: Callable[[int], object]) -> None:
         series = self._log.series
         size, channels = self._card.input_shape
-        step = max(_BATCH_VALUES // (size * channels), 1)
+        step = max(_MAX_VALUES_PER_BATCH // (size * channels), 1)
         for first in range(0, len(rows), step):
             batch = rows[first : first + step]
             windows = self._log.grid.windows(batch, size)
             times = (batch * series.period).tolist()
             results = []
-            for time, window, found in zip(times, windows, self._outputs(release, windows), strict=True):
-                results.append(self._pack(time, self._monitor.result(time, window, series, release, found)))
+            for time, window, output in zip(times, windows, self._outputs(release, windows), strict=True):
+                results.append(self._pack(time, self._monitor.result(time, window, series, release, output)))
             self._results.append(np.array(results, result_dtype(series)))
             on_rows(len(batch))
 
@@ -236,15 +236,15 @@ class ReplayedMachine:
         filled = np.where(np.isnan(windows), lowest, windows)
         if not self._card.is_detector:
             return list(release.predict(filled))
-        found = release.anomaly(filled)
-        pairs = zip(found.error.tolist(), found.channel.tolist(), strict=True)
-        return [Anomaly(error, found.threshold, channel) for error, channel in pairs]
+        anomaly = release.anomaly(filled)
+        pairs = zip(anomaly.error.tolist(), anomaly.channel.tolist(), strict=True)
+        return [Anomaly(error, anomaly.threshold, channel) for error, channel in pairs]
 
 
 def _checks_after(time: float) -> Iterator[float]:
     """Yield the Unix times at which a device looks for a better calibration, after a release at this time."""
-    pause = updater.FIRST_PAUSE
+    pause_ms = updater.FIRST_RETRY_DELAY_MS
     while True:
-        time += pause / 1000
+        time += pause_ms / 1000
         yield time
-        pause = min(2 * pause, updater.LONGEST_PAUSE)
+        pause_ms = min(2 * pause_ms, updater.MAX_RETRY_DELAY_MS)

@@ -15,7 +15,7 @@ import numpy as np
 
 from fleetfed.device.sensors import monitor
 from fleetfed.device.training.anomaly import MIN_EXAMPLES
-from fleetfed.device.training.calibrate import Inferring
+from fleetfed.device.training.calibrate import InferenceModel
 from fleetfed.device.training.written_back import open_as_application
 from fleetfed.sdk.backtest import timeline
 from fleetfed.sdk.backtest.playback import MachineLog, ReplayedMachine, class_names, has_alarms, is_answered
@@ -29,9 +29,9 @@ from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Scaling
-from fleetfed.shared.model.series import ANOMALY_MARGIN, ENOUGH_WINDOWS, Series
+from fleetfed.shared.model.series import DEFAULT_ANOMALY_MARGIN_FACTOR, MIN_NORMAL_WINDOWS, Series
 
-FIRST_ROUNDS: Final = 20
+FIRST_RELEASE_ROUNDS: Final = 20
 RENEWAL_ROUNDS: Final = 3
 FLEET: Final = "fleet"
 ALONE: Final = "alone"
@@ -51,8 +51,8 @@ class Options:
     """
 
     learn: float = 0.0
-    renew: float = timeline.WEEK
-    margin: float = ANOMALY_MARGIN
+    renew: float = timeline.WEEK_SECONDS
+    margin: float = DEFAULT_ANOMALY_MARGIN_FACTOR
     data: DataConfig = field(default_factory=DataConfig)
     seed: int = 1
     baseline: bool = True
@@ -67,7 +67,7 @@ class Backtest:
         run: the fleet's last model.
         logs: each machine's log.
         results: for `FLEET`, and for `ALONE` and `NO_MODEL` if replayed, each machine's array of `result_dtype`.
-        times: when the fleet has trained.
+        times: when the fleet trained.
         taught: by class, the largest number of machines that have trained on it at once.
         calibrations: each machine's last ``anomaly`` entry in the fleet. It is empty if there is none.
         warnings: machines that were left out, and what the training has reported.
@@ -121,8 +121,8 @@ def replay(
     logs, problems = _usable_logs(recordings, series, options.data)
     problems += _check_capacity(logs) + _check_period(logs)
     spans = {name: log.span for name, log in logs.items()}
-    least = card.window + series.horizon + (ENOUGH_WINDOWS if has_alarms(card) else MIN_EXAMPLES)
-    times = timeline.plan(spans, series.period, card.window, options.learn, options.renew, least_rows=least)
+    min_rows = card.window + series.horizon + (MIN_NORMAL_WINDOWS if has_alarms(card) else MIN_EXAMPLES)
+    times = timeline.plan(spans, series.period, card.window, options.learn, options.renew, min_rows=min_rows)
     has_alone = options.alone and len(logs) > 1
     has_baseline = options.baseline and card.is_detector
     rows = _count_rows(logs, times, times.releases[0], times.end)
@@ -143,7 +143,7 @@ def replay(
         results=results,
         times=times,
         taught=fleet.taught,
-        calibrations={name: each.entry.get("anomaly") or {} for name, each in fleet.machines.items()},
+        calibrations={name: machine.entry.get("anomaly") or {} for name, machine in fleet.machines.items()},
         warnings=list(dict.fromkeys(problems)),
     )
 
@@ -187,14 +187,16 @@ class _Fleet:
                 self._version += 1
                 self._serve(self._stand_in, since, before, on_rows)
                 continue
-            stored = (each.examples(times.starts[name] + since) for name, each in self.machines.items())
-            if examples := [each for each in stored if len(each.x) >= MIN_EXAMPLES]:
+            stored = (machine.examples(times.starts[name] + since) for name, machine in self.machines.items())
+            if examples := [machine_examples for machine_examples in stored if len(machine_examples.x) >= MIN_EXAMPLES]:
                 self._train(examples)
             with open_as_application(self.run.model, self.run.card) as model:
                 self._serve(model if self._version else None, since, before, on_rows)
-        return {name: each.results() for name, each in self.machines.items()}
+        return {name: machine.results() for name, machine in self.machines.items()}
 
-    def _serve(self, model: Inferring | None, since: float, before: float, on_rows: Callable[[int], object]) -> None:
+    def _serve(
+        self, model: InferenceModel | None, since: float, before: float, on_rows: Callable[[int], object]
+    ) -> None:
         with _without_advice():
             for name, machine in self.machines.items():
                 origin = self._times.starts[name]
@@ -204,9 +206,9 @@ class _Fleet:
         """Run some rounds with default settings. A class that is new to the fleet gets as many as the first release."""
         taught = Counter[int]()
         if self.run.card.classes:
-            taught.update(number for each in examples for number in set(each.y.tolist()))
+            taught.update(number for machine_examples in examples for number in set(machine_examples.y.tolist()))
         is_new = not self._version or taught.keys() - self.taught.keys()
-        rounds = FIRST_ROUNDS if is_new else RENEWAL_ROUNDS
+        rounds = FIRST_RELEASE_ROUNDS if is_new else RENEWAL_ROUNDS
         settings: dict[str, Any] = {"holdout": self._options.data.holdout, "seed": self._options.seed}
         if len(examples) == 1:
             settings["mode"] = "plain"
@@ -215,7 +217,7 @@ class _Fleet:
             # Windows with far values show up as alarms anyway, and later readings are the better test of the model.
             warnings.filterwarnings("ignore", "data of .*: skipped|the model does not beat|the last version is worse")
             self.run = simulate(self.run, cast(Any, examples), rounds, progress=False, **settings)
-        self.warnings += (str(each.message) for each in caught)
+        self.warnings += (str(warning.message) for warning in caught)
         self.taught |= taught
         self._version += 1
 
@@ -258,15 +260,15 @@ def _check_capacity(logs: Mapping[str, MachineLog]) -> list[str]:
 
 def _check_period(logs: Mapping[str, MachineLog]) -> list[str]:
     """Return a warning if most readings are dropped, because a row takes only the last one of its period."""
-    total = kept = 0
+    total = used = 0
     for log in logs.values():
         for readings in log.recording.readings.values():
             total += len(readings)
-            kept += len(np.unique(np.ceil(readings["time"] / log.series.period)))
-    if 2 * kept >= total:
+            used += len(np.unique(np.ceil(readings["time"] / log.series.period)))
+    if 2 * used >= total:
         return []
     return [
-        f"only {kept:,} of {total:,} readings are used, because the logs are faster than the period. Shorten it, or "
+        f"only {used:,} of {total:,} readings are used, because the logs are faster than the period. Shorten it, or "
         "average the readings first. For vibration, see examples/vibration.md"
     ]
 
@@ -277,12 +279,12 @@ def _count_rows(logs: Mapping[str, MachineLog], times: timeline.Timeline, since:
 
 
 def _counter(total: int, progress: Callable[[float], object]) -> Callable[[int], None]:
-    done = 0
+    rows_done = 0
 
     def on_rows(count: int) -> None:
-        nonlocal done
-        done += count
-        progress(done / total)
+        nonlocal rows_done
+        rows_done += count
+        progress(rows_done / total)
 
     return on_rows
 
@@ -301,10 +303,10 @@ def _without_advice() -> Iterator[None]:
 
 def _check_answered(results: Mapping[str, Array], card: ModelCard) -> list[str]:
     """Return a warning about machines without any output. Raise `ConfigError` if that is all of them."""
-    silent = [name for name, each in results.items() if not is_answered(each).any()]
+    silent = [name for name, machine_results in results.items() if not is_answered(machine_results).any()]
     needs = "earlier windows without a gap or a stuck sensor"
     if has_alarms(card):
-        needs = f"{ENOUGH_WINDOWS} earlier windows without a gap, a stuck sensor or a labeled fault"
+        needs = f"{MIN_NORMAL_WINDOWS} earlier windows without a gap, a stuck sensor or a labeled fault"
     if card.classes:
         needs += f", and a machine with the labels {first_names(class_names(card))}"
     reason = (

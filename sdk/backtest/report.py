@@ -22,11 +22,11 @@ from fleetfed.shared.data.readings.examples import label_windows
 from fleetfed.shared.model.arrays import Array
 
 ALARM_COLUMNS: Final = ("machine", "start", "duration", "score", "channel", "fault")
-_ROWS_AT_ONCE: Final = 10_000
-_BINS: Final = 1200
-_MAX_ZOOMS: Final = 5
-_MAX_PLOTTED: Final = 50
-_STYLE: Final = (
+_CSV_ROWS_PER_CHUNK: Final = 10_000
+_PLOT_TIME_BINS: Final = 1200
+_MAX_HIGHLIGHTED_EVENTS: Final = 5
+_MAX_PLOTTED_MACHINES: Final = 50
+_PAGE_CSS: Final = (
     "body{font:15px/1.5 system-ui,sans-serif;max-width:75rem;margin:2rem auto;padding:0 1rem;color:#222}"
     "table{border-collapse:collapse}td,th{padding:.2rem 1.5rem .2rem 0;border-bottom:1px solid #ddd;text-align:left}"
     "img{max-width:100%}"
@@ -35,13 +35,15 @@ _STYLE: Final = (
 
 def strongest(alarms: Iterable[Alarm]) -> list[Alarm]:
     """Return the few alarms with the highest scores."""
-    return sorted((alarm for alarm in alarms if not alarm.is_outage), key=lambda alarm: -alarm.score)[:_MAX_ZOOMS]
+    return sorted((alarm for alarm in alarms if not alarm.is_outage), key=lambda alarm: -alarm.score)[
+        :_MAX_HIGHLIGHTED_EVENTS
+    ]
 
 
 def longest_outages(alarms: Iterable[Alarm]) -> list[Alarm]:
     """Return the few longest outages."""
     outages = (alarm for alarm in alarms if alarm.is_outage)
-    return sorted(outages, key=lambda outage: outage.since - outage.before)[:_MAX_ZOOMS]
+    return sorted(outages, key=lambda outage: outage.since - outage.before)[:_MAX_HIGHLIGHTED_EVENTS]
 
 
 def alarm_row(alarm: Alarm) -> list[str]:
@@ -50,15 +52,15 @@ def alarm_row(alarm: Alarm) -> list[str]:
     if alarm.is_learned:
         duration += ", then learned as normal"
     score = "" if alarm.is_outage else f"{alarm.score:.1f}"
-    return [alarm.machine, _clock(alarm.since), duration, score, alarm.channel, alarm.fault]
+    return [alarm.machine, _format_time(alarm.since), duration, score, alarm.channel, alarm.fault]
 
 
 def alarm_record(alarm: Alarm) -> dict[str, Any]:
     """Return an alarm for JSON and CSV. An open one has no end, and an outage has no score."""
     return {
         "machine": alarm.machine,
-        "start": _clock(alarm.since),
-        "end": None if alarm.is_open else _clock(alarm.before),
+        "start": _format_time(alarm.since),
+        "end": None if alarm.is_open else _format_time(alarm.before),
         "seconds": round(alarm.before - alarm.since, 3),
         "score": None if alarm.is_outage else round(alarm.score, 2),
         "channel": alarm.channel,
@@ -85,12 +87,12 @@ def result_table(backtest: Backtest) -> Iterator[str]:
     labels = np.array([*map(_cell, class_names(backtest.run.card)), ""])
     outputs = ["forecast_time", *map(_cell, series.names)] if series.horizon else ["label", "probability", "alarm"]
     yield _csv([["machine", "time", "state", *outputs]])
-    for name, everything in backtest.results[FLEET].items():
-        for results in np.array_split(everything, 1 + len(everything) // _ROWS_AT_ONCE):
+    for name, all_results in backtest.results[FLEET].items():
+        for results in np.array_split(all_results, 1 + len(all_results) // _CSV_ROWS_PER_CHUNK):
             times = results["time"]
-            columns: list[Iterable[Any]] = [map(_clock, times), np.array(STATES)[results["state"]]]
+            columns: list[Iterable[Any]] = [map(_format_time, times), np.array(STATES)[results["state"]]]
             if series.horizon:
-                columns += [map(_clock, times + series.horizon * series.period), *_numbers(results["forecast"].T)]
+                columns += [map(_format_time, times + series.horizon * series.period), *_numbers(results["forecast"].T)]
             else:
                 columns += [labels[results["label"]], _numbers(results["score"]), results["alarm"].astype(int)]
             yield _csv([_cell(name), *row] for row in zip(*columns, strict=True))
@@ -114,10 +116,10 @@ def _numbers(values: Array) -> Array:
 def page(backtest: Backtest, summary: Summary, alarms: Sequence[Alarm], notes: Iterable[str], *, plots: bool) -> str:
     """Return the HTML page. Its ``plots`` need Matplotlib."""
     parts = [
-        f'<!doctype html><html lang="en"><meta charset="utf-8"><title>Backtest</title><style>{_STYLE}</style>',
+        f'<!doctype html><html lang="en"><meta charset="utf-8"><title>Backtest</title><style>{_PAGE_CSS}</style>',
         "<h1>Backtest</h1>",
-        *(f"<p>{escape(each.title)}</p>{_table(('', *each.columns), each.rows)}" for each in summary.tables),
-        _list([*summary.remarks, *(f"Warning: {each}" for each in backtest.warnings + summary.warnings)]),
+        *(f"<p>{escape(table.title)}</p>{_table(('', *table.columns), table.rows)}" for table in summary.tables),
+        _list([*summary.remarks, *(f"Warning: {warning}" for warning in backtest.warnings + summary.warnings)]),
         "<h2>Assumptions</h2>",
         _list(notes),
     ]
@@ -131,9 +133,11 @@ def _plots(backtest: Backtest, alarms: Sequence[Alarm]) -> list[str]:
     """Return the page's sections that plot each machine and the strongest alarms."""
     parts = [f"<h2>Machines</h2><p>{_legend(backtest)}, releases are dotted, and the learning time is gray.</p>"]
     by_alarms = sorted(backtest.logs, key=lambda name: -np.count_nonzero(backtest.results[FLEET][name]["alarm"]))
-    if len(by_alarms) > _MAX_PLOTTED:
-        parts.append(f"<p>These are {_MAX_PLOTTED} of {len(by_alarms)} machines. Those with alarms come first.</p>")
-    for name in by_alarms[:_MAX_PLOTTED]:
+    if len(by_alarms) > _MAX_PLOTTED_MACHINES:
+        parts.append(
+            f"<p>These are {_MAX_PLOTTED_MACHINES} of {len(by_alarms)} machines. Those with alarms come first.</p>"
+        )
+    for name in by_alarms[:_MAX_PLOTTED_MACHINES]:
         log = backtest.logs[name]
         parts += [f"<h3>{escape(name)}</h3>", _plot(backtest, name, alarms, *log.span)]
         levels = zip(log.series.names, describe_levels(backtest.calibrations[name]), strict=False)
@@ -141,7 +145,7 @@ def _plots(backtest: Backtest, alarms: Sequence[Alarm]) -> list[str]:
     parts.append("<h2>The strongest alarms</h2>" if strongest(alarms) else "")
     for alarm in strongest(alarms):
         margin = 3 * (alarm.before - alarm.since)
-        parts.append(f"<h3>{escape(alarm.machine)}, {_clock(alarm.since)}: {escape(alarm.channel)}</h3>")
+        parts.append(f"<h3>{escape(alarm.machine)}, {_format_time(alarm.since)}: {escape(alarm.channel)}</h3>")
         parts.append(_plot(backtest, alarm.machine, alarms, alarm.since - margin, alarm.before + margin))
     return parts
 
@@ -154,19 +158,19 @@ def _legend(backtest: Backtest) -> str:
     return "The fleet's forecasts are orange"
 
 
-def _clock(seconds: float) -> str:
+def _format_time(seconds: float) -> str:
     """Format a time without an offset, because a log's local times count as UTC."""
     return iso_time(seconds).removesuffix("Z").replace("T", " ")
 
 
 def _list(lines: Iterable[str]) -> str:
-    return "<ul>" + "".join(f"<li>{escape(each)}</li>" for each in lines) + "</ul>"
+    return "<ul>" + "".join(f"<li>{escape(line)}</li>" for line in lines) + "</ul>"
 
 
 def _table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
-    lines = ["".join(f"<th>{escape(each)}</th>" for each in columns)]
-    lines += ("".join(f"<td>{escape(each)}</td>" for each in row) for row in rows)
-    return "<table>" + "".join(f"<tr>{each}</tr>\n" for each in lines) + "</table>"
+    lines = ["".join(f"<th>{escape(column)}</th>" for column in columns)]
+    lines += ("".join(f"<td>{escape(cell)}</td>" for cell in row) for row in rows)
+    return "<table>" + "".join(f"<tr>{line}</tr>\n" for line in lines) + "</table>"
 
 
 def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, before: float) -> str:
@@ -183,7 +187,7 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
     before = min(before, log.span[1])
     rows = log.rows_between(since, before)
     shown = results[(results["time"] >= since) & (results["time"] < before)]
-    bins = _Bins(since - period / 2, period * np.ceil((before - since) / period / _BINS))
+    bins = _Bins(since - period / 2, period * np.ceil((before - since) / period / _PLOT_TIME_BINS))
     titles = [f"{channel.name} {channel.unit}" for channel in log.series.channels]
     if not horizon:
         titles.append("class" if card.classes else "score")
@@ -192,7 +196,7 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
     figure = Figure(figsize=(12, height), dpi=100)
     edges = {"left": 0.08, "right": 0.97, "bottom": 0.5 / height, "top": 1 - 0.3 / height, "hspace": 0.35}
     panels = figure.subplots(len(titles), sharex=True, squeeze=False, height_ratios=heights, gridspec_kw=edges)[:, 0]
-    last = panels[-1]
+    bottom_panel = panels[-1]
 
     for axes, values in zip(panels, log.grid.values(rows).T, strict=False):
         bins.draw_curve(axes, rows * period, values, "tab:blue")
@@ -202,18 +206,20 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
         for axes, values in zip(panels, shown["forecast"].T, strict=True):
             bins.draw_curve(axes, shown["time"] + horizon * period, values, "#ff7f0ea0")
     elif card.classes:
-        bins.draw_classes(last, rows * period, label_windows(rows, log.recording.stretches, card), 0.15, "black")
-        bins.draw_classes(last, shown["time"], shown["label"], -0.15, "tab:orange")
-        last.set_yticks(range(card.classes), class_names(card), parse_math=False)
-        last.set_ylim(-0.5, card.classes - 0.5)
+        bins.draw_classes(
+            bottom_panel, rows * period, label_windows(rows, log.recording.stretches, card), 0.15, "black"
+        )
+        bins.draw_classes(bottom_panel, shown["time"], shown["label"], -0.15, "tab:orange")
+        bottom_panel.set_yticks(range(card.classes), class_names(card), parse_math=False)
+        bottom_panel.set_ylim(-0.5, card.classes - 0.5)
     else:
-        bins.draw_curve(last, shown["time"], np.maximum(shown["score"], 0.01), "tab:blue")
-        last.axhline(1, color="tab:red", linewidth=0.8)
-        last.set_yscale("log")
+        bins.draw_curve(bottom_panel, shown["time"], np.maximum(shown["score"], 0.01), "tab:blue")
+        bottom_panel.axhline(1, color="tab:red", linewidth=0.8)
+        bottom_panel.set_yscale("log")
         events = [alarm for alarm in alarms if alarm.machine == name]
         marks.append(([(event.since, event.before) for event in events if event.is_outage], (0, 0.15), "#ff7f0ea0"))
         marks.append(([(event.since, event.before) for event in events if not event.is_outage], (0, 1), "#d6272850"))
-        marks.append(([(each.since, each.before) for each in faults_of(log)], (0.95, 0.05), "black"))
+        marks.append(([(fault.since, fault.before) for fault in faults_of(log)], (0.95, 0.05), "black"))
 
     for axes, title in zip(panels, titles, strict=True):
         axes.set_title(title, loc="left", fontsize=9, pad=2, y=1, parse_math=False)
@@ -222,10 +228,12 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
             ranges = [(_dates(first), _dates(end) - _dates(first)) for first, end in spans]
             axes.broken_barh(ranges, extent, color=color, transform=axes.get_xaxis_transform())
     releases = _dates(np.add(backtest.times.releases, backtest.times.starts[name]))
-    last.vlines(releases, 0, 1, transform=last.get_xaxis_transform(), color="gray", linestyle=":", linewidth=0.8)
-    last.set_xlim(_dates(since), _dates(before))
-    last.minorticks_off()
-    last.xaxis.set_major_formatter(ConciseDateFormatter(last.xaxis.get_major_locator()))  # type: ignore[no-untyped-call]
+    bottom_panel.vlines(
+        releases, 0, 1, transform=bottom_panel.get_xaxis_transform(), color="gray", linestyle=":", linewidth=0.8
+    )
+    bottom_panel.set_xlim(_dates(since), _dates(before))
+    bottom_panel.minorticks_off()
+    bottom_panel.xaxis.set_major_formatter(ConciseDateFormatter(bottom_panel.xaxis.get_major_locator()))  # type: ignore[no-untyped-call]
     png = io.BytesIO()
     figure.savefig(png, format="png")
     source = base64.b64encode(png.getvalue()).decode()

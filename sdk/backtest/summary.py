@@ -1,4 +1,4 @@
-"""What a backtest says about any kind of model."""
+"""The summary of a backtest, for any kind of model."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-_NOTICEABLE: Final = 0.01
+_MIN_NOTICEABLE_GAIN: Final = 0.01
 
 
 class Table(NamedTuple):
@@ -21,7 +21,7 @@ class Table(NamedTuple):
         """Return the table with these cells by column and row. The first column decides which rows there are."""
         names = next(iter(columns.values()))
         return cls(
-            title, list(columns), [[name, *(each.get(name, "-") for each in columns.values())] for name in names]
+            title, list(columns), [[name, *(cells.get(name, "-") for cells in columns.values())] for name in names]
         )
 
 
@@ -31,7 +31,7 @@ class Summary:
 
     Attributes:
         figures: a dataclass for each of those, by its name.
-        tables: the same for people.
+        tables: the same figures as text.
         remarks: sentences that explain the tables.
         warnings: figures that call for an action.
     """
@@ -50,7 +50,11 @@ def percent(share: float | None) -> str:
 def verdict(fleet: Mapping[str, float], alone: Mapping[str, float]) -> str:
     """Return a sentence on whether federation pays, from each machine's score. A higher score is better."""
     gains = [fleet[name] - alone[name] for name in fleet]
-    better = sum(each > _NOTICEABLE for each in gains)
-    worse = sum(each < -_NOTICEABLE for each in gains)
+    better = sum(gain > _MIN_NOTICEABLE_GAIN for gain in gains)
+    worse = sum(gain < -_MIN_NOTICEABLE_GAIN for gain in gains)
     counts = f"Of {len(gains)} scored machines, {better} do better in the fleet than alone, and {worse} do worse."
-    return counts if sum(gains) > _NOTICEABLE * len(gains) else f"{counts} On average, federation does not pay here."
+    return (
+        counts
+        if sum(gains) > _MIN_NOTICEABLE_GAIN * len(gains)
+        else f"{counts} On average, federation does not pay here."
+    )

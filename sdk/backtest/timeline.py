@@ -1,4 +1,4 @@
-"""Decide when a backtest's fleet trains. Only the times of the readings enter this, never their values."""
+"""Decide when a backtest's fleet trains. This uses only the times of the readings, never their values."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.shared.data.readings.windows import DAY
+from fleetfed.shared.data.readings.windows import DAY_SECONDS
 from fleetfed.shared.errors import ConfigError
 
-WEEK: Final = 7 * DAY
-_UNITS: Final = {"d": DAY, "h": 3600.0, "min": 60.0, "s": 1.0}
+WEEK_SECONDS: Final = 7 * DAY_SECONDS
+_UNIT_SECONDS: Final = {"d": DAY_SECONDS, "h": 3600.0, "min": 60.0, "s": 1.0}
 
 
 def format_duration(seconds: float) -> str:
     """Return a duration in the largest unit of which it has at least two."""
-    unit = next((name for name, size in _UNITS.items() if seconds >= 2 * size), "s")
-    return f"{round(seconds / _UNITS[unit], 1):g} {unit}"
+    unit = next((name for name, size in _UNIT_SECONDS.items() if seconds >= 2 * size), "s")
+    return f"{round(seconds / _UNIT_SECONDS[unit], 1):g} {unit}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,7 +26,7 @@ class Timeline:
     """The times of a backtest.
 
     Attributes:
-        starts: for each machine, the Unix time from which the others count.
+        starts: for each machine, the Unix time to which the other fields are relative.
         releases: the seconds after that at which the fleet trains. The replay begins with the first.
         end: the seconds at which the last log ends.
     """
@@ -51,7 +51,7 @@ class Timeline:
 
 
 def plan(
-    spans: Mapping[str, tuple[float, float]], period: float, window: int, learn: float, renew: float, *, least_rows: int
+    spans: Mapping[str, tuple[float, float]], period: float, window: int, learn: float, renew: float, *, min_rows: int
 ) -> Timeline:
     """Return the timeline for some logs.
 
@@ -60,26 +60,26 @@ def plan(
         period, window: the seconds between rows, and the rows of a window.
         learn: the seconds of the first part; 0 for a week, or a third of a shorter log.
         renew: the seconds between releases; 0 for only one.
-        least_rows: the rows that the model needs to learn.
+        min_rows: the rows that the model needs to learn.
 
     Raises:
         ConfigError: the logs are too short, or an option does not fit them.
     """
     firsts, lasts = np.array(list(spans.values())).T
-    most_at_once = max(np.count_nonzero((firsts <= each) & (each < lasts)) for each in firsts)
-    if most_at_once > len(spans) / 2:
+    max_concurrent = max(np.count_nonzero((firsts <= start) & (start < lasts)) for start in firsts)
+    if max_concurrent > len(spans) / 2:
         firsts[:] = firsts.min()
     lengths = lasts - firsts
-    least = least_rows * period
-    needs = f"a model needs {format_duration(least)} to learn, at a row every {period:g} s"
-    if 0 < learn < least:
+    min_seconds = min_rows * period
+    needs = f"a model needs {format_duration(min_seconds)} to learn, at a row every {period:g} s"
+    if 0 < learn < min_seconds:
         raise ConfigError(f"--learn is {format_duration(learn)}, but {needs}. Raise it")
     if 0 < renew < window * period:
         raise ConfigError(f"--renew must be at least one window ({format_duration(window * period)}), or 0 for never")
     end = float(lengths.max())
-    if max(learn, least) >= end:
+    if max(learn, min_seconds) >= end:
         remedy = "but --learn takes all of that. Lower it" if learn else f"but {needs}. Pass a longer log"
         raise ConfigError(f"the log covers {format_duration(end)}, {remedy}")
-    learn = learn or max(min(WEEK, float(np.median(lengths)) / 3), least)
+    learn = learn or max(min(WEEK_SECONDS, float(np.median(lengths)) / 3), min_seconds)
     releases = np.arange(learn, end, renew or end).tolist()
     return Timeline(starts=dict(zip(spans, firsts.tolist(), strict=True)), releases=releases, end=end)

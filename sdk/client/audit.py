@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fleetfed.sdk.client.control import ControlClient
-from fleetfed.shared.audit.log import FILE_NAME
+from fleetfed.shared.audit.log import FILE_NAME_PATTERN
 from fleetfed.shared.control.commands import ListAudit
 from fleetfed.shared.system.files import write_atomic
 
@@ -17,7 +17,7 @@ async def download_audit_log(client: ControlClient, directory: Path) -> None:
         NoAnswerError, RejectedError: As for `ControlClient.ask`.
     """
     # A head sorts before its log, which may grow meanwhile.
-    for name in sorted(filter(FILE_NAME.fullmatch, (await client.ask(ListAudit())).files)):
+    for name in sorted(filter(FILE_NAME_PATTERN.fullmatch, (await client.ask(ListAudit())).files)):
         content = bytearray()
         while part := (await client.ask(ListAudit(file=name, offset=len(content)))).data:
             content += part

@@ -32,8 +32,7 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_GOODBYE: Final = 0.5
-"""Seconds to wait until the DISCONNECT has left."""
+_DISCONNECT_TIMEOUT_SECONDS: Final = 0.5
 
 
 def in_daemon_thread(function: Callable[[], T]) -> asyncio.Future[T]:
@@ -68,9 +67,9 @@ class Connection:
     def __init__(self, config: ConnectionConfig, on_message: Callable[[aiomqtt.Message], None]) -> None:
         self._caller = asyncio.get_running_loop()
         self._on_message = on_message
-        self._held = contextlib.ExitStack()
+        self._resources = contextlib.ExitStack()
         self._loop = _BlockingLoop()
-        self._loop.set_exception_handler(_log_leftover)
+        self._loop.set_exception_handler(_log_unretrieved)
         self._closing: asyncio.Future[None] = self._loop.create_future()
         self.opened: asyncio.Future[None] = self._caller.create_future()
         self.ended = in_daemon_thread(partial(self._run, config))
@@ -89,8 +88,8 @@ class Connection:
                 _resolve(result, task.result)
 
         _call_in(self._loop, lambda: self._loop.create_task(use(self._client)).add_done_callback(finish))
-        waited: set[asyncio.Future[Any]] = {result, self.ended}
-        await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
+        futures: set[asyncio.Future[Any]] = {result, self.ended}
+        await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         if not result.done():
             raise SessionLostError(str(self.ended.result()))
         return result.result()
@@ -99,10 +98,10 @@ class Connection:
         """Disconnect. An unfinished attempt is left to its thread, which ends it as soon as it can."""
         _call_in(self._loop, self._closing.cancel)
         if self.opened.done():
-            await asyncio.wait([self.ended], timeout=2 * _GOODBYE)
+            await asyncio.wait([self.ended], timeout=2 * _DISCONNECT_TIMEOUT_SECONDS)
 
     def _run(self, config: ConnectionConfig) -> Exception:
-        with self._held, asyncio.Runner(loop_factory=lambda: self._loop):
+        with self._resources, asyncio.Runner(loop_factory=lambda: self._loop):
             try:
                 self._loop.run_until_complete(self._serve(config))
             except Exception as error:  # noqa: BLE001 - paho-mqtt passes on whatever a bad packet causes
@@ -112,7 +111,7 @@ class Connection:
         return SessionLostError("the connection was closed")
 
     async def _serve(self, config: ConnectionConfig) -> None:
-        client = self._client = self._make_client(self._held.enter_context(own_client_id(config)))
+        client = self._client = self._make_client(self._resources.enter_context(own_client_id(config)))
         # aiomqtt leaves its socket open if it is cancelled while it connects or disconnects. So `close` only ends this
         # wait, and the task is cancelled with the loop, after the DISCONNECT.
         receiving = self._loop.create_task(self._receive(client))
@@ -121,7 +120,7 @@ class Connection:
             if receiving.done():
                 receiving.result()
         finally:
-            client.timeout = _GOODBYE
+            client.timeout = _DISCONNECT_TIMEOUT_SECONDS
             with contextlib.suppress(aiomqtt.MqttError):
                 await client.__aexit__(None, None, None)
 
@@ -137,7 +136,7 @@ class Connection:
 
     def _close_at_end(self, tls: ssl.SSLSocket) -> None:
         # paho-mqtt leaves its socket open after a failed WebSocket handshake, and when the DISCONNECT cannot be sent.
-        self._held.callback(tls.close)
+        self._resources.callback(tls.close)
 
     def _make_client(self, config: ConnectionConfig) -> aiomqtt.Client:
         context = network.tls_context(config, on_socket=self._close_at_end)
@@ -161,7 +160,7 @@ class Connection:
         )
 
 
-def _log_leftover(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def _log_unretrieved(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Log an exception that nobody retrieves. aiomqtt leaves some after a lost connection, which `ended` reports."""
     _log.info("%s: %r", context["message"], context.get("exception"))
 

@@ -26,7 +26,7 @@ from fleetfed.sdk.client.session import OperatorSession, access_list_hint
 from fleetfed.shared import config
 from fleetfed.shared.clock import format_duration, unix_ms
 from fleetfed.shared.control.commands import Operation
-from fleetfed.shared.control.errors import CLOCK, NoAnswerError, RejectedError
+from fleetfed.shared.control.errors import CLOCK_ERROR_LABEL, NoAnswerError, RejectedError
 from fleetfed.shared.control.operator_file import operator_file, user_operator_file
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
@@ -55,9 +55,9 @@ _log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
-DEFAULT_TIMEOUT: Final = 15.0
-_FIRST_REPEAT: Final = 2.0
-"""Seconds without a response until a request is sent again; the pause doubles each time."""
+DEFAULT_TIMEOUT_SECONDS: Final = 15.0
+_FIRST_RESEND_SECONDS: Final = 2.0
+"""A request without a response is sent again after this time. The pause doubles each time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,10 +74,10 @@ class OperatorConfig:
     identity: Path
     broker: Endpoint
     hub: str = ""
-    task: str = tasks.DEFAULT
+    task: str = tasks.DEFAULT_TASK_NAME
 
     def __post_init__(self) -> None:
-        tasks.check_names({self.task} - {tasks.DEFAULT})
+        tasks.check_names({self.task} - {tasks.DEFAULT_TASK_NAME})
 
     def load_identity(self) -> Identity:
         """Return the operator's identity, which signs and verifies for the task.
@@ -86,7 +86,7 @@ class OperatorConfig:
             ConfigError: as `Identity.load`.
         """
         identity = Identity.load(self.identity, role=Role.OPERATOR)
-        return identity if self.task == tasks.DEFAULT else replace(identity, task=self.task)
+        return identity if self.task == tasks.DEFAULT_TASK_NAME else replace(identity, task=self.task)
 
     @classmethod
     def load(cls, path: str | Path | None = None) -> OperatorConfig:
@@ -125,7 +125,7 @@ class ControlClient:
         timeout: seconds to wait for the connection, and again for each answer. A slow link gets extra time.
     """
 
-    def __init__(self, config: OperatorConfig, *, timeout: float = DEFAULT_TIMEOUT) -> None:
+    def __init__(self, config: OperatorConfig, *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         self.identity = config.load_identity()
         self.id = self.identity.certificate.id
         self.topics = SiteTopics(self.identity.certificate.fleet, CLOUD_SITE)
@@ -133,7 +133,7 @@ class ControlClient:
         self.config = config
         self.connection = config.connection(self.id)
         self._timeout = timeout
-        self._behind = 0
+        self._clock_behind_ms = 0
         self._published_list = b""
         self._verifier = self.identity.verifier()
         self._verifier.adopt(self.identity.revocations)
@@ -154,7 +154,7 @@ class ControlClient:
         self._pending: dict[MessageId, _Pending] = {}
         self._coordinator: Presence | None = None
         self._status: Status | None = None
-        self._news = asyncio.Condition()
+        self._status_changed = asyncio.Condition()
 
     async def __aenter__(self) -> Self:
         """Connect.
@@ -212,11 +212,11 @@ class ControlClient:
         """
         request = Request(command=command, arguments=dict(arguments or {}))
         response = await self._exchange(request, timeout=timeout)
-        if response.error == CLOCK and self._behind:
+        if response.error == CLOCK_ERROR_LABEL and self._clock_behind_ms:
             _log.warning(
                 "this machine's clock is %s behind the coordinator's. Correct the clock that is wrong. Retrying "
                 "the command with the coordinator's time (%s).",
-                format_duration(self._behind),
+                format_duration(self._clock_behind_ms),
                 response.detail,
             )
             response = await self._exchange(request, timeout=timeout)
@@ -229,14 +229,14 @@ class ControlClient:
         seconds = self._timeout if timeout is None else timeout
         # A long request may wait behind one other.
         seconds += 2 * limits.transfer_seconds(len(codec.encode(request)))
-        now = unix_ms() + self._behind
+        now = unix_ms() + self._clock_behind_ms
         # The broker queues a command for an offline coordinator. It must not be executed after its sender has timed
         # out.
         message = self._signer.sign(MessageKind.REQUEST, request, now=now, lifetime=max(1, round(seconds * 1000)))
         data = message.encode()
-        if len(data) > limits.MAX_SMALL_MESSAGE:
+        if len(data) > limits.MAX_SMALL_MESSAGE_BYTES:
             raise ConfigError(
-                f"the {command} request is {len(data)} bytes, but the limit is {limits.MAX_SMALL_MESSAGE}"
+                f"the {command} request is {len(data)} bytes, but the limit is {limits.MAX_SMALL_MESSAGE_BYTES}"
             )
         pending = self._pending[message.id] = _Pending(asyncio.get_running_loop().create_future(), asyncio.Event())
         sending = asyncio.create_task(self._send(data, pending.repeat))
@@ -257,13 +257,13 @@ class ControlClient:
 
     async def watch(self) -> AsyncIterator[Status]:
         """Yield the coordinator's status now and after every change, indefinitely."""
-        seen: Status | None = None
+        last_status: Status | None = None
         while True:
-            async with self._news:
-                while self._status is None or self._status is seen:
-                    await self._news.wait()
-                seen = self._status
-            yield seen
+            async with self._status_changed:
+                while self._status is None or self._status is last_status:
+                    await self._status_changed.wait()
+                last_status = self._status
+            yield last_status
 
     @property
     def coordinator(self) -> Presence | None:
@@ -279,7 +279,7 @@ class ControlClient:
 
     async def _send(self, data: bytes, repeat: asyncio.Event) -> None:
         """Send a request, and resend it whenever it may have been lost. The coordinator executes it only once."""
-        pause = _FIRST_REPEAT
+        pause = _FIRST_RESEND_SECONDS
         while True:
             repeat.clear()
             with contextlib.suppress(SessionLostError):
@@ -291,14 +291,14 @@ class ControlClient:
                     pass
             finally:
                 lost.cancel()
-            pause = _FIRST_REPEAT if repeat.is_set() else 2 * pause
+            pause = _FIRST_RESEND_SECONDS if repeat.is_set() else 2 * pause
 
     def _check_task(self) -> None:
         """Reject the pending requests if the coordinator does not serve the task, since nothing would answer them."""
         node = self._coordinator
         task = self.identity.task
         if task and node is not None and node.state is MemberState.READY and task not in node.tasks:
-            detail = f"the fleet has no task {task}. Its tasks are: {', '.join((tasks.DEFAULT, *node.tasks))}"
+            detail = f"the fleet has no task {task}. Its tasks are: {', '.join((tasks.DEFAULT_TASK_NAME, *node.tasks))}"
             for id, pending in self._pending.items():
                 if not pending.answer.done():
                     pending.answer.set_result(Response(request=id, error="no_such_task", detail=detail))
@@ -365,17 +365,17 @@ class ControlClient:
                     self._published_list = payload
                 case BroadcastTopic(what=Broadcast.STATUS):
                     status, _, _ = self._verifier.open(payload, Status, kind=MessageKind.STATUS, now=unix_ms())
-                    async with self._news:
+                    async with self._status_changed:
                         self._status = status
-                        self._news.notify_all()
+                        self._status_changed.notify_all()
                 case MemberTopic(verb=Verb.RESPONSE):
                     now = unix_ms()
                     response, header, _ = self._verifier.open(payload, Response, kind=MessageKind.RESPONSE, now=now)
                     # The responses to the operator's other processes arrive here too.
                     pending = self._pending.get(MessageId(response.request))
                     if pending is not None and not pending.answer.done():
-                        if response.error == CLOCK:
-                            self._behind = max(0, header.fields.issued_at - now)
+                        if response.error == CLOCK_ERROR_LABEL:
+                            self._clock_behind_ms = max(0, header.fields.issued_at - now)
                         pending.answer.set_result(response)
                 case _:
                     pass

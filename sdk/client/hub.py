@@ -14,7 +14,7 @@ from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
-from fleetfed.shared.node.hub_client import TIMEOUT, HubClient
+from fleetfed.shared.node.hub_client import TIMEOUT_SECONDS, HubClient
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
 from fleetfed.shared.trust.invitation import Invitation, pin, trust_pin
 from fleetfed.shared.trust.keys import SigningKey
@@ -38,7 +38,7 @@ class Hub:
         ConfigError: The file or the identity is invalid, or the file names no hub.
     """
 
-    def __init__(self, operator: Path | OperatorConfig, *, timeout: float = TIMEOUT) -> None:
+    def __init__(self, operator: Path | OperatorConfig, *, timeout: float = TIMEOUT_SECONDS) -> None:
         config = operator if isinstance(operator, OperatorConfig) else OperatorConfig.load(operator)
         if not config.hub:
             raise ConfigError(f"{operator} has no `hub` setting. Add a hub to the fleet with `fleetfed invite hub`")
@@ -74,7 +74,7 @@ class Hub:
         """
         owners = owners_of(keyring)
         root = owners.roots[-1]
-        wanted = InviteDevices(
+        operation = InviteDevices(
             grant=grant,
             uses=uses,
             lifetime=lifetime,
@@ -83,14 +83,14 @@ class Hub:
             bundle=owners.bundle(),
             revocations=revocations_for_devices(keyring),
         )
-        self.ask(wanted, keyring.signing_key)
+        self.ask(operation, keyring.signing_key)
         return Invitation(
             fleet=keyring.fleet,
             ca=pin(self.ca),
             expires=now + lifetime,
             hub=self.url,
             token=base64.urlsafe_b64encode(secret).decode().rstrip("="),
-            root=trust_pin(keyring.authority_key, root, wanted.bundle, wanted.revocations),
+            root=trust_pin(keyring.authority_key, root, operation.bundle, operation.revocations),
         )
 
     def admitted(self, keyring: Keyring, names: Sequence[str]) -> tuple[AdmittedDevice, ...]:

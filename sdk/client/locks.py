@@ -18,14 +18,14 @@ from typing import Final
 
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.slots import SEPARATOR, slot_certificate, slot_names
+from fleetfed.shared.mqtt.slots import SLOT_SEPARATOR, slot_certificate, slot_names
 from fleetfed.shared.system.files import lock_file
 from fleetfed.shared.trust.identity import CERTIFICATE_FILE
 
 _log = logging.getLogger(__name__)
 
-_POLL: Final = 0.1
-"""Seconds between two attempts to get the turn. A blocking call could not be cancelled."""
+_POLL_INTERVAL_SECONDS: Final = 0.1
+"""The lock is polled, because a blocking call could not be cancelled."""
 
 
 class NoFreeSlotError(FleetFedError):
@@ -47,7 +47,7 @@ def own_client_id(config: ConnectionConfig) -> Iterator[ConnectionConfig]:
     if files is not None and config.client_certificate and not config.username:
         slots = [name for name in slot_names(config.client_id) if slot_certificate(files.cert, name).exists()]
     if files is None or not slots:
-        yield replace(config, client_id=f"{config.client_id}{SEPARATOR}{secrets.token_hex(4)}")
+        yield replace(config, client_id=f"{config.client_id}{SLOT_SEPARATOR}{secrets.token_hex(4)}")
         return
     # Locks do not reach another machine with a copy of the identity. After a collision, the next choice differs.
     for name in random.sample(slots, len(slots)):
@@ -68,16 +68,16 @@ async def transfer_turn(identity: Path) -> AsyncIterator[None]:
 
     The coordinator keeps one upload per operator, and one transfer uses all of an operator's request rate.
     """
-    told = False
+    has_warned = False
     while True:
         with _try_lock(identity / CERTIFICATE_FILE) as locked:
             if locked:
                 yield
                 return
-        if not told:
-            told = True
+        if not has_warned:
+            has_warned = True
             _log.warning("waiting for another process to finish transferring a model with the identity in %s", identity)
-        await asyncio.sleep(_POLL)
+        await asyncio.sleep(_POLL_INTERVAL_SECONDS)
 
 
 @contextlib.contextmanager

@@ -23,20 +23,20 @@ from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.mqtt.fetcher import Fetcher
 from fleetfed.shared.mqtt.probe import wait_while_busy
-from fleetfed.shared.node.member_limits import BURST, RATE
+from fleetfed.shared.node.member_limits import MAX_BURST_MESSAGES, MAX_MESSAGES_PER_SECOND
 from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import MessageKind
-from fleetfed.shared.wire.limits import COMMAND_PART
+from fleetfed.shared.wire.limits import COMMAND_PART_BYTES
 from fleetfed.shared.wire.messages import BlobRef, Manifest
 from fleetfed.shared.wire.progress import Progress
 from fleetfed.shared.wire.topics import CLOUD_SITE, BlobTopic, Broadcast, BroadcastTopic, SiteTopics, parse
 
 _log = logging.getLogger(__name__)
 
-_AT_ONCE = 2
-"""Parts of a file on their way at once, so that the link is not idle while one is answered."""
+_MAX_PARTS_IN_FLIGHT = 2
+"""With several parts in flight, the link is not idle while one awaits its response."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,12 +76,12 @@ async def uploaded(client: ControlClient, model: bytes, card: bytes, patch: byte
 
     async def upload(name: ModelFile, data: bytes, offset: int) -> None:
         await client.ask(
-            UploadPart(name=name, size=len(data), offset=offset, data=data[offset : offset + COMMAND_PART])
+            UploadPart(name=name, size=len(data), offset=offset, data=data[offset : offset + COMMAND_PART_BYTES])
         )
 
     async with transfer_turn(client.config.identity):
         for name, data in ((ModelFile.CARD, card), (ModelFile.MODEL, model), (ModelFile.PATCH, patch)):
-            await _in_parts("upload", partial(upload, name, data), len(data))
+            await _transfer_in_parts("upload", partial(upload, name, data), len(data))
         yield hashlib.sha256(model + card + patch).hexdigest()
 
 
@@ -100,27 +100,33 @@ async def download_version(client: ControlClient, version: int) -> FetchedModel:
             parts[offset] = part.data
             return part.size
 
-        await _in_parts("download", fetch, await fetch(0), start=COMMAND_PART)
+        await _transfer_in_parts("download", fetch, await fetch(0), start=COMMAND_PART_BYTES)
         return b"".join(parts[offset] for offset in sorted(parts))
 
     async with transfer_turn(client.config.identity):
         return FetchedModel(version=version, card=await download(ModelFile.CARD), data=await download(ModelFile.MODEL))
 
 
-async def _in_parts(what: str, transfer: Callable[[int], Awaitable[object]], size: int, *, start: int = 0) -> None:
+async def _transfer_in_parts(
+    direction: str, transfer: Callable[[int], Awaitable[object]], size: int, *, start: int = 0
+) -> None:
     """Call ``transfer`` with the offset of each part of ``size`` bytes, from ``start`` on."""
     progress = Progress(size, done=min(start, size), now=steady_ms())
-    offsets = iter(range(start, size, COMMAND_PART))
+    offsets = iter(range(start, size, COMMAND_PART_BYTES))
 
     async def work() -> None:
         for offset in offsets:
             # The coordinator drops the commands of an operator who exceeds its rate.
-            pause = _AT_ONCE / RATE if offset > BURST // 2 * COMMAND_PART else 0
+            pause = (
+                _MAX_PARTS_IN_FLIGHT / MAX_MESSAGES_PER_SECOND
+                if offset > MAX_BURST_MESSAGES // 2 * COMMAND_PART_BYTES
+                else 0
+            )
             await asyncio.gather(transfer(offset), asyncio.sleep(pause))
-            if progress.advance(COMMAND_PART, steady_ms()):
-                _log.warning("slow %s: %s", what, progress)
+            if progress.advance(COMMAND_PART_BYTES, steady_ms()):
+                _log.warning("slow %s: %s", direction, progress)
 
-    workers = [asyncio.create_task(work()) for _ in range(_AT_ONCE)]
+    workers = [asyncio.create_task(work()) for _ in range(_MAX_PARTS_IN_FLIGHT)]
     try:
         await asyncio.gather(*workers)
     finally:
@@ -150,15 +156,15 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
     verifier.adopt(identity.revocations)
 
     async def on_message(topic: str, payload: bytes, _retained: bool) -> None:
-        where = parse(topic)
-        if isinstance(where, BlobTopic):
+        parsed_topic = parse(topic)
+        if isinstance(parsed_topic, BlobTopic):
             progressed.set()
             try:
-                fetcher.chunk(where, payload)
+                fetcher.chunk(parsed_topic, payload)
             except RemoteProtocolError as error:
                 rejected.append(error)
                 fetcher.wake()
-        elif isinstance(where, BroadcastTopic) and where.what is Broadcast.REVOKED:
+        elif isinstance(parsed_topic, BroadcastTopic) and parsed_topic.what is Broadcast.REVOKED:
             try:
                 verifier.restore(payload, now=unix_ms())
             except RemoteProtocolError as error:
@@ -207,7 +213,7 @@ async def _assemble(
 ) -> FetchedModel:
     """Build the model of a signed manifest from its objects, which ``blob`` downloads."""
     manifest, _, _ = verifier.open(await signed, Manifest, kind=MessageKind.MANIFEST, now=unix_ms())
-    release = next((each for each in manifest.releases if not each.is_canary), None)
+    release = next((entry for entry in manifest.releases if not entry.is_canary), None)
     if released and release is not None:
         latest = manifest.version if manifest.version != release.version else 0
         encoded_card = await blob(release.card)

@@ -1,4 +1,4 @@
-"""Look up the names of devices. Only the hub stores them, and it tells only operators of the whole fleet."""
+"""Look up the names of devices. Only the hub stores them, and only operators of the whole fleet may read them."""
 
 from __future__ import annotations
 
@@ -10,30 +10,30 @@ from typing import Final
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.sdk.client.hub import Hub
 from fleetfed.shared.control.access import controls_fleet
-from fleetfed.shared.control.commands import MAX_NAMED, ListDevices
+from fleetfed.shared.control.commands import MAX_NAME_MATCHES, ListDevices
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.trust.admission import DEVICE_PREFIX
+from fleetfed.shared.trust.admission import DEVICE_ID_PREFIX
 from fleetfed.shared.trust.device_names import looks_like_id, safe_name
 from fleetfed.shared.wire.hub import ListNames
 
-_TIMEOUT: Final = 5.0
-_CANDIDATES: Final = 20
+_HUB_TIMEOUT_SECONDS: Final = 5.0
+_MAX_LISTED_CANDIDATES: Final = 20
 
 
 def ask_names(config: OperatorConfig) -> dict[str, str]:
-    """Return the devices' names by ID; none without a hub, or for a role that gets none. Errors are as `Hub.ask`."""
+    """Return the devices' names by ID. It is empty without a hub or the permission. Raises like `Hub.ask`."""
     if not config.hub:
         return {}
-    hub = Hub(config, timeout=_TIMEOUT)
+    hub = Hub(config, timeout=_HUB_TIMEOUT_SECONDS)
     if not controls_fleet(hub.identity.certificate):
         return {}
     # A stolen hub must not make a name stand for a server or an operator.
     listed = hub.ask(ListNames()).names
-    return {device: safe_name(name) for device, name in listed.items() if device.startswith(DEVICE_PREFIX)}
+    return {device: safe_name(name) for device, name in listed.items() if device.startswith(DEVICE_ID_PREFIX)}
 
 
 def resolve(text: str, names: Mapping[str, str]) -> str:
-    """Return the ID of the device with this name, in any case. Return an ID or an unknown name unchanged.
+    """Return the ID of the device with this name, ignoring case. Return an ID or an unknown name unchanged.
 
     Raises:
         ConfigError: Several devices have this name.
@@ -42,8 +42,8 @@ def resolve(text: str, names: Mapping[str, str]) -> str:
         return text
     candidates = sorted(device for device, name in names.items() if name.lower() == text.lower())
     if len(candidates) > 1:
-        listed = ", ".join(candidates[:_CANDIDATES])
-        if len(candidates) > _CANDIDATES:
+        listed = ", ".join(candidates[:_MAX_LISTED_CANDIDATES])
+        if len(candidates) > _MAX_LISTED_CANDIDATES:
             listed += " and others"
         raise ConfigError(
             f"{len(candidates)} devices are named {text}: {listed}. Nothing was changed. Compare them with "
@@ -56,10 +56,12 @@ def search_names(query: ListDevices, names: Mapping[str, str]) -> tuple[ListDevi
     """Return a query whose search also finds devices by name, and a warning if it cannot find all of them."""
     if not query.search:
         return query, ""
-    wanted = query.search.lower()
-    found = [device for device, name in names.items() if wanted in name.lower()]
-    closest = nsmallest(MAX_NAMED, found, key=lambda device: (len(names[device]), device))
+    search_text = query.search.lower()
+    matches = [device for device, name in names.items() if search_text in name.lower()]
+    closest = nsmallest(MAX_NAME_MATCHES, matches, key=lambda device: (len(names[device]), device))
     warning = ""
-    if len(found) > MAX_NAMED:
-        warning = f"{len(found):,} names match, but only {MAX_NAMED:,} are included. Search for more of the name."
+    if len(matches) > MAX_NAME_MATCHES:
+        warning = (
+            f"{len(matches):,} names match, but only {MAX_NAME_MATCHES:,} are included. Search for more of the name."
+        )
     return replace(query, named=tuple(closest)), warning

@@ -23,7 +23,7 @@ from fleetfed.sdk.client.connection import Connection, in_daemon_thread
 from fleetfed.sdk.client.locks import NoFreeSlotError
 from fleetfed.shared.mqtt import network
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.diagnosis import CLUSTER_HINT, ConnectionTrouble, diagnose, explain_rejection
+from fleetfed.shared.mqtt.diagnosis import CLUSTER_HINT, ConnectionFailureLog, diagnose, explain_rejection
 from fleetfed.shared.mqtt.errors import SessionLostError, SubscribeRejectedError
 from fleetfed.shared.mqtt.quota import Pacer, reconnect_pause
 from fleetfed.shared.mqtt.reconnect import Addresses, Backoff
@@ -32,8 +32,8 @@ from fleetfed.shared.wire import limits, tasks
 
 _log = logging.getLogger(__name__)
 
-_STEP: Final = 1.5
-"""Seconds for each step of a diagnosis, which begins when the caller's own timeout is over."""
+_DIAGNOSIS_STEP_SECONDS: Final = 1.5
+"""A diagnosis begins only after the caller's own timeout has passed."""
 
 
 class OperatorSession:
@@ -67,12 +67,12 @@ class OperatorSession:
         self._on_message = on_message
         self._on_connect = on_connect
         self._backoff = Backoff(random.Random(), cap=config.reconnect_cap)  # noqa: S311
-        self._trouble = ConnectionTrouble()
+        self._trouble = ConnectionFailureLog()
         self._pacer = Pacer(config)
         self._rejection = ""
         self._connection: Connection | None = None
         self._online = asyncio.Event()
-        self._arrived: asyncio.Queue[aiomqtt.Message] = asyncio.Queue(config.queue_messages)
+        self._inbox: asyncio.Queue[aiomqtt.Message] = asyncio.Queue(config.queue_messages)
 
     async def run(self) -> None:
         """Stay connected until cancelled.
@@ -97,7 +97,9 @@ class OperatorSession:
 
     async def diagnose(self) -> str:
         """Return why there is no connection."""
-        return self._rejection or await in_daemon_thread(partial(diagnose, self._addresses.config, timeout=_STEP))
+        return self._rejection or await in_daemon_thread(
+            partial(diagnose, self._addresses.config, timeout=_DIAGNOSIS_STEP_SECONDS)
+        )
 
     async def publish(self, topic: str, payload: bytes) -> None:
         """Publish with QoS 1. The broker also acknowledges a message that its access list drops.
@@ -107,7 +109,7 @@ class OperatorSession:
             MessageTooLargeError: the profile does not allow it.
         """
         topic, payload = tasks.to_wire(self._task, topic, payload)
-        connection = self._open()
+        connection = self._require_connection()
         name = self._addresses.config.to_broker(topic)
         try:
             async with self._pacer.publishing(topic, len(payload)):
@@ -125,7 +127,7 @@ class OperatorSession:
             SubscribeRejectedError: the broker rejected a filter.
         """
         self._filters |= dict.fromkeys(filters)
-        await self._subscribe(self._open(), filters)
+        await self._subscribe(self._require_connection(), filters)
 
     async def unsubscribe(self, filters: Sequence[str]) -> None:
         """Unsubscribe permanently.
@@ -133,16 +135,16 @@ class OperatorSession:
         Raises:
             SessionLostError: there is no connection, or it ended first.
         """
-        for each in filters:
-            self._filters.pop(each, None)
-        names = [self._at_broker(each) for each in filters]
+        for topic_filter in filters:
+            self._filters.pop(topic_filter, None)
+        names = [self._at_broker(topic_filter) for topic_filter in filters]
         await self._pacer.subscribing()
-        await self._open().call(lambda client: client.unsubscribe(names))
+        await self._require_connection().call(lambda client: client.unsubscribe(names))
 
     def _at_broker(self, topic: str) -> str:
         return self._addresses.config.to_broker(tasks.wire_topic(self._task, topic))
 
-    def _open(self) -> Connection:
+    def _require_connection(self) -> Connection:
         if self._connection is None:
             raise SessionLostError("the client is not connected")
         return self._connection
@@ -152,7 +154,7 @@ class OperatorSession:
             codes = await connection.call(lambda client: client.subscribe([(name, 1) for name in names]))
             return [code.value if isinstance(code, ReasonCode) else code for code in codes]
 
-        by_name = {self._at_broker(each): each for each in filters}
+        by_name = {self._at_broker(topic_filter): topic_filter for topic_filter in filters}
         await subscribe_with_retries(send, list(by_name), self._pacer, lambda name: by_name[name] in self._filters)
 
     async def _connect_once(self) -> bool:
@@ -160,19 +162,19 @@ class OperatorSession:
         config = replace(self._addresses.config, keepalive=self._keepalive)
         connection = Connection(config, self._enqueue)
         try:
-            waited: set[asyncio.Future[Any]] = {connection.opened, connection.ended}
-            await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
+            futures: set[asyncio.Future[Any]] = {connection.opened, connection.ended}
+            await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
             if not connection.opened.done():
-                return await self._failed(config, connection.ended.result())
+                return await self._record_failure(config, connection.ended.result())
             began = time.monotonic()
             await self._use(config, connection)
         except SubscribeRejectedError as error:
-            return await self._failed(config, error)
+            return await self._record_failure(config, error)
         finally:
             await connection.close()
         lasted = time.monotonic() - began
         _log.info("%s: lost the connection to %s:%d", config.client_id, config.host, config.port)
-        self._trouble.lost(config, lasted=lasted, code=None)
+        self._trouble.lost(config, duration_seconds=lasted, code=None)
         self._backoff.connected_for(lasted)
         return self._addresses.lost(lasted)
 
@@ -197,7 +199,7 @@ class OperatorSession:
             self._connection = None
             self._online.clear()
 
-    async def _failed(self, config: ConnectionConfig, error: Exception) -> bool:
+    async def _record_failure(self, config: ConnectionConfig, error: Exception) -> bool:
         """Record why an attempt failed; return whether to try another node without a pause."""
         match error:
             case NoFreeSlotError():
@@ -213,14 +215,14 @@ class OperatorSession:
         return self._addresses.failed()
 
     def _enqueue(self, message: aiomqtt.Message) -> None:
-        if self._arrived.full():
-            _log.warning("%s: dropped a message because %d others are waiting", message.topic, self._arrived.qsize())
+        if self._inbox.full():
+            _log.warning("%s: dropped a message because %d others are waiting", message.topic, self._inbox.qsize())
         else:
-            self._arrived.put_nowait(message)
+            self._inbox.put_nowait(message)
 
     async def _handle_messages(self) -> None:
         while True:
-            message = await self._arrived.get()
+            message = await self._inbox.get()
             if (topic := self._addresses.config.from_broker(message.topic.value)) is not None:
                 task, topic, payload = tasks.from_wire(topic, message.payload)
                 # The responses to the operator's other processes arrive here too.

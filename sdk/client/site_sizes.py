@@ -12,10 +12,10 @@ from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.sdk.client.pages import ask_devices, ask_gateways
 from fleetfed.shared.control import commands
 from fleetfed.shared.wire.messages import MemberState
-from fleetfed.shared.wire.tasks import DEFAULT
+from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
-_AVAILABLE: Final = (MemberState.READY, MemberState.SLEEPING, MemberState.RESTING)
-_ALL: Final = 1_000_000
+_AVAILABLE_STATES: Final = (MemberState.READY, MemberState.SLEEPING, MemberState.RESTING)
+_MAX_LISTED_DEVICES: Final = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class SiteSize:
 
     def __str__(self) -> str:
         text = f"the site {self.site} has {self.devices}"
-        return text if self.task == DEFAULT else f"{text} for the task {self.task}"
+        return text if self.task == DEFAULT_TASK_NAME else f"{text} for the task {self.task}"
 
 
 def count_sites(operator: Path) -> list[SiteSize]:
@@ -54,10 +54,10 @@ async def _count_sites(config: OperatorConfig) -> list[SiteSize]:
 
 async def _count_devices(client: ControlClient) -> Counter[str]:
     gateways = await ask_gateways(client)
-    quarantined = {each.device for each in gateways.quarantined}
-    page = await ask_devices(client, commands.ListDevices(limit=_ALL))
+    quarantined = {row.device for row in gateways.quarantined}
+    page = await ask_devices(client, commands.ListDevices(limit=_MAX_LISTED_DEVICES))
     counts = Counter[str]()
     for device in page.devices:
-        is_available = device.state in _AVAILABLE and device.id not in quarantined
+        is_available = device.state in _AVAILABLE_STATES and device.id not in quarantined
         counts[device.site] += int(is_available)
     return counts

@@ -8,11 +8,11 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.device.training.optimizer import rule_of
+from fleetfed.device.training.optimizer import build_optimizer
 from fleetfed.device.training.trainer import Floats, TrainingDeclinedError
 from fleetfed.sdk.comparison.devices import Devices
 from fleetfed.sdk.comparison.experiment import InitialModel, Round
-from fleetfed.shared.data.class_weights import class_weights, weighted
+from fleetfed.shared.data.class_weights import apply_class_weights, class_weights
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.features import FeatureCache
 from fleetfed.shared.errors import ConfigError
@@ -23,9 +23,9 @@ from fleetfed.shared.wire.messages import Training
 
 _log = logging.getLogger(__name__)
 
-FEDAVG: Final = "float32 FedAvg"
-CENTRAL: Final = "central"
-ALONE: Final = "each device alone"
+FEDAVG_LABEL: Final = "float32 FedAvg"
+CENTRAL_LABEL: Final = "central"
+ALONE_LABEL: Final = "each device alone"
 
 Stage = tuple[int, Training]
 """A number of examples, and the optimizer settings and class weights with which to train on them."""
@@ -39,23 +39,23 @@ def fedavg(devices: Devices, rounds: Iterable[Round]) -> Iterator[tuple[Floats, 
         diverges is left out of that round.
     """
     weights = devices.experiment.initial.weights
-    for each in rounds:
+    for round_ in rounds:
         devices.load(weights)
         total = np.zeros(len(weights))
         examples = 0
-        seen = {}
-        for name, training in each.participants.items():
+        examples_seen = {}
+        for name, training in round_.participants.items():
             try:
-                trained = devices.trainer(name).train(devices.task(name, each.number, training))
+                trained = devices.trainer(name).train(devices.task(name, round_.number, training))
             except TrainingDeclinedError as error:
                 warn_once(_log, f"a round of the FedAvg baseline leaves out device {name}: {error.reason}")
                 continue
             if np.isfinite(trained.delta).all():
                 total += trained.examples * trained.delta.astype(np.float64)
                 examples += trained.examples
-                seen[name] = trained.seen
+                examples_seen[name] = trained.seen
         weights = (weights + total / max(examples, 1)).astype(np.float32)
-        yield weights, seen
+        yield weights, examples_seen
 
 
 def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed: int) -> Iterator[Model]:
@@ -71,12 +71,12 @@ def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed
         for examples, training in stages:
             while len(order) < examples:
                 order = np.concatenate([order, rng.permutation(len(data))])
-            chosen, order = np.split(order, [examples])
-            optimizer = rule_of(training, noise=0)
+            stage_rows, order = np.split(order, [examples])
+            optimizer = build_optimizer(training, noise=0)
             by_class = class_weights(training.class_weight, card, data)
             for start in range(0, examples, card.batch):
-                x, y = batches(model, data, rows := chosen[start : start + card.batch])
-                w = weighted(card, y, data.weights(rows), by_class)
+                x, y = batches(model, data, rows := stage_rows[start : start + card.batch])
+                w = apply_class_weights(card, y, data.weights(rows), by_class)
                 model.train_epoch(x, y, optimizer=optimizer, order=np.arange(len(rows)), w=w)
             yield model
 
@@ -102,12 +102,12 @@ def pool(parts: Sequence[Dataset]) -> Dataset:
 
 def _pool_weights(parts: Sequence[Dataset]) -> Array | None:
     weights = [part.weights() for part in parts]
-    given = [each for each in weights if each is not None]
-    if not given:
+    explicit_weights = [part_weights for part_weights in weights if part_weights is not None]
+    if not explicit_weights:
         return None
     filled = []
-    for part, own in zip(parts, weights, strict=True):
-        if own is None:
-            own = np.ones((len(part), *given[0].shape[1:]), given[0].dtype)
-        filled.append(own)
+    for part, sample_weights in zip(parts, weights, strict=True):
+        if sample_weights is None:
+            sample_weights = np.ones((len(part), *explicit_weights[0].shape[1:]), explicit_weights[0].dtype)
+        filled.append(sample_weights)
     return np.concatenate(filled)

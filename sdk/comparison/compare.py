@@ -1,4 +1,4 @@
-"""Give each baseline a run's work, and measure them all on the same examples."""
+"""Train each baseline on as many examples as a run, and measure them all on the same examples."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import numpy as np
 
 from fleetfed.device.training.trainer import Floats
 from fleetfed.sdk.comparison import baselines
-from fleetfed.sdk.comparison.baselines import ALONE, CENTRAL, FEDAVG, Stage
+from fleetfed.sdk.comparison.baselines import ALONE_LABEL, CENTRAL_LABEL, FEDAVG_LABEL, Stage
 from fleetfed.sdk.comparison.devices import Devices
 from fleetfed.sdk.comparison.experiment import Experiment, Round, Row
 from fleetfed.sdk.comparison.result import Comparison, Result
@@ -26,21 +26,25 @@ from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.messages import Training
 from fleetfed.shared.wire.metric import Score
 
-RUN: Final = "FleetFed"
-INITIAL: Final = "initial model"
-_MAX_ALONE: Final = 50
-"""The most devices that train alone. Measuring each on the examples of all others takes quadratic time."""
-_BAR: Final = 30
+RUN_LABEL: Final = "FleetFed"
+INITIAL_MODEL_LABEL: Final = "initial model"
+_MAX_DEVICES_TRAINED_ALONE: Final = 50
+"""Measuring each device on the examples of all others takes quadratic time."""
+_PROGRESS_BAR_COLUMNS: Final = 30
 _T = TypeVar("_T")
 
 Progress = Callable[[str, int, int], object]
 """Receives a baseline's name, and its finished and total steps, starting at 0."""
 
 
-def print_bar(name: str, done: int, total: int) -> None:
+def print_bar(name: str, finished_steps: int, total: int) -> None:
     """Print a progress bar. It only appends, so it works in terminals, notebooks and logs."""
-    text = "#" * (_BAR * done // total - _BAR * (done - 1) // total) if done else f"{name:<18}["
-    print(text, end="]\n" if done == total else "", flush=True)
+    text = (
+        "#" * (_PROGRESS_BAR_COLUMNS * finished_steps // total - _PROGRESS_BAR_COLUMNS * (finished_steps - 1) // total)
+        if finished_steps
+        else f"{name:<18}["
+    )
+    print(text, end="]\n" if finished_steps == total else "", flush=True)
 
 
 def compare(
@@ -58,32 +62,32 @@ def compare(
         devices = Devices(experiment, Path(directory))
         scorer, examples = make_scorer(devices, validation)
         trials = _Trials(devices, [experiment.round_of(row) for row in rows], scorer, progress)
-        results = {RUN: trials.run(model, rows, use_history=validation is None), FEDAVG: trials.fedavg()}
+        results = {RUN_LABEL: trials.run(model, rows, use_history=validation is None), FEDAVG_LABEL: trials.fedavg()}
         if experiment.trainer is None:
-            results[CENTRAL] = trials.central()
+            results[CENTRAL_LABEL] = trials.central()
         else:
             trials.notes.append("Central training is omitted, because a custom trainer belongs to one device.")
-        results |= {ALONE: trials.alone(), INITIAL: trials.initial}
-    score = Score.of(results[RUN].metrics)
+        results |= {ALONE_LABEL: trials.alone(), INITIAL_MODEL_LABEL: trials.initial}
+    score = Score.of(results[RUN_LABEL].metrics)
     if score is not None and score.baseline is not None:
-        trivial = _name_of_trivial(experiment.initial.card)
-        results[trivial] = Result(metrics={score.metric.value: score.baseline})
+        trivial_name = _trivial_baseline_name(experiment.initial.card)
+        results[trivial_name] = Result(metrics={score.metric.value: score.baseline})
         if score.misses_baseline:
-            trials.notes.append(f"The run's model does not beat the {trivial}.")
+            trials.notes.append(f"The run's model does not beat the {trivial_name}.")
     if score is not None and score.in_percent:
         trials.notes.append("Errors are in percent of each channel's range.")
     title = f"After {len(rows)} round{'s' * (len(rows) > 1)}, on {examples}"
     return Comparison(rows=results, metric=trials.metric, title=title, notes=tuple(trials.notes))
 
 
-def _name_of_trivial(card: ModelCard) -> str:
+def _trivial_baseline_name(card: ModelCard) -> str:
     if card.classes:
         return "most frequent class"
     return "last value" if card.output.forecasts else "mean"
 
 
 class _Trials:
-    """Makes the rows of one comparison. `fedavg` determines the work of `central` and `alone`, so it comes first."""
+    """Computes a comparison's rows. Call `fedavg` first: it determines the work of `central` and `alone`."""
 
     def __init__(self, devices: Devices, rounds: Sequence[Round], scorer: Scorer, progress: Progress) -> None:
         self._devices = devices
@@ -92,15 +96,15 @@ class _Trials:
         self._progress = progress
         self._experiment = devices.experiment
         self._card = devices.experiment.initial.card
-        self._participants = sorted({name for each in rounds for name in each.participants})
-        self._seen: dict[int, dict[str, int]] = {}
+        self._participants = sorted({name for round_ in rounds for name in round_.participants})
+        self._examples_seen: dict[int, dict[str, int]] = {}
         self.notes: list[str] = []
         self.initial = self._measure(self._experiment.initial.weights)
         preferred = (self._experiment.config.monitor, self._card.metric, *self.initial.metrics)
         self.metric = str(next(name for name in preferred if name in self.initial.metrics))
 
     def run(self, model: bytes, rows: Sequence[Row], *, use_history: bool) -> Result:
-        """Measure the run's last version. The others have a score if the run measured them on the same examples."""
+        """Measure the run's last version. Earlier ones keep the run's score if it used the same examples."""
         earlier = []
         for score in self._earlier_scores(rows):
             if use_history and score is not None:
@@ -110,7 +114,7 @@ class _Trials:
         outliers = sum(row["missing"].get(RejectReason.OUTLIER, 0) for row in rows)
         if outliers:
             self.notes.append(f"Updates that the run excluded as outliers, and the baselines lack too: {outliers}.")
-        return self._final(
+        return self._final_result(
             [*earlier, self._measure(read_weights(model, self._card.table))],
             examples=sum(row["examples"] or 0 for row in rows),
             traffic=sum(row["bytes_up"] + row["bytes_down"] for row in rows),
@@ -130,77 +134,93 @@ class _Trials:
 
     def fedavg(self) -> Result:
         versions = []
-        trained = baselines.fedavg(self._devices, self._steps(FEDAVG, self._rounds))
-        for each, (weights, seen) in zip(self._rounds, trained, strict=True):
-            self._seen[each.number] = seen
+        trained = baselines.fedavg(self._devices, self._with_progress(FEDAVG_LABEL, self._rounds))
+        for round_, (weights, examples_seen) in zip(self._rounds, trained, strict=True):
+            self._examples_seen[round_.number] = examples_seen
             versions.append(self._measure(weights))
-        updates = sum(map(len, self._seen.values()))
-        if lost := sum(len(each.participants) for each in self._rounds) - updates:
+        updates = sum(map(len, self._examples_seen.values()))
+        if lost := sum(len(round_.participants) for round_ in self._rounds) - updates:
             self.notes.append(
-                f"Trainings that diverged or were declined in {FEDAVG}, which the baselines lack: {lost}."
+                f"Trainings that diverged or were declined in {FEDAVG_LABEL}, which the baselines lack: {lost}."
             )
         models = updates + len(self._experiment.devices) * len(self._rounds)
-        return self._final(
-            versions, examples=self._work(self._participants), traffic=4 * self._card.parameters * models
+        return self._final_result(
+            versions, examples=self._count_examples(self._participants), traffic=4 * self._card.parameters * models
         )
 
     def central(self) -> Result:
         data = baselines.pool([self._devices.examples(name)[0] for name in self._participants])
-        stages = [self._stage(sum(self._seen[each.number].values()), each.training) for each in self._rounds]
+        stages = [
+            self._make_stage(sum(self._examples_seen[round_.number].values()), round_.training)
+            for round_ in self._rounds
+        ]
         models = baselines.train(
-            self._experiment.initial, data, self._steps(CENTRAL, stages), seed=self._experiment.seed
+            self._experiment.initial, data, self._with_progress(CENTRAL_LABEL, stages), seed=self._experiment.seed
         )
         versions = [self._measure(model.get_weights()) for model in models]
-        return self._final(versions, examples=self._work(self._participants))
+        return self._final_result(versions, examples=self._count_examples(self._participants))
 
     def alone(self) -> Result:
         names = self._participants
-        if len(names) > _MAX_ALONE:
-            self.notes.append(f"A random sample of {_MAX_ALONE} of the {len(names)} devices trained alone.")
-            names = np.random.default_rng(self._experiment.seed).choice(names, _MAX_ALONE, replace=False).tolist()
-        found = [self._measure(self._train_alone(name)) for name in self._steps(ALONE, names)]
+        if len(names) > _MAX_DEVICES_TRAINED_ALONE:
+            self.notes.append(
+                f"A random sample of {_MAX_DEVICES_TRAINED_ALONE} of the {len(names)} devices trained alone."
+            )
+            names = (
+                np.random.default_rng(self._experiment.seed)
+                .choice(names, _MAX_DEVICES_TRAINED_ALONE, replace=False)
+                .tolist()
+            )
+        results = [self._measure(self._train_alone(name)) for name in self._with_progress(ALONE_LABEL, names)]
         return Result(
-            metrics=_mean([each.metrics for each in found]),
-            recall=_mean([each.recall for each in found]),
-            examples=self._work(names),
+            metrics=_mean_by_name([result.metrics for result in results]),
+            recall=_mean_by_name([result.recall for result in results]),
+            examples=self._count_examples(names),
         )
 
     def _train_alone(self, name: str) -> Floats:
-        own = {each.number: each.participants[name] for each in self._rounds if name in each.participants}
+        training_by_round = {
+            round_.number: round_.participants[name] for round_ in self._rounds if name in round_.participants
+        }
         if self._experiment.trainer is not None:
-            rounds = [Round(number, training, {name: training}) for number, training in own.items()]
+            rounds = [Round(number, training, {name: training}) for number, training in training_by_round.items()]
             versions = (weights for weights, _ in baselines.fedavg(self._devices, rounds))
         else:
-            stages = [self._stage(self._seen[number].get(name, 0), training) for number, training in own.items()]
+            stages = [
+                self._make_stage(self._examples_seen[number].get(name, 0), training)
+                for number, training in training_by_round.items()
+            ]
             data = self._devices.examples(name)[0]
             models = baselines.train(self._experiment.initial, data, stages, seed=self._experiment.seed)
             versions = (model.get_weights() for model in models)
         return deque(versions, maxlen=1).pop()
 
-    def _stage(self, examples: int, training: Training) -> Stage:
-        """Remove what only keeps the devices of a fleet together: FedProx, and freezing batch statistics midway."""
+    def _make_stage(self, examples: int, training: Training) -> Stage:
+        """Turn off the measures against client drift: FedProx, and freezing batch statistics midway."""
         return examples, replace(training, proximal=0.0, live_statistics=self._rounds[0].training.live_statistics)
 
-    def _work(self, names: Sequence[str]) -> int:
-        return sum(seen.get(name, 0) for seen in self._seen.values() for name in names)
+    def _count_examples(self, names: Sequence[str]) -> int:
+        return sum(examples_seen.get(name, 0) for examples_seen in self._examples_seen.values() for name in names)
 
     def _measure(self, weights: Floats) -> Result:
-        found = self._scorer(weights)
-        recall = {name: row["recall"] for name, row in found.by_class(self._card.scored_class_names).items()}
-        return Result(metrics=found.values, recall={name: each for name, each in recall.items() if each is not None})
+        measurement = self._scorer(weights)
+        recall = {name: row["recall"] for name, row in measurement.by_class(self._card.scored_class_names).items()}
+        return Result(
+            metrics=measurement.values, recall={name: value for name, value in recall.items() if value is not None}
+        )
 
-    def _final(self, versions: Sequence[Result], *, examples: int, traffic: int = 0) -> Result:
-        curve = tuple(each.metrics.get(self.metric, math.nan) for each in (self.initial, *versions))
+    def _final_result(self, versions: Sequence[Result], *, examples: int, traffic: int = 0) -> Result:
+        curve = tuple(result.metrics.get(self.metric, math.nan) for result in (self.initial, *versions))
         return replace(versions[-1], curve=curve, examples=examples, traffic=traffic)
 
-    def _steps(self, name: str, steps: Sequence[_T]) -> Iterator[_T]:
-        for done, step in enumerate(steps):
-            self._progress(name, done, len(steps))
+    def _with_progress(self, name: str, steps: Sequence[_T]) -> Iterator[_T]:
+        for index, step in enumerate(steps):
+            self._progress(name, index, len(steps))
             yield step
         self._progress(name, len(steps), len(steps))
 
 
-def _mean(tables: Sequence[dict[str, float]]) -> dict[str, float]:
+def _mean_by_name(tables: Sequence[dict[str, float]]) -> dict[str, float]:
     """Return the mean of each entry over the tables that have it."""
     names = dict.fromkeys(name for table in tables for name in table)
     return {name: float(np.mean([table[name] for table in tables if name in table])) for name in names}

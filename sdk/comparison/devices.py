@@ -25,7 +25,7 @@ class Devices:
         self.experiment = experiment
         self._file = directory / f"model{experiment.initial.card.suffix}"
         self._states = {name: directory / str(index) for index, name in enumerate(experiment.devices)}
-        # The run has reported any notes on the data.
+        # The run has already reported any notes about the data.
         self._data = {
             name: TrainingData(source.config, arrays=source.arrays, on_note=lambda _: None)
             for name, source in experiment.devices.items()

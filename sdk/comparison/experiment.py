@@ -62,7 +62,7 @@ class Experiment:
         config: The configuration of rounds.
         devices, labels: Each device's data and labels, by its id.
         validation, seed, trainer: As in `simulate`.
-        earlier: The number of rows in the history that precede the initial model.
+        earlier_rows: The number of rows in the history that precede the initial model.
         recorded: What a replayed fleet trained, by round. It takes precedence over ``config``.
     """
 
@@ -73,7 +73,7 @@ class Experiment:
     seed: int
     labels: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     trainer: Callable[[str, TrainingData], Trainer] | None = None
-    earlier: int = 0
+    earlier_rows: int = 0
     recorded: Mapping[int, TrainPurpose] = field(default_factory=dict)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -84,7 +84,7 @@ class Experiment:
 
     def rows(self, history: Sequence[Row]) -> list[Row]:
         """Return the rows of the rounds that made a version after the initial model."""
-        return [row for row in history[self.earlier :] if row["version"]]
+        return [row for row in history[self.earlier_rows :] if row["version"]]
 
     def round_of(self, row: Row) -> Round:
         """Return who trained in one of `rows`, and how."""
@@ -99,6 +99,6 @@ class Experiment:
 
         def training_of(device: str) -> Training:
             labels = self.labels.get(device, {}).items()
-            return next((each.apply(common) for each in overrides if each.labels.items() <= labels), common)
+            return next((override.apply(common) for override in overrides if override.labels.items() <= labels), common)
 
         return Round(row["round"], common, {device: training_of(device) for device in row["participants"]})

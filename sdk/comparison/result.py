@@ -10,11 +10,11 @@ from typing import Any, Final
 from fleetfed.sdk import plots
 from fleetfed.shared.system.console import printable
 from fleetfed.shared.system.output import format_size
-from fleetfed.shared.wire.metric import AP50, PER_CLASS, Metric
+from fleetfed.shared.wire.metric import AP50_KEY, PER_CLASS_METRICS, Metric
 
-_FRACTIONS: Final = (Metric.ACCURACY, *PER_CLASS)
-_MAX_CLASSES: Final = 10
-_LOGARITHMIC: Final = 100
+_FRACTION_METRICS: Final = (Metric.ACCURACY, *PER_CLASS_METRICS)
+_MAX_PLOTTED_CLASSES: Final = 10
+_LOG_SCALE_MIN_RATIO: Final = 100
 """The ratio of the largest to the smallest score above which the plot is logarithmic."""
 
 
@@ -78,7 +78,7 @@ class Comparison:
     def to_json(self) -> dict[str, Any]:
         """Return the attributes as plain values, with each row's ``worst_class``. NaN and infinity become None."""
         rows = {name: asdict(row) | {"worst_class": row.worst_class} for name, row in self.rows.items()}
-        return {"title": self.title, "metric": self.metric, "rows": _plain(rows), "notes": list(self.notes)}
+        return {"title": self.title, "metric": self.metric, "rows": _to_json_value(rows), "notes": list(self.notes)}
 
     def plot(self, figure: Any = None) -> Any:
         """Plot the metric by round and the recall of the run's ten worst classes, and return the Matplotlib figure.
@@ -90,13 +90,16 @@ class Comparison:
             ConfigError: Matplotlib is not installed.
         """
         recall = next(iter(self.rows.values())).recall
-        classes = sorted(recall, key=recall.__getitem__)[:_MAX_CLASSES]
+        classes = sorted(recall, key=recall.__getitem__)[:_MAX_PLOTTED_CLASSES]
         figure = figure or plots.new_figure()
         figure.set(size_inches=(11 if classes else 8, 4.2), layout_engine="constrained")
         panels = figure.subplots(1, 2 if classes else 1, squeeze=False)[0]
         self._draw_curves(panels[0])
         if classes:
-            bars = {each: {name: row.recall.get(each) for name, row in self.rows.items()} for each in classes}
+            bars = {
+                class_name: {name: row.recall.get(class_name) for name, row in self.rows.items()}
+                for class_name in classes
+            }
             plots.draw_bars(panels[1], bars)
             panels[1].set(xlabel="class, the run's worst first", ylabel="recall")
             panels[1].get_legend().remove()
@@ -113,7 +116,7 @@ class Comparison:
             else:
                 axes.axhline(row.metrics.get(self.metric, math.nan), linestyle="--", **style)
         scores = [score for line in axes.lines for score in line.get_ydata() if math.isfinite(score)]
-        if self.metric not in _FRACTIONS and scores and 0 < _LOGARITHMIC * min(scores) < max(scores):
+        if self.metric not in _FRACTION_METRICS and scores and 0 < _LOG_SCALE_MIN_RATIO * min(scores) < max(scores):
             axes.set_yscale("log")
         axes.set(xlabel="round", ylabel=self.metric)
         axes.xaxis.get_major_locator().set_params(integer=True)
@@ -135,7 +138,7 @@ class Comparison:
     def _cells(self, row: Result) -> dict[str, str]:
         worst = row.worst_class
         return {
-            **{name: _format(name, row.metrics.get(name)) for name in (self.metric, AP50, "error", "loss")},
+            **{name: _format(name, row.metrics.get(name)) for name in (self.metric, AP50_KEY, "error", "loss")},
             "worst class": printable(worst or ""),
             "its recall": "" if worst is None else f"{row.recall[worst]:.3f}",
             "examples trained": f"{row.examples:,}" if row.examples else "",
@@ -144,12 +147,12 @@ class Comparison:
 
 
 def _format(metric: str, value: float | None) -> str:
-    return "" if value is None else format(value, ".4f" if metric in _FRACTIONS else ".4g")
+    return "" if value is None else format(value, ".4f" if metric in _FRACTION_METRICS else ".4g")
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _plain(each) for key, each in value.items()}
+        return {key: _to_json_value(item) for key, item in value.items()}
     if isinstance(value, tuple):
-        return [_plain(each) for each in value]
+        return [_to_json_value(item) for item in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value

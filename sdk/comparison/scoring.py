@@ -34,44 +34,48 @@ def make_scorer(devices: Devices, validation: Data | Evaluate | None) -> tuple[S
     initial = devices.experiment.initial
     source = devices.experiment.validation
     if callable(validation):
-        return partial(_call, validation, initial.card), "your function's examples"
+        return partial(_score_with_function, validation, initial.card), "your function's examples"
     if validation is not None:
         source = DataSource.of(validation, DataConfig(), name="validation")
     if source is not None:
         description = "the validation set"
     elif not initial.card.signatures and initial.module is None:
-        return partial(_ask_trainers, devices), "all devices' held-out examples"
+        return partial(_score_with_trainers, devices), "all devices' held-out examples"
     else:
         training, holdout = zip(*map(devices.examples, devices.experiment.devices), strict=True)
-        held = [each for each in holdout if len(each)]
-        source = DataSource(DataConfig(), pool(held or training))
-        description = f"all devices' {'held-out' if held else 'training'} examples"
+        nonempty_holdout = [dataset for dataset in holdout if len(dataset)]
+        source = DataSource(DataConfig(), pool(nonempty_holdout or training))
+        description = f"all devices' {'held-out' if nonempty_holdout else 'training'} examples"
     evaluator = Evaluator(source.config, arrays=source.arrays, module=initial.module)
     return lambda weights: validate(evaluator, initial.file_with(weights), initial.card), description
 
 
-def _call(evaluate: Evaluate, card: ModelCard, weights: Floats) -> Measurement:
+def _score_with_function(evaluate: Evaluate, card: ModelCard, weights: Floats) -> Measurement:
     names = (slot.name for slot in card.tensors)
-    found = evaluate(dict(zip(names, split_weights(weights.copy(), card.table), strict=True)))
-    if not isinstance(found, Mapping) or not found:
-        raise ConfigError(f"`validation` returned {found!r}. It must return metrics by name, such as {{'error': 0.1}}")
-    return Measurement(values={name: float(value) for name, value in found.items()})
+    metrics = evaluate(dict(zip(names, split_weights(weights.copy(), card.table), strict=True)))
+    if not isinstance(metrics, Mapping) or not metrics:
+        raise ConfigError(
+            f"`validation` returned {metrics!r}. It must return metrics by name, such as {{'error': 0.1}}"
+        )
+    return Measurement(values={name: float(value) for name, value in metrics.items()})
 
 
-def _ask_trainers(devices: Devices, weights: Floats) -> Measurement:
+def _score_with_trainers(devices: Devices, weights: Floats) -> Measurement:
     card = devices.experiment.initial.card
-    found = []
+    evaluations = []
     devices.load(weights)
     for name in devices.experiment.devices:
         if isinstance(trainer := devices.trainer(name), EvaluatingTrainer):
             try:
-                found.append(trainer.evaluate(devices.task(name, 0, Training())))
+                evaluations.append(trainer.evaluate(devices.task(name, 0, Training())))
             except TrainingDeclinedError as error:
                 warn_once(_log, f"the comparison's scores leave out device {name}: {error}")
-    if not any(examples := [each.examples for each in found]):
+    if not any(examples := [evaluation.examples for evaluation in evaluations]):
         raise ConfigError(
             f"cannot score model {card.name}: it has only weights, and no trainer evaluated any examples. Add "
             "`evaluate` to the trainer, or pass a function, as in compare(lambda tensors: {'accuracy': ...})"
         )
-    score, loss = np.average([(each.score, each.loss) for each in found], axis=0, weights=examples).tolist()
+    score, loss = np.average(
+        [(evaluation.score, evaluation.loss) for evaluation in evaluations], axis=0, weights=examples
+    ).tolist()
     return Measurement(values={card.metric.value: score, "loss": loss})

@@ -19,28 +19,27 @@ from fleetfed.sdk.data import schemes
 from fleetfed.sdk.data.schemes import Indices
 from fleetfed.shared.data import box_rows, dataset, media, sources, store
 from fleetfed.shared.data.box_layout import is_export
-from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
+from fleetfed.shared.data.config import SAMPLE_WEIGHT_NAME, DataConfig
 from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
 from fleetfed.shared.wire import limits
 
-MINIMUM: Final = 16
-"""Smallest number of examples per device: one batch."""
-_VALIDATION: Final = 0.2
-_MNIST_PER_DEVICE: Final = 600
-"""As many as FedKeeper's 100 clients had of 60,000."""
-_MAX_MIB: Final = 4096
-"""Largest size in MiB of a file with the examples of all devices."""
-_ENDINGS: Final = (".npz", ".csv", ".parquet", ".jsonl", ".ndjson")
-_MAX_NAMED: Final = 10
-"""Most files whose problems one error lists."""
-_VALIDATION_FILE: Final = "validation"
-_TAKEN: Final = frozenset({"broker", "coordinator", "keys", "logs", "operator", "watcher"})
-WINDOW: Final = 128
-"""Samples of one accelerometer window: 4 s at 32 Hz."""
-_STRIDE: Final = WINDOW // 2
+MIN_EXAMPLES_PER_DEVICE: Final = 16
+"""Each device needs at least one batch."""
+_VALIDATION_FRACTION: Final = 0.2
+_MNIST_EXAMPLES_PER_DEVICE: Final = 600
+"""This matches FedKeeper, whose 100 clients shared 60,000 examples."""
+_MAX_FILE_MIB: Final = 4096
+"""The limit applies to a file with the examples of all devices."""
+_DATA_FILE_SUFFIXES: Final = (".npz", ".csv", ".parquet", ".jsonl", ".ndjson")
+_MAX_FILES_PER_ERROR: Final = 10
+_VALIDATION_FILE_STEM: Final = "validation"
+_RESERVED_DEVICE_NAMES: Final = frozenset({"broker", "coordinator", "keys", "logs", "operator", "watcher"})
+WINDOW_SAMPLES: Final = 128
+"""One accelerometer window is 4 s at 32 Hz."""
+_STRIDE_SAMPLES: Final = WINDOW_SAMPLES // 2
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -73,13 +72,13 @@ class Examples:
         """Write an ``.npz`` that devices and the coordinator can read."""
         path.parent.mkdir(parents=True, exist_ok=True)
         arrays: dict[str, Any] = {name: self.x[name] for name in self.x.dtype.names or ()} or {"x": self.x}
-        for stem, values in (("y", self.y), (SAMPLE_WEIGHT, self.w)):
+        for stem, values in (("y", self.y), (SAMPLE_WEIGHT_NAME, self.w)):
             if values is not None and values.size:
                 arrays |= {f"{stem}_{name}": values[name] for name in values.dtype.names or ()} or {stem: values}
         np.savez(path, **arrays)
 
     @property
-    def kinds(self) -> NDArray[np.int32]:
+    def strata(self) -> NDArray[np.int32]:
         """Return the class of each example, or the decile of a numeric target."""
         if box_rows.are_boxes(self.y):
             return box_rows.main_classes(self.y)
@@ -91,8 +90,8 @@ class Examples:
             if y.ndim == 1 and y.dtype.kind in "iu":
                 return y
         first = targets[0].reshape(len(self), -1)[:, :1].ravel()
-        places = np.argsort(np.argsort(first, kind="stable"), kind="stable")
-        return (10 * places // max(len(places), 1)).astype(np.int32) if first.size else np.zeros(len(self), np.int32)
+        ranks = np.argsort(np.argsort(first, kind="stable"), kind="stable")
+        return (10 * ranks // max(len(ranks), 1)).astype(np.int32) if first.size else np.zeros(len(self), np.int32)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -103,7 +102,7 @@ class Partition:
         source: description of the examples.
         devices: one part per device.
         validation: validation set of the coordinator, which may be empty; no device has any of it.
-        how: description of the partitioning.
+        method: description of the partitioning.
         owners: one name per device, where the examples have owners.
         notes: notes for the user on skipped or suspicious data.
     """
@@ -111,7 +110,7 @@ class Partition:
     source: str
     devices: tuple[Examples, ...]
     validation: Examples
-    how: str
+    method: str
     owners: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
 
@@ -125,7 +124,7 @@ class PartitionConfig:
         scheme: ``dirichlet``, ``shards`` or ``iid``; without effect where the examples have owners.
         alpha: concentration of the Dirichlet distribution.
         seed: seed of all randomness.
-        per_device: most examples of a device; 0 for the source's own limit.
+        per_device: maximum number of examples per device; 0 for the source's own limit.
         pooling: whether a validation set may be pooled from the files of the devices.
     """
 
@@ -138,67 +137,70 @@ class PartitionConfig:
 
 
 def load(
-    source: str, partitioning: PartitionConfig, card: ModelCard | None = None, reading: DataConfig | None = None
+    source: str, partitioning: PartitionConfig, card: ModelCard | None = None, data_config: DataConfig | None = None
 ) -> Partition:
     """Read a source and distribute its examples over devices.
 
     Args:
         source: ``digits``, or the path of a file: an ``.npz`` in the form of ``mnist.npz`` or ``hmp.npz``, or what
-            devices read (docs/how-to/data.md). A directory may have a source for each device, see `files`.
+            devices read (docs/how-to/data.md). A directory may have a source for each device, see `device_files`.
         partitioning: the partitioning settings.
         card: card of the model, which the examples must fit.
-        reading: how to read custom files, such as the name of a table's label column; without a path.
+        data_config: how to read custom files, such as the name of a table's label column; without a path.
 
     Raises:
         ConfigError: the source is missing, does not fit the model, or is too small for this many devices.
     """
     rng = np.random.default_rng(partitioning.seed)
     path = Path(source)
-    reading = replace(reading or DataConfig(), max_mib=_MAX_MIB)
+    data_config = replace(data_config or DataConfig(), max_mib=_MAX_FILE_MIB)
     notes: list[str] = []
     if is_per_device(path):
-        # Pooled examples have no statistics of their own, and pooled windows would overlap those that train.
-        is_logs = has_readings(first_source(source, reading), card)
-        pools = partitioning.pooling and not is_logs and not (card and card.scales_on_device)
-        return replace(_directory(path, rng if pools else None, card, reading, notes), notes=tuple(notes))
-    known = None if source == "digits" or not zipfile.is_zipfile(path) else _known(path, partitioning, rng)
-    if known is not None:
-        return known
+        # Pooled examples lack per-device statistics, and pooled windows would overlap the training windows.
+        is_sensor_log = has_readings(first_source(source, data_config), card)
+        may_pool = partitioning.pooling and not is_sensor_log and not (card and card.scales_on_device)
+        return replace(_load_directory(path, rng if may_pool else None, card, data_config, notes), notes=tuple(notes))
+    builtin_partition = (
+        None if source == "digits" or not zipfile.is_zipfile(path) else _load_builtin_archive(path, partitioning, rng)
+    )
+    if builtin_partition is not None:
+        return builtin_partition
     if source == "digits":
         examples = digits()
     else:
-        [examples] = _read([path], card, reading, notes)
+        [examples] = _read_files([path], card, data_config, notes)
     order = rng.permutation(len(examples))
-    held = int(len(order) * _VALIDATION)
-    training = examples.take(order[held:])
-    validation = examples.take(order[:held])
+    validation_size = int(len(order) * _VALIDATION_FRACTION)
+    training = examples.take(order[validation_size:])
+    validation = examples.take(order[:validation_size])
     return replace(
-        _partition(path.stem, training, validation, partitioning, rng, most=partitioning.per_device), notes=tuple(notes)
+        _partition(path.stem, training, validation, partitioning, rng, max_examples=partitioning.per_device),
+        notes=tuple(notes),
     )
 
 
-def name_columns(file: bytes, card: ModelCard, source: str, reading: DataConfig | None) -> ModelCard:
+def name_columns(file: bytes, card: ModelCard, source: str, data_config: DataConfig | None) -> ModelCard:
     """Return a model's card with the columns of a source's first table, or with the classes of its directories.
 
     Raises:
         ConfigError: as `sources.name_classes`.
     """
-    named = sources.name_classes(file, card, paths_of(source).values())
-    return dataset.name_columns(named, first_source(source, reading))
+    named_card = sources.name_classes(file, card, paths_of(source).values())
+    return dataset.name_columns(named_card, first_source(source, data_config))
 
 
 def paths_of(source: str | Path) -> dict[str, Path]:
     """Return the data of each device in a source by its name, or else the source itself."""
     path = Path(source)
-    return files(path) if is_per_device(path) else {path.stem: path}
+    return device_files(path) if is_per_device(path) else {path.stem: path}
 
 
-def first_source(source: str | Path, reading: DataConfig | None = None) -> DataConfig:
+def first_source(source: str | Path, data_config: DataConfig | None = None) -> DataConfig:
     """Return where to read the examples of a source's first device, or of its only file."""
-    return replace(reading or DataConfig(), path=next(iter(paths_of(source).values())))
+    return replace(data_config or DataConfig(), path=next(iter(paths_of(source).values())))
 
 
-def require(source: str) -> None:
+def check_exists(source: str) -> None:
     """Check that a source exists, before a model is built for it.
 
     Raises:
@@ -209,7 +211,7 @@ def require(source: str) -> None:
 
 
 def is_per_device(path: Path) -> bool:
-    """Return whether a path is a directory for `files`, and not a single source such as images by class."""
+    """Return whether a path is a directory for `device_files`, and not a single source such as images by class."""
     if not path.is_dir() or store.is_store(path) or is_export(path):
         return False
     return bool(_device_sources(path)) or not any(map(media.is_media, chain(path.glob("*"), path.glob("*/*"))))
@@ -217,8 +219,8 @@ def is_per_device(path: Path) -> bool:
 
 def _device_sources(directory: Path) -> list[Path]:
     """Return the data files in a directory, or else its example stores and directories of media."""
-    paths = [path for path in sorted(directory.iterdir()) if path.stem != _VALIDATION_FILE]
-    return [path for path in paths if path.suffix.lower() in _ENDINGS] or [
+    paths = [path for path in sorted(directory.iterdir()) if path.stem != _VALIDATION_FILE_STEM]
+    return [path for path in paths if path.suffix.lower() in _DATA_FILE_SUFFIXES] or [
         path for path in paths if not path.name.startswith(".") and _is_source(path)
     ]
 
@@ -227,61 +229,63 @@ def _is_source(directory: Path) -> bool:
     return store.is_store(directory) or is_export(directory) or any(map(media.is_media, directory.glob("[!.]*/*")))
 
 
-def files(directory: Path) -> dict[str, Path]:
+def device_files(directory: Path) -> dict[str, Path]:
     """Return the files or subdirectories of a directory that has one for each device, by the devices' names.
 
     Raises:
         ConfigError: the directory has no such file, or two files give the same device name.
     """
-    found: dict[str, Path] = {}
+    paths_by_device: dict[str, Path] = {}
     for path in _device_sources(directory):
-        name = re.sub(r"[^a-z0-9_-]+", "-", path.stem.lower()).strip("-")[: limits.MAX_ID]
+        name = re.sub(r"[^a-z0-9_-]+", "-", path.stem.lower()).strip("-")[: limits.MAX_ID_CHARACTERS]
         # Other members, and the directories next to the devices' directories, use these names.
-        if not name or name in _TAKEN or name.startswith("g-"):
-            name = f"device-{name}"[: limits.MAX_ID]
-        if name in found:
-            raise ConfigError(f"{path} and {found[name]} both map to the device name {name!r}. Rename one of them")
-        found[name] = path
-    if not found:
+        if not name or name in _RESERVED_DEVICE_NAMES or name.startswith("g-"):
+            name = f"device-{name}"[: limits.MAX_ID_CHARACTERS]
+        if name in paths_by_device:
+            raise ConfigError(
+                f"{path} and {paths_by_device[name]} both map to the device name {name!r}. Rename one of them"
+            )
+        paths_by_device[name] = path
+    if not paths_by_device:
         raise ConfigError(
-            f"{directory} has no data for devices. Add one file ({', '.join(_ENDINGS)}) per device, or one "
+            f"{directory} has no data for devices. Add one file ({', '.join(_DATA_FILE_SUFFIXES)}) per device, or one "
             "subdirectory per device with a directory for each class (docs/how-to/data.md)"
         )
-    return found
+    return paths_by_device
 
 
-def _directory(
-    directory: Path, rng: np.random.Generator | None, card: ModelCard | None, reading: DataConfig, notes: list[str]
+def _load_directory(
+    directory: Path, rng: np.random.Generator | None, card: ModelCard | None, data_config: DataConfig, notes: list[str]
 ) -> Partition:
-    """Return one file for each device; the validation set is a separate file, or a fifth that ``rng`` draws, if any."""
-    candidates = [directory / f"{_VALIDATION_FILE}{ending}" for ending in (*_ENDINGS, "")]
-    extra = [path for path in candidates if path.exists()][:1]
-    whole = _read([*files(directory).values(), *extra], card, reading, notes)
-    if extra:
-        *devices, validation = whole
+    """Load one file per device. The validation set is a separate file, or a fifth drawn with ``rng``, if given."""
+    candidates = [directory / f"{_VALIDATION_FILE_STEM}{suffix}" for suffix in (*_DATA_FILE_SUFFIXES, "")]
+    validation_files = [path for path in candidates if path.exists()][:1]
+    parts = _read_files([*device_files(directory).values(), *validation_files], card, data_config, notes)
+    if validation_files:
+        *devices, validation = parts
         return Partition(directory.name, tuple(devices), validation, "one file per device")
     if rng is None:
-        return Partition(directory.name, tuple(whole), whole[0].take(np.arange(0)), "one file per device")
+        return Partition(directory.name, tuple(parts), parts[0].take(np.arange(0)), "one file per device")
     held_out = []
-    kept = []
-    for part in whole:
-        is_held = rng.permutation(len(part)) < int(len(part) * _VALIDATION)
-        held_out.append(part.take(np.flatnonzero(is_held)))
-        kept.append(part.take(np.flatnonzero(~is_held)))
+    training_parts = []
+    for part in parts:
+        is_held_out = rng.permutation(len(part)) < int(len(part) * _VALIDATION_FRACTION)
+        held_out.append(part.take(np.flatnonzero(is_held_out)))
+        training_parts.append(part.take(np.flatnonzero(~is_held_out)))
     if not any(map(len, held_out)):
         raise ConfigError(
-            f"{directory} has too few examples. Each device needs at least {round(1 / _VALIDATION)} examples"
+            f"{directory} has too few examples. Each device needs at least {round(1 / _VALIDATION_FRACTION)} examples"
         )
-    if len({_target_form(part) for part in whole}) > 1:
+    if len({_target_form(part) for part in parts}) > 1:
         raise ConfigError(
             f"{directory}: the files differ in their targets or sample weights, so they cannot share a validation set. "
-            f"Give all files the same arrays, or add {_VALIDATION_FILE}.npz"
+            f"Give all files the same arrays, or add {_VALIDATION_FILE_STEM}.npz"
         )
     weights = [part.w for part in held_out if part.w is not None]
     x = np.concatenate([part.x for part in held_out])
     y = np.concatenate([part.y for part in held_out])
     validation = Examples(x, y, np.concatenate(weights) if weights else None)
-    return Partition(directory.name, tuple(kept), validation, "one file per device")
+    return Partition(directory.name, tuple(training_parts), validation, "one file per device")
 
 
 def _target_form(examples: Examples) -> tuple[object, ...]:
@@ -291,28 +295,30 @@ def _target_form(examples: Examples) -> tuple[object, ...]:
     return examples.y.shape[1:], examples.w.dtype, examples.w.shape[1:]
 
 
-def _read(paths: Sequence[Path], card: ModelCard | None, reading: DataConfig, notes: list[str]) -> list[Examples]:
-    """Read all files before raising, so that one error lists all problems; add remarks on them to ``notes``."""
-    found: list[Examples] = []
-    wrong: list[str] = []
+def _read_files(
+    paths: Sequence[Path], card: ModelCard | None, data_config: DataConfig, notes: list[str]
+) -> list[Examples]:
+    """Read all files before raising, so that one error lists all problems. Add any remarks to ``notes``."""
+    parts: list[Examples] = []
+    errors: list[str] = []
     for path in paths:
         try:
-            data = dataset.load(replace(reading, path=path), card)
+            data = dataset.load(replace(data_config, path=path), card)
         except ConfigError as error:
-            wrong.append(str(error))
+            errors.append(str(error))
         else:
-            found.append(Examples(data.x, data.y, data.weights()))
+            parts.append(Examples(data.x, data.y, data.weights()))
             notes += (f"{path}: {note}" for note in data.notes)
-    if not wrong:
-        return found
+    if not errors:
+        return parts
     if len(paths) == 1:
-        raise ConfigError(wrong[0])
-    more = [f"and {len(wrong) - _MAX_NAMED} more"] if len(wrong) > _MAX_NAMED else []
-    lines = "".join(f"\n- {line}" for line in (*wrong[:_MAX_NAMED], *more))
-    raise ConfigError(f"{len(wrong)} of {len(paths)} files cannot be used. Fix or remove them:{lines}")
+        raise ConfigError(errors[0])
+    more = [f"and {len(errors) - _MAX_FILES_PER_ERROR} more"] if len(errors) > _MAX_FILES_PER_ERROR else []
+    lines = "".join(f"\n- {line}" for line in (*errors[:_MAX_FILES_PER_ERROR], *more))
+    raise ConfigError(f"{len(errors)} of {len(paths)} files cannot be used. Fix or remove them:{lines}")
 
 
-def _known(path: Path, partitioning: PartitionConfig, rng: np.random.Generator) -> Partition | None:
+def _load_builtin_archive(path: Path, partitioning: PartitionConfig, rng: np.random.Generator) -> Partition | None:
     """Read an archive in the form of ``mnist.npz`` or ``hmp.npz``; return None for any other file."""
     try:
         with np.load(path, allow_pickle=False) as arrays:
@@ -322,10 +328,10 @@ def _known(path: Path, partitioning: PartitionConfig, rng: np.random.Generator) 
                 validation = Examples(arrays["x_test"], arrays["y_test"].astype(np.int32))
                 # A random fifth of the test set gives nearly the same score in a fifth of the time.
                 validation = validation.take(np.sort(rng.permutation(len(validation))[:2000]))
-                most = partitioning.per_device or _MNIST_PER_DEVICE
-                return _partition(path.stem, training, validation, partitioning, rng, most=most)
+                max_examples = partitioning.per_device or _MNIST_EXAMPLES_PER_DEVICE
+                return _partition(path.stem, training, validation, partitioning, rng, max_examples=max_examples)
             if {"samples", "lengths", "activity", "volunteer"} <= names:
-                return volunteers({name: arrays[name] for name in names}, partitioning, rng)
+                return partition_by_volunteer({name: arrays[name] for name in names}, partitioning, rng)
     except (OSError, ValueError, EOFError, zipfile.BadZipFile) as error:
         raise ConfigError(f"{path}: {error}. Recreate the file") from error
     return None
@@ -337,10 +343,10 @@ def digits() -> Examples:
     Raises:
         ConfigError: scikit-learn is not installed.
     """
-    found = importlib.util.find_spec("sklearn")
-    if found is None or not found.submodule_search_locations:
+    module_spec = importlib.util.find_spec("sklearn")
+    if module_spec is None or not module_spec.submodule_search_locations:
         raise ConfigError(f"the digits dataset requires scikit-learn: {extras.how_to_install('demo')}")
-    path = Path(found.submodule_search_locations[0]) / "datasets" / "data" / "digits.csv.gz"
+    path = Path(module_spec.submodule_search_locations[0]) / "datasets" / "data" / "digits.csv.gz"
     if path.exists():
         # Reading the file takes a hundredth of the time of importing scikit-learn.
         with gzip.open(path, "rt") as file:
@@ -360,33 +366,35 @@ def _partition(
     partitioning: PartitionConfig,
     rng: np.random.Generator,
     *,
-    most: int,
+    max_examples: int,
 ) -> Partition:
     match partitioning.scheme:
         case "dirichlet":
             parts = schemes.dirichlet(
-                training.kinds, partitioning.devices, rng, alpha=partitioning.alpha, minimum=MINIMUM
+                training.strata, partitioning.devices, rng, alpha=partitioning.alpha, minimum=MIN_EXAMPLES_PER_DEVICE
             )
-            how = f"partitioned non-IID by Dirichlet({partitioning.alpha:g})"
+            method = f"partitioned non-IID by Dirichlet({partitioning.alpha:g})"
         case "shards":
-            parts = schemes.shards(training.kinds, partitioning.devices, rng, minimum=MINIMUM)
-            how = "two label shards per device"
+            parts = schemes.shards(training.strata, partitioning.devices, rng, minimum=MIN_EXAMPLES_PER_DEVICE)
+            method = "two label shards per device"
         case "iid":
-            parts = schemes.iid(training.kinds, partitioning.devices, rng, minimum=MINIMUM)
-            how = "partitioned IID"
+            parts = schemes.iid(training.strata, partitioning.devices, rng, minimum=MIN_EXAMPLES_PER_DEVICE)
+            method = "partitioned IID"
         case _:
             raise ConfigError(f"unknown partitioning scheme {partitioning.scheme!r}: use dirichlet, shards or iid")
-    if most:
-        parts = schemes.limit(parts, max(most, MINIMUM), rng)
-    return Partition(source, tuple(training.take(part) for part in parts), validation, how)
+    if max_examples:
+        parts = schemes.limit(parts, max(max_examples, MIN_EXAMPLES_PER_DEVICE), rng)
+    return Partition(source, tuple(training.take(part) for part in parts), validation, method)
 
 
-def volunteers(arrays: dict[str, NDArray[Any]], partitioning: PartitionConfig, rng: np.random.Generator) -> Partition:
-    """Assign one volunteer to each device. A fifth of each one's recordings is held out, whole, for validation.
+def partition_by_volunteer(
+    arrays: dict[str, NDArray[Any]], partitioning: PartitionConfig, rng: np.random.Generator
+) -> Partition:
+    """Assign one volunteer to each device. A fifth of the complete recordings is held out for validation.
 
     Args:
         arrays: HMP's ``samples`` (n, 3) end to end; ``lengths``, ``activity`` and ``volunteer`` of each recording; and
-            the names of the ``volunteers``.
+            the names of the ``partition_by_volunteer``.
         partitioning: the partitioning settings. With 0 devices, every volunteer with enough examples is used.
         rng: chooses the recordings for validation.
 
@@ -397,44 +405,46 @@ def volunteers(arrays: dict[str, NDArray[Any]], partitioning: PartitionConfig, r
     starts = ends - arrays["lengths"]
     names = [str(name) for name in arrays.get("volunteers", np.arange(int(arrays["volunteer"].max()) + 1))]
     training: dict[int, list[tuple[NDArray[np.float32], int]]] = {number: [] for number in range(len(names))}
-    held: list[tuple[NDArray[np.float32], int]] = []
+    held_out: list[tuple[NDArray[np.float32], int]] = []
     for recording in rng.permutation(len(starts)):
         samples = arrays["samples"][starts[recording] : ends[recording]]
         windows = _windows(samples)
         if not len(windows):
             continue
         entry = (windows, int(arrays["activity"][recording]))
-        if rng.random() < _VALIDATION:
-            held.append(entry)
+        if rng.random() < _VALIDATION_FRACTION:
+            held_out.append(entry)
         else:
             training[int(arrays["volunteer"][recording])].append(entry)
     parts = {number: _join(entries) for number, entries in training.items() if entries}
-    usable = sorted((number for number in parts if len(parts[number]) >= MINIMUM), key=lambda n: -len(parts[n]))
-    if not (usable and held):
+    usable = sorted(
+        (number for number in parts if len(parts[number]) >= MIN_EXAMPLES_PER_DEVICE), key=lambda n: -len(parts[n])
+    )
+    if not (usable and held_out):
         raise ConfigError(f"there are too few recordings ({len(starts)}) for training and validation")
     if partitioning.devices > len(usable):
         raise ConfigError(
             f"{partitioning.devices} devices were requested, but the number of volunteers with enough recordings is "
             f"only {len(usable)}. Set --devices to at most {len(usable)}"
         )
-    chosen = sorted(usable[: partitioning.devices or None])
-    devices = tuple(parts[number] for number in chosen)
+    selected = sorted(usable[: partitioning.devices or None])
+    devices = tuple(parts[number] for number in selected)
     if partitioning.per_device:
-        most = max(partitioning.per_device, MINIMUM)
-        devices = tuple(part.take(np.sort(rng.permutation(len(part))[:most])) for part in devices)
+        max_examples = max(partitioning.per_device, MIN_EXAMPLES_PER_DEVICE)
+        devices = tuple(part.take(np.sort(rng.permutation(len(part))[:max_examples])) for part in devices)
     return Partition(
-        "wrist", devices, _join(held), "one volunteer per device", tuple(names[number] for number in chosen)
+        "wrist", devices, _join(held_out), "one volunteer per device", tuple(names[number] for number in selected)
     )
 
 
 def _windows(samples: NDArray[np.uint8]) -> NDArray[np.float32]:
-    """Cut samples into half-overlapping windows of `WINDOW` samples, in g; shape (n, WINDOW, 3)."""
+    """Cut samples into half-overlapping windows, in units of g, with shape (n, WINDOW_SAMPLES, 3)."""
     # The sensor's 6-bit codes represent -1.5 g to 1.5 g.
     g = (-1.5 + 3.0 * samples.astype(np.float32) / 63.0).astype(np.float32)
     # Imported late, because `Fleet` needs this module, and the coordinator's image has no device package.
     from fleetfed.device.serving.windows import Windows
 
-    return Windows(WINDOW, _STRIDE).push(g)
+    return Windows(WINDOW_SAMPLES, _STRIDE_SAMPLES).push(g)
 
 
 def _join(entries: list[tuple[NDArray[np.float32], int]]) -> Examples:

@@ -7,14 +7,14 @@ import numpy as np
 from fleetfed.sdk.data.sources import Data, DataSource
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.own_statistics import OwnStatistics
+from fleetfed.shared.data.machine_statistics import MachineStatistics
 from fleetfed.shared.data.readings.examples import has_readings, read_machines
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 
 
-def measure_normal(normal: Data, card: ModelCard, machine: str) -> OwnStatistics:
+def measure_normal(normal: Data, card: ModelCard, machine: str) -> MachineStatistics:
     """Return the statistics for the arguments of `Run.predict`. Raise `ConfigError` without a normal window."""
     if isinstance(normal, np.ndarray):
         normal = normal, np.full(len(normal), card.normal_class)

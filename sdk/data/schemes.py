@@ -30,7 +30,7 @@ def iid(labels: Labels, devices: int, rng: np.random.Generator, *, minimum: int 
     Raises:
         ConfigError: there are not enough examples.
     """
-    _enough(len(labels), devices, minimum)
+    _check_enough_examples(len(labels), devices, minimum)
     return [np.sort(part) for part in np.array_split(rng.permutation(len(labels)), devices)]
 
 
@@ -55,7 +55,7 @@ def dirichlet(
     """
     if not alpha > 0:
         raise ConfigError(f"alpha must be above 0, got {alpha}. A common value is 0.5, and 100 is nearly IID")
-    _enough(len(labels), devices, minimum)
+    _check_enough_examples(len(labels), devices, minimum)
     parts: list[list[Indices]] = [[] for _ in range(devices)]
     for label in np.unique(labels):
         members = rng.permutation(np.flatnonzero(labels == label))
@@ -65,7 +65,7 @@ def dirichlet(
         cuts = np.round(np.cumsum(shares / shares.sum())[:-1] * len(members)).astype(np.intp)
         for part, assigned in zip(parts, np.split(members, cuts), strict=True):
             part.append(assigned)
-    return _level([np.concatenate(part) for part in parts], rng, minimum)
+    return _fill_to_minimum([np.concatenate(part) for part in parts], rng, minimum)
 
 
 def shards(
@@ -85,7 +85,7 @@ def shards(
     Raises:
         ConfigError: there are not enough examples.
     """
-    _enough(len(labels), devices, max(minimum, per_device))
+    _check_enough_examples(len(labels), devices, max(minimum, per_device))
     order = rng.permutation(len(labels))
     order = order[np.argsort(labels[order], kind="stable")]
     pieces = np.array_split(order, devices * per_device)
@@ -93,17 +93,17 @@ def shards(
     return [np.sort(np.concatenate([pieces[number] for number in row])) for row in assigned]
 
 
-def limit(parts: Sequence[Indices], most: int, rng: np.random.Generator) -> list[Indices]:
-    """Keep at most ``most`` random examples per device."""
-    return [np.sort(rng.permutation(part)[:most]) for part in parts]
+def limit(parts: Sequence[Indices], max_examples: int, rng: np.random.Generator) -> list[Indices]:
+    """Keep at most ``max_examples`` random examples per device."""
+    return [np.sort(rng.permutation(part)[:max_examples]) for part in parts]
 
 
-def _level(parts: list[Indices], rng: np.random.Generator, minimum: int) -> list[Indices]:
+def _fill_to_minimum(parts: list[Indices], rng: np.random.Generator, minimum: int) -> list[Indices]:
     """Move examples from the largest parts to those below ``minimum``."""
     parts = [rng.permutation(part) for part in parts]
     for number in range(len(parts)):
         while len(parts[number]) < minimum:
-            donor = max(range(len(parts)), key=lambda each: len(parts[each]))
+            donor = max(range(len(parts)), key=lambda index: len(parts[index]))
             spare = min(len(parts[donor]) - minimum, minimum - len(parts[number]))
             assert spare > 0, "enough examples for all were counted before"
             parts[number] = np.concatenate([parts[number], parts[donor][:spare]])
@@ -111,7 +111,7 @@ def _level(parts: list[Indices], rng: np.random.Generator, minimum: int) -> list
     return [np.sort(part) for part in parts]
 
 
-def _enough(examples: int, devices: int, minimum: int) -> None:
+def _check_enough_examples(examples: int, devices: int, minimum: int) -> None:
     if devices < 1:
         raise ConfigError(f"`devices` must be at least 1, got {devices}")
     if examples < devices * minimum:

@@ -53,8 +53,8 @@ class DataSource:
             return cls(defaults, dict(data))
         if not isinstance(data, str | Path | Mapping):
             return cls(defaults, data)
-        given = data if isinstance(data, Mapping) else {"path": data}
-        table = {key: os.fspath(each) if isinstance(each, Path) else each for key, each in given.items()}
+        settings = data if isinstance(data, Mapping) else {"path": data}
+        table = {key: os.fspath(value) if isinstance(value, Path) else value for key, value in settings.items()}
         table = as_toml({"holdout": defaults.holdout} | table)
         # Workers may have another working directory.
         return cls(build(DataConfig, table, where=f"data of {name}", base=Path.cwd()))
@@ -65,7 +65,7 @@ def _is_array(value: object) -> bool:
 
 
 def _read_dataset(source: Any, config: DataConfig, name: str) -> tuple[Any, Any, Any]:
-    """Return a PyTorch dataset as ``(x, y, sample_weight)``. Unlike it, arrays can be hashed and sent to any worker."""
+    """Return a PyTorch dataset as ``(x, y, sample_weight)``. Arrays can be hashed and sent to any worker."""
     intake = Intake(config, f"the {type(source).__name__} of {name}")
     content = functions.read_dataset(source, intake, Targets())
     for note in intake.describe(files.count(content, intake.where)):
@@ -84,7 +84,7 @@ def by_device(data: FleetData) -> dict[str, Data]:
             raise ConfigError(
                 f"{data} is not a directory with one file per device. To split a dataset, use `partition`"
             )
-        return dict(datasets.files(Path(data)))
+        return dict(datasets.device_files(Path(data)))
     if (
         not isinstance(data, Sized)
         or is_dataset(data)
@@ -95,11 +95,11 @@ def by_device(data: FleetData) -> dict[str, Data]:
             "`data` must be a list with one dataset per device. To split a dataset, use `partition(x, y, devices=10)`"
         )
     if isinstance(data, Mapping):
-        return {str(name): each for name, each in data.items()}
-    return dict(zip(_ids(len(data)), data, strict=True))
+        return {str(name): device_data for name, device_data in data.items()}
+    return dict(zip(_device_ids(len(data)), data, strict=True))
 
 
-def _ids(devices: int) -> list[str]:
+def _device_ids(devices: int) -> list[str]:
     return [f"d-{number:0{max(2, len(str(devices)))}d}" for number in range(1, devices + 1)]
 
 
@@ -139,24 +139,24 @@ def partition(
         ConfigError: The lengths differ, ``by`` is invalid, or there are too few examples.
     """
     if isinstance(x, str | Path) or is_dataset(x):
-        x, y, weights = _read_whole(x, model)
+        x, y, weights = _read_all_examples(x, model)
         if sample_weight is None:
             sample_weight = weights
     if isinstance(x, Mapping):
         first_input = next(iter(x.values()))
-        xs = _for_each(np.asarray(first_input), x, "x")
+        xs = _per_example_array(np.asarray(first_input), x, "x")
     else:
         xs = np.asarray(x)
     rng = np.random.default_rng(seed)
     if box_rows.is_ragged(y, len(xs)):
         y = box_rows.stack(y, "y")
-    ys = None if y is None else _for_each(xs, y, "y")
+    ys = None if y is None else _per_example_array(xs, y, "y")
     arrays = [xs, ys]
     if sample_weight is not None:
-        arrays.append(_for_each(xs, sample_weight, "sample_weight"))
+        arrays.append(_per_example_array(xs, sample_weight, "sample_weight"))
 
     def take(rows: Array) -> tuple[Any, ...]:
-        return tuple(None if each is None else each[rows] for each in arrays)
+        return tuple(None if array is None else array[rows] for array in arrays)
 
     if not isinstance(by, str):
         column = np.asarray(by)
@@ -172,7 +172,7 @@ def partition(
             )
         return {str(name): take(column == name) for name in names}
     targets = np.empty((len(xs), 0)) if ys is None else ys
-    classes = datasets.Examples(xs, targets).kinds
+    classes = datasets.Examples(xs, targets).strata
     match by:
         case "dirichlet":
             parts = schemes.dirichlet(classes, devices, rng, alpha=alpha)
@@ -182,10 +182,10 @@ def partition(
             parts = schemes.iid(classes, devices, rng)
         case _:
             raise ConfigError(f"by = {by!r}: expected 'dirichlet', 'shards', 'iid', or the values of a column")
-    return {name: take(part) for name, part in zip(_ids(devices), parts, strict=True)}
+    return {name: take(part) for name, part in zip(_device_ids(devices), parts, strict=True)}
 
 
-def _read_whole(source: Any, model: Any) -> tuple[Any, Any, Any]:
+def _read_all_examples(source: Any, model: Any) -> tuple[Any, Any, Any]:
     """Return the examples at a path or in a PyTorch dataset as ``(x, y, sample_weight)``."""
     # One device's memory limit does not apply to the data of a whole fleet.
     config = DataConfig(max_mib=1 << 20)
@@ -200,12 +200,12 @@ def _read_whole(source: Any, model: Any) -> tuple[Any, Any, Any]:
     return datasets.Examples(data.x, data.y, data.weights()).arrays
 
 
-def _for_each(x: Array, values: ArrayLike | Mapping[str, ArrayLike], what: str) -> Array:
+def _per_example_array(x: Array, values: ArrayLike | Mapping[str, ArrayLike], argument: str) -> Array:
     """Return targets or sample weights as one array with an entry for each example."""
     values = by_position(values, len(x))
-    given = values.items() if isinstance(values, Mapping) else [("", values)]
-    parts = {name: np.asarray(part) for name, part in given}
+    named_values = values.items() if isinstance(values, Mapping) else [("", values)]
+    parts = {name: np.asarray(part) for name, part in named_values}
     for name, part in parts.items():
         if len(part) != len(x):
-            raise ConfigError(f"x has {len(x)} examples, but {what}{name and f'[{name!r}]'} has {len(part)}")
+            raise ConfigError(f"x has {len(x)} examples, but {argument}{name and f'[{name!r}]'} has {len(part)}")
     return join(parts) if isinstance(values, Mapping) else parts[""]

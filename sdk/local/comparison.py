@@ -17,7 +17,7 @@ from fleetfed.sdk.comparison.experiment import Experiment, InitialModel, Row
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.fleet import history_row
 from fleetfed.sdk.local.display import Screen
-from fleetfed.sdk.local.layout import COORDINATOR, FleetDirectory, write_json
+from fleetfed.sdk.local.layout import COORDINATOR_ID, FleetDirectory, write_json
 from fleetfed.sdk.local.report import Report
 from fleetfed.shared import config
 from fleetfed.shared.control.replies import RoundRow
@@ -47,7 +47,7 @@ class Recording:
         if self._history:
             self._model = (await download_version(self.client, self._history[-1]["version"])).data
 
-    async def compared(self, report: Report, screen: Screen) -> Report:
+    async def add_comparison(self, report: Report, screen: Screen) -> Report:
         """Train the baselines, write ``comparison.png`` and ``report.json``, and return the extended report.
 
         Raises:
@@ -57,20 +57,22 @@ class Recording:
 
         stopped = threading.Event()
 
-        def progress(name: str, done: int, total: int) -> None:
+        def progress(name: str, finished_steps: int, total: int) -> None:
             if stopped.is_set():
                 raise asyncio.CancelledError
-            screen.progress(f"{name}: {done} of {total}")
+            screen.progress(f"{name}: {finished_steps} of {total}")
 
         screen.say("Training the baselines")
         try:
-            found = await asyncio.to_thread(compare, self._experiment(), self._model, self._history, progress=progress)
+            comparison = await asyncio.to_thread(
+                compare, self._experiment(), self._model, self._history, progress=progress
+            )
         finally:
             # Ctrl-C cancels only this coroutine, and the process waits for the thread.
             stopped.set()
             screen.close()
-        found.plot(Figure()).savefig(self.directory.path / "comparison.png", dpi=130)
-        report = replace(report, comparison=found)
+        comparison.plot(Figure()).savefig(self.directory.path / "comparison.png", dpi=130)
+        report = replace(report, comparison=comparison)
         write_json(self.directory.path / "report.json", report.to_json())
         return report
 
@@ -81,12 +83,12 @@ class Recording:
                     f"cannot compare the run: round {row['round']} had participants whose data is unknown. "
                     "Use --compare only with the devices in DATA"
                 )
-        coordinator = config.load(CoordinatorConfig, self.directory.config(COORDINATOR))
+        coordinator = config.load(CoordinatorConfig, self.directory.config(COORDINATOR_ID))
         devices = {name: config.load(DeviceConfig, self.directory.config(name)) for name in self.devices}
         return Experiment(
             initial=self.initial,
             config=coordinator.rounds,
-            devices={name: DataSource(each.data) for name, each in devices.items()},
+            devices={name: DataSource(device_config.data) for name, device_config in devices.items()},
             validation=None if coordinator.validation is None else DataSource(coordinator.validation),
             seed=self.seed,
         )

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final, TextIO
 
-from fleetfed.sdk.local.report import RoundFacts
+from fleetfed.sdk.local.report import RoundSummary
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.metric import Score
 
-_CLEAR_LINE: Final = "\r\x1b[K"
+_CLEAR_LINE_ESCAPE: Final = "\r\x1b[K"
 
 
 class Screen:
@@ -16,42 +16,42 @@ class Screen:
 
     def __init__(self, file: TextIO) -> None:
         self._file = file
-        self._last: RoundFacts | None = None
+        self._last_round: RoundSummary | None = None
 
     def say(self, text: str) -> None:
         """Print a message."""
         self.close()
         print(text, file=self._file, flush=True)
 
-    def round(self, facts: RoundFacts) -> None:
+    def round(self, facts: RoundSummary) -> None:
         """Print a finished round, with the traffic since the previous one."""
-        before = self._last
-        self._last = facts
+        previous = self._last_round
+        self._last_round = facts
         baseline = [] if facts.baseline is None else [Score(facts.metric, facts.baseline)]
-        if before is None or (before.baseline is None) != (facts.baseline is None):
+        if previous is None or (previous.baseline is None) != (facts.baseline is None):
             if facts.in_percent:
                 self.say("Errors are in percent of each channel's range.")
-            self._row(
+            self._print_row(
                 "round", facts.metric, *(["baseline"] if baseline else []), "participants", "up", "down", "seconds"
             )
-        self._row(
+        self._print_row(
             facts.round,
             facts.outcome if facts.score is None else Score(facts.metric, facts.score),
             *baseline,
             facts.participants,
-            format_size(facts.wire_up - (before.wire_up if before else 0)),
-            format_size(facts.wire_down - (before.wire_down if before else 0)),
+            format_size(facts.wire_up - (previous.wire_up if previous else 0)),
+            format_size(facts.wire_down - (previous.wire_down if previous else 0)),
             f"{facts.seconds:.2f}",
         )
 
     def progress(self, text: str) -> None:
         """Replace the progress line. Logs and pipes have none."""
         if self._file.isatty():
-            print(_CLEAR_LINE + text, end="", file=self._file, flush=True)
+            print(_CLEAR_LINE_ESCAPE + text, end="", file=self._file, flush=True)
 
     def close(self) -> None:
         """Erase the progress line."""
         self.progress("")
 
-    def _row(self, *cells: object) -> None:
+    def _print_row(self, *cells: object) -> None:
         self.say("  ".join(f"{cell!s:>12}" for cell in cells))

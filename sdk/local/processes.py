@@ -15,14 +15,14 @@ from typing import Final
 
 from fleetfed.shared.control.errors import CommandFailedError
 
-_TAIL_LINES: Final = 25
-_TAIL_BYTES: Final = 8192
+_LOG_TAIL_LINES: Final = 25
+_LOG_TAIL_BYTES: Final = 8192
 _PR_SET_PDEATHSIG: Final = 1
-STOP_SECONDS: Final = 10.0
-_STOPPED_BY_SOMEBODY: Final = frozenset({0, -signal.SIGTERM, -signal.SIGINT, -signal.SIGKILL})
-"""Exit codes of a process that was stopped or killed from outside; it did not fail."""
+STOP_TIMEOUT_SECONDS: Final = 10.0
+_EXTERNAL_STOP_EXIT_CODES: Final = frozenset({0, -signal.SIGTERM, -signal.SIGINT, -signal.SIGKILL})
+"""A process that exits with one of these was stopped or killed externally, and did not fail."""
 _MAX_RESTARTS: Final = 20
-"""Restarts of one process until it counts as failed: the kernel kills processes too when memory is short."""
+"""After this many restarts a process counts as failed, because the kernel also kills processes when memory is low."""
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform.startswith("linux") else None
 
@@ -44,15 +44,15 @@ class ProcessEndedError(CommandFailedError):
         super().__init__(name, code, log, tail)
 
     def __str__(self) -> str:
-        how = f"exit status {self.code}"
+        cause = f"exit status {self.code}"
         if self.code < 0:
             with contextlib.suppress(ValueError):
-                how = signal.Signals(-self.code).name
-        return f"{self.name} exited ({how}). Last lines of {self.log}:\n{self.tail}"
+                cause = signal.Signals(-self.code).name
+        return f"{self.name} exited ({cause}). Last lines of {self.log}:\n{self.tail}"
 
 
 @dataclass(slots=True)
-class Running:
+class ChildProcess:
     """A started process, its command, and its log."""
 
     name: str
@@ -61,16 +61,16 @@ class Running:
     command: tuple[str, ...] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
     restarts: int = 0
-    expected: bool = False
+    is_exit_expected: bool = False
     watcher: asyncio.Task[None] | None = field(default=None, repr=False)
 
     def tail(self) -> str:
         """Return the last lines of the log."""
         try:
-            data = self.log.read_bytes()[-_TAIL_BYTES:]
+            data = self.log.read_bytes()[-_LOG_TAIL_BYTES:]
         except OSError:
             return "(no log)"
-        lines = data.decode(errors="replace").splitlines()[-_TAIL_LINES:]
+        lines = data.decode(errors="replace").splitlines()[-_LOG_TAIL_LINES:]
         return "\n".join(f"  {line}" for line in lines) or "  (the log is empty)"
 
 
@@ -86,7 +86,7 @@ class Supervisor:
     def __init__(self, logs: Path, *, on_restart: Callable[[str], None] | None = None) -> None:
         self._logs = logs
         self._on_restart = on_restart
-        self._running: dict[str, Running] = {}
+        self._running: dict[str, ChildProcess] = {}
         self._failed: asyncio.Future[ProcessEndedError] = asyncio.get_running_loop().create_future()
 
     @property
@@ -104,7 +104,7 @@ class Supervisor:
 
     async def start(
         self, name: str, command: Sequence[str], *, environment: Mapping[str, str] | None = None, pipe: bool = False
-    ) -> Running:
+    ) -> ChildProcess:
         """Start a process; its stderr, and stdout where it is not piped, go to ``NAME.log``.
 
         Args:
@@ -125,14 +125,14 @@ class Supervisor:
                 env={**os.environ, **(environment or {})},
                 # A separate process group shields the process from Ctrl-C, so that the fleet is stopped in order.
                 process_group=0,
-                preexec_fn=lambda: _die_with(parent),
+                preexec_fn=lambda: _die_with_parent(parent),
             )
-        running = Running(name, process, path, tuple(command), dict(environment or {}))
+        running = ChildProcess(name, process, path, tuple(command), dict(environment or {}))
         self._running[name] = running
         running.watcher = asyncio.create_task(self._watch(running), name=f"watch-{name}")
         return running
 
-    async def wait_line(self, running: Running, start: str, *, timeout: float) -> str:
+    async def wait_line(self, running: ChildProcess, start: str, *, timeout: float) -> str:
         """Wait until a piped process prints a line that begins with ``start``; return the line.
 
         Raises:
@@ -159,37 +159,37 @@ class Supervisor:
         Args:
             names: names of the processes; None for all.
         """
-        chosen = [self._running[name] for name in (list(self._running) if names is None else names)]
-        for each in chosen:
-            each.expected = True
-            _send(each.process, signal.SIGTERM)
-        waits = [asyncio.ensure_future(each.process.wait()) for each in chosen]
+        children = [self._running[name] for name in (list(self._running) if names is None else names)]
+        for child in children:
+            child.is_exit_expected = True
+            _send_signal(child.process, signal.SIGTERM)
+        waits = [asyncio.ensure_future(child.process.wait()) for child in children]
         if waits:
-            _, late = await asyncio.wait(waits, timeout=STOP_SECONDS)
-            if late:
-                for each in chosen:
-                    _send(each.process, signal.SIGKILL)
-                await asyncio.wait(late)
-        for each in chosen:
-            if each.watcher is not None:
-                await each.watcher
-            self._running.pop(each.name, None)
+            _, pending = await asyncio.wait(waits, timeout=STOP_TIMEOUT_SECONDS)
+            if pending:
+                for child in children:
+                    _send_signal(child.process, signal.SIGKILL)
+                await asyncio.wait(pending)
+        for child in children:
+            if child.watcher is not None:
+                await child.watcher
+            self._running.pop(child.name, None)
 
     async def kill(self, name: str) -> None:
         """Kill a process to simulate a crash; `start` may follow under the same name."""
         running = self._running.pop(name)
-        running.expected = True
-        _send(running.process, signal.SIGKILL)
+        running.is_exit_expected = True
+        _send_signal(running.process, signal.SIGKILL)
         await running.process.wait()
 
-    async def _watch(self, running: Running) -> None:
+    async def _watch(self, running: ChildProcess) -> None:
         code = await running.process.wait()
-        if running.expected:
+        if running.is_exit_expected:
             return
-        if self._on_restart is not None and code in _STOPPED_BY_SOMEBODY and running.restarts < _MAX_RESTARTS:
-            again = await self.start(running.name, running.command, environment=running.environment)
-            again.restarts = running.restarts + 1
-            if running.expected:
+        if self._on_restart is not None and code in _EXTERNAL_STOP_EXIT_CODES and running.restarts < _MAX_RESTARTS:
+            restarted = await self.start(running.name, running.command, environment=running.environment)
+            restarted.restarts = running.restarts + 1
+            if running.is_exit_expected:
                 # `stop` was called while the process started.
                 await self.stop([running.name])
             else:
@@ -198,13 +198,13 @@ class Supervisor:
             self._failed.set_result(ProcessEndedError(running.name, code, running.log, running.tail()))
 
 
-def _send(process: asyncio.subprocess.Process, number: signal.Signals) -> None:
+def _send_signal(process: asyncio.subprocess.Process, signal_number: signal.Signals) -> None:
     if process.returncode is None:
         with contextlib.suppress(ProcessLookupError):
-            process.send_signal(number)
+            process.send_signal(signal_number)
 
 
-def _die_with(parent: int) -> None:
+def _die_with_parent(parent: int) -> None:
     """Have the kernel kill this child process when its parent dies (prctl(2), PR_SET_PDEATHSIG)."""
     if _libc is not None:
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -19,28 +19,27 @@ from fleetfed.broker.config import BrokerConfig
 from fleetfed.broker.embedded.server import EmbeddedBroker
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local.display import Screen
-from fleetfed.sdk.local.layout import HOST, Settings
+from fleetfed.sdk.local.layout import LOOPBACK_HOST, Settings
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandFailedError
 
-DESCRIPTION: Final = Path(__file__).with_name("pumps.toml")
-CLASSIFIER: Final = Path(__file__).with_name("faults.toml")
-TASK: Final = "faults"
-"""The task of the classifier."""
-FLOWS: Final = {"pump-1": 30.0, "pump-2": 45.0, "pump-3": 75.0, "pump-4": 120.0, "pump-5": 160.0}
+DETECTOR_DESCRIPTION_FILE: Final = Path(__file__).with_name("pumps.toml")
+CLASSIFIER_DESCRIPTION_FILE: Final = Path(__file__).with_name("faults.toml")
+CLASSIFIER_TASK: Final = "faults"
+FLOW_BY_PUMP: Final = {"pump-1": 30.0, "pump-2": 45.0, "pump-3": 75.0, "pump-4": 120.0, "pump-5": 160.0}
 """The usual flow of each pump, in l/min."""
-FAILING: Final = "pump-3"
-_EARLIER_FAULTS: Final = {"pump-1": 0.92, "pump-5": 0.88}
-"""The pumps whose history has a valve fault, and the share of their flow that it left."""
-_FAULT: Final = "valve"
+FAILING_PUMP: Final = "pump-3"
+_EARLIER_FAULT_FLOW_FRACTIONS: Final = {"pump-1": 0.92, "pump-5": 0.88}
+"""The pumps whose history has a valve fault, and the fraction of their flow that remained during it."""
+_FAULT_LABEL: Final = "valve"
 _CLASSIFIER_ROUNDS: Final = 10
 _WINDOW_SECONDS: Final = 30
-_UNITS: Final = {"flow": "l/min", "vibration": "mm/s", "current": "A"}
-_HISTORY: Final = 900
-"""The seconds of earlier readings that a pump delivers, so that nobody has to wait for them."""
-_BATCH: Final = 300
-_SHOWN_RESULTS: Final = 10
-_PATIENCE: Final = 300.0
+_UNIT_BY_CHANNEL: Final = {"flow": "l/min", "vibration": "mm/s", "current": "A"}
+_HISTORY_SECONDS: Final = 900
+"""Each pump delivers earlier readings at the start, so that the demo does not have to wait for data."""
+_READINGS_PER_MESSAGE: Final = 300
+_PLOTTED_RESULTS_PER_PHASE: Final = 10
+_WAIT_TIMEOUT_SECONDS: Final = 300.0
 
 
 class Plant:
@@ -51,35 +50,37 @@ class Plant:
         self._port = port
         self._rng = np.random.default_rng(seed)
         self._fails_at = math.inf
-        self._results: dict[str, list[tuple[float, dict[str, Any]]]] = {name: [] for name in FLOWS}
-        self._classes: dict[str, dict[str, Any]] = {name: {} for name in FLOWS}
+        self._results: dict[str, list[tuple[float, dict[str, Any]]]] = {name: [] for name in FLOW_BY_PUMP}
+        self._classifications: dict[str, dict[str, Any]] = {name: {} for name in FLOW_BY_PUMP}
         self._online: set[str] = set()
-        began = math.ceil(time.time())
-        self._earlier_fault = range(began - _HISTORY // 3, began - _HISTORY // 9)
+        start_second = math.ceil(time.time())
+        self._earlier_fault = range(start_second - _HISTORY_SECONDS // 3, start_second - _HISTORY_SECONDS // 9)
         self._arrived = asyncio.Condition()
 
     def connect(self, settings: Settings, classifier: Path) -> Settings:
         """Return a fleet's settings with the pumps' topics, and with a second task for this classifier."""
         return replace(
             settings,
-            data={pump: self._data_table(pump) for pump in FLOWS},
-            tables={**settings.tables, "tasks": {TASK: {"model": {"file": str(classifier)}}}},
-            device={**settings.device, "tasks": {TASK: {}}},
+            data={pump: self._data_table(pump) for pump in FLOW_BY_PUMP},
+            tables={**settings.tables, "tasks": {CLASSIFIER_TASK: {"model": {"file": str(classifier)}}}},
+            device={**settings.device, "tasks": {CLASSIFIER_TASK: {}}},
         )
 
     def _data_table(self, pump: str) -> dict[str, Any]:
-        channels = {name: {"topic": f"plant/{pump}", "time": "time", "unit": unit} for name, unit in _UNITS.items()}
-        return {"sensors": {"broker": {"host": HOST, "port": self._port}, "channels": channels}}
+        channels = {
+            name: {"topic": f"plant/{pump}", "time": "time", "unit": unit} for name, unit in _UNIT_BY_CHANNEL.items()
+        }
+        return {"sensors": {"broker": {"host": LOOPBACK_HOST, "port": self._port}, "channels": channels}}
 
     def _reading(self, pump: str, second: int) -> dict[str, float]:
-        """Return a pump's values. Its load swings slowly, and a fault costs it a tenth of its flow."""
-        size = FLOWS[pump]
+        """Return a pump's values. Its load oscillates slowly, and a fault reduces its flow by a tenth."""
+        size = FLOW_BY_PUMP[pump]
         load = 1 + 0.02 * math.sin(2 * math.pi * second / (40 + size / 4))
         flow, vibration, current = np.array([size, size / 40, size / 12]) * load * self._rng.normal(1, 0.01, 3)
-        if pump == FAILING and second >= self._fails_at:
+        if pump == FAILING_PUMP and second >= self._fails_at:
             flow *= 0.9
         if second in self._earlier_fault:
-            flow *= _EARLIER_FAULTS.get(pump, 1)
+            flow *= _EARLIER_FAULT_FLOW_FRACTIONS.get(pump, 1)
         return {"time": second, "flow": round(flow, 2), "vibration": round(vibration, 3), "current": round(current, 3)}
 
     async def publish_readings(self) -> None:
@@ -87,24 +88,24 @@ class Plant:
         second = math.ceil(time.time())
         while True:
             await asyncio.sleep(second - time.time())
-            for pump in FLOWS:
+            for pump in FLOW_BY_PUMP:
                 await self._client.publish(f"plant/{pump}", json.dumps(self._reading(pump, second)))
             second += 1
 
     async def follow_devices(self) -> None:
-        """Send its history to each device that comes online, and record all results, until cancelled."""
+        """Send the pump's history to each device that comes online, and record all results, until cancelled."""
         async for message in self._client.messages:
             _, sender, kind = message.topic.value.split("/")
             pump, _, task = sender.partition(".")
-            if pump not in FLOWS or kind not in ("status", "result"):
+            if pump not in FLOW_BY_PUMP or kind not in ("status", "result"):
                 continue
             content = json.loads(message.payload)
             if kind == "status":
                 await self._on_status(pump, sender, is_online=content["online"])
             elif task:
-                self._classes[pump] = content
+                self._classifications[pump] = content
             elif content["score"] is not None:
-                self._results[pump] = [*self._results[pump][-_HISTORY:], (time.time(), content)]
+                self._results[pump] = [*self._results[pump][-_HISTORY_SECONDS:], (time.time(), content)]
             async with self._arrived:
                 self._arrived.notify_all()
 
@@ -113,103 +114,125 @@ class Plant:
             self._online.discard(sender)
         elif sender not in self._online:
             self._online.add(sender)
-            if self._online >= {pump, f"{pump}.{TASK}"}:
-                # The labels come first, so that the detector never takes an earlier fault for normal.
+            if self._online >= {pump, f"{pump}.{CLASSIFIER_TASK}"}:
+                # The labels come first, so that the detector never mistakes an earlier fault for normal operation.
                 await self._publish_labels(pump)
                 await self._publish_history(pump)
 
     async def _publish_labels(self, pump: str) -> None:
         fault = self._earlier_fault
-        labels = [{"label": "normal", "since": fault.start - _HISTORY, "before": fault.start}]
-        if pump in _EARLIER_FAULTS:
-            labels.append({"label": _FAULT, "since": fault.start, "before": fault.stop})
+        labels = [{"label": "normal", "since": fault.start - _HISTORY_SECONDS, "before": fault.start}]
+        if pump in _EARLIER_FAULT_FLOW_FRACTIONS:
+            labels.append({"label": _FAULT_LABEL, "since": fault.start, "before": fault.stop})
         for label in labels:
             await self._client.publish(f"fleetfed/{pump}/label", json.dumps(label), qos=1)
 
     async def _publish_history(self, pump: str) -> None:
         now = math.ceil(time.time())
-        for start in range(now - _HISTORY, now, _BATCH):
-            batch = [self._reading(pump, second) for second in range(start, start + _BATCH)]
+        for start in range(now - _HISTORY_SECONDS, now, _READINGS_PER_MESSAGE):
+            batch = [self._reading(pump, second) for second in range(start, start + _READINGS_PER_MESSAGE)]
             await self._client.publish(f"plant/{pump}", json.dumps({"metrics": batch}), qos=1)
 
     async def train_classifier(self, client: ControlClient, screen: Screen) -> None:
         """Train the task that ``client`` controls, and wait until every device uses the result.
 
         Raises:
-            CommandFailedError: that takes too long.
+            CommandFailedError: training or the rollout timed out.
         """
-        screen.say(f"{' and '.join(_EARLIER_FAULTS)} once had a fault, which their owners labeled as {_FAULT}")
+        screen.say(
+            f"{' and '.join(_EARLIER_FAULT_FLOW_FRACTIONS)} once had a fault, "
+            f"which their owners labeled as {_FAULT_LABEL}"
+        )
         screen.say(f"A second task trains a classifier on the same topics, in {_CLASSIFIER_ROUNDS} rounds")
         await client.ask(commands.StartRounds(settings={"rounds": _CLASSIFIER_ROUNDS, "target": 0.0}))
-        async with _expecting("trained classifier"):
+        async with _timeout_waiting_for("trained classifier"):
             async for status in client.watch():
                 if status.state == "finished":
                     break
             async with self._arrived:
-                await self._arrived.wait_for(lambda: all("label" in each for each in self._classes.values()))
+                await self._arrived.wait_for(
+                    lambda: all("label" in classification for classification in self._classifications.values())
+                )
 
     async def show_fault(self, screen: Screen, plot: Path) -> None:
         """Let one pump fail, show its alarm and the fault's name, and plot the scores of all pumps.
 
         Raises:
-            CommandFailedError: the devices publish no scores, no alarm, or not the name.
+            CommandFailedError: the scores, the alarm or the fault's name did not arrive in time.
         """
         screen.say(f"Each device now scores its pump. To watch: mosquitto_sub -p {self._port} -t 'fleetfed/#' -v")
-        self._results = {name: [] for name in FLOWS}
-        async with _expecting("alarm"), self._arrived:
-            await self._arrived.wait_for(lambda: min(map(len, self._results.values())) >= _SHOWN_RESULTS)
+        self._results = {name: [] for name in FLOW_BY_PUMP}
+        async with _timeout_waiting_for("alarm"), self._arrived:
+            await self._arrived.wait_for(lambda: min(map(len, self._results.values())) >= _PLOTTED_RESULTS_PER_PHASE)
             self._fails_at = time.time()
-            screen.say(f"{FAILING} loses a tenth of its flow")
+            screen.say(f"{FAILING_PUMP} loses a tenth of its flow")
             await self._arrived.wait_for(self._alarms)
-            at, alarm = self._alarms()[0]
-            screen.say(f"Alarm after {at - self._fails_at:.0f} s on fleetfed/{FAILING}/result: {json.dumps(alarm)}")
-            await self._arrived.wait_for(lambda: len(self._alarms()) >= _SHOWN_RESULTS)
+            alarm_time, alarm = self._alarms()[0]
+            screen.say(
+                f"Alarm after {alarm_time - self._fails_at:.0f} s on fleetfed/{FAILING_PUMP}/result: "
+                f"{json.dumps(alarm)}"
+            )
+            await self._arrived.wait_for(lambda: len(self._alarms()) >= _PLOTTED_RESULTS_PER_PHASE)
         self._plot(plot)
         screen.say(f"Plot of the scores: {plot}")
         screen.say(f"The classifier needs up to {_WINDOW_SECONDS} s of the fault")
         await asyncio.sleep(self._fails_at + _WINDOW_SECONDS - time.time())
-        async with _expecting("name for the fault"), self._arrived:
-            await self._arrived.wait_for(lambda: self._classes[FAILING].get("label") == _FAULT)
-        screen.say(f"On fleetfed/{FAILING}.{TASK}/result: {json.dumps(self._classes[FAILING])}")
-        named = ", ".join(f"{pump} {result.get('label', result['state'])}" for pump, result in self._classes.items())
-        screen.say(f"{FAILING} names a fault that only other pumps had: {named}")
+        async with _timeout_waiting_for("name for the fault"), self._arrived:
+            await self._arrived.wait_for(lambda: self._classifications[FAILING_PUMP].get("label") == _FAULT_LABEL)
+        screen.say(
+            f"On fleetfed/{FAILING_PUMP}.{CLASSIFIER_TASK}/result: {json.dumps(self._classifications[FAILING_PUMP])}"
+        )
+        labels = ", ".join(
+            f"{pump} {result.get('label', result['state'])}" for pump, result in self._classifications.items()
+        )
+        screen.say(f"{FAILING_PUMP} names a fault that only other pumps had: {labels}")
 
     def _alarms(self) -> list[tuple[float, dict[str, Any]]]:
-        return [(at, result) for at, result in self._results[FAILING] if at > self._fails_at and result["alarm"]]
+        return [
+            (received_at, result)
+            for received_at, result in self._results[FAILING_PUMP]
+            if received_at > self._fails_at and result["alarm"]
+        ]
 
     def _plot(self, path: Path) -> None:
         from matplotlib.figure import Figure
 
         figure = Figure(figsize=(7, 3.6), layout="constrained")
-        axes = figure.add_subplot(xlabel=f"seconds since {FAILING} lost a tenth of its flow", ylabel="anomaly score")
+        axes = figure.add_subplot(
+            xlabel=f"seconds since {FAILING_PUMP} lost a tenth of its flow", ylabel="anomaly score"
+        )
         for pump, results in self._results.items():
-            seconds = [at - self._fails_at for at, _ in results]
+            seconds = [received_at - self._fails_at for received_at, _ in results]
             scores = [result["score"] for _, result in results]
-            axes.plot(seconds, scores, marker=".", label=f"{pump} ({FLOWS[pump]:g} l/min)")
+            axes.plot(seconds, scores, marker=".", label=f"{pump} ({FLOW_BY_PUMP[pump]:g} l/min)")
         axes.axhline(1, color="gray", linestyle="--", label="alarm threshold")
         axes.legend()
         figure.savefig(path, dpi=120)
 
 
 @asynccontextmanager
-async def _expecting(what: str) -> AsyncIterator[None]:
+async def _timeout_waiting_for(description: str) -> AsyncIterator[None]:
     try:
-        async with asyncio.timeout(_PATIENCE):
+        async with asyncio.timeout(_WAIT_TIMEOUT_SECONDS):
             yield
     except TimeoutError:
-        raise CommandFailedError(f"no {what} arrived within {_PATIENCE:g} s. See the devices' logs") from None
+        raise CommandFailedError(
+            f"no {description} arrived within {_WAIT_TIMEOUT_SECONDS:g} s. See the devices' logs"
+        ) from None
 
 
 @asynccontextmanager
 async def running_plant(seed: int) -> AsyncIterator[Plant]:
     """Run the pumps and their broker during the block."""
-    broker = EmbeddedBroker(BrokerConfig(host=HOST, port=0))
+    broker = EmbeddedBroker(BrokerConfig(host=LOOPBACK_HOST, port=0))
     await broker.start()
     try:
-        async with aiomqtt.Client(HOST, broker.port, identifier="plant", protocol=aiomqtt.ProtocolVersion.V5) as client:
+        async with aiomqtt.Client(
+            LOOPBACK_HOST, broker.port, identifier="plant", protocol=aiomqtt.ProtocolVersion.V5
+        ) as client:
             await client.subscribe("fleetfed/+/+", qos=1)
             plant = Plant(client, broker.port, seed)
-            tasks = [asyncio.create_task(each) for each in (plant.publish_readings(), plant.follow_devices())]
+            tasks = [asyncio.create_task(coroutine) for coroutine in (plant.publish_readings(), plant.follow_devices())]
             try:
                 yield plant
             finally:

@@ -14,11 +14,11 @@ from fleetfed.shared.wire.metric import Metric, Score
 if TYPE_CHECKING:
     from fleetfed.sdk.comparison.result import Comparison
 
-_FLOAT32: Final = 4
+_FLOAT32_BYTES: Final = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RoundFacts:
+class RoundSummary:
     """One finished round.
 
     Attributes:
@@ -32,7 +32,7 @@ class RoundFacts:
         participants: number of devices in the version.
         update_bytes: size of all their updates.
         patch_bytes: size of the patch.
-        opened, closed: unix milliseconds.
+        opened, closed: when the round opened and closed, in Unix time.
         wire_up, wire_down: bytes on all devices' connections since the start, as last reported when it closed.
     """
 
@@ -57,10 +57,10 @@ class RoundFacts:
         return (self.closed - self.opened) / 1000
 
 
-def facts(row: RoundRow, metric: Metric, *, wire_up: int = 0, wire_down: int = 0) -> RoundFacts:
+def summarize_round(row: RoundRow, metric: Metric, *, wire_up: int = 0, wire_down: int = 0) -> RoundSummary:
     """Convert one round of the coordinator's history."""
     score = Score.of(row.metrics, metric)
-    return RoundFacts(
+    return RoundSummary(
         round=row.round,
         version=row.version,
         outcome=row.outcome,
@@ -175,21 +175,23 @@ class Report:
         return table | ({"comparison": self.comparison.to_json()} if self.comparison else {})
 
 
-def overhead(rounds: Sequence[RoundFacts], trained: Iterable[tuple[int, int]]) -> list[float]:
+def overhead_by_round(rounds: Sequence[RoundSummary], training_intervals: Iterable[tuple[int, int]]) -> list[float]:
     """Return the seconds of each round in which no device was training."""
-    intervals = list(trained)
+    intervals = list(training_intervals)
     return [
-        each.seconds - union(intervals, within=(each.opened, each.closed)) / 1000 for each in rounds if each.version
+        round_.seconds - union(intervals, within=(round_.opened, round_.closed)) / 1000
+        for round_ in rounds
+        if round_.version
     ]
 
 
 def build(
     *,
-    rounds: Sequence[RoundFacts],
+    rounds: Sequence[RoundSummary],
     devices: Mapping[str, Mapping[str, Any]],
     gateways: Mapping[str, Mapping[str, Any]],
     coordinator: Mapping[str, Any],
-    facts: Mapping[str, Any],
+    run_attributes: Mapping[str, Any],
     parameters: int,
 ) -> Report:
     """Build the report.
@@ -198,45 +200,45 @@ def build(
         rounds: the rounds in order.
         devices, gateways: id to last ``status.json``.
         coordinator: its last ``status.json``.
-        facts: further attributes, known from the run itself.
+        run_attributes: further attributes, known from the run itself.
         parameters: number of model parameters.
     """
-    made = [each for each in rounds if each.version]
-    participations = sum(each.participants for each in made)
-    trained = _training_times(devices)
-    scores = [each.score for each in made if each.score is not None]
+    versioned_rounds = [round_ for round_ in rounds if round_.version]
+    participations = sum(round_.participants for round_ in versioned_rounds)
+    training_intervals = _training_times(devices)
+    scores = [round_.score for round_ in versioned_rounds if round_.score is not None]
     rejected: dict[str, int] = {}
     for status in (*devices.values(), *gateways.values(), coordinator):
         for reason, count in status.get("rejected", {}).items():
             rejected[reason] = rejected.get(reason, 0) + count
     baseline = None
     patch_bytes = seconds = overhead_seconds = 0.0
-    if made:
-        baseline = made[-1].baseline
-        patch_bytes = statistics.fmean(each.patch_bytes for each in made)
-        seconds = statistics.median(each.seconds for each in made)
-        overhead_seconds = statistics.median(overhead(made, trained))
-    update_bytes = sum(each.update_bytes for each in made)
+    if versioned_rounds:
+        baseline = versioned_rounds[-1].baseline
+        patch_bytes = statistics.fmean(round_.patch_bytes for round_ in versioned_rounds)
+        seconds = statistics.median(round_.seconds for round_ in versioned_rounds)
+        overhead_seconds = statistics.median(overhead_by_round(versioned_rounds, training_intervals))
+    update_bytes = sum(round_.update_bytes for round_ in versioned_rounds)
     memory_peaks = [float(status.get("rss_mb_max", 0)) for status in devices.values()]
     device_models = {name: str(status.get("model_sha256", "")) for name, status in devices.items()}
     return Report(
         final_score=scores[-1] if scores else None,
         score_by_round=scores,
         baseline_score=baseline,
-        in_percent=any(each.in_percent for each in made),
-        rounds=len(made),
+        in_percent=any(round_.in_percent for round_ in versioned_rounds),
+        rounds=len(versioned_rounds),
         devices=len(devices),
         gateways=len(gateways),
         parameters=parameters,
         update_bytes_mean=update_bytes / max(1, participations),
         patch_bytes_mean=patch_bytes,
-        wire_bytes_up=_sum(devices, "sent"),
-        wire_bytes_down=_sum(devices, "received"),
+        wire_bytes_up=_sum_traffic(devices, "sent"),
+        wire_bytes_down=_sum_traffic(devices, "received"),
         gateway_bytes_up=_sum_upstream(gateways, "sent"),
         gateway_bytes_down=_sum_upstream(gateways, "received"),
-        float32_bytes_up=_FLOAT32 * parameters * participations,
+        float32_bytes_up=_FLOAT32_BYTES * parameters * participations,
         # With float32, every device would need the whole model before each round.
-        float32_bytes_down=_FLOAT32 * parameters * len(devices) * len(made),
+        float32_bytes_down=_FLOAT32_BYTES * parameters * len(devices) * len(versioned_rounds),
         seconds_per_round_median=seconds,
         overhead_seconds_per_round_median=overhead_seconds,
         device_rss_mb_max=max(memory_peaks, default=0.0),
@@ -244,9 +246,10 @@ def build(
         device_model_sha256=device_models,
         rejected=rejected,
         wire_by_round=[
-            {"round": each.round, each.metric: each.score, "up": each.wire_up, "down": each.wire_down} for each in made
+            {"round": round_.round, round_.metric: round_.score, "up": round_.wire_up, "down": round_.wire_down}
+            for round_ in versioned_rounds
         ],
-        **facts,
+        **run_attributes,
     )
 
 
@@ -268,7 +271,7 @@ def _sum_upstream(gateways: Mapping[str, Mapping[str, Any]], direction: str) -> 
     return total
 
 
-def _sum(statuses: Mapping[str, Mapping[str, Any]], direction: str) -> int:
+def _sum_traffic(statuses: Mapping[str, Mapping[str, Any]], direction: str) -> int:
     return sum(int(status.get("wire", {}).get(direction, 0)) for status in statuses.values())
 
 
@@ -282,12 +285,12 @@ def plot(report: Report, path: Path) -> None:
 
     rows = [row for row in report.wire_by_round if row[report.metric] is not None]
     scores = [row[report.metric] for row in rows]
-    ours = [(row["up"] + row["down"]) / 1e6 for row in rows]
+    measured_mb = [(row["up"] + row["down"]) / 1e6 for row in rows]
     per_round = (report.float32_bytes_up + report.float32_bytes_down) / 1e6 / max(1, report.rounds)
-    theirs = [per_round * (number + 1) for number in range(len(rows))]
+    float32_mb = [per_round * (number + 1) for number in range(len(rows))]
     figure, axes = pyplot.subplots(figsize=(7, 4.2), layout="constrained")
-    axes.plot(ours, scores, marker="o", markersize=3, color="#1f6f5c", label="FleetFed (measured)")
-    axes.plot(theirs, scores, marker=".", color="#b0b0b0", label="float32 (calculated)")
+    axes.plot(measured_mb, scores, marker="o", markersize=3, color="#1f6f5c", label="FleetFed (measured)")
+    axes.plot(float32_mb, scores, marker=".", color="#b0b0b0", label="float32 (calculated)")
     axes.set_xscale("log")
     axes.xaxis.set_major_formatter("{x:g}")
     axes.xaxis.set_minor_formatter(LogFormatter(labelOnlyBase=False, minor_thresholds=(1.5, 0.6)))

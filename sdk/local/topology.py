@@ -11,13 +11,13 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
-_REGIONS: Final = ("north", "south", "east", "west")
-_LEVELS: Final = ("", "area", "zone", "land", "part", "half", "rim", "core")
-MAX_TIERS: Final = len(_LEVELS)
+_REGION_NAMES: Final = ("north", "south", "east", "west")
+_SITE_PREFIX_BY_LEVEL: Final = ("", "area", "zone", "land", "part", "half", "rim", "core")
+MAX_TIERS: Final = len(_SITE_PREFIX_BY_LEVEL)
 
 
 @dataclass(frozen=True, slots=True)
-class GatewayPlace:
+class GatewaySpec:
     """A gateway with the site that it serves and the site that it is a member of."""
 
     id: str
@@ -27,7 +27,7 @@ class GatewayPlace:
 
 
 @dataclass(frozen=True, slots=True)
-class DevicePlace:
+class DeviceSpec:
     """A device and its site."""
 
     id: str
@@ -38,8 +38,8 @@ class DevicePlace:
 class Topology:
     """The tree of a fleet; gateways are listed from the leaves up."""
 
-    gateways: tuple[GatewayPlace, ...]
-    devices: tuple[DevicePlace, ...]
+    gateways: tuple[GatewaySpec, ...]
+    devices: tuple[DeviceSpec, ...]
 
     @property
     def tiers(self) -> int:
@@ -47,7 +47,7 @@ class Topology:
         return 1 + max(gateway.level for gateway in self.gateways)
 
 
-def plan(*, devices: int, gateways: int, tiers: int, names: Sequence[str] = ()) -> Topology:
+def build_topology(*, devices: int, gateways: int, tiers: int, names: Sequence[str] = ()) -> Topology:
     """Create a tree.
 
     Args:
@@ -65,18 +65,20 @@ def plan(*, devices: int, gateways: int, tiers: int, names: Sequence[str] = ()) 
         raise ConfigError(
             f"cannot put {devices} devices behind {gateways} gateways. Each gateway needs at least one device"
         )
-    levels = [[_region(number) for number in range(gateways)]]
+    levels = [[_region_name(number) for number in range(gateways)]]
     for level in range(1, tiers):
-        levels.append([f"{_LEVELS[level]}-{number + 1}" for number in range(-(-len(levels[-1]) // 2))])
-    places = []
+        levels.append([f"{_SITE_PREFIX_BY_LEVEL[level]}-{number + 1}" for number in range(-(-len(levels[-1]) // 2))])
+    gateway_specs = []
     for level, sites in enumerate(levels):
         for number, site in enumerate(sites):
             upstream = levels[level + 1][number // 2] if level + 1 < tiers else CLOUD_SITE
-            places.append(GatewayPlace(f"g-{site}", site, upstream, level))
+            gateway_specs.append(GatewaySpec(f"g-{site}", site, upstream, level))
     width = max(2, len(str(devices)))
     leaves = levels[0]
     names = names or [f"d-{number + 1:0{width}d}" for number in range(devices)]
-    return Topology(tuple(places), tuple(DevicePlace(name, leaves[n % len(leaves)]) for n, name in enumerate(names)))
+    return Topology(
+        tuple(gateway_specs), tuple(DeviceSpec(name, leaves[n % len(leaves)]) for n, name in enumerate(names))
+    )
 
 
 def of_members(members: Sequence[IssuedIdentity]) -> Topology:
@@ -84,12 +86,14 @@ def of_members(members: Sequence[IssuedIdentity]) -> Topology:
     gateways = [member for member in members if member.role is MemberRole.GATEWAY]
 
     def level(site: str) -> int:
-        return max((1 + level(below.site) for below in gateways if below.upstream == site), default=0)
+        return max((1 + level(child.site) for child in gateways if child.upstream == site), default=0)
 
-    places = [GatewayPlace(each.id, each.site, each.upstream, level(each.site)) for each in gateways]
-    devices = [DevicePlace(member.id, member.site) for member in members if member.role is MemberRole.DEVICE]
-    return Topology(tuple(sorted(places, key=lambda place: place.level)), tuple(devices))
+    gateway_specs = [
+        GatewaySpec(gateway.id, gateway.site, gateway.upstream, level(gateway.site)) for gateway in gateways
+    ]
+    devices = [DeviceSpec(member.id, member.site) for member in members if member.role is MemberRole.DEVICE]
+    return Topology(tuple(sorted(gateway_specs, key=lambda gateway: gateway.level)), tuple(devices))
 
 
-def _region(number: int) -> str:
-    return _REGIONS[number] if number < len(_REGIONS) else f"region-{number + 1}"
+def _region_name(number: int) -> str:
+    return _REGION_NAMES[number] if number < len(_REGION_NAMES) else f"region-{number + 1}"

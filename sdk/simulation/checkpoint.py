@@ -24,11 +24,11 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.version import VERSION
 from fleetfed.shared.wire import codec
 
-_DIGEST: Final = hashlib.sha256().digest_size
+_DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
 
 def fingerprint(arguments: object, sources: Iterable[DataSource] = ()) -> bytes:
-    """Return a hash of arguments as JSON, and of data: their arrays, or the names of their files."""
+    """Return a hash of the arguments as JSON, and of each source's arrays or file names."""
     digest = hashlib.sha256(json.dumps(arguments, sort_keys=True, default=str).encode())
     for source in sources:
         digest.update(repr(source.config).encode())
@@ -79,7 +79,7 @@ class Checkpoint:
                 "history": run.history,
                 "state": run.state.encode(),
                 "clips": run.clips and codec.encode(run.clips),
-                "variates": {name: np.asarray(each, dtype="<f4").tobytes() for name, each in variates.items()},
+                "variates": {name: np.asarray(variate, dtype="<f4").tobytes() for name, variate in variates.items()},
                 "times": run.times,
                 "metrics": codec.encode(run.metrics),
                 "best_model": run.best_model,
@@ -92,7 +92,7 @@ class Checkpoint:
             raise ConfigError(f"checkpoint: {self.path} cannot be written: {error.strerror}") from error
 
     def load(self, start: Run) -> tuple[Run, bool]:
-        """Return the stored run, or ``start`` if there is no file; and whether no round is left to run.
+        """Return the stored run, or ``start`` if there is no file, and whether all rounds are finished.
 
         Raises:
             ConfigError: the file is unreadable or corrupt, or belongs to another call.
@@ -103,20 +103,20 @@ class Checkpoint:
             data = memoryview(self.path.read_bytes())
         except OSError as error:
             raise ConfigError(f"checkpoint: {self.path} cannot be read: {error.strerror}") from error
-        if hashlib.sha256(data[_DIGEST:]).digest() != data[:_DIGEST]:
+        if hashlib.sha256(data[_DIGEST_BYTES:]).digest() != data[:_DIGEST_BYTES]:
             raise ConfigError(f"checkpoint: {self.path} is corrupt or is not a checkpoint. Use a different path")
-        stored = msgpack.unpackb(data[_DIGEST:], use_list=False)
+        stored = msgpack.unpackb(data[_DIGEST_BYTES:], use_list=False)
         changed = [name for name, value in self._parts.items() if stored["call"].get(name) != value]
         if changed or self.rounds < stored["rounds"]:
-            what = (
+            difference = (
                 f"differs from this one in its {' and '.join(changed)}"
                 if changed
                 else f"asked for {stored['rounds']} rounds"
             )
             raise ConfigError(
-                f"checkpoint: the call that wrote {self.path} {what}. Repeat that call, or use a different path"
+                f"checkpoint: the call that wrote {self.path} {difference}. Repeat that call, or use a different path"
             )
-        variates = {name: np.frombuffer(each, dtype="<f4") for name, each in stored["variates"].items()}
+        variates = {name: np.frombuffer(raw, dtype="<f4") for name, raw in stored["variates"].items()}
         run = Run(
             model=stored["model"],
             card=ModelCard.decode(stored["card"]),

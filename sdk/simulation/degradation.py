@@ -1,4 +1,4 @@
-"""Notice a simulation that has made a trained model worse, or has taught an object detector little."""
+"""Warn if a simulation made a trained model worse, or if an object detector learned little."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def degradation_warnings(experiment: Experiment, run: Run) -> list[str]:
             before = scorer(initial.weights).values[monitor]
             scores = scorer(read_weights(run.model, run.card.table)).values
             after = scores[monitor]
-    # A custom trainer may raise anything, and that must not cost the finished run.
+    # A custom trainer may raise anything, and the finished run must not be lost because of it.
     except Exception as error:  # noqa: BLE001
         _log.warning("the last version is not compared with the initial model: %r", error)
         return []

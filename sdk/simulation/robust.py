@@ -18,34 +18,34 @@ from fleetfed.shared.wire.messages import Plan, Robust
 def by_site(results: Sequence[TaskResult], site_of: Mapping[str, str]) -> list[TaskResult]:
     """Regroup the individual updates of all tasks into one result per site. The results have no sums yet."""
     sites: defaultdict[str, TaskResult] = defaultdict(TaskResult)
-    for each in results:
-        for name, reason in each.declined.items():
+    for result in results:
+        for name, reason in result.declined.items():
             sites[site_of[name]].declined[name] = reason
-        for name, body in each.bodies.items():
+        for name, body in result.bodies.items():
             site = sites[site_of[name]]
-            site.bodies[name], site.seconds[name] = body, each.seconds[name]
+            site.bodies[name], site.seconds[name] = body, result.seconds[name]
             site.size += len(body)
-        for name, classes in each.classes.items():
+        for name, classes in result.classes.items():
             sites[site_of[name]].classes[name] = classes
     return list(sites.values())
 
 
-def leave_out_outliers(results: Sequence[TaskResult], site_of: Mapping[str, str], plan: Plan, ring: Ring) -> None:
+def drop_outliers(results: Sequence[TaskResult], site_of: Mapping[str, str], plan: Plan, ring: Ring) -> None:
     """Remove the updates that fail the norm check of their site's plain gateway from the results."""
     gateway = PlainSum(PlainRules(plan, ring))
     outliers = set[str]()
     for site in by_site(results, site_of):
-        lengths = {name: gateway.length(decode_values(body, ring)) for name, body in site.bodies.items()}
-        outliers.update(gateway.rules.compare({name: each for name, each in lengths.items() if each}).outliers)
-    for each in (each for each in results if not outliers.isdisjoint(each.bodies)):
-        for name in outliers.intersection(each.bodies):
-            del each.bodies[name], each.seconds[name]
-            each.variates.pop(name, None)
-            each.declined[name] = str(RejectReason.OUTLIER)
-        add_up(each, Robust.NONE, ring)
+        lengths = {name: gateway.norm(decode_values(body, ring)) for name, body in site.bodies.items()}
+        outliers.update(gateway.rules.compare({name: length for name, length in lengths.items() if length}).outliers)
+    for result in (result for result in results if not outliers.isdisjoint(result.bodies)):
+        for name in outliers.intersection(result.bodies):
+            del result.bodies[name], result.seconds[name]
+            result.variates.pop(name, None)
+            result.declined[name] = str(RejectReason.OUTLIER)
+        aggregate_site(result, Robust.NONE, ring)
 
 
-def add_up(site: TaskResult, rule: Robust, ring: Ring) -> None:
+def aggregate_site(site: TaskResult, rule: Robust, ring: Ring) -> None:
     """Set the sum of a site's updates under the rule that its gateway applies."""
     if site.bodies:
         values, metas = zip(*(decode_values(body, ring) for body in site.bodies.values()), strict=True)

@@ -27,13 +27,13 @@ from fleetfed.sdk.simulation import robust
 from fleetfed.sdk.simulation.modes import bytes_up, gateways_add_noise, noisy_site_sums
 from fleetfed.sdk.simulation.server import SimulatedServer
 from fleetfed.sdk.simulation.units import unit_notes
-from fleetfed.sdk.simulation.worker import SITE, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
+from fleetfed.sdk.simulation.worker import SITE_LABEL, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
 from fleetfed.shared.aggregate.baseline import majority_accuracy
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
-from fleetfed.shared.control.aborts import tally
+from fleetfed.shared.control.aborts import format_counts
 from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.data.rehearsal import measure_agreement
 from fleetfed.shared.errors import ConfigError, RejectReason
@@ -45,11 +45,11 @@ from fleetfed.shared.wire.selection import is_selected, site_fraction
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
 """Returns the fleet's delta, shape (parameters,), from the weight and the delta of each device by its id."""
-_DRAWS = 100
-_MAX_WARNINGS = 3
+_MAX_SELECTION_DRAWS = 100
+_MAX_WARNED_DEVICES = 3
 
 Pace = Callable[[str, int], float | None]
-"""Returns the seconds that a batch takes a device in a round; None if the device is away."""
+"""Returns a device's seconds per batch in a round, or None if the device is offline."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -71,40 +71,42 @@ class SimulatedRounds:
     combine: Combine | None
     scaffold: bool
     pace: Pace | None
-    _warned: set[str] = field(default_factory=set)
+    _warned_about_notes: set[str] = field(default_factory=set)
     _magnitudes: dict[str, tuple[float, ...]] = field(default_factory=dict)
-    _in_other_units: set[str] = field(default_factory=set)
+    _warned_about_units: set[str] = field(default_factory=set)
 
     @property
     def eligible(self) -> EligibleFleet:
         """The devices that have the selected labels."""
         labels = self.config.selection.labels.items()
-        device_sites = [device.labels.get(SITE, "") for device in self.devices if labels <= device.labels.items()]
+        device_sites = [device.labels.get(SITE_LABEL, "") for device in self.devices if labels <= device.labels.items()]
         return EligibleFleet(devices=len(device_sites), sites=len(set(device_sites)))
 
     def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
         """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         config = self.config
         ring = ring_of(signed.plan, self.server.run.card)
-        chosen, missing = self._choose(signed, only)
-        results = self._train(signed, chosen, by_site=gateways_add_noise(ring) or config.aggregation.minimum_cohort > 1)
-        self._warn(results)
-        self._warn_of_units(results)
+        selected, missing = self._select_devices(signed, only)
+        results = self._train(
+            signed, selected, by_site=gateways_add_noise(ring) or config.aggregation.minimum_cohort > 1
+        )
+        self._warn_about_data(results)
+        self._warn_about_units(results)
         reports: dict[str, Words] = {}
         matches: dict[str, list[Matches]] = {}
         for result in results:
             reports.update(result.reports)
             matches.update(result.matches)
-        site_of = {device.id: device.labels.get(SITE, "") for device in chosen}
+        site_of = {device.id: device.labels.get(SITE_LABEL, "") for device in selected}
         # The contributors of a replayed round have passed the norm check already.
         if self._checks_norms and only is None:
-            robust.leave_out_outliers(results, site_of, signed.plan, ring)
+            robust.drop_outliers(results, site_of, signed.plan, ring)
         if signed.plan.robust is not Robust.NONE:
             results = robust.by_site(results, site_of)
             rule = signed.plan.robust if self._checks_norms else Robust.NONE
             for site in results:
-                robust.add_up(site, rule, ring)
+                robust.aggregate_site(site, rule, ring)
         for result in results:
             missing.update(result.declined.values())
         if only is None:
@@ -114,104 +116,113 @@ class SimulatedRounds:
             seconds.update(result.seconds)
         self.server.run = replace(self.server.run, times=tuple(seconds.values()))
         if missing[RejectReason.LATE]:
-            longest = config.deadline
+            longest_seconds = config.deadline
         else:
-            longest = max(seconds.values(), default=0.0)
+            longest_seconds = max(seconds.values(), default=0.0)
         row: dict[str, Any] = {
             "round": signed.plan.round,
             "missing": dict(missing),
             "bytes_up": bytes_up(results, config, ring),
             **self.server.privacy_cost,
-            "fleet_seconds": longest if self.pace else None,
+            "fleet_seconds": longest_seconds if self.pace else None,
         }
-        setting, needed = max(config.minimum_contributors.items(), key=lambda each: each[1])
-        if len(seconds) < needed:
-            reason = f"only {len(seconds)} of {needed} required contributors ({setting})"
-            if causes := tally(missing):
+        setting, required = max(config.minimum_contributors.items(), key=lambda entry: entry[1])
+        if len(seconds) < required:
+            reason = f"only {len(seconds)} of {required} required contributors ({setting})"
+            if causes := format_counts(missing):
                 reason += f"; {causes}"
             row |= {"outcome": Outcome.ABORTED.value, "reason": reason, "contributors": 0, "bytes_down": 0}
         else:
             counted = {name: words for name, words in reports.items() if name in seconds}
-            row |= self._step(signed, ring, results, self._sites(ring, counted))
+            row |= self._step(signed, ring, results, self._sum_meta_by_site(ring, counted))
             row["participants"] = tuple(sorted(seconds))
             if objects := self.server.run.card.objects:
-                found = measure_matches([each for name in sorted(seconds) for each in matches.get(name, ())], objects)
+                measurement = measure_matches(
+                    [picture_matches for name in sorted(seconds) for picture_matches in matches.get(name, ())], objects
+                )
                 # The row keeps the F1 that the devices have reported, as in a real fleet.
-                row = {holdout_name(name): value for name, value in found.values.items()} | row
+                row = {holdout_name(name): value for name, value in measurement.values.items()} | row
         if self.scaffold:
-            # Control variates travel as float32: the fleet's to each device that trains, and a device's own back.
-            row["bytes_down"] += 4 * signed.plan.train.dimension * len(chosen)
+            # Control variates travel as float32. Each training device receives the fleet's, and sends back its own.
+            row["bytes_down"] += 4 * signed.plan.train.dimension * len(selected)
             row["bytes_up"] += 4 * signed.plan.train.dimension * len(seconds)
-        return make_row({"participants": (), "limits": (), **row, "seconds": time.perf_counter() - began})
+        return make_row({"participants": (), "limits": (), **row, "seconds": time.perf_counter() - start_time})
 
     def _without_small_sites(
         self, results: list[TaskResult], site_of: Mapping[str, str], missing: Counter[str]
     ) -> list[TaskResult]:
-        """Leave out the sites below the minimum cohort, and add their devices to ``missing``. A single site stays."""
+        """Drop the sites below the minimum cohort, and count their devices in ``missing``. A sole site is kept."""
         sizes: Counter[str] = Counter()
         for result in results:
             sizes.update(site_of[name] for name in result.seconds)
-        small = {site for site, size in sizes.items() if size < self.config.aggregation.minimum_cohort}
-        if not small or len(sizes) == 1:
+        small_sites = {site for site, size in sizes.items() if size < self.config.aggregation.minimum_cohort}
+        if not small_sites or len(sizes) == 1:
             return results
-        missing[str(RejectReason.BELOW_MINIMUM)] += sum(sizes[site] for site in small)
-        kept = []
+        missing[str(RejectReason.BELOW_MINIMUM)] += sum(sizes[site] for site in small_sites)
+        remaining = []
         for result in results:
-            if small.isdisjoint(site_of[name] for name in result.seconds):
-                kept.append(result)
-        return kept
+            if small_sites.isdisjoint(site_of[name] for name in result.seconds):
+                remaining.append(result)
+        return remaining
 
     @property
     def _checks_norms(self) -> bool:
         return self.config.aggregation.gateways_read_updates and self.combine is None
 
     def finish(self) -> Run:
-        """Return the run, with its last version's metrics per class on the validation set, which rounds may skip."""
+        """Return the run with per-class validation metrics for its last version, which rounds may skip."""
         run = self.server.run
-        last = run.metrics.validation
-        if self.evaluator is None or last is None or last.per_class:
+        last_validation = run.metrics.validation
+        if self.evaluator is None or last_validation is None or last_validation.per_class:
             return run
-        counted = replace(validate(self.evaluator, run.model, run.card), version=last.version)
-        return replace(run, metrics=replace(run.metrics, validation=counted, class_names=run.card.class_names))
+        validation = replace(validate(self.evaluator, run.model, run.card), version=last_validation.version)
+        return replace(run, metrics=replace(run.metrics, validation=validation, class_names=run.card.class_names))
 
-    def _warn(self, results: Sequence[TaskResult]) -> None:
-        """Pass on notes about the data, once each for the first few devices. The others tend to repeat them."""
-        for device, note in sorted(item for each in results for item in each.notes.items()):
-            if device not in self._warned and len(self._warned) < _MAX_WARNINGS:
-                self._warned.add(device)
+    def _warn_about_data(self, results: Sequence[TaskResult]) -> None:
+        """Warn about the data of the first few devices, once each. The others tend to have the same notes."""
+        for device, note in sorted(item for result in results for item in result.notes.items()):
+            if device not in self._warned_about_notes and len(self._warned_about_notes) < _MAX_WARNED_DEVICES:
+                self._warned_about_notes.add(device)
                 warnings.warn(f"data of {device}: {note}", stacklevel=5)
 
-    def _warn_of_units(self, results: Sequence[TaskResult]) -> None:
-        for each in results:
-            self._magnitudes |= each.magnitudes
+    def _warn_about_units(self, results: Sequence[TaskResult]) -> None:
+        for result in results:
+            self._magnitudes |= result.magnitudes
         for device, note in sorted(unit_notes(self._magnitudes).items()):
-            if device not in self._in_other_units:
-                self._in_other_units.add(device)
+            if device not in self._warned_about_units:
+                self._warned_about_units.add(device)
                 warnings.warn(f"data of {device}: {note}", stacklevel=5)
 
     def _invite(self, signed: SignedPlan) -> set[str]:
         """Return the devices that their sites invite. Like the coordinator, draw again if there are none."""
         plan = with_masks(signed.plan, self.config, seal_key=b"")
-        drawn = signed.hash
+        selection_seed = signed.hash
         sites: defaultdict[str, dict[str, str]] = defaultdict(dict)
         for device in self.devices:
             if plan.eligibility.labels.items() <= device.labels.items():
-                sites[device.labels.get(SITE, "")][device.id] = device.id
-        for _ in range(_DRAWS):
-            fractions = {site: site_fraction(plan, drawn, site, ready=own, others={}) for site, own in sites.items()}
+                sites[device.labels.get(SITE_LABEL, "")][device.id] = device.id
+        for _ in range(_MAX_SELECTION_DRAWS):
+            fractions = {
+                site: site_fraction(plan, selection_seed, site, ready=site_devices, others={})
+                for site, site_devices in sites.items()
+            }
             # At a site without matching labels, the devices' declines explain the empty round.
             fraction_of = defaultdict(lambda: plan.eligibility.fraction, fractions)
-            if found := {
-                each.id for each in self.devices if is_selected(drawn, each.id, fraction_of[each.labels.get(SITE, "")])
+            if invited := {
+                device.id
+                for device in self.devices
+                if is_selected(selection_seed, device.id, fraction_of[device.labels.get(SITE_LABEL, "")])
             }:
-                return found
-            drawn = digest(drawn)
+                return invited
+            selection_seed = digest(selection_seed)
         return set()
 
-    def _choose(self, signed: SignedPlan, only: Collection[str] | None) -> tuple[list[SimulatedDevice], Counter[str]]:
+    def _select_devices(
+        self, signed: SignedPlan, only: Collection[str] | None
+    ) -> tuple[list[SimulatedDevice], Counter[str]]:
         """Return the devices that train, and how many selected ones do not, by reason."""
         plan = signed.plan
-        chosen = list[SimulatedDevice]()
+        selected = list[SimulatedDevice]()
         missing = Counter[str]()
         invited = self._invite(signed) if only is None else only
         for device in self.devices:
@@ -224,7 +235,7 @@ class SimulatedRounds:
                 raise ConfigError(f"`pace` returned {pace} for {device.id}. It must return seconds per batch, or None")
             elif not plan.eligibility.labels.items() <= device.labels.items():
                 missing[str(DeclineReason.LABELS)] += 1
-            elif len(chosen) >= plan.quorum.cohort_cap:
+            elif len(selected) >= plan.quorum.cohort_cap:
                 missing["cohort_full"] += 1
             elif reason := self.server.debit(device.id, signed):
                 missing[reason] += 1
@@ -233,10 +244,10 @@ class SimulatedRounds:
                     self.server.run.variates.correction(device.id, plan.train.dimension) if self.scaffold else None
                 )
                 is_new = device.id not in self._magnitudes
-                chosen.append(replace(device, pace=pace, correction=correction, is_new=is_new))
-        return chosen, missing
+                selected.append(replace(device, pace=pace, correction=correction, is_new=is_new))
+        return selected, missing
 
-    def _train(self, signed: SignedPlan, chosen: list[SimulatedDevice], *, by_site: bool) -> list[TaskResult]:
+    def _train(self, signed: SignedPlan, selected: list[SimulatedDevice], *, by_site: bool) -> list[TaskResult]:
         """Divide the devices among tasks, and wait for all of them. With ``by_site``, no task mixes sites."""
         run = self.server.run
         tasks = self.tasks
@@ -247,17 +258,19 @@ class SimulatedRounds:
             module=run.module,
             seed=self.seed,
             trainer=self.trainer,
-            single=self._checks_norms or self.combine is not None or signed.plan.robust is not Robust.NONE,
+            returns_bodies=self._checks_norms or self.combine is not None or signed.plan.robust is not Robust.NONE,
             # Exact scores would escape a DP round's accounting.
             matches=self.evaluator is None and signed.plan.privacy is None,
         )
-        places: defaultdict[tuple[Executor, str], list[SimulatedDevice]] = defaultdict(list)
-        for device in chosen:
-            places[self.executors[device.id], device.labels.get(SITE, "") if by_site else ""].append(device)
+        device_groups: defaultdict[tuple[Executor, str], list[SimulatedDevice]] = defaultdict(list)
+        for device in selected:
+            device_groups[self.executors[device.id], device.labels.get(SITE_LABEL, "") if by_site else ""].append(
+                device
+            )
         futures = [
-            executor.submit(run_task, work, devices[at::tasks])
-            for (executor, _), devices in places.items()
-            for at in range(min(tasks, len(devices)))
+            executor.submit(run_task, work, devices[task_index::tasks])
+            for (executor, _), devices in device_groups.items()
+            for task_index in range(min(tasks, len(devices)))
         ]
         try:
             return [future.result() for future in futures]
@@ -265,11 +278,11 @@ class SimulatedRounds:
             for future in futures:
                 future.cancel()
 
-    def _sites(self, ring: Ring, reports: Mapping[str, Words]) -> dict[str, MetaSum]:
+    def _sum_meta_by_site(self, ring: Ring, reports: Mapping[str, Words]) -> dict[str, MetaSum]:
         """Add up the devices' meta words by site."""
         sites: defaultdict[str, list[Words]] = defaultdict(list)
-        for device in (each for each in self.devices if each.id in reports):
-            sites[device.labels[SITE]].append(reports[device.id])
+        for device in (candidate for candidate in self.devices if candidate.id in reports):
+            sites[device.labels[SITE_LABEL]].append(reports[device.id])
         return {site: ring.meta.decode(np.sum(words, axis=0)) for site, words in sites.items()}
 
     def _step(
@@ -279,11 +292,11 @@ class SimulatedRounds:
         config = self.config
         summed = RoundSum(ring, capacity=signed.plan.quorum.cohort_cap, robust=signed.plan.robust)
         sums = {
-            min(each.seconds): decode_words(each.words, ring, count=len(each.seconds))
-            for each in results
-            if each.seconds
+            min(result.seconds): decode_words(result.words, ring, count=len(result.seconds))
+            for result in results
+            if result.seconds
         }
-        site_of = {device.id: device.labels.get(SITE, "") for device in self.devices}
+        site_of = {device.id: device.labels.get(SITE_LABEL, "") for device in self.devices}
         contributing_sites = {site_of[name] for result in results for name in result.seconds}
         if gateways_add_noise(ring):
             sums = noisy_site_sums(sums, site_of, ring)
@@ -291,7 +304,9 @@ class SimulatedRounds:
             summed.add(name, partial)
         rule: MeanRule | None = summed.robust_mean()
         if self.combine is not None:
-            rule = _OwnRule(self.combine, ring, {name: body for each in results for name, body in each.bodies.items()})
+            rule = _CustomMeanRule(
+                self.combine, ring, {name: body for result in results for name, body in result.bodies.items()}
+            )
         step = self.server.step(signed, summed.total(), rule, sites=len(contributing_sites))
         run = self.server.run
         metrics = RunMetrics(config, run.card)
@@ -301,13 +316,13 @@ class SimulatedRounds:
             validation = validate(self.evaluator, run.model, run.card, count=bool(metrics.requested))
             validation = replace(validation, version=version + 1)
         self.server.run = run = replace(run, metrics=metrics.report(version, step.meta, sites, validation))
-        if new := {name: variate for each in results for name, variate in each.variates.items()}:
-            self.server.run = replace(run, variates=run.variates.updated(new, devices=len(self.devices)))
+        if new_variates := {name: variate for result in results for name, variate in result.variates.items()}:
+            self.server.run = replace(run, variates=run.variates.updated(new_variates, devices=len(self.devices)))
         limits = [*step.limits, *update_limits(signed.plan.train, step.meta, config, run.card)]
-        if any(RejectReason.OUTLIER in each.declined.values() for each in results):
+        if any(RejectReason.OUTLIER in result.declined.values() for result in results):
             limits.append(Limit.OUTLIERS)
         return {
-            "limits": tuple(each.value for each in limits),
+            "limits": tuple(limit.value for limit in limits),
             "outcome": Outcome.COMMITTED.value,
             "version": version + 1,
             "contributors": step.meta.count,
@@ -321,8 +336,8 @@ class SimulatedRounds:
 
 
 def _majority_baseline(results: Sequence[TaskResult], meta: MetaSum) -> dict[str, float]:
-    """Return the accuracy of the fleet's most frequent class by its name, if all scored examples were counted."""
-    counted = {name: each.classes[name] for each in results for name in each.seconds if name in each.classes}
+    """Return the majority-class accuracy under its metric name, if all scored examples were counted."""
+    counted = {name: result.classes[name] for result in results for name in result.seconds if name in result.classes}
     if not counted:
         return {}
     examples, shares = zip(*(counted[name] for name in sorted(counted)), strict=True)
@@ -332,7 +347,7 @@ def _majority_baseline(results: Sequence[TaskResult], meta: MetaSum) -> dict[str
 
 
 @dataclass(frozen=True, slots=True)
-class _OwnRule:
+class _CustomMeanRule:
     combine: Combine
     ring: Ring
     bodies: Mapping[str, bytes]

@@ -36,7 +36,7 @@ from fleetfed.sdk.simulation.degradation import degradation_warnings
 from fleetfed.sdk.simulation.modes import check_sites
 from fleetfed.sdk.simulation.rounds import Combine, Pace, SimulatedRounds
 from fleetfed.sdk.simulation.server import SimulatedServer, recorded_rounds
-from fleetfed.sdk.simulation.worker import SITE, SimulatedDevice, TrainerFactory
+from fleetfed.sdk.simulation.worker import SITE_LABEL, SimulatedDevice, TrainerFactory
 from fleetfed.shared.config import build, merge
 from fleetfed.shared.control.limits import limit_warnings
 from fleetfed.shared.data.config import DataConfig
@@ -45,12 +45,12 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.files import build_policy
 from fleetfed.shared.wire.messages import Robust
-from fleetfed.shared.wire.metric import BASELINE_WARNINGS, Best, Score
+from fleetfed.shared.wire.metric import BASELINE_WARNINGS, BestScore, Score
 
 _TASKS_PER_WORKER: Final = 4
-_MAX_ABORTS: Final = 10
+_MAX_CONSECUTIVE_ABORTS: Final = 10
 _Plans = Iterator[tuple[SignedPlan, Collection[str] | None]]
-"""The plan of each round, with its devices; None for those that the plan selects."""
+"""The plan of each round with its devices. None stands for the devices that the plan selects."""
 
 
 def simulate(
@@ -152,57 +152,57 @@ def simulate(
     """
     if seed < 1 or workers < 0:
         raise ConfigError("`seed` must be at least 1, and `workers` must be at least 0")
-    if not all(each is None or callable(each) for each in (combine, trainer, pace, stop)):
+    if not all(function is None or callable(function) for function in (combine, trainer, pace, stop)):
         raise ConfigError("`combine`, `trainer`, `pace` and `stop` must be functions and can be set only from Python")
     if not isinstance(scaffold, bool):
         raise ConfigError("`scaffold` must be True or False")
-    given = rounds_table(
+    user_rounds = rounds_table(
         rounds, settings, epochs=epochs, learning_rate=learning_rate, optimizer=optimizer, fraction=fraction, mode=mode
     )
-    turns_off = turns_privacy_off(given)
-    if turns_off:
-        del given["privacy"]
-    reported = CallbackList(callbacks, given)
+    disables_privacy = turns_privacy_off(user_rounds)
+    if disables_privacy:
+        del user_rounds["privacy"]
+    callback_list = CallbackList(callbacks, user_rounds)
     defaults = build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
-    named = by_device(data)
-    if clients := flower.trainer_for(named):
+    data_by_device = by_device(data)
+    if clients := flower.trainer_for(data_by_device):
         if trainer is not None or validation is not None:
             raise ConfigError("Flower clients train and evaluate the model themselves. Omit `trainer` and `validation`")
         trainer = clients
-        named = dict.fromkeys(named, ())
-    devices = _devices(named, device_labels or {}, defaults)
+        data_by_device = dict.fromkeys(data_by_device, ())
+    devices = _build_devices(data_by_device, device_labels or {}, defaults)
     strategy, server_table = _strategy_or_optimizer(server)
-    sites = Counter(device.labels.get(SITE) for device in devices)
-    table = _with_defaults(given, list(sites.values()), combines=combine is not None)
+    sites = Counter(device.labels.get(SITE_LABEL) for device in devices)
+    table = _with_defaults(user_rounds, list(sites.values()), combines=combine is not None)
     tables = as_toml({"rounds": table, "optimizer": server_table, "clips": clips, "patch": patch})
-    unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
-    configured = build(CoordinatorConfig, unused | tables, where="simulate")
-    chosen = {
+    placeholders = {"identity": ".", "state": ".", "broker": {"host": "none"}}
+    configured = build(CoordinatorConfig, placeholders | tables, where="simulate")
+    default_policy = {
         "modes": [configured.rounds.aggregation.mode.value],
         "minimum_cohort": configured.rounds.aggregation.minimum_cohort,
         "weight_cap": configured.rounds.aggregation.weight_cap,
         "exact_statistics": True,
     }
-    limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
+    fleet_policy = build_policy(default_policy | as_toml(policy or {}), where="simulate: policy")
     evaluator = None
     sources = [device.data for device in devices]
     if pytorch.is_module(model):
-        model = pytorch.build(model, sources[0], batch=pytorch.batch_size_of(named[devices[0].id]))
-    may_standardize = not replay and trainer is None and all(map(_is_at_hand, sources))
+        model = pytorch.build(model, sources[0], batch=pytorch.batch_size_of(data_by_device[devices[0].id]))
+    may_standardize = not replay and trainer is None and all(map(_is_locally_readable, sources))
     start = prepare_run(model, sources, seed=seed, may_standardize=may_standardize, progress=progress)
-    _check_possible(configured.rounds, combines=combine is not None)
-    _check_earlier_privacy(configured.rounds, start, turns_off=turns_off)
+    _check_simulatable(configured.rounds, combines=combine is not None)
+    _check_earlier_privacy(configured.rounds, start, disables_privacy=disables_privacy)
     if scaffold:
         check_scaffold(configured.rounds, start.card)
-    _check_enough(configured.rounds, len(devices))
+    _check_enough_devices(configured.rounds, len(devices))
     _warn_of_small_sites(sites, configured.rounds.aggregation.minimum_cohort)
     check_sites(configured.rounds, len(sites))
     _check_executors(executor, devices)
     # A custom trainer reads the data in its own way.
     if trainer is None and not start.history:
         _show_preview(start, devices, progress, allow_low_score)
-    lowered = "minimum_cohort" in table["aggregation"].keys() - given.get("aggregation", {}).keys()
-    if progress and lowered:
+    is_cohort_lowered = "minimum_cohort" in table["aggregation"].keys() - user_rounds.get("aggregation", {}).keys()
+    if progress and is_cohort_lowered:
         warning = cohort_warning(configured.rounds.aggregation.minimum_cohort)
         if warning:
             print(warning, flush=True)
@@ -223,22 +223,24 @@ def simulate(
         validation=source,
         seed=seed,
         trainer=trainer,
-        earlier=len(start.history),
+        earlier_rows=len(start.history),
         recorded={signed.plan.round: signed.plan.train for signed, _ in recorded},
     )
     run = replace(start, experiment=experiment)
-    kept = None
+    checkpoint_file = None
     if checkpoint is not None:
         if configured.rounds.privacy or replay or strategy is not None:
             raise ConfigError("`checkpoint` cannot be combined with `privacy`, `replay` or a custom server object")
-        functions = [each is not None for each in (combine, trainer, pace)]
+        has_functions = [function is not None for function in (combine, trainer, pace)]
         call = {
             "first model": fingerprint([start.sha256 + start.card.local_base.hex(), len(start.history)]),
             "data": fingerprint([(device.id, device.labels) for device in devices], sources),
-            "settings": fingerprint([tables | {"rounds": table | {"rounds": 0}}, seed, scaffold, functions, policy]),
+            "settings": fingerprint(
+                [tables | {"rounds": table | {"rounds": 0}}, seed, scaffold, has_functions, policy]
+            ),
         }
-        kept = Checkpoint(Path(checkpoint).expanduser(), call, rounds)
-        run, finished = kept.load(run)
+        checkpoint_file = Checkpoint(Path(checkpoint).expanduser(), call, rounds)
+        run, finished = checkpoint_file.load(run)
         if progress and len(run.history) > len(start.history):
             print(f"Loaded {checkpoint}, which ends at round {run.history[-1]['round']}", flush=True)
         if finished:
@@ -252,7 +254,7 @@ def simulate(
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleetfed-")))
         if run.card.features:
-            devices = [_with_cache(each, directory / f"features-{at}.db") for at, each in enumerate(devices)]
+            devices = [_with_cache(device, directory / f"features-{index}.db") for index, device in enumerate(devices)]
         if run.card.objects and evaluator is not None:
             evaluator.keep_features(directory / "features-validation.db")
         blobs = BlobStore(directory / "blobs")
@@ -262,7 +264,7 @@ def simulate(
                 executor = stack.enter_context(ThreadPoolExecutor(workers))
             executor = dict.fromkeys((device.id for device in devices), executor)
         simulated = SimulatedRounds(
-            server=SimulatedServer(run, configured, store, strategy, limits),
+            server=SimulatedServer(run, configured, store, strategy, fleet_policy),
             config=configured.rounds,
             devices=devices,
             executors=executor,
@@ -276,47 +278,49 @@ def simulate(
         )
         for warning in simulated.server.fleet_size_warnings(simulated.eligible):
             warnings.warn(warning, stacklevel=2)
-        plans = _replayed(simulated, recorded) if replay else _new(simulated, kept)
-        stack.enter_context(reported)
+        plans = _replayed_plans(simulated, recorded) if replay else _new_plans(simulated, checkpoint_file)
+        stack.enter_context(callback_list)
         warned: set[str] = set()
-        limited: list[tuple[str, ...]] = []
-        for row in _rows(simulated, plans, first=len(start.history)):
+        limits_by_round: list[tuple[str, ...]] = []
+        for row in _run_rounds(simulated, plans, first=len(start.history)):
             if row["version"]:
-                limited.append(row["limits"])
-            for warning in sorted({*limit_warnings(limited), *agreement_warnings(row)} - warned):
+                limits_by_round.append(row["limits"])
+            for warning in sorted({*limit_warnings(limits_by_round), *agreement_warnings(row)} - warned):
                 warned.add(warning)
                 warnings.warn(f"round {row['round']}: {warning}", stacklevel=2)
             if progress:
                 print(progress_line(row), flush=True)
-            reported.on_round_end(row)
+            callback_list.on_round_end(row)
             if stop is not None and stop(row):
                 break
         run = simulated.finish()
-        reported.result = run
-        if kept is not None:
+        callback_list.result = run
+        if checkpoint_file is not None:
             # After aborted rounds, the next call tries again: their cause may have been fixed.
-            kept.store(run, finished=not run.history[-1]["reason"])
+            checkpoint_file.store(run, finished=not run.history[-1]["reason"])
     for warning in run.warnings:
         if warning in BASELINE_WARNINGS.values():
             warnings.warn(warning, stacklevel=2)
     # Exact held-out scores would escape a DP run's accounting.
-    if validation is not None or (configured.rounds.privacy is None and all(map(_is_at_hand, sources))):
+    if validation is not None or (configured.rounds.privacy is None and all(map(_is_locally_readable, sources))):
         for warning in degradation_warnings(experiment, run):
             warnings.warn(warning, stacklevel=2)
     return run
 
 
-def _is_at_hand(source: DataSource) -> bool:
+def _is_locally_readable(source: DataSource) -> bool:
     """Return whether this process can read a source. Calling a sensor's function would consume its examples."""
     return source.arrays is not None or (source.config.path is not None and source.config.path.exists())
 
 
 def _show_preview(start: Run, devices: list[SimulatedDevice], progress: bool, allow_low_score: bool) -> None:
-    seen = preview(start.model, start.card, {each.id: each.data for each in devices if _is_at_hand(each.data)})
-    if progress and seen.lines:
-        print("\n".join(seen.lines), flush=True)
-    seen.check(allow_low_score=allow_low_score)
-    for warning in seen.warnings:
+    data_preview = preview(
+        start.model, start.card, {device.id: device.data for device in devices if _is_locally_readable(device.data)}
+    )
+    if progress and data_preview.lines:
+        print("\n".join(data_preview.lines), flush=True)
+    data_preview.check(allow_low_score=allow_low_score)
+    for warning in data_preview.warnings:
         warnings.warn(warning, stacklevel=3)
 
 
@@ -347,25 +351,29 @@ def _warn_of_small_sites(sizes: Mapping[str | None, int], cohort: int) -> None:
         warnings.warn(f"{text}. Give more devices the same label `site`", stacklevel=3)
 
 
-def _with_defaults(given: dict[str, Any], sites: list[int], *, combines: bool) -> dict[str, Any]:
+def _with_defaults(user_rounds: dict[str, Any], sites: list[int], *, combines: bool) -> dict[str, Any]:
     """Return a ``[rounds]`` table with the defaults that differ in a simulation with sites of these sizes."""
-    if combines and given.get("aggregation", {}).get("update_bytes"):
+    if combines and user_rounds.get("aggregation", {}).get("update_bytes"):
         raise ConfigError("`combine` receives whole updates, so it cannot be used with `update_bytes`")
-    table = merge(RoundConfig, {"selection": {"cohort_cap": max(SelectionConfig().cohort_cap, sum(sites))}}, given)
+    table = merge(
+        RoundConfig, {"selection": {"cohort_cap": max(SelectionConfig().cohort_cap, sum(sites))}}, user_rounds
+    )
     config = build(RoundConfig, table, where="simulate")
     cohort = max(cohort_for(min(sites), config.selection.fraction), config.aggregation.minimum_owners)
     secure = {"minimum_cohort": cohort, "update_bytes": 0 if combines else None}
     return merge(RoundConfig, {"aggregation": secure}, table)
 
 
-def _devices(
-    named: Mapping[str, Data], labels: Mapping[str, Mapping[str, str]], defaults: DataConfig
+def _build_devices(
+    data_by_device: Mapping[str, Data], labels: Mapping[str, Mapping[str, str]], defaults: DataConfig
 ) -> list[SimulatedDevice]:
-    if unknown := labels.keys() - named.keys():
-        raise ConfigError(f"device_labels: there is no device {min(unknown)}. Device IDs look like {min(named)}")
+    if unknown := labels.keys() - data_by_device.keys():
+        raise ConfigError(
+            f"device_labels: there is no device {min(unknown)}. Device IDs look like {min(data_by_device)}"
+        )
     return [
-        SimulatedDevice(id=name, data=DataSource.of(each, defaults, name=name), labels=labels.get(name, {}))
-        for name, each in named.items()
+        SimulatedDevice(id=name, data=DataSource.of(device_data, defaults, name=name), labels=labels.get(name, {}))
+        for name, device_data in data_by_device.items()
     ]
 
 
@@ -374,7 +382,7 @@ def _with_cache(device: SimulatedDevice, file: Path) -> SimulatedDevice:
     return replace(device, data=replace(device.data, config=replace(device.data.config, features=file)))
 
 
-def _check_possible(config: RoundConfig, *, combines: bool) -> None:
+def _check_simulatable(config: RoundConfig, *, combines: bool) -> None:
     """Reject what a simulation would otherwise ignore, although it changes the model or its guarantee."""
     privacy = config.privacy
     if config.training.keep_state:
@@ -385,10 +393,10 @@ def _check_possible(config: RoundConfig, *, combines: bool) -> None:
         raise ConfigError("`combine` replaces averaging, so it cannot be used with `privacy` or `robust`")
 
 
-def _check_earlier_privacy(config: RoundConfig, start: Run, *, turns_off: bool) -> None:
-    """Reject the continuation of a private run, unless the caller ``turns_off`` DP."""
+def _check_earlier_privacy(config: RoundConfig, start: Run, *, disables_privacy: bool) -> None:
+    """Reject the continuation of a DP run, unless the caller explicitly disables DP."""
     costs = [row["epsilon"] or row.get("epsilon_spent") for row in start.history]
-    if config.privacy is None and costs and costs[-1] and not turns_off:
+    if config.privacy is None and costs and costs[-1] and not disables_privacy:
         raise ConfigError(
             "the run had differential privacy, but these settings have none. After a round without noise, no epsilon "
             "covers the model. Pass privacy=False to continue without DP"
@@ -399,79 +407,79 @@ def _check_earlier_privacy(config: RoundConfig, start: Run, *, turns_off: bool) 
         )
 
 
-def _check_enough(config: RoundConfig, devices: int) -> None:
+def _check_enough_devices(config: RoundConfig, devices: int) -> None:
     """Reject settings with which every round would be aborted."""
     if devices == 1 and config.aggregation.minimum_cohort > 1:
         raise ConfigError("secure aggregation needs at least two devices. Add devices, or set `mode` to 'plain'")
-    for name, needed in config.minimum_contributors.items():
-        if devices < needed:
+    for name, required in config.minimum_contributors.items():
+        if devices < required:
             raise ConfigError(
-                f"{name} is {needed}, but the number of devices is only {devices}. Lower {name}, or add devices"
+                f"{name} is {required}, but the number of devices is only {devices}. Lower {name}, or add devices"
             )
 
 
-def _check_executors(given: Executor | Mapping[str, Executor] | None, devices: list[SimulatedDevice]) -> None:
-    for each in given.values() if isinstance(given, Mapping) else filter(None, [given]):
-        if not hasattr(each, "submit"):
-            kind = type(each).__name__
+def _check_executors(executors: Executor | Mapping[str, Executor] | None, devices: list[SimulatedDevice]) -> None:
+    for executor in executors.values() if isinstance(executors, Mapping) else filter(None, [executors]):
+        if not hasattr(executor, "submit"):
+            kind = type(executor).__name__
             raise ConfigError(f"executor: expected a concurrent.futures.Executor, or one per device ID, got {kind}")
-    if not isinstance(given, Mapping):
+    if not isinstance(executors, Mapping):
         return
-    if without := {device.id for device in devices} - given.keys():
-        raise ConfigError(f"executor: no executor was given for device {min(without)}")
+    if missing := {device.id for device in devices} - executors.keys():
+        raise ConfigError(f"executor: no executor was given for device {min(missing)}")
 
 
-def _rows(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Iterator[dict[str, Any]]:
+def _run_rounds(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Iterator[dict[str, Any]]:
     """Run rounds until the run is over, add their rows to the history, and yield them.
 
-    The history's rows from index ``first`` on belong to this run, and come from a checkpoint.
+    Any rows from index ``first`` onward were restored from a checkpoint, and belong to this run.
     """
     server = simulated.server
     config = simulated.config
-    best = Best()
-    made = 0
+    best = BestScore()
+    committed_rounds = 0
     aborts = 0
     for count, row in enumerate(server.run.history[first:], start=first + 1):
         best = best.after(Score.of(row), count)
-        made = made + (not row["reason"])
+        committed_rounds = committed_rounds + (not row["reason"])
     try:
         for signed, devices in plans:
-            before = server.run.model
+            previous_model = server.run.model
             row = simulated.run(signed, devices)
             server.run.history.append(row)
             score = Score.of(row)
             best = best.after(score, len(server.run.history))
             if score is not None and best.score is score:
-                model = before if score.held_out else server.run.model
+                model = previous_model if score.held_out else server.run.model
                 server.run = replace(server.run, best_model=model, best_rounds=best.version)
             yield row
-            made, aborts = (made, aborts + 1) if row["reason"] else (made + 1, 0)
-            if made == config.rounds:
+            committed_rounds, aborts = (committed_rounds, aborts + 1) if row["reason"] else (committed_rounds + 1, 0)
+            if committed_rounds == config.rounds:
                 _warn_unmeasured(config, server.run.history[first:], best)
             if (
-                made == config.rounds
+                committed_rounds == config.rounds
                 or (score and score.reaches(config.target))
                 or best.is_final(config.early_stopping)
             ):
                 return
-            if aborts == _MAX_ABORTS:
+            if aborts == _MAX_CONSECUTIVE_ABORTS:
                 warnings.warn(f"the run stopped after {aborts} aborted rounds in a row: {row['reason']}", stacklevel=3)
                 return
     except PrivacyBudgetError as error:
-        warnings.warn(f"the run stopped after {made} versions: {error}", stacklevel=3)
+        warnings.warn(f"the run stopped after {committed_rounds} versions: {error}", stacklevel=3)
 
 
-def _warn_unmeasured(config: RoundConfig, rows: list[dict[str, Any]], best: Best) -> None:
+def _warn_unmeasured(config: RoundConfig, rows: list[dict[str, Any]], best: BestScore) -> None:
     remedy = "Pass a validation set, or see docs/how-to/metrics.md"
     if best.score is None and (config.monitor or config.early_stopping):
         warnings.warn(
             f"`monitor` and `early_stopping` had no effect: no round had a usable score. {remedy}", stacklevel=4
         )
-    elif missing := [each for each in config.metrics or () if not any(Score.series(rows, each))]:
+    elif missing := [metric for metric in config.metrics or () if not any(Score.series(rows, metric))]:
         warnings.warn(f"no round measured {', '.join(missing)}. {remedy}", stacklevel=4)
 
 
-def _new(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:
+def _new_plans(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:
     while True:
         if checkpoint is not None:
             checkpoint.store(simulated.server.run, finished=False)
@@ -479,7 +487,7 @@ def _new(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:
         yield plan, None
 
 
-def _replayed(simulated: SimulatedRounds, recorded: list[tuple[SignedPlan, frozenset[str]]]) -> _Plans:
+def _replayed_plans(simulated: SimulatedRounds, recorded: list[tuple[SignedPlan, frozenset[str]]]) -> _Plans:
     for signed, members in recorded:
         plan = signed.plan
         if plan.train.training.keep_state:

@@ -1,6 +1,6 @@
 """A simulation worker's task: train some devices with the real device code, and sum their updates like a gateway.
 
-A task returns one sum of integers. So neither the number of workers nor their order changes a bit of the result, and a
+A task returns one sum of integers. The result is therefore bit-identical for any number and order of workers, and a
 task can be repeated when its worker is lost.
 """
 
@@ -33,7 +33,7 @@ from fleetfed.device.training.trainer import (
 )
 from fleetfed.device.update import TrainingJob, make_update, seed_of
 from fleetfed.sdk.data.sources import DataSource
-from fleetfed.sdk.scaffold import own_variate
+from fleetfed.sdk.scaffold import device_variate
 from fleetfed.sdk.simulation.units import magnitudes
 from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_words
 from fleetfed.shared.aggregate.baseline import class_shares, has_majority
@@ -54,8 +54,7 @@ from fleetfed.shared.wire.messages import DeclineReason, Plan
 
 _log = logging.getLogger(__name__)
 
-SITE: Final = "site"
-"""The label that names a device's site."""
+SITE_LABEL: Final = "site"
 TrainerFactory = Callable[[str, TrainingData], Trainer]
 """Returns the trainer for one round of the device with this id and these data."""
 
@@ -87,7 +86,7 @@ class RoundWork:
         module: the PyTorch module, if the file has no graph.
         seed: the ``run.seed`` of every device.
         trainer: makes trainers; None for TFLite.
-        single: whether to return each update in addition to the sum.
+        returns_bodies: whether to return each update in addition to the sum.
         matches: whether to return `TaskResult.matches`.
     """
 
@@ -97,7 +96,7 @@ class RoundWork:
     module: Any = None
     seed: int
     trainer: TrainerFactory | None
-    single: bool
+    returns_bodies: bool
     matches: bool = False
 
 
@@ -110,9 +109,9 @@ class TaskResult:
         seconds: the simulated training time of each device in the sum.
         declined: the reason for each other device.
         size: bytes of all updates' bodies.
-        bodies: the individual bodies, if `RoundWork.single` is set.
+        bodies: the individual bodies, if `RoundWork.returns_bodies` is set.
         variates: the new control variate of each device in the sum that had a correction.
-        reports: the meta words of each device in the sum that has a `SITE` label.
+        reports: the meta words of each device in the sum that has a `SITE_LABEL` label.
         notes: a remark on the data of each device that has one.
         magnitudes: the `magnitudes` of each new device's data.
         classes: the number of each device's held-out examples, and their `class_shares`. No real device sends these.
@@ -151,18 +150,18 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
                 raise
             else:
                 assert update.training is not None
-                took = update.training.steps * device.pace
-                if work.plan.opened + 1000 * took > work.plan.deadline:
+                training_seconds = update.training.steps * device.pace
+                if work.plan.opened + 1000 * training_seconds > work.plan.deadline:
                     result.declined[device.id] = str(RejectReason.LATE)
                     continue
                 body = bytes(update.body)
                 values, meta = _decode(update, ring)
                 total.accumulate(values, meta, checked=True)
-                result.seconds[device.id] = took
+                result.seconds[device.id] = training_seconds
                 result.size += len(body)
-                if SITE in device.labels:
+                if SITE_LABEL in device.labels:
                     result.reports[device.id] = meta
-                if work.single:
+                if work.returns_bodies:
                     result.bodies[device.id] = body
                 if variate is not None:
                     result.variates[device.id] = variate
@@ -172,7 +171,7 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
 
 
 def _decode(update: PreparedUpdate, ring: Ring) -> tuple[Values, Words]:
-    """Return the values and meta words of an update. That of a secure round is packed, and not masked yet."""
+    """Return the values and meta words of an update. In a secure round, the body is packed but not yet masked."""
     if isinstance(update.body, bytes):
         return decode_body(update.body, dimension=update.dimension, limit=ring.own_limit, meta_words=update.meta_words)
     return ring.layout.unpack(update.body)
@@ -209,7 +208,7 @@ class _Workspace:
         finally:
             # A wrong unit may be why the training failed.
             if device.is_new:
-                parts = data.at_hand(work.card) if work.trainer is None else None
+                parts = data.read_if_available(work.card) if work.trainer is None else None
                 result.magnitudes[device.id] = magnitudes(work.card, parts[0]) if parts else ()
         if classes := simulated.holdout_classes(work.card):
             result.classes[device.id] = classes
@@ -218,12 +217,12 @@ class _Workspace:
         return update, simulated.variate
 
     @cached_property
-    def _opened(self) -> tuple[Model, Floats]:
+    def _model_and_weights(self) -> tuple[Model, Floats]:
         work = self._work
         return Model(work.model, work.card, module=work.module), read_weights(work.model, work.card.table)
 
     def _reset_model(self, task: TrainingTask) -> Model:
-        model, weights = self._opened
+        model, weights = self._model_and_weights
         model.set_weights(weights)
         return model
 
@@ -265,13 +264,15 @@ class _SimulatedTrainer:
         return self.trainer.predict_holdout(task) if isinstance(self.trainer, PredictingTrainer) else iter(())
 
     def train(self, task: TrainingTask) -> Trained:
-        done = itertools.count(1)
+        batch_counter = itertools.count(1)
         limit = task.training.seconds or math.inf
         task = replace(
-            task, time_is_up=lambda _: next(done) * self.device.pace >= limit, correction=self.device.correction
+            task,
+            time_is_up=lambda _: next(batch_counter) * self.device.pace >= limit,
+            correction=self.device.correction,
         )
         trained = self.trainer.train(task)
-        self.variate = own_variate(task, trained)
+        self.variate = device_variate(task, trained)
         if self.objects:
             for outputs, _, targets in self.predict_holdout(task):
                 self.matches += match(outputs, targets, self.objects)

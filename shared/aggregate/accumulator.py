@@ -28,14 +28,14 @@ from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import DataQuery
 from fleetfed.shared.wire.metric import Metric
 
-_NARROW_MAX: Final = (1 << 15) - 1
-_WORTHWHILE: Final = 16
-"""Contributions that must fit 16 bits: to add one of bytes to such a sum takes a tenth of the time that lanes take."""
-_NARROW_SIZE: Final = 8 << 20
-"""Bytes that this may take beside the words."""
-_LARGEST_FLEET: Final = 10_000_000
-_HEADROOM: Final = 8
-"""Standard deviations of noise that a lane has room for: one coordinate in 10**15 exceeds it."""
+_INT16_MAX: Final = (1 << 15) - 1
+_MIN_BUFFERED_CONTRIBUTIONS: Final = 16
+"""The 16-bit buffer is used only if this many fit. Adding int8 values to it takes a tenth of the time of lanes."""
+_MAX_BUFFER_BYTES: Final = 8 << 20
+"""The memory that the 16-bit buffer may use in addition to the words."""
+_MAX_FLEET_DEVICES: Final = 10_000_000
+_NOISE_HEADROOM_STDS: Final = 8
+"""A lane has room for this much noise. One coordinate in 10**15 exceeds it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,18 +43,20 @@ class RingNoise:
     """The noise in a round's sums in transit. It excludes the noise that the coordinator adds at the end.
 
     Attributes:
-        each: standard deviation of the noise in each contribution.
-        released: standard deviation of the noise that a leaf gateway adds to each revealed sum.
+        contribution_std: standard deviation of the noise in each contribution.
+        reveal_std: standard deviation of the noise that a leaf gateway adds to each revealed sum.
         sums: maximum number of such sums in a round.
     """
 
-    each: float = 0.0
-    released: float = 0.0
+    contribution_std: float = 0.0
+    reveal_std: float = 0.0
     sums: int = 1
 
     def slack(self, count: int) -> int:
         """Return how far noise may move a lane in a sum of ``count`` contributions."""
-        return math.ceil(_HEADROOM * math.sqrt(self.each**2 * count + self.released**2 * self.sums))
+        return math.ceil(
+            _NOISE_HEADROOM_STDS * math.sqrt(self.contribution_std**2 * count + self.reveal_std**2 * self.sums)
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,15 +101,15 @@ class Ring:
     @property
     def capacity(self) -> int:
         """The maximum number of contributions in a sum. Only a checksum makes an overflow safe to risk."""
-        return _LARGEST_FLEET if self.layout.checksum and self.noise is None else self.safe_count
+        return _MAX_FLEET_DEVICES if self.layout.checksum and self.noise is None else self.safe_count
 
     @property
     def safe_count(self) -> int:
         """The maximum number of contributions for which no lane can overflow."""
-        most = self.layout.lane_max // levels(self.bits)
-        if self.noise is None or self.limit(most) <= self.layout.lane_max:
-            return most
-        low, high = 0, most
+        noiseless_count = self.layout.lane_max // levels(self.bits)
+        if self.noise is None or self.limit(noiseless_count) <= self.layout.lane_max:
+            return noiseless_count
+        low, high = 0, noiseless_count
         while high - low > 1:
             middle = (low + high) // 2
             low, high = (middle, high) if self.limit(middle) <= self.layout.lane_max else (low, middle)
@@ -119,10 +121,10 @@ class Ring:
 
     @property
     def own_limit(self) -> int:
-        """Largest magnitude of a value as its device sends it."""
+        """The largest magnitude of a value that a device sends."""
         if self.noise is None:
             return levels(self.bits)
-        return levels(self.bits) + RingNoise(each=self.noise.each).slack(1)
+        return levels(self.bits) + RingNoise(contribution_std=self.noise.contribution_std).slack(1)
 
     def limit(self, count: int) -> int:
         """Largest magnitude that a lane's sum of ``count`` contributions can have in transit."""
@@ -134,7 +136,7 @@ class PartialSum:
     """The sum that one tier reports to the next.
 
     Attributes:
-        ring: the arithmetic it was made in.
+        ring: the arithmetic of the sum.
         words: uint64, shape (ring.layout.n_words,); not to be changed.
         count: contributions in it.
     """
@@ -187,8 +189,8 @@ class Accumulator:
         ring.layout.check_words(self._words)
         self._count = count
         # The buffered part of the sum that is not yet in the words, and its largest possible magnitude.
-        self._narrow: Values | None = None
-        self._reach = 0
+        self._buffer: Values | None = None
+        self._buffer_bound = 0
 
     @property
     def count(self) -> int:
@@ -209,7 +211,7 @@ class Accumulator:
                 unchanged.
             LocalProtocolError: already reported.
         """
-        words = self._open()
+        words = self._unreported_words()
         if self._count + count > self.capacity:
             detail = f"{self._count} + {count} contributions exceed the capacity of {self.capacity}"
             raise RemoteProtocolError(RejectReason.COHORT_FULL, detail)
@@ -227,7 +229,7 @@ class Accumulator:
             RemoteProtocolError: WRONG_SHAPE or OUT_OF_RANGE; the sum is unchanged.
             LocalProtocolError: already reported, or fewer contributions are in the sum.
         """
-        words = self._open()
+        words = self._unreported_words()
         if count > self._count:
             raise LocalProtocolError(
                 f"cannot remove more contributions ({count}) than the sum contains ({self._count})"
@@ -245,7 +247,7 @@ class Accumulator:
             RemoteProtocolError: COHORT_FULL, or WRONG_SHAPE for another ring; the sum is unchanged.
             LocalProtocolError: already reported.
         """
-        words = self._open()
+        words = self._unreported_words()
         self._check_partial(other)
         if other.count < 0 or self._count + other.count > self.capacity:
             detail = f"{self._count} + {other.count} contributions exceed the capacity of {self.capacity}"
@@ -262,7 +264,7 @@ class Accumulator:
             RemoteProtocolError: WRONG_SHAPE for another ring; the sum is unchanged.
             LocalProtocolError: already reported, or fewer contributions are in the sum.
         """
-        words = self._open()
+        words = self._unreported_words()
         self._check_partial(other)
         if not 0 <= other.count <= self._count:
             raise LocalProtocolError(
@@ -277,43 +279,45 @@ class Accumulator:
         Raises:
             LocalProtocolError: already reported.
         """
-        words = self._whole()
+        words = self._flush()
         self._words = None
         return PartialSum(self.ring, words, self._count)
 
-    def _open(self) -> Words:
+    def _unreported_words(self) -> Words:
         if self._words is None:
             raise LocalProtocolError("this sum has already been reported")
         return self._words
 
-    def _whole(self) -> Words:
-        """Return the words, including the buffered part."""
-        words = self._open()
-        if self._reach:
-            assert self._narrow is not None
-            # Wrap, because this is the change since the last time, which may be larger than any sum.
-            self.ring.layout.add(words, self._narrow, np.zeros(self.ring.meta.words, dtype=np.uint64), wrap=True)
-            self._narrow.fill(0)
-            self._reach = 0
+    def _flush(self) -> Words:
+        """Add the buffered part to the words, and return them."""
+        words = self._unreported_words()
+        if self._buffer_bound:
+            assert self._buffer is not None
+            # Wrap, because this is the change since the last flush, which may be larger than any sum.
+            self.ring.layout.add(words, self._buffer, np.zeros(self.ring.meta.words, dtype=np.uint64), wrap=True)
+            self._buffer.fill(0)
+            self._buffer_bound = 0
         return words
 
     def _add(self, words: Words, values: Values, meta: Words, count: int, *, negate: bool) -> None:
         limit = self.ring.limit(count)
         layout = self.ring.layout
-        small = limit * _WORTHWHILE <= _NARROW_MAX and 2 * layout.dimension <= _NARROW_SIZE
-        fits = values.shape == (layout.dimension,) and meta.shape == (layout.meta_words,) and meta.dtype == np.uint64
-        if not (small and fits and values.dtype == np.int8):
+        can_buffer = limit * _MIN_BUFFERED_CONTRIBUTIONS <= _INT16_MAX and 2 * layout.dimension <= _MAX_BUFFER_BYTES
+        has_valid_shapes = (
+            values.shape == (layout.dimension,) and meta.shape == (layout.meta_words,) and meta.dtype == np.uint64
+        )
+        if not (can_buffer and has_valid_shapes and values.dtype == np.int8):
             layout.add(words, values, meta, negate=negate)
             return
-        if self._narrow is None:
-            self._narrow = np.zeros(layout.dimension, dtype=np.int16)
-        if self._reach + limit > _NARROW_MAX:
-            self._whole()
+        if self._buffer is None:
+            self._buffer = np.zeros(layout.dimension, dtype=np.int16)
+        if self._buffer_bound + limit > _INT16_MAX:
+            self._flush()
         combine = np.subtract if negate else np.add
-        combine(self._narrow, values, out=self._narrow)
-        tail = words[layout.value_words :]
-        combine(tail, meta, out=tail)
-        self._reach += limit
+        combine(self._buffer, values, out=self._buffer)
+        meta_words = words[layout.value_words :]
+        combine(meta_words, meta, out=meta_words)
+        self._buffer_bound += limit
 
     def _check_partial(self, other: PartialSum) -> None:
         if other.ring != self.ring:
@@ -393,7 +397,7 @@ def decode_words(body: bytes | bytearray | memoryview, ring: Ring, *, count: int
 
 
 def encode_masked(partial: PartialSum) -> memoryview:
-    """Return a masked partial's words as they travel, little-endian: they are uniform, and nothing compresses them.
+    """Return a masked partial's words in little-endian wire format. They are uniform, so they do not compress.
 
     On a little-endian processor the bytes share the partial's memory, so a large sum is not copied.
     """
@@ -401,7 +405,7 @@ def encode_masked(partial: PartialSum) -> memoryview:
 
 
 def decode_masked(body: bytes | bytearray | memoryview, ring: Ring, *, count: int) -> PartialSum:
-    """Return the masked partial that `encode_masked` wrote; nothing but its size can be checked. Not copied, read-only.
+    """Return a read-only view of the masked partial that `encode_masked` wrote. Only its size can be checked.
 
     Args:
         body: the bytes.

@@ -21,5 +21,5 @@ class AnswerFormat(NamedTuple):
     check: Callable[..., None]
 
 
-ANSWERS: Final[Mapping[str, AnswerFormat]] = {"statistics": AnswerFormat(statistics_words, check_statistics)}
+ANSWER_FORMATS: Final[Mapping[str, AnswerFormat]] = {"statistics": AnswerFormat(statistics_words, check_statistics)}
 """The formats by the ``kind`` of their query."""

@@ -1,7 +1,7 @@
 """The trivial baselines that a model must beat.
 
-A classifier's baseline answers the most frequent class. A forecaster's repeats the last row, and that of another
-regression answers the mean of the targets.
+A classifier's baseline predicts the most frequent class. A forecaster's baseline repeats the last row. Any other
+regression baseline predicts the mean of the targets.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import numpy as np
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, part_of
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.counts import Counts, Numbers
-from fleetfed.shared.model.scores import counted, last_row, score_examples
+from fleetfed.shared.model.scores import counted_mask, last_row, score_examples
 from fleetfed.shared.wire.metric import Metric
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def class_shares(card: ModelCard, data: Dataset) -> Numbers:
     y = part_of(data.y, card.output.name)
     # Only padding depends on the inputs, which are expensive to copy.
     x = data.x if card.output.padding else y
-    targets = y[counted(card, card.output, x, y)]
+    targets = y[counted_mask(card, card.output, x, y)]
     if card.task is Task.MULTI_LABEL:
         present = (targets > 0.5).sum(axis=0)
         counts = np.stack([len(targets) - present, present], axis=1)
@@ -77,12 +77,12 @@ def lead_over_majority(counts: Counts) -> float | None:
     if counts.noise or not cells.any():
         return None
     if counts.query.has_matrix or counts.query.multi_label:
-        right = np.trace(cells, axis1=-2, axis2=-1)
+        correct = np.trace(cells, axis1=-2, axis2=-1)
         actual = cells.sum(axis=-1)
     else:
-        right = cells[:, 1, 1]
+        correct = cells[:, 1, 1]
         actual = cells[:, 1].sum(axis=-1)
-    return float((right.sum() - actual.max(axis=-1).sum()) / max(actual.sum(), 1))
+    return float((correct.sum() - actual.max(axis=-1).sum()) / max(actual.sum(), 1))
 
 
 def _mean_target(card: ModelCard, data: Dataset) -> Array:
@@ -91,14 +91,14 @@ def _mean_target(card: ModelCard, data: Dataset) -> Array:
     count = 0
     for x, y in _batches(card, data):
         targets = part_of(y, card.output.name)
-        rows = targets[counted(card, card.output, x, targets)]
+        rows = targets[counted_mask(card, card.output, x, targets)]
         total += rows.sum(axis=0, dtype=np.float64)
         count += len(rows)
     return total / max(count, 1)
 
 
 def _batches(card: ModelCard, data: Dataset) -> Iterator[tuple[Array, Array]]:
-    values = sum(math.prod(each.shape) for each in card.inputs) + math.prod(card.output.shape)
-    size = max(1, BLOCK_VALUES // values)
+    values_per_example = sum(math.prod(model_input.shape) for model_input in card.inputs) + math.prod(card.output.shape)
+    size = max(1, BLOCK_VALUES // values_per_example)
     for start in range(0, len(data), size):
         yield data.batch(np.arange(start, min(start + size, len(data))))

@@ -29,9 +29,9 @@ from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.compression import compress, decompress, max_compressed
 
-_PEAK: Final = struct.Struct("<Q")
-_BYTE_PEAK: Final = 127
-_MAX_PEAK: Final = (1 << 62) - 1
+_PEAK_STRUCT: Final = struct.Struct("<Q")
+_MAX_SINGLE_BYTE_PEAK: Final = 127
+_MAX_PEAK_MAGNITUDE: Final = (1 << 62) - 1
 
 Bytes = NDArray[np.uint8]
 
@@ -42,8 +42,7 @@ def encode_body(values: Values, meta: Words | None = None, *, limit: int, level:
     Args:
         values: signed integers, shape (dimension,).
         meta: uint64, shape (M,); nothing by default.
-        limit: largest magnitude that the receiver accepts; ``levels(bits)`` for one update, that times the number of
-            contributors for a sum.
+        limit: largest magnitude that the receiver accepts. It is ``levels(bits)`` times the number of contributors.
         level: as in `compression.compress`.
 
     Raises:
@@ -53,7 +52,7 @@ def encode_body(values: Values, meta: Words | None = None, *, limit: int, level:
     if peak > limit:
         raise ValueError(f"a value of magnitude {peak} exceeds the body's limit of {limit}")
     header = b"" if meta is None else meta.astype("<u8").tobytes()
-    return _PEAK.pack(peak) + compress(header + pack_symbols(values, peak).tobytes(), level=level)
+    return _PEAK_STRUCT.pack(peak) + compress(header + pack_symbols(values, peak).tobytes(), level=level)
 
 
 def decode_body(
@@ -76,15 +75,15 @@ def decode_body(
         RemoteProtocolError: TRUNCATED, TOO_LARGE, DECOMPRESSION, MALFORMED (trailing bytes, padding that is not zero)
             or OUT_OF_RANGE (a value outside ``±limit``).
     """
-    if len(body) < _PEAK.size:
+    if len(body) < _PEAK_STRUCT.size:
         raise RemoteProtocolError(RejectReason.TRUNCATED, f"the body is too short ({len(body)} bytes)")
-    (peak,) = _PEAK.unpack_from(body)
-    if peak > min(limit, _MAX_PEAK):
+    (peak,) = _PEAK_STRUCT.unpack_from(body)
+    if peak > min(limit, _MAX_PEAK_MAGNITUDE):
         raise RemoteProtocolError(
             RejectReason.OUT_OF_RANGE, f"the declared maximum magnitude ({peak}) exceeds the limit of {limit}"
         )
     size = 8 * meta_words + packed_size(dimension, peak)
-    content = decompress(memoryview(body)[_PEAK.size :], size=size)
+    content = decompress(memoryview(body)[_PEAK_STRUCT.size :], size=size)
     meta = np.frombuffer(content, dtype="<u8", count=meta_words).astype(np.uint64)
     packed = np.frombuffer(content, dtype=np.uint8, offset=8 * meta_words)
     return unpack_symbols(packed, peak, dimension), meta
@@ -92,32 +91,32 @@ def decode_body(
 
 def max_body(dimension: int, limit: int, meta_words: int = 0) -> int:
     """Return an upper bound on the size of a valid body, against which a receiver checks the announced size."""
-    return _PEAK.size + max_compressed(8 * meta_words + packed_size(dimension, limit))
+    return _PEAK_STRUCT.size + max_compressed(8 * meta_words + packed_size(dimension, limit))
 
 
 def packed_size(dimension: int, peak: int) -> int:
     """Return the bytes of ``dimension`` values of magnitude up to ``peak`` before compression."""
     if peak == 0:
         return 0
-    if peak <= _BYTE_PEAK:
-        return -(-dimension // _per_byte(peak))
-    return dimension * _planes(peak)
+    if peak <= _MAX_SINGLE_BYTE_PEAK:
+        return -(-dimension // _values_per_byte(peak))
+    return dimension * _plane_count(peak)
 
 
 def pack_symbols(values: Values, peak: int) -> Bytes:
     """Return the values packed into bytes as the module describes; none may exceed ``peak`` in magnitude."""
     if peak == 0:
         return np.empty(0, dtype=np.uint8)
-    if peak > _BYTE_PEAK:
-        kind: Any = _kind(peak)
-        signed: Values = values.astype(kind)
-        zigzag: Values = (signed << kind(1)) ^ (signed >> kind(8 * np.dtype(kind).itemsize - 1))
+    if peak > _MAX_SINGLE_BYTE_PEAK:
+        int_type: Any = _narrowest_int_type(peak)
+        signed: Values = values.astype(int_type)
+        zigzag: Values = (signed << int_type(1)) ^ (signed >> int_type(8 * np.dtype(int_type).itemsize - 1))
         planes = zigzag.astype(signed.dtype.newbyteorder("<")).view(np.uint8).reshape(-1, signed.itemsize)
-        return np.ascontiguousarray(planes[:, : _planes(peak)].T).reshape(-1)
+        return np.ascontiguousarray(planes[:, : _plane_count(peak)].T).reshape(-1)
     # A cast to uint8 is modulo 256, and so is the addition: together they give value + peak exactly.
     digits = values.astype(np.uint8)
     digits += np.uint8(peak)
-    m = _per_byte(peak)
+    m = _values_per_byte(peak)
     if m == 1:
         return digits
     base = np.uint8(2 * peak + 1)
@@ -141,22 +140,22 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
         )
     if peak == 0:
         return np.zeros(dimension, dtype=np.int8)
-    if peak > _BYTE_PEAK:
-        kind: Any = _kind(peak)
-        planes = np.zeros((dimension, np.dtype(kind).itemsize), dtype=np.uint8)
-        planes[:, : _planes(peak)] = packed.reshape(_planes(peak), dimension).T
-        zigzag: Values = planes.view(np.dtype(kind).newbyteorder("<")).reshape(-1).astype(kind)
-        sign = -(zigzag & kind(1))
+    if peak > _MAX_SINGLE_BYTE_PEAK:
+        int_type: Any = _narrowest_int_type(peak)
+        planes = np.zeros((dimension, np.dtype(int_type).itemsize), dtype=np.uint8)
+        planes[:, : _plane_count(peak)] = packed.reshape(_plane_count(peak), dimension).T
+        zigzag: Values = planes.view(np.dtype(int_type).newbyteorder("<")).reshape(-1).astype(int_type)
+        sign = -(zigzag & int_type(1))
         # The shift must bring in a zero for any top bit: zigzag is an unsigned number.
-        zigzag >>= kind(1)
-        zigzag &= kind(np.iinfo(kind).max)
+        zigzag >>= int_type(1)
+        zigzag &= int_type(np.iinfo(int_type).max)
         zigzag ^= sign
         if _peak(zigzag) > peak:
             raise RemoteProtocolError(
                 RejectReason.OUT_OF_RANGE, f"a value exceeds the declared maximum magnitude ({peak})"
             )
         return zigzag
-    m = _per_byte(peak)
+    m = _values_per_byte(peak)
     base = 2 * peak + 1
     if int(packed.max(initial=0)) >= base**m:
         detail = f"a byte is not a valid group of {m} symbols in base {base}"
@@ -171,11 +170,11 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
     code = np.arange(256)
     for i in range(m):
         table[:, i] = (code // base**i % base) - peak
-    # `take` copies whole rows, where indexing goes value by value: 15 times faster.
+    # `take` copies whole rows, which is 15 times faster than indexing value by value.
     return table.take(packed, axis=0).reshape(-1)[:dimension]
 
 
-def _per_byte(peak: int) -> int:
+def _values_per_byte(peak: int) -> int:
     base = 2 * peak + 1
     m = 1
     while base ** (m + 1) <= 256:
@@ -183,12 +182,12 @@ def _per_byte(peak: int) -> int:
     return m
 
 
-def _kind(peak: int) -> type[np.int16 | np.int32 | np.int64]:
+def _narrowest_int_type(peak: int) -> type[np.int16 | np.int32 | np.int64]:
     """Return the narrowest type that holds plus and minus the peak; its zigzag needs no wider one."""
     return np.int16 if peak < 1 << 15 else np.int32 if peak < 1 << 31 else np.int64
 
 
-def _planes(peak: int) -> int:
+def _plane_count(peak: int) -> int:
     return -(-(2 * peak).bit_length() // 8)
 
 

@@ -17,10 +17,10 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.counts import MAX_LOG_LOSS, Counts
 from fleetfed.shared.wire.analytics import CountQuery
 
-_UNIT: Final = 1 << 16
-_WORD_CAP: Final = (1 << 46) - 1
-_TARGETS: Final = 1
-_MAX_TARGETS: Final = 4
+_LOG_LOSS_SCALE: Final = 1 << 16
+_MAX_WORD_VALUE: Final = (1 << 46) - 1
+_TARGETS_WORD_INDEX: Final = 1
+_MAX_TARGETS_FACTOR: Final = 4
 """The limit on one device's targets in a plain round, as a multiple of the median at its site."""
 
 
@@ -33,8 +33,8 @@ def encode_counts(query: CountQuery | None, values: Sequence[float]) -> list[int
     """Return one device's words. ``values`` has the length ``query.size``, or is empty if the device did not count."""
     if query is None or not values:
         return [0] * count_words(query)
-    targets, log_loss, *rest = values
-    return [min(round(each), _WORD_CAP) for each in (1, targets, log_loss * _UNIT, *rest)]
+    targets, log_loss, *cell_counts = values
+    return [min(round(value), _MAX_WORD_VALUE) for value in (1, targets, log_loss * _LOG_LOSS_SCALE, *cell_counts)]
 
 
 def decode_counts(query: CountQuery | None, words: Sequence[int], *, count: int) -> Counts | None:
@@ -46,24 +46,30 @@ def decode_counts(query: CountQuery | None, words: Sequence[int], *, count: int)
     if query is None:
         return None
     devices = words[0]
-    targets = words[_TARGETS]
+    targets = words[_TARGETS_WORD_INDEX]
     counts = Counts(query, np.array(words[1:], dtype=np.float64), devices)
-    counts.values[1] /= _UNIT
+    counts.values[1] /= _LOG_LOSS_SCALE
     tables = counts.cells[None] if query.has_matrix else counts.cells
-    most = max(each.sum(axis=(1, 2)).max(initial=0) for each in (tables, counts.histograms))
-    if not (devices <= count and most <= targets <= devices * _WORD_CAP):
+    largest_total = max(table.sum(axis=(1, 2)).max(initial=0) for table in (tables, counts.histograms))
+    if not (devices <= count and largest_total <= targets <= devices * _MAX_WORD_VALUE):
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, "the counts of predictions contradict their total")
     if counts.values[1] > targets * (MAX_LOG_LOSS + 1):
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, "the cross-entropy of the targets is too large")
     return counts if devices else None
 
 
-def level_counts(each: Sequence[Words]) -> Words:
+def sum_capped_counts(device_words: Sequence[Words]) -> Words:
     """Add the words of a site's devices, but scale down those that claim far more targets than the others."""
-    most = _MAX_TARGETS * statistics.median_low([int(words[_TARGETS]) for words in each if words[_TARGETS]] or [0])
-    total = np.zeros_like(each[0])
-    for words in each:
-        devices, targets, *rest = words.tolist()
-        scaled = [devices, most, *(word * most // targets for word in rest)] if targets > most else words
+    max_targets = _MAX_TARGETS_FACTOR * statistics.median_low(
+        [int(words[_TARGETS_WORD_INDEX]) for words in device_words if words[_TARGETS_WORD_INDEX]] or [0]
+    )
+    total = np.zeros_like(device_words[0])
+    for words in device_words:
+        devices, targets, *other_words = words.tolist()
+        scaled = (
+            [devices, max_targets, *(word * max_targets // targets for word in other_words)]
+            if targets > max_targets
+            else words
+        )
         total += np.asarray(scaled, dtype=np.uint64)
     return total

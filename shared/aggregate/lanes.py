@@ -28,11 +28,10 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 
 WORD_BITS: Final = 64
 MIN_LANE_BITS: Final = 4
-MAX_BITS: Final = 16
-"""Widest signed quantization that a device may send."""
+MAX_QUANTIZATION_BITS: Final = 16
 
-_CHUNK: Final = 1 << 14
-"""Words per step: the scratch (128 KiB) stays in the second-level cache of a small processor."""
+_CHUNK_WORDS: Final = 1 << 14
+"""The scratch buffer for a chunk (128 KiB) fits in the L2 cache of a small processor."""
 
 Words = NDArray[np.uint64]
 Values = NDArray[np.signedinteger[Any]]
@@ -44,8 +43,8 @@ def levels(bits: int) -> int:
     Raises:
         ValueError: ``bits`` is not in 2..16.
     """
-    if not 2 <= bits <= MAX_BITS:
-        raise ValueError(f"`bits` must be between 2 and {MAX_BITS}, not {bits}")
+    if not 2 <= bits <= MAX_QUANTIZATION_BITS:
+        raise ValueError(f"`bits` must be between 2 and {MAX_QUANTIZATION_BITS}, not {bits}")
     return (1 << (bits - 1)) - 1
 
 
@@ -66,13 +65,14 @@ def choose_lane_bits(bits: int, cohort_cap: int, guard_bits: int = 1, *, noise: 
     """
     if cohort_cap < 1 or guard_bits < 0:
         raise ValueError(f"cohort_cap must be at least 1 and guard_bits at least 0, not {cohort_cap} and {guard_bits}")
-    needed = (cohort_cap * levels(bits) + noise).bit_length() + 1 + guard_bits
-    if needed > WORD_BITS:
-        noised = f" with noise up to {noise}" if noise else ""
+    needed_bits = (cohort_cap * levels(bits) + noise).bit_length() + 1 + guard_bits
+    if needed_bits > WORD_BITS:
+        noise_text = f" with noise up to {noise}" if noise else ""
         raise ValueError(
-            f"{cohort_cap} contributions of {bits} bits{noised} need {needed}-bit lanes, but a word has only 64 bits"
+            f"{cohort_cap} contributions of {bits} bits{noise_text} need {needed_bits}-bit lanes, "
+            "but a word has only 64 bits"
         )
-    lanes = WORD_BITS // max(needed, MIN_LANE_BITS)
+    lanes = WORD_BITS // max(needed_bits, MIN_LANE_BITS)
     return WORD_BITS // lanes
 
 
@@ -117,7 +117,7 @@ class LaneLayout:
 
     @property
     def n_words(self) -> int:
-        """W, words in all."""
+        """W, the total number of words."""
         return self.value_words + self.meta_words
 
     @property
@@ -177,9 +177,9 @@ class LaneLayout:
             raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"a value does not fit in {self.lane_bits} bits")
         n = self.lane_words
         combine = np.subtract if negate else np.add
-        scratch = np.empty(min(_CHUNK, n), dtype=np.int64)
-        for start in range(0, n, _CHUNK):
-            stop = min(start + _CHUNK, n)
+        scratch = np.empty(min(_CHUNK_WORDS, n), dtype=np.int64)
+        for start in range(0, n, _CHUNK_WORDS):
+            stop = min(start + _CHUNK_WORDS, n)
             for i in range(self.lanes):
                 part = values[i * n + start : min(i * n + stop, self.dimension)]
                 # The sign of a lane borrows from the one above it, which is exactly what unpacking undoes.
@@ -209,18 +209,18 @@ class LaneLayout:
         n = self.lane_words
         k = self.lane_bits
         out: Values = np.empty(self.dimension, dtype=np.int32 if k <= 32 else np.int64)
-        up = np.int64(WORD_BITS - k)
-        down = np.uint64(k % WORD_BITS)
-        for start in range(0, n, _CHUNK):
-            stop = min(start + _CHUNK, n)
-            rest = words[start:stop].copy()
+        sign_shift = np.int64(WORD_BITS - k)
+        lane_shift = np.uint64(k % WORD_BITS)
+        for start in range(0, n, _CHUNK_WORDS):
+            stop = min(start + _CHUNK_WORDS, n)
+            remaining = words[start:stop].copy()
             for i in range(self.lanes):
                 # Shift left, then right with the sign: the lowest k bits, sign-extended.
-                lane = (rest.view(np.int64) << up) >> up
+                lane = (remaining.view(np.int64) << sign_shift) >> sign_shift
                 part = out[i * n + start : min(i * n + stop, self.dimension)]
                 part[:] = lane[: part.size]
-                rest -= lane.view(np.uint64)
-                rest >>= down
+                remaining -= lane.view(np.uint64)
+                remaining >>= lane_shift
         if self.checksum and _checksum(out)[0] != words[n]:
             raise RemoteProtocolError(RejectReason.WRAPPED, f"the sum's {k}-bit lanes do not match its checksum")
         return out, words[self.value_words :].copy()
@@ -235,8 +235,8 @@ class LaneLayout:
 def _checksum(values: Values) -> Words:
     """Return ``sum(r_j * v_j) mod 2**64`` as uint64 of shape (1,). ``r_j`` is SplitMix64's output j for the seed 0."""
     total = np.zeros(1, dtype=np.uint64)
-    for start in range(0, values.size, _CHUNK):
-        part = values[start : start + _CHUNK].astype(np.int64).view(np.uint64)
+    for start in range(0, values.size, _CHUNK_WORDS):
+        part = values[start : start + _CHUNK_WORDS].astype(np.int64).view(np.uint64)
         r = np.arange(start + 1, start + 1 + part.size, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
         r = (r ^ (r >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
         r = (r ^ (r >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)

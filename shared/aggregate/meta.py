@@ -28,7 +28,7 @@ number that leaves a device would have to be clipped, noised and charged to the 
 (`private_meta`). Who takes part is public.
 
 Every statistic is a ratio of two sums, so no tier ever averages averages. The mean of log2_rms is the log of the
-geometric mean, which one outlier moves little and the range of 32 bounds.
+geometric mean. One outlier moves it little, and the range of 32 bounds that effect.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fleetfed.shared.aggregate.answers import ANSWERS
-from fleetfed.shared.aggregate.counts import count_words, decode_counts, encode_counts, level_counts
+from fleetfed.shared.aggregate.answers import ANSWER_FORMATS
+from fleetfed.shared.aggregate.counts import count_words, decode_counts, encode_counts, sum_capped_counts
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.profile import ProfileSum, decode_profile, encode_profile, profile_words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -52,20 +52,19 @@ from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import DataQuery
 from fleetfed.shared.wire.metric import Metric
 
-_FIXED: Final = 1 << 16
-_LOG_UNIT: Final = 1 << 8
-_LOG_LOW: Final = -24
-_LOG_SPAN: Final = 32
-_WORD_CAP: Final = (1 << 46) - 1
-_HOLDOUT: Final = slice(4, 7)
-_BLINDED: Final = 1 << 36
+_FIXED_POINT_SCALE: Final = 1 << 16
+_LOG2_SCALE: Final = 1 << 8
+_MIN_LOG2_RMS: Final = -24
+_LOG2_RMS_RANGE: Final = 32
+_MAX_WORD_VALUE: Final = (1 << 46) - 1
+_HOLDOUT_WORDS_SLICE: Final = slice(4, 7)
+_BLINDED_EXAMPLES_THRESHOLD: Final = 1 << 36
 """No real sum has this many held-out examples. A random word has fewer with a probability of 2**-28."""
-_SCALARS: Final = 8
-_WORK_SPAN: Final = 64
+_SCALAR_WORDS: Final = 8
+_MAX_LOG2_WORK: Final = 64
 BASELINE_WORDS: Final = 2
 COMPARISON_WORDS: Final = 3
-PRIVATE_WORDS: Final = 1
-"""The number of meta words under differential privacy."""
+DP_META_WORDS: Final = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,7 +119,7 @@ class Contribution:
 
 
 class Report(Enum):
-    """The parts of a `MetaSum` on which decisions rest."""
+    """The parts of a `MetaSum` that decisions depend on."""
 
     HOLDOUT = auto()
     PROFILE = auto()
@@ -133,10 +132,10 @@ class MetaSum:
     Attributes:
         count: contributions.
         weight: summed weights.
-        examples: training examples seen in all.
+        examples: total training examples seen.
         training_loss: weighted mean of the devices' training losses; None under differential privacy, like all later
             fields except ``counts``.
-        holdout_examples: held-out examples in all.
+        holdout_examples: total held-out examples.
         holdout_score: mean metric over all held-out examples; None if there are none.
         holdout_loss: mean over all held-out examples; None if there are none.
         holdout_baseline: the trivial baseline's mean error; None unless it was measured on all held-out examples.
@@ -199,27 +198,27 @@ class MetaLayout:
     query: DataQuery | None = None
 
     def __post_init__(self) -> None:
-        if min(self.sizes, default=1) < 1 or not 1 <= self.weight_cap <= _WORD_CAP:
+        if min(self.sizes, default=1) < 1 or not 1 <= self.weight_cap <= _MAX_WORD_VALUE:
             raise ValueError(f"the metadata layout is invalid: {self}")
 
     @property
     def words(self) -> int:
         """M, meta words."""
         if self.private:
-            return PRIVATE_WORDS
+            return DP_META_WORDS
         return meta_words(len(self.sizes), self.analytics) + self._answer_words
 
     @property
     def _answer_words(self) -> int:
-        return ANSWERS[self.query.kind].words(self.query) if self.query else 0
+        return ANSWER_FORMATS[self.query.kind].words(self.query) if self.query else 0
 
     @property
-    def _asked(self) -> AnalyticsQuery:
+    def _requested_analytics(self) -> AnalyticsQuery:
         return self.analytics or AnalyticsQuery()
 
     @property
     def _sections(self) -> _Sections:
-        lengths = (*_analytics_lengths(self._asked), self._answer_words)
+        lengths = (*_analytics_lengths(self._requested_analytics), self._answer_words)
         edges = accumulate(lengths, initial=meta_words(len(self.sizes)))
         return _Sections(*(slice(start, stop) for start, stop in pairwise(edges)))
 
@@ -229,7 +228,11 @@ class MetaLayout:
         if self.private:
             return []
         sections = self._sections
-        return [group for group in (_HOLDOUT, sections.baseline, sections.comparison) if group.stop > group.start]
+        return [
+            group
+            for group in (_HOLDOUT_WORDS_SLICE, sections.baseline, sections.comparison)
+            if group.stop > group.start
+        ]
 
     def encode(self, contribution: Contribution) -> Words:
         """Return one contribution's meta words: uint64 of shape (words,).
@@ -244,7 +247,7 @@ class MetaLayout:
         t = len(self.sizes)
         if not 1 <= c.weight <= self.weight_cap or c.examples < 0:
             raise ValueError(f"the weight ({c.weight}) or the example count ({c.examples}) is out of range")
-        if not 0 <= c.holdout_examples <= _WORD_CAP:
+        if not 0 <= c.holdout_examples <= _MAX_WORD_VALUE:
             raise ValueError(f"the number of held-out examples ({c.holdout_examples}) is out of range")
         score = c.holdout_score
         if not self.metric.lower_is_better:
@@ -256,27 +259,27 @@ class MetaLayout:
             raise ValueError(f"expected {t} clip counts and {t} RMS values, got {len(c.clipped)} and {len(c.log2_rms)}")
         if any(not 0 <= n <= size for n, size in zip(c.clipped, self.sizes, strict=True)):
             raise ValueError("the number of clipped values exceeds the size of the tensor")
-        if len(c.answer) != self._answer_words or not all(0 <= word <= _WORD_CAP for word in c.answer):
+        if len(c.answer) != self._answer_words or not all(0 <= word <= _MAX_WORD_VALUE for word in c.answer):
             raise ValueError(
-                f"the answer has {len(c.answer)} words, expected {self._answer_words} between 0 and {_WORD_CAP}"
+                f"the answer has {len(c.answer)} words, expected {self._answer_words} between 0 and {_MAX_WORD_VALUE}"
             )
-        asked = self._asked
+        requested = self._requested_analytics
         words = [
             1,
             c.weight,
-            min(c.examples, _WORD_CAP),
-            _fixed(c.training_loss * c.weight),
+            min(c.examples, _MAX_WORD_VALUE),
+            _to_fixed_point(c.training_loss * c.weight),
             c.holdout_examples,
-            _fixed(score * c.holdout_examples),
-            _fixed(c.holdout_loss * c.holdout_examples),
-            round(min(math.log2(max(c.weight * c.examples, 1)), _WORK_SPAN) * _LOG_UNIT),
+            _to_fixed_point(score * c.holdout_examples),
+            _to_fixed_point(c.holdout_loss * c.holdout_examples),
+            round(min(math.log2(max(c.weight * c.examples, 1)), _MAX_LOG2_WORK) * _LOG2_SCALE),
             *c.clipped,
-            *(_log_word(value) for value in c.log2_rms),
-            *(_encode_baseline(c) if asked.baseline else ()),
-            *_encode_comparison(asked, c.comparison),
-            *encode_profile(asked, c.profile),
-            *encode_counts(asked.release_counts, c.release_counts),
-            *encode_counts(asked.counts, c.counts),
+            *(_encode_log2_rms(value) for value in c.log2_rms),
+            *(_encode_baseline(c) if requested.baseline else ()),
+            *_encode_comparison(requested, c.comparison),
+            *encode_profile(requested, c.profile),
+            *encode_counts(requested.release_counts, c.release_counts),
+            *encode_counts(requested.counts, c.counts),
             *c.answer,
         ]
         return np.array(words, dtype=np.uint64)
@@ -297,42 +300,49 @@ class MetaLayout:
         if self.private:
             return self._decode_private(int(words[0]), count)
         values = [int(word) for word in words]
-        asked = self._asked
+        requested = self._requested_analytics
         sections = self._sections
-        n, weight, examples, training, held, score, loss, work = values[:_SCALARS]
+        n, weight, examples, training_loss, holdout_examples, score, loss, work = values[:_SCALAR_WORDS]
         t = len(self.sizes)
-        clipped = values[_SCALARS : _SCALARS + t]
-        logs = values[_SCALARS + t : meta_words(t)]
+        clipped = values[_SCALAR_WORDS : _SCALAR_WORDS + t]
+        logs = values[_SCALAR_WORDS + t : meta_words(t)]
         _check_count(n, count)
-        _check("weight", weight, n, n * self.weight_cap)
-        for name, value in (("examples", examples), ("training_loss", training), ("holdout_loss", loss)):
-            _check(name, value, 0, n * _WORD_CAP)
-        _check("log2_work", work, 0, n * _WORK_SPAN * _LOG_UNIT)
-        _check("holdout_examples", held, 0, n * _WORD_CAP)
-        _check("holdout_score", score, 0, n * _WORD_CAP if self.metric.lower_is_better else held * _FIXED)
+        _check_range("weight", weight, n, n * self.weight_cap)
+        for name, value in (("examples", examples), ("training_loss", training_loss), ("holdout_loss", loss)):
+            _check_range(name, value, 0, n * _MAX_WORD_VALUE)
+        _check_range("log2_work", work, 0, n * _MAX_LOG2_WORK * _LOG2_SCALE)
+        _check_range("holdout_examples", holdout_examples, 0, n * _MAX_WORD_VALUE)
+        _check_range(
+            "holdout_score",
+            score,
+            0,
+            n * _MAX_WORD_VALUE if self.metric.lower_is_better else holdout_examples * _FIXED_POINT_SCALE,
+        )
         for i, (size, value, log) in enumerate(zip(self.sizes, clipped, logs, strict=True)):
-            _check(f"clipped[{i}]", value, 0, n * size)
-            _check(f"log2_rms[{i}]", log, 0, n * _LOG_SPAN * _LOG_UNIT)
+            _check_range(f"clipped[{i}]", value, 0, n * size)
+            _check_range(f"log2_rms[{i}]", log, 0, n * _LOG2_RMS_RANGE * _LOG2_SCALE)
         answer = tuple(values[sections.answer])
         if self.query:
-            ANSWERS[self.query.kind].check(self.query, answer, count=n)
+            ANSWER_FORMATS[self.query.kind].check(self.query, answer, count=n)
         return MetaSum(
             count=n,
             weight=weight,
             examples=examples,
-            training_loss=training / _FIXED / weight,
-            holdout_examples=held,
-            holdout_score=score / _FIXED / held if held else None,
-            holdout_loss=loss / _FIXED / held if held else None,
-            holdout_baseline=_decode_baseline(values[sections.baseline], held, n) if asked.baseline else None,
+            training_loss=training_loss / _FIXED_POINT_SCALE / weight,
+            holdout_examples=holdout_examples,
+            holdout_score=score / _FIXED_POINT_SCALE / holdout_examples if holdout_examples else None,
+            holdout_loss=loss / _FIXED_POINT_SCALE / holdout_examples if holdout_examples else None,
+            holdout_baseline=_decode_baseline(values[sections.baseline], holdout_examples, n)
+            if requested.baseline
+            else None,
             clipped=tuple(value / (n * size) for value, size in zip(clipped, self.sizes, strict=True)),
-            log2_rms=tuple(log / _LOG_UNIT / n + _LOG_LOW for log in logs),
-            work=2.0 ** (work / _LOG_UNIT / n) / self.weight_cap,
-            comparison=_decode_comparison(asked, values[sections.comparison], n),
-            profile=decode_profile(asked, values[sections.profile], count=n),
+            log2_rms=tuple(log / _LOG2_SCALE / n + _MIN_LOG2_RMS for log in logs),
+            work=2.0 ** (work / _LOG2_SCALE / n) / self.weight_cap,
+            comparison=_decode_comparison(requested, values[sections.comparison], n),
+            profile=decode_profile(requested, values[sections.profile], count=n),
             answer=answer,
-            counts=decode_counts(asked.counts, values[sections.counts], count=n),
-            release_counts=decode_counts(asked.release_counts, values[sections.release_counts], count=n),
+            counts=decode_counts(requested.counts, values[sections.counts], count=n),
+            release_counts=decode_counts(requested.release_counts, values[sections.release_counts], count=n),
         )
 
     def blind_missing_holdout(self, words: Words, randomness: Callable[[int], bytes]) -> Words:
@@ -355,10 +365,10 @@ class MetaLayout:
     def clear_blinded_holdout(self, words: Words) -> None:
         """Zero the held-out words of an unmasked sum in place, if a device has blinded them."""
         for group in self._holdout_groups:
-            if words[group.start] >= _BLINDED:
+            if words[group.start] >= _BLINDED_EXAMPLES_THRESHOLD:
                 words[group] = 0
 
-    def level_holdout(self, total: Words, each: Sequence[Words]) -> Words:
+    def cap_holdout(self, total: Words, device_words: Sequence[Words]) -> Words:
         """Return summed words in which no contribution has more held-out examples than the median one.
 
         A device reports its own number of examples and correct predictions. With this cap, one false report among three
@@ -366,15 +376,15 @@ class MetaLayout:
 
         Args:
             total: sum of the words, uint64 of shape (words,).
-            each: the words of every contribution in it.
+            device_words: the words of every contribution in it.
         """
-        levelled = total.copy()
+        capped = total.copy()
         for group in (self._sections.release_counts, self._sections.counts):
             if group.stop > group.start:
-                levelled[group] = level_counts([words[group] for words in each])
+                capped[group] = sum_capped_counts([words[group] for words in device_words])
         for group in self._holdout_groups:
-            levelled[group] = _level(total[group], [words[group] for words in each])
-        return levelled
+            capped[group] = _cap_group(total[group], [words[group] for words in device_words])
+        return capped
 
     def _decode_private(self, n: int, count: int | None) -> MetaSum:
         _check_count(n, count)
@@ -398,7 +408,7 @@ def private_meta(count: int = 1) -> Words:
 
 def meta_words(tensors: int, analytics: AnalyticsQuery | None = None) -> int:
     """Return M for a model of this many tensors, in a plan with this analytics query."""
-    words = _SCALARS + 2 * tensors
+    words = _SCALAR_WORDS + 2 * tensors
     if analytics is not None:
         words += sum(_analytics_lengths(analytics))
     return words
@@ -415,19 +425,19 @@ def _analytics_lengths(analytics: AnalyticsQuery) -> tuple[int, ...]:
     )
 
 
-def _level(total: Words, each: Sequence[Words]) -> Words:
-    """Apply `MetaLayout.level_holdout` to one group of words."""
-    counts = sorted(int(words[0]) for words in each if words[0])
+def _cap_group(total: Words, device_words: Sequence[Words]) -> Words:
+    """Apply `MetaLayout.cap_holdout` to one group of words."""
+    counts = sorted(int(words[0]) for words in device_words if words[0])
     if len(counts) < 2:
         return total
-    most = counts[(len(counts) - 1) // 2]
+    max_examples = counts[(len(counts) - 1) // 2]
     sums = [int(value) for value in total]
-    for words in each:
-        examples, *said = (int(value) for value in words)
-        if examples > most:
-            sums[0] -= examples - most
-            for place, value in enumerate(said, start=1):
-                sums[place] -= value - value * most // examples
+    for words in device_words:
+        examples, *reported_sums = (int(value) for value in words)
+        if examples > max_examples:
+            sums[0] -= examples - max_examples
+            for index, value in enumerate(reported_sums, start=1):
+                sums[index] -= value - value * max_examples // examples
     return np.array(sums, dtype=np.uint64)
 
 
@@ -435,15 +445,15 @@ def _encode_baseline(contribution: Contribution) -> tuple[int, int]:
     if contribution.holdout_baseline is None:
         return 0, 0
     examples = contribution.holdout_examples
-    return examples, _fixed(contribution.holdout_baseline * examples)
+    return examples, _to_fixed_point(contribution.holdout_baseline * examples)
 
 
-def _decode_baseline(words: Sequence[int], held: int, count: int) -> float | None:
+def _decode_baseline(words: Sequence[int], holdout_examples: int, count: int) -> float | None:
     examples, error = words
-    _check("baseline_examples", examples, 0, count * _WORD_CAP)
-    _check("baseline_error", error, 0, count * _WORD_CAP)
-    # On other examples than the model's, it would not be comparable.
-    return error / _FIXED / examples if 0 < examples == held else None
+    _check_range("baseline_examples", examples, 0, count * _MAX_WORD_VALUE)
+    _check_range("baseline_error", error, 0, count * _MAX_WORD_VALUE)
+    # A baseline on different examples than the model's would not be comparable.
+    return error / _FIXED_POINT_SCALE / examples if 0 < examples == holdout_examples else None
 
 
 def _encode_comparison(analytics: AnalyticsQuery, comparison: Comparison | None) -> tuple[int, ...]:
@@ -452,32 +462,40 @@ def _encode_comparison(analytics: AnalyticsQuery, comparison: Comparison | None)
     if comparison is None:
         return (0,) * COMPARISON_WORDS
     examples = comparison.examples
-    return examples, _fixed(comparison.candidate * examples), _fixed(comparison.release * examples)
+    return examples, _to_fixed_point(comparison.candidate * examples), _to_fixed_point(comparison.release * examples)
 
 
 def _decode_comparison(analytics: AnalyticsQuery, words: Sequence[int], count: int) -> Comparison | None:
     if analytics.compare is None or not words:
         return None
     examples, candidate, release = words
-    _check("compared_examples", examples, 0, count * _WORD_CAP)
-    largest = min(count, examples) * _WORD_CAP if analytics.compare.metric.lower_is_better else examples * _FIXED
-    _check("candidate_score", candidate, 0, largest)
-    _check("release_score", release, 0, largest)
+    _check_range("compared_examples", examples, 0, count * _MAX_WORD_VALUE)
+    max_score = (
+        min(count, examples) * _MAX_WORD_VALUE
+        if analytics.compare.metric.lower_is_better
+        else examples * _FIXED_POINT_SCALE
+    )
+    _check_range("candidate_score", candidate, 0, max_score)
+    _check_range("release_score", release, 0, max_score)
     if not examples:
         return None
-    return Comparison(examples=examples, candidate=candidate / _FIXED / examples, release=release / _FIXED / examples)
+    return Comparison(
+        examples=examples,
+        candidate=candidate / _FIXED_POINT_SCALE / examples,
+        release=release / _FIXED_POINT_SCALE / examples,
+    )
 
 
-def _fixed(value: float) -> int:
+def _to_fixed_point(value: float) -> int:
     if not value >= 0:
         raise ValueError(f"a loss or error metric must be a non-negative number, not {value}")
-    return round(min(value * _FIXED, float(_WORD_CAP)))
+    return round(min(value * _FIXED_POINT_SCALE, float(_MAX_WORD_VALUE)))
 
 
-def _log_word(value: float) -> int:
+def _encode_log2_rms(value: float) -> int:
     if math.isnan(value):
         raise ValueError("log2_rms is NaN")
-    return round((min(max(value - _LOG_LOW, 0.0), float(_LOG_SPAN))) * _LOG_UNIT)
+    return round((min(max(value - _MIN_LOG2_RMS, 0.0), float(_LOG2_RMS_RANGE))) * _LOG2_SCALE)
 
 
 def _check_count(n: int, count: int | None) -> None:
@@ -488,7 +506,7 @@ def _check_count(n: int, count: int | None) -> None:
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, detail)
 
 
-def _check(name: str, value: int, low: int, high: int) -> None:
+def _check_range(name: str, value: int, low: int, high: int) -> None:
     if not low <= value <= high:
         detail = f"{name} is {value}, but it must be between {low} and {high}"
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, detail)

@@ -21,15 +21,15 @@ from numpy.typing import NDArray
 from fleetfed.shared.aggregate.lanes import Values, levels
 from fleetfed.shared.errors import LocalProtocolError
 
-_CHUNK: Final = 1 << 15
-"""Coordinates per step: three scratch vectors of this length are all that quantizing needs beyond its results."""
+_CHUNK_COORDINATES: Final = 1 << 15
+"""Apart from its results, quantization needs only three scratch vectors of this length."""
 
-HARMLESS_FILL: Final = 0.25
-"""An update shorter than this part of the grid's longest one is never an outlier."""
+MIN_OUTLIER_NORM_FRACTION: Final = 0.25
+"""An update whose norm is below this fraction of the grid's largest possible norm is never an outlier."""
 
-_MIN_RMS: Final = 1 / 8
-_MIN_CLIP: Final = float(np.float32(1e-30))
-_MAX_CLIP: Final = float(np.float32(1e30))
+_MIN_RMS_GRID_STEPS: Final = 1 / 8
+_MIN_CLIP_THRESHOLD: Final = float(np.float32(1e-30))
+_MAX_CLIP_THRESHOLD: Final = float(np.float32(1e30))
 """The plan's bounds on a clip; between them no scale overflows float32."""
 
 Floats = NDArray[np.floating[Any]]
@@ -66,8 +66,8 @@ class Grid:
         if self.weight_cap < 1:
             raise ValueError(f"weight_cap must be at least 1, not {self.weight_cap}")
         clips = tuple(float(np.float32(clip)) for clip in self.clips)
-        if not all(_MIN_CLIP <= clip <= _MAX_CLIP for clip in clips):
-            raise ValueError(f"clipping thresholds must be between {_MIN_CLIP} and {_MAX_CLIP}")
+        if not all(_MIN_CLIP_THRESHOLD <= clip <= _MAX_CLIP_THRESHOLD for clip in clips):
+            raise ValueError(f"clipping thresholds must be between {_MIN_CLIP_THRESHOLD} and {_MAX_CLIP_THRESHOLD}")
         object.__setattr__(self, "clips", clips)
 
     @property
@@ -95,9 +95,9 @@ class Quantized:
     Attributes:
         values: int8 (up to 8 bits) or int16, shape (dimension,), within ``±grid.limit``.
         clipped: per tensor, coordinates whose magnitude exceeded the clip.
-        log2_rms: per tensor, log2 of the root mean square of the weighted delta ``delta * w / weight_cap``, which is
-            what the clip has to fit. At least that of an eighth of a level, so that half a fleet whose tensor does not
-            move cannot shrink it for the others.
+        log2_rms: per tensor, log2 of the root mean square of the weighted delta ``delta * w / weight_cap``, which the
+            clip has to fit. The RMS is at least an eighth of a level, so that half a fleet whose tensor does not move
+            cannot shrink the clip for the others.
     """
 
     values: Values
@@ -130,38 +130,38 @@ def quantize(delta: Floats, grid: Grid, *, weight: int, rng: np.random.Generator
         raise ValueError(f"weight must be between 1 and {grid.weight_cap}, not {weight}")
     limit = grid.limit
     share = weight / grid.weight_cap
-    work: Any = np.float32 if grid.bits <= 8 else np.float64
+    work_dtype: Any = np.float32 if grid.bits <= 8 else np.float64
     values: Values = np.empty(grid.dimension, dtype=np.int8 if grid.bits <= 8 else np.int16)
-    scratch = np.empty(_CHUNK, dtype=work)
-    noise = np.empty(_CHUNK, dtype=work)
+    scratch = np.empty(_CHUNK_COORDINATES, dtype=work_dtype)
+    noise = np.empty(_CHUNK_COORDINATES, dtype=work_dtype)
     clipped = []
     log2_rms = []
     for start, stop, clip in grid.spans():
         scale = limit / clip
-        beyond = 0
-        square = 0.0
-        for at in range(start, stop, _CHUNK):
-            to = min(at + _CHUNK, stop)
-            x = scratch[: to - at]
-            u = noise[: to - at]
+        clipped_count = 0
+        sum_of_squares = 0.0
+        for chunk_start in range(start, stop, _CHUNK_COORDINATES):
+            chunk_stop = min(chunk_start + _CHUNK_COORDINATES, stop)
+            x = scratch[: chunk_stop - chunk_start]
+            u = noise[: chunk_stop - chunk_start]
             # Overflow to infinity is rejected below with a reason, which is more useful than the warning.
             with np.errstate(over="ignore", invalid="ignore"):
-                np.multiply(delta[at:to], share * scale, out=x, casting="same_kind")
-                square += float(np.dot(x, x))
+                np.multiply(delta[chunk_start:chunk_stop], share * scale, out=x, casting="same_kind")
+                sum_of_squares += float(np.dot(x, x))
             if not np.isfinite(x).all():
                 raise NonFiniteDeltaError("the delta contains NaN or infinity")
             np.abs(x, out=u)
-            beyond += int(np.count_nonzero(u > limit))
-            rng.random(out=u, dtype=work)
+            clipped_count += int(np.count_nonzero(u > limit))
+            rng.random(out=u, dtype=work_dtype)
             np.clip(x, -limit, limit, out=x)
             x += u
             np.floor(x, out=x)
             # limit + U may round up to limit + 1.
-            np.minimum(x, work(limit), out=x)
-            values[at:to] = x
-        clipped.append(beyond)
+            np.minimum(x, work_dtype(limit), out=x)
+            values[chunk_start:chunk_stop] = x
+        clipped.append(clipped_count)
         # In grid steps. The floor keeps a tensor that did not move from dragging the fleet's mean to nothing.
-        rms = max(math.sqrt(square / (stop - start)), _MIN_RMS)
+        rms = max(math.sqrt(sum_of_squares / (stop - start)), _MIN_RMS_GRID_STEPS)
         log2_rms.append(math.log2(rms) - math.log2(scale))
     return Quantized(values=values, clipped=tuple(clipped), log2_rms=tuple(log2_rms))
 

@@ -25,14 +25,14 @@ from fleetfed.shared.wire.messages import Robust
 Matrix = NDArray[np.signedinteger[Any]]
 Vector = NDArray[np.float64]
 
-MIN_INPUTS: Final = 3
-"""Fewest inputs to which a rule applies. Of two that disagree, either may be the honest one."""
-OUTLYING_UPDATE: Final = 5.0
+MIN_ROBUST_INPUTS: Final = 3
+"""If two inputs disagree, either may be the honest one."""
+UPDATE_OUTLIER_FACTOR: Final = 5.0
 """The multiple of its site's median norm above which an update is an outlier."""
-OUTLYING_SUM: Final = 3.0
+SUM_OUTLIER_FACTOR: Final = 3.0
 """The multiple of the fleet's median norm above which a site's sum raises a warning."""
-_BLOCK: Final = 1 << 22
-"""Most cells of a matrix that are sorted at a time: 32 MB as float64."""
+_MAX_SORT_CELLS: Final = 1 << 22
+"""A matrix is sorted in blocks of at most this size, which is 32 MB as float64."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -44,9 +44,9 @@ class RobustMean:
 
     def mean(self, grid: Grid) -> Vector:
         """Return the fleet's delta on the plan's grid, float64 of shape (dimension,)."""
-        means = [mean_delta(each.values(), grid, weight=each.meta().weight) for each in self.sums]
-        total, kept = _trimmed_sum(means, self.rule, np.float64)
-        return np.asarray(total / kept)
+        means = [mean_delta(partial_sum.values(), grid, weight=partial_sum.meta().weight) for partial_sum in self.sums]
+        total, kept_count = _trimmed_sum(means, self.rule, np.float64)
+        return np.asarray(total / kept_count)
 
 
 def robust_sum(updates: Matrix, rule: Robust) -> NDArray[np.int64]:
@@ -58,14 +58,14 @@ def robust_sum(updates: Matrix, rule: Robust) -> NDArray[np.int64]:
         updates: Integers of shape (updates, dimension). It may be a memory map.
         rule: The plan's rule.
     """
-    total, kept = _trimmed_sum(updates, rule, np.int64)
-    return np.asarray((2 * len(updates) * total + kept) // (2 * kept))
+    total, kept_count = _trimmed_sum(updates, rule, np.int64)
+    return np.asarray((2 * len(updates) * total + kept_count) // (2 * kept_count))
 
 
-def times_median(norms: Mapping[str, float]) -> dict[str, float]:
+def ratios_to_median(norms: Mapping[str, float]) -> dict[str, float]:
     """Return each norm as a multiple of the median. The lower median is used, so that one of two can stand out."""
-    usual = max(statistics.median_low(norms.values()), 1e-12)
-    return {name: norm / usual for name, norm in norms.items()}
+    median = max(statistics.median_low(norms.values()), 1e-12)
+    return {name: norm / median for name, norm in norms.items()}
 
 
 def _trimmed_sum(
@@ -73,12 +73,12 @@ def _trimmed_sum(
 ) -> tuple[NDArray[Any], int]:
     """Return the sum of the values that the rule keeps in each column, and how many it keeps."""
     count = len(rows)
-    most = (count - 1) // 2
-    cut = {Robust.NONE: 0, Robust.TRIMMED_MEAN: min(max(count // 5, 1), most), Robust.MEDIAN: most}[rule]
+    max_trim = (count - 1) // 2
+    trim = {Robust.NONE: 0, Robust.TRIMMED_MEAN: min(max(count // 5, 1), max_trim), Robust.MEDIAN: max_trim}[rule]
     total = np.zeros(len(rows[0]), dtype)
-    width = max(_BLOCK // count, 1)
+    width = max(_MAX_SORT_CELLS // count, 1)
     for start in range(0, len(total), width):
         columns = slice(start, start + width)
-        for row in np.sort([each[columns] for each in rows], axis=0)[cut : count - cut]:
+        for row in np.sort([vector[columns] for vector in rows], axis=0)[trim : count - trim]:
             total[columns] += row
-    return total, count - 2 * cut
+    return total, count - 2 * trim

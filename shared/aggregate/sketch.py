@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 
 N = TypeVar("N", bound=np.number[Any])
 
-_CHUNK: Final = 1 << 14
-"""Values per step, which bounds the scratch memory on a device."""
+_CHUNK_VALUES: Final = 1 << 14
+"""Bounds the scratch memory on a device."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,8 +83,8 @@ class CountSketch:
         stream = hashlib.shake_128(label).digest(4 * rows + -(-self.size // 8))
         offsets = (np.frombuffer(stream, dtype="<u4", count=rows) % self.slots).astype(np.intp)
         bits = np.frombuffer(stream, dtype=np.uint8, offset=4 * rows)
-        for start in range(0, self.size, _CHUNK):
-            index = np.arange(start, min(start + _CHUNK, self.size))
-            negative = np.unpackbits(bits[start // 8 :][: _CHUNK // 8], count=index.size, bitorder="little")
+        for start in range(0, self.size, _CHUNK_VALUES):
+            index = np.arange(start, min(start + _CHUNK_VALUES, self.size))
+            negative = np.unpackbits(bits[start // 8 :][: _CHUNK_VALUES // 8], count=index.size, bitorder="little")
             slots = (index + offsets[index // self.slots]) % self.slots
             yield slice(start, start + index.size), 1 - 2 * negative.astype(np.int8), slots

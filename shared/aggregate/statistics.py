@@ -17,7 +17,7 @@ Digits have 46 bits, like every meta word. A sum is in units of 2**-32, plus 2**
 are in units of 2**-64. The arithmetic stays in integers, because floats would lose a small variance next to a large
 mean.
 
-An absurd value, such as a sensor's error code, counts as missing; see `plausible_range`.
+An outlier, such as a sensor's error code, counts as missing; see `plausible_range`.
 """
 
 from __future__ import annotations
@@ -40,19 +40,19 @@ if TYPE_CHECKING:
 Floats = NDArray[np.float64]
 Counts = NDArray[np.int64]
 
-_DIGIT: Final = 46
-_UNIT: Final = 1 << 32
-_ZERO: Final = 1 << (2 * _DIGIT - 1)
-_WIDTH: Final = 24
-_LABELS: Final = _WIDTH + 2
-_MOMENTS: Final = _LABELS + MAX_LABELS + 1
-_PER_FEATURE: Final = 8
-_SAMPLED: Final = 1 << 16
-_RARE: Final = 0.01
-_ERROR_CODES: Final = 3
-_MIN_FOR_SPREAD: Final = 20
-_SPREADS: Final = 5
-_MAGNITUDES: Final = 100
+_DIGIT_BITS: Final = 46
+_FIXED_POINT_SCALE: Final = 1 << 32
+_SIGN_OFFSET: Final = 1 << (2 * _DIGIT_BITS - 1)
+_WIDTH_WORDS: Final = 24
+_LABELS_START_WORD: Final = _WIDTH_WORDS + 2
+_MOMENTS_START_WORD: Final = _LABELS_START_WORD + MAX_LABELS + 1
+_MOMENT_WORDS_PER_FEATURE: Final = 8
+_MAX_SAMPLED_VALUES: Final = 1 << 16
+_RARE_VALUE_FRACTION: Final = 0.01
+_MAX_ERROR_CODES: Final = 3
+_MIN_VALUES_FOR_SPREAD: Final = 20
+_SPREAD_MARGIN_FACTOR: Final = 5
+_MAGNITUDE_MARGIN_FACTOR: Final = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -69,7 +69,7 @@ class Statistics:
         other_labels: The number of labels that are in no class, such as regression targets and unlisted names.
         count: The number of values of each feature, as int64 of shape (features,).
         missing: The number of missing values of each feature, with the same shape. These are NaN, infinity, empty
-            cells, and rare values that are absurdly far from all others on their device.
+            cells, and rare values that are extremely far from all others on their device.
         mean: The mean of each feature, as float64 of shape (features,). It is 0 for a feature without values.
         variance: The population variance of each feature, with the same shape.
         histogram: The number of values in each bin, as int64 of shape (features, bins). The first and last bins include
@@ -107,8 +107,12 @@ class Statistics:
 def statistics_words(query: StatisticsQuery) -> int:
     """Return the number of words that answer a query."""
     if not query.features:
-        return _WIDTH
-    return _MOMENTS + query.features * (_PER_FEATURE + query.bins) + query.targets * _PER_FEATURE
+        return _WIDTH_WORDS
+    return (
+        _MOMENTS_START_WORD
+        + query.features * (_MOMENT_WORDS_PER_FEATURE + query.bins)
+        + query.targets * _MOMENT_WORDS_PER_FEATURE
+    )
 
 
 def encode_statistics(query: StatisticsQuery, data: Dataset) -> tuple[int, ...]:
@@ -117,7 +121,7 @@ def encode_statistics(query: StatisticsQuery, data: Dataset) -> tuple[int, ...]:
     There are no words if the examples do not have the query's number of features and targets.
     """
     width = sum(part.shape[-1] for part in data.all_inputs.values())
-    words = _digits(width, _WIDTH, bits=1)
+    words = _to_digits(width, _WIDTH_WORDS, bits=1)
     if width != query.features:
         return () if query.features else tuple(words)
     targets = data.all_targets
@@ -128,20 +132,20 @@ def encode_statistics(query: StatisticsQuery, data: Dataset) -> tuple[int, ...]:
     edges = iter(_edges(query))
     for part, scale in zip(data.all_inputs.values(), data.scales, strict=True):
         for feature in range(part.shape[-1]):
-            moments, histogram = _measure(part[..., feature], scale or 1.0, next(edges))
+            moments, histogram = _measure_feature(part[..., feature], scale or 1.0, next(edges))
             words += moments
             histograms += histogram.tolist()
     are_numbers = not data.names and targets.dtype.kind in "iuf"
-    for place in range(query.targets):
-        values = targets.reshape(len(targets), -1)[:, place] if are_numbers else np.empty(0)
-        words += _measure(values, 1.0, np.zeros(1))[0]
+    for column in range(query.targets):
+        values = targets.reshape(len(targets), -1)[:, column] if are_numbers else np.empty(0)
+        words += _measure_feature(values, 1.0, np.zeros(1))[0]
     return (*words, *histograms)
 
 
 def _count_labels(data: Dataset, class_names: Sequence[str]) -> Counts:
-    known = {name.casefold(): number for number, name in enumerate(class_names)}
+    class_index = {name.casefold(): number for number, name in enumerate(class_names)}
     # Without a model, a device numbers its class names in their order of appearance.
-    numbers = np.array([known.get(name.casefold(), MAX_LABELS) for name in data.names], dtype=np.intp)
+    numbers = np.array([class_index.get(name.casefold(), MAX_LABELS) for name in data.names], dtype=np.intp)
     counts = np.zeros(MAX_LABELS + 1, dtype=np.int64)
     are_classes = data.batch(np.arange(1))[1].dtype.kind == "i"
     for block in blocks(data.all_targets):
@@ -153,47 +157,50 @@ def _count_labels(data: Dataset, class_names: Sequence[str]) -> Counts:
 
 
 def plausible_range(values: NDArray[Any]) -> tuple[float, float]:
-    """Return the limits beyond which a value of one feature is absurd. The values have shape (n, ...).
+    """Return the limits beyond which a value of one feature is an outlier. The values have shape (n, ...).
 
     The usual range omits at most three distinct values at each end, and only rare ones. So it keeps the many different
     peaks of a sparse feature such as rain, which a range between two quantiles would lose.
     """
-    sample = values[:: 1 + values.size // _SAMPLED]
+    sample = values[:: 1 + values.size // _MAX_SAMPLED_VALUES]
     ordered = np.sort(sample[np.isfinite(sample)].astype(np.float64))
     if not ordered.size:
         return -math.inf, math.inf
     # Overlapping windows repeat one reading as often as a window has rows.
-    rare = min(max(int(_RARE * ordered.size), sample[0].size), ordered.size // 4)
+    rare_count = min(max(int(_RARE_VALUE_FRACTION * ordered.size), sample[0].size), ordered.size // 4)
     distinct = np.unique(ordered)
-    codes = min(_ERROR_CODES, len(distinct) - 1)
-    low, high = float(min(ordered[rare], distinct[codes])), float(max(ordered[-1 - rare], distinct[-1 - codes]))
-    if low < high and ordered.size >= _MIN_FOR_SPREAD:
-        margin = _SPREADS * (high - low)
+    code_count = min(_MAX_ERROR_CODES, len(distinct) - 1)
+    low, high = (
+        float(min(ordered[rare_count], distinct[code_count])),
+        float(max(ordered[-1 - rare_count], distinct[-1 - code_count])),
+    )
+    if low < high and ordered.size >= _MIN_VALUES_FOR_SPREAD:
+        margin = _SPREAD_MARGIN_FACTOR * (high - low)
     else:
-        margin = _MAGNITUDES * max(abs(low), abs(high), 1.0)
+        margin = _MAGNITUDE_MARGIN_FACTOR * max(abs(low), abs(high), 1.0)
     return low - margin, high + margin
 
 
-def _measure(values: NDArray[Any], scale: float, edges: Floats) -> tuple[list[int], Counts]:
+def _measure_feature(values: NDArray[Any], scale: float, edges: Floats) -> tuple[list[int], Counts]:
     """Return the moment words and the histogram of one feature, whose values have shape (n, ...)."""
     count = total = squares = 0
     histogram = np.zeros(len(edges) - 1, dtype=np.int64)
-    # Bytes cannot be absurd, and the bright pixels of a dark image are not errors.
+    # Byte values are never outliers: the bright pixels of a dark image are not errors.
     low, high = (-math.inf, math.inf) if values.dtype == np.uint8 else plausible_range(values)
     for block in blocks(values):
-        found = block[np.isfinite(block)].astype(np.float64)
-        found = found[(low <= found) & (found <= high)] * scale
-        if found.size:
-            mean = round(float(found.mean()) * _UNIT)
-            count += found.size
-            total += mean * found.size
-            squares += (mean * mean + round(float(found.var()) * _UNIT**2)) * found.size
+        valid_values = block[np.isfinite(block)].astype(np.float64)
+        valid_values = valid_values[(low <= valid_values) & (valid_values <= high)] * scale
+        if valid_values.size:
+            mean = round(float(valid_values.mean()) * _FIXED_POINT_SCALE)
+            count += valid_values.size
+            total += mean * valid_values.size
+            squares += (mean * mean + round(float(valid_values.var()) * _FIXED_POINT_SCALE**2)) * valid_values.size
             if histogram.size:
-                histogram += np.histogram(found.clip(edges[0], edges[-1]), edges)[0]
-    if abs(total) >= _ZERO or squares >> (4 * _DIGIT):
+                histogram += np.histogram(valid_values.clip(edges[0], edges[-1]), edges)[0]
+    if abs(total) >= _SIGN_OFFSET or squares >> (4 * _DIGIT_BITS):
         # No word can hold such values, and clamped ones would falsify the fleet's mean.
-        return [0, values.size, *_digits(_ZERO, 2), *_digits(0, 4)], np.zeros_like(histogram)
-    return [count, values.size - count, *_digits(total + _ZERO, 2), *_digits(squares, 4)], histogram
+        return [0, values.size, *_to_digits(_SIGN_OFFSET, 2), *_to_digits(0, 4)], np.zeros_like(histogram)
+    return [count, values.size - count, *_to_digits(total + _SIGN_OFFSET, 2), *_to_digits(squares, 4)], histogram
 
 
 def _edges(query: StatisticsQuery) -> Floats:
@@ -202,17 +209,17 @@ def _edges(query: StatisticsQuery) -> Floats:
     return np.linspace(query.low, query.high, query.bins + 1, axis=1, dtype=np.float64)
 
 
-def _digits(number: int, count: int, *, bits: int = _DIGIT) -> list[int]:
-    return [(number >> bits * place) & ((1 << bits) - 1) for place in range(count)]
+def _to_digits(number: int, count: int, *, bits: int = _DIGIT_BITS) -> list[int]:
+    return [(number >> bits * position) & ((1 << bits) - 1) for position in range(count)]
 
 
-def _number(digits: Sequence[int]) -> int:
-    return sum(digit << _DIGIT * place for place, digit in enumerate(digits))
+def _from_digits(digits: Sequence[int]) -> int:
+    return sum(digit << _DIGIT_BITS * position for position, digit in enumerate(digits))
 
 
 def majority_width(words: Sequence[int], *, count: int) -> int:
     """Return the number of features that more than half of ``count`` devices have, provided that there is one."""
-    return sum((2 * votes > count) << place for place, votes in enumerate(words[:_WIDTH]))
+    return sum((2 * votes > count) << position for position, votes in enumerate(words[:_WIDTH_WORDS]))
 
 
 def check_statistics(query: StatisticsQuery, words: Sequence[int], *, count: int) -> None:
@@ -221,18 +228,23 @@ def check_statistics(query: StatisticsQuery, words: Sequence[int], *, count: int
     Raises:
         RemoteProtocolError: `OUT_OF_RANGE`: this many devices cannot have sent these words.
     """
-    _require(max(words[: _LABELS - 1]) <= count and max(words) < count << _DIGIT, "a count is too large")
+    _require(
+        max(words[: _LABELS_START_WORD - 1]) <= count and max(words) < count << _DIGIT_BITS, "a count is too large"
+    )
     if query.features:
-        _require(words[_WIDTH] == count, "a contributor did not answer")
+        _require(words[_WIDTH_WORDS] == count, "a contributor did not answer")
         decode_statistics(query, words, count=count)
 
 
 def decode_statistics(query: StatisticsQuery, words: Sequence[int], *, count: int) -> Statistics:
-    """Decode the summed answers to a query with features that ``count`` devices got. Raises like `check_statistics`."""
-    devices, examples = words[_WIDTH:_LABELS]
-    labels = np.array(words[_LABELS:_MOMENTS], dtype=np.int64)
-    end = _MOMENTS + (query.features + query.targets) * _PER_FEATURE
-    rows = [words[at : at + _PER_FEATURE] for at in range(_MOMENTS, end, _PER_FEATURE)]
+    """Decode the summed answers of ``count`` devices to a query with features. Raises like `check_statistics`."""
+    devices, examples = words[_WIDTH_WORDS:_LABELS_START_WORD]
+    labels = np.array(words[_LABELS_START_WORD:_MOMENTS_START_WORD], dtype=np.int64)
+    end = _MOMENTS_START_WORD + (query.features + query.targets) * _MOMENT_WORDS_PER_FEATURE
+    rows = [
+        words[start : start + _MOMENT_WORDS_PER_FEATURE]
+        for start in range(_MOMENTS_START_WORD, end, _MOMENT_WORDS_PER_FEATURE)
+    ]
     mean, variance = _means_and_variances(rows, devices)
     counts = np.array([row[:2] for row in rows[: query.features]], dtype=np.int64)
     histogram = np.array(words[end:], dtype=np.int64).reshape(query.features, query.bins)
@@ -265,16 +277,16 @@ def _means_and_variances(
     variances = []
     for row in rows:
         count = row[0]
-        total = _number(row[2:4]) - devices * _ZERO
-        squares = _number(row[4:])
+        total = _from_digits(row[2:4]) - devices * _SIGN_OFFSET
+        squares = _from_digits(row[4:])
         spread = count * squares - total * total
         _require(spread >= 0, "a variance is negative")
-        divisor = max(count, 1) * _UNIT
+        divisor = max(count, 1) * _FIXED_POINT_SCALE
         means.append(total / divisor)
         variances.append(spread / divisor**2)
     return np.array(means), np.array(variances)
 
 
-def _require(holds: bool, problem: str) -> None:
-    if not holds:
+def _require(condition: bool, problem: str) -> None:
+    if not condition:
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"the statistics are invalid: {problem}")

@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from fleetfed.shared.audit.log import (
-    BEGIN,
-    BROKEN,
+    BEGIN_EVENT,
+    BROKEN_EVENT,
     AuditEntry,
     AuditReport,
     Head,
@@ -20,12 +20,12 @@ from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import certificates
-from fleetfed.shared.trust.certificates import OPERATORS, Role
+from fleetfed.shared.trust.certificates import OPERATOR_ROLES, Role
 from fleetfed.shared.trust.identity import Identity
 
 
 def read_logs(
-    path: Path, identity: Identity | None, *, since: int, wanted: Callable[[AuditEntry], bool]
+    path: Path, identity: Identity | None, *, since: int, entry_filter: Callable[[AuditEntry], bool]
 ) -> dict[Path, AuditReport]:
     """Read and verify a log, and the earlier logs in its directory.
 
@@ -34,7 +34,7 @@ def read_logs(
         identity: the identity of the service that writes it, or an operator's for a coordinator's log. None leaves the
             signers unchecked.
         since: unix milliseconds before which a break or a missing earlier log is not a problem.
-        wanted: whether to return an entry.
+        entry_filter: whether to return an entry.
 
     Returns:
         The report of each log. The report has no entries if the service did not write that log.
@@ -42,37 +42,41 @@ def read_logs(
     Raises:
         ConfigError: a log cannot be read.
     """
-    own = identity is not None and identity.certificate.role not in OPERATORS
-    report = read_log(path, key=identity.key.public if identity and own else None, wanted=wanted)
-    earlier = {each.name: each for each in path.parent.glob(f"{path.stem}-*{path.suffix}")}
+    is_writer = identity is not None and identity.certificate.role not in OPERATOR_ROLES
+    report = read_log(path, key=identity.key.public if identity and is_writer else None, entry_filter=entry_filter)
+    earlier_logs = {log_path.name: log_path for log_path in path.parent.glob(f"{path.stem}-*{path.suffix}")}
     reports: dict[Path, AuditReport] = {}
     while True:
         if report.head is not None and identity is not None and not _is_certified(report.head, identity):
             report = _fail(
                 replace(report, entries=()), f"the log's signer, {report.key}, was not certified by the authority"
             )
-        breaks = (each for each in report.own if each.what == BROKEN and each.at >= since)
-        if (found := next(breaks, None)) is not None:
+        breaks = (entry for entry in report.maintenance_entries if entry.what == BROKEN_EVENT and entry.at >= since)
+        if (first_break := next(breaks, None)) is not None:
             report = _fail(
-                report, f"on {format_time(found.at)}, the service detected a problem: {found.about.get('why')}"
+                report,
+                f"on {format_time(first_break.at)}, the service detected a problem: {first_break.about.get('why')}",
             )
         reports[path] = report
-        begin = next((each for each in report.own if each.what == BEGIN and "before" in each.about), None)
+        begin = next(
+            (entry for entry in report.maintenance_entries if entry.what == BEGIN_EVENT and "before" in entry.about),
+            None,
+        )
         if begin is None:
             break
         name = str(begin.about["before"])
-        if name not in earlier:
+        if name not in earlier_logs:
             if begin.at >= since:
                 reports[path] = _fail(report, f"the previous log, {name}, is missing")
             break
-        path = earlier.pop(name)
-        report = read_log(path, wanted=wanted)
-        # A log that was found corrupt is named without its head, and the entry about that fails the check.
-        named = begin.about.get("key"), begin.about.get("hash")
-        if report.head is not None and "key" in begin.about and named != (report.key, report.head.hash):
+        path = earlier_logs.pop(name)
+        report = read_log(path, entry_filter=entry_filter)
+        # A corrupt log is referred to without its head. The entry that records the corruption fails the check.
+        expected_head = begin.about.get("key"), begin.about.get("hash")
+        if report.head is not None and "key" in begin.about and expected_head != (report.key, report.head.hash):
             report = _fail(report, "the log was replaced or truncated: the next log refers to a different last entry")
-    stray = AuditReport((), 0, None, "no later log refers to this log, so its entries are not shown")
-    return reports | dict.fromkeys(sorted(earlier.values()), stray)
+    unreferenced = AuditReport((), 0, None, "no later log refers to this log, so its entries are not shown")
+    return reports | dict.fromkeys(sorted(earlier_logs.values()), unreferenced)
 
 
 def check_anchor(path: Path, report: AuditReport, anchors: Path) -> AuditReport:
@@ -84,31 +88,31 @@ def check_anchor(path: Path, report: AuditReport, anchors: Path) -> AuditReport:
     """
     if report.head is None:
         return report
-    saved = anchors / f"{report.key}.head"
+    anchor_path = anchors / f"{report.key}.head"
     try:
-        earlier = Head.decode(saved.read_bytes(), str(saved)) if saved.exists() else Head()
+        anchor = Head.decode(anchor_path.read_bytes(), str(anchor_path)) if anchor_path.exists() else Head()
     except ConfigError as error:
         raise ConfigError(
             f"{error}. Restore this anchor from a backup, or move it away so that a new one can be saved"
         ) from error
-    if problem := missing_entries(path, report.head, earlier):
-        return _fail(report, f"{problem}. Its anchor is {saved}")
+    if problem := missing_entries(path, report.head, anchor):
+        return _fail(report, f"{problem}. Its anchor is {anchor_path}")
     if not report.problem:
-        write_atomic(saved, head_of(path).read_bytes())
+        write_atomic(anchor_path, head_of(path).read_bytes())
     return report
 
 
 def _is_certified(head: Head, identity: Identity) -> bool:
     """Return whether the authority issued a head's key to this service's role, even if it has expired since."""
-    own = identity.certificate
-    role = Role.COORDINATOR if own.role in OPERATORS else own.role
-    if head.key == identity.key.public and role is own.role:
+    own_certificate = identity.certificate
+    role = Role.COORDINATOR if own_certificate.role in OPERATOR_ROLES else own_certificate.role
+    if head.key == identity.key.public and role is own_certificate.role:
         return True
     try:
-        found = certificates.verify(head.certificate, identity.authority_key)
+        signer = certificates.verify(head.certificate, identity.authority_key)
     except RemoteProtocolError:
         return False
-    return (found.public_key, found.role, found.fleet) == (head.key, role, own.fleet)
+    return (signer.public_key, signer.role, signer.fleet) == (head.key, role, own_certificate.fleet)
 
 
 def _fail(report: AuditReport, problem: str) -> AuditReport:

@@ -1,7 +1,7 @@
 """The audit log: who did what, in JSON lines with a hash chain and a signed head.
 
-The coordinator logs operators' commands, the enrollment service enrollments and revocations, each in ``audit.jsonl`` in
-its state directory::
+The coordinator logs operators' commands, and the enrollment service logs enrollments and revocations. Each writes
+``audit.jsonl`` in its state directory::
 
     {"entry":7,"at":"2026-12-21T09:53:00.123Z","who":"alice","what":"round.start","about":{"rounds":5},"hash":"5f3c…"}
 
@@ -11,14 +11,15 @@ number of entries and the last hash, signed with the service's own key, and the 
 An old head is still validly signed, so a signature does not show that a log was truncated. An *anchor* does: a copy of
 a head that is kept outside the directory. A service has its last head in memory, the coordinator also has it in its
 retained status on the broker, and `fleetfed audit --anchors` keeps more. A service that finds missing entries logs
-`BROKEN`.
+`BROKEN_EVENT`.
 
 An entry is durable before its action is confirmed. The head is written after the entry. So anything after the signed
 part was left by a crash and never confirmed, and the next `AuditLog.append` removes it. A crash just after an entry may
 also undo its action, which is logged again when it is repeated.
 
-With a retention setting, the service logs `TRIM` and then replaces the oldest entries by one line that states their
-number, size and last hash. Numbers and sizes still count from the first entry ever, so heads and anchors stay valid.
+With a retention setting, the service logs `TRIM_EVENT` and then replaces the oldest entries by one line that states
+their number, size and last hash. Numbers and sizes still count from the first entry ever, so heads and anchors stay
+valid.
 """
 
 from __future__ import annotations
@@ -40,29 +41,28 @@ from typing import Final
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.trust.keys import SigningKey, signature_is_good
+from fleetfed.shared.trust.keys import SigningKey, is_valid_signature
 
 _log = logging.getLogger(__name__)
 
-LOG: Final = "audit.jsonl"
-FILE_NAME: Final = re.compile(r"audit(-[0-9]+)?\.(jsonl|head)")
+LOG_FILE_NAME: Final = "audit.jsonl"
+FILE_NAME_PATTERN: Final = re.compile(r"audit(-[0-9]+)?\.(jsonl|head)")
 """The names of the current log, the earlier logs, and their heads."""
-RESTORE: Final = "coordinator.restore"
-CATCH_UP: Final = "coordinator.catch_up"
+RESTORE_EVENT: Final = "coordinator.restore"
+CATCH_UP_EVENT: Final = "coordinator.catch_up"
 """Entries that mark a gap: a restored log lacks what was done between its backup and the restore."""
-BEGIN: Final = "log.begin"
-BROKEN: Final = "log.broken"
-"""This entry records that the program found its log corrupt, or shorter than an anchor."""
-TRIM: Final = "log.trim"
+BEGIN_EVENT: Final = "log.begin"
+BROKEN_EVENT: Final = "log.broken"
+"""Records that the service found its log corrupt, or shorter than an anchor."""
+TRIM_EVENT: Final = "log.trim"
 """This entry announces that the oldest entries are deleted. Without it, a log that lacks them fails the check."""
-MAX_LINE: Final = 8192
-"""Most bytes of an entry."""
-_WATCH_SECONDS: Final = 30.0
-_MAX_ABOUT: Final = 2000
-_FIRST: Final = "0" * 64
+MAX_LINE_BYTES: Final = 8192
+_CHECK_INTERVAL_SECONDS: Final = 30.0
+_MAX_ABOUT_CHARS: Final = 2000
+_INITIAL_HASH: Final = "0" * 64
 """The hash before the first entry."""
-_END: Final = ',"hash":"{}"}}\n'
-_TRIMMED: Final = re.compile(rb'{"trimmed":([0-9]{1,15}),"size":([0-9]{1,15}),"hash":"([0-9a-f]{64})"}\n')
+_LINE_END_TEMPLATE: Final = ',"hash":"{}"}}\n'
+_TRIMMED_LINE_PATTERN: Final = re.compile(rb'{"trimmed":([0-9]{1,15}),"size":([0-9]{1,15}),"hash":"([0-9a-f]{64})"}\n')
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,12 +97,12 @@ class Head:
 
     entries: int = 0
     size: int = 0
-    hash: str = _FIRST
+    hash: str = _INITIAL_HASH
     at: int = 0
     key: bytes = b""
     certificate: bytes = b""
 
-    def signed(self) -> bytes:
+    def signed_bytes(self) -> bytes:
         """Return the bytes that the signature covers."""
         return f"fleetfed/1 audit log\0{self.entries} {self.size} {self.hash} {self.at}".encode()
 
@@ -115,13 +115,15 @@ class Head:
         """
         try:
             table = json.loads(data)
-            key, certificate, signature = (bytes.fromhex(table[each]) for each in ("key", "certificate", "signature"))
+            key, certificate, signature = (
+                bytes.fromhex(table[field_name]) for field_name in ("key", "certificate", "signature")
+            )
             head = cls(
                 int(table["entries"]), int(table["size"]), str(table["hash"]), int(table["at"]), key, certificate
             )
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
             raise ConfigError(f"{name} is corrupt: it is not a valid signed audit log head") from error
-        if not signature_is_good(key, head.signed(), signature):
+        if not is_valid_signature(key, head.signed_bytes(), signature):
             raise ConfigError(f"the signature in {name} is invalid")
         return head
 
@@ -132,19 +134,19 @@ class Trimmed:
 
     entries: int = 0
     size: int = 0
-    hash: str = _FIRST
+    hash: str = _INITIAL_HASH
 
     @classmethod
     def decode(cls, log: bytes) -> Trimmed:
         """Parse the start of a log file. Only `read_log` verifies it."""
-        found = _TRIMMED.match(log)
-        return cls(int(found[1]), int(found[2]), found[3].decode()) if found else cls()
+        match = _TRIMMED_LINE_PATTERN.match(log)
+        return cls(int(match[1]), int(match[2]), match[3].decode()) if match else cls()
 
     @classmethod
     def read(cls, path: Path) -> Trimmed:
         """Parse the first line of the log at ``path``. A missing log counts as untrimmed."""
         with suppress(FileNotFoundError), path.open("rb") as file:
-            return cls.decode(file.readline(MAX_LINE))
+            return cls.decode(file.readline(MAX_LINE_BYTES))
         return cls()
 
     def line(self) -> bytes:
@@ -158,7 +160,7 @@ class Trimmed:
 
 
 def current_user() -> str:
-    """Return who runs this command, or called `sudo` to do so."""
+    """Return the user who runs this command. Under `sudo`, this is the invoking user."""
     try:
         return os.environ.get("SUDO_USER") or getpass.getuser()
     except (KeyError, OSError):
@@ -179,7 +181,7 @@ class AuditLog:
     """
 
     def __init__(self, directory: Path, key: SigningKey, certificate: bytes = b"", *, keep: int | None = None) -> None:
-        self._path = directory / LOG
+        self._path = directory / LOG_FILE_NAME
         self._key = key
         self._certificate = certificate
         self._keep = keep
@@ -187,7 +189,7 @@ class AuditLog:
 
     def files(self) -> list[Path]:
         """Return the current log, the earlier logs, and their heads."""
-        return sorted(path for path in self._path.parent.iterdir() if FILE_NAME.fullmatch(path.name))
+        return sorted(path for path in self._path.parent.iterdir() if FILE_NAME_PATTERN.fullmatch(path.name))
 
     def append(self, *entries: AuditEntry, now: int, anchor: bytes = b"") -> None:
         """Add entries; they are durable when this returns. Without any, only begin, check or repair the log.
@@ -219,20 +221,20 @@ class AuditLog:
 
     def _write(self, head: Head, entries: Iterable[AuditEntry], now: int) -> Head:
         number = head.entries
-        last = head.hash
+        last_hash = head.hash
         text = bytearray()
         for entry in entries:
             number += 1
             line = _encode(replace(entry, number=number, at=now))
-            last = _hash(last, line)
-            text += line + _END.format(last).encode()
+            last_hash = _hash(last_hash, line)
+            text += line + _LINE_END_TEMPLATE.format(last_hash).encode()
         with self._path.open("ab") as file:
             self._set_owner()
             file.truncate(Trimmed.read(self._path).offset(head.size))
             file.write(text)
             file.flush()
             os.fsync(file.fileno())
-        return self._sign(Head(number, head.size + len(text), last, now))
+        return self._sign(Head(number, head.size + len(text), last_hash, now))
 
     def _set_owner(self) -> None:
         # A command that root runs must not lock out the service, which runs as its own user.
@@ -241,19 +243,19 @@ class AuditLog:
             os.lchown(self._path, directory.st_uid, directory.st_gid)
 
     def _trim(self, head: Head, count: int, now: int) -> None:
-        """Delete the entries up to number ``count``. A log that was tampered with is kept whole, as evidence."""
-        if problem := read_log(self._path, wanted=lambda entry: False).problem:
-            self._write(*self._begin_again(now, problem=problem), now)
+        """Delete the entries up to number ``count``. A log that was tampered with is kept intact, as evidence."""
+        if problem := read_log(self._path, entry_filter=lambda entry: False).problem:
+            self._write(*self._start_new_log(now, problem=problem), now)
             return
-        last, *kept = self._path.read_bytes().splitlines(keepends=True)[count - head.entries - 1 :]
-        trimmed = Trimmed(count, head.size - sum(map(len, kept)), json.loads(last)["hash"])
-        self._write(head, [AuditEntry(who="fleetfed", what=TRIM, about=asdict(trimmed))], now)
+        last_deleted, *retained_lines = self._path.read_bytes().splitlines(keepends=True)[count - head.entries - 1 :]
+        trimmed = Trimmed(count, head.size - sum(map(len, retained_lines)), json.loads(last_deleted)["hash"])
+        self._write(head, [AuditEntry(who="fleetfed", what=TRIM_EVENT, about=asdict(trimmed))], now)
         # Earlier logs are older still, and only the first entry refers to them.
         for path in self.files():
             if path.stem != self._path.stem:
                 path.unlink()
-        rest = self._path.read_bytes()[Trimmed.read(self._path).offset(trimmed.size) :]
-        write_atomic(self._path, trimmed.line(), rest)
+        retained = self._path.read_bytes()[Trimmed.read(self._path).offset(trimmed.size) :]
+        write_atomic(self._path, trimmed.line(), retained)
         self._set_owner()
 
     def _verify_anchor(self, anchor: bytes) -> None:
@@ -272,7 +274,7 @@ class AuditLog:
             # The first head comes before the first entry, so that a log without one was tampered with.
             self._sign(Head())
         try:
-            head, signed = _read_head(self._path)
+            head, head_bytes = _read_head(self._path)
             trimmed = Trimmed.read(self._path)
             end = trimmed.offset(head.size)
             if size < end:
@@ -281,51 +283,57 @@ class AuditLog:
             if trimmed.entries and size > end and missing_entries(self._path, head, head):
                 raise ConfigError("the log's first line was changed")
         except ConfigError as error:
-            return self._begin_again(now, problem=str(error))
+            return self._start_new_log(now, problem=str(error))
         if head.key != self._key.public:
             # Under a new key, this object has no anchor yet.
-            return self._begin_again(
+            return self._start_new_log(
                 now, old=head, problem="the log's head was signed by another key" if self.anchor else ""
             )
-        notes = [] if head.entries else [AuditEntry(who="fleetfed", what=BEGIN)]
+        notes = [] if head.entries else [AuditEntry(who="fleetfed", what=BEGIN_EVENT)]
         if size > end:
             _log.warning("%s: removed an unfinished entry of %d bytes after a crash", self._path, size - end)
             notes.append(AuditEntry(who="fleetfed", what="log.repair", about={"bytes": size - end}))
-        for each in anchors - {signed}:
-            earlier = Head.decode(each, "the anchor")
+        for other_anchor in anchors - {head_bytes}:
+            earlier = Head.decode(other_anchor, "the anchor")
             if (problem := missing_entries(self._path, head, earlier)) and not self._was_restored(since=earlier.at):
-                notes.append(self._broken(problem))
+                notes.append(self._report_tampering(problem))
         if not notes:
-            # Not the file's bytes: anyone could pad them without the key until they fit into no status.
+            # Re-encode the head. Anyone could pad the file's bytes without the key, until they no longer fit in a
+            # status.
             self.anchor = self._encode_head(head)
         return head, notes
 
     def _was_restored(self, *, since: int) -> bool:
-        report = read_log(self._path, wanted=lambda entry: False)
-        return not report.problem and any(entry.what == RESTORE and entry.at >= since for entry in report.own)
+        report = read_log(self._path, entry_filter=lambda entry: False)
+        return not report.problem and any(
+            entry.what == RESTORE_EVENT and entry.at >= since for entry in report.maintenance_entries
+        )
 
-    def _begin_again(self, now: int, *, problem: str, old: Head | None = None) -> tuple[Head, list[AuditEntry]]:
+    def _start_new_log(self, now: int, *, problem: str, old: Head | None = None) -> tuple[Head, list[AuditEntry]]:
         """Rename the log, because of a ``problem``, or because another key signed its ``old`` head."""
-        kept = self._path.with_stem(f"{self._path.stem}-{now}")
-        for path, target in ((self._path, kept), (head_of(self._path), head_of(kept))):
+        archive_path = self._path.with_stem(f"{self._path.stem}-{now}")
+        for path, target in ((self._path, archive_path), (head_of(self._path), head_of(archive_path))):
             if path.exists():
                 path.rename(target)
         _log.warning(
-            "renamed %s to %s and started a new log: %s", self._path, kept.name, problem or "the key has changed"
+            "renamed %s to %s and started a new log: %s",
+            self._path,
+            archive_path.name,
+            problem or "the key has changed",
         )
-        about = {"before": kept.name} | ({} if old is None else {"key": old.key.hex(), "hash": old.hash})
-        begin = AuditEntry(who="fleetfed", what=BEGIN, about=about)
-        return self._sign(Head()), [begin, self._broken(problem)] if problem else [begin]
+        about = {"before": archive_path.name} | ({} if old is None else {"key": old.key.hex(), "hash": old.hash})
+        begin = AuditEntry(who="fleetfed", what=BEGIN_EVENT, about=about)
+        return self._sign(Head()), [begin, self._report_tampering(problem)] if problem else [begin]
 
-    def _broken(self, problem: str) -> AuditEntry:
+    def _report_tampering(self, problem: str) -> AuditEntry:
         _log.error("%s was modified outside this service: %s. Run `fleetfed audit`", self._path, problem)
-        return AuditEntry(who="fleetfed", what=BROKEN, about={"why": problem})
+        return AuditEntry(who="fleetfed", what=BROKEN_EVENT, about={"why": problem})
 
     def _sign(self, head: Head) -> Head:
-        signed = self._encode_head(head)
-        write_atomic(head_of(self._path), signed)
+        head_bytes = self._encode_head(head)
+        write_atomic(head_of(self._path), head_bytes)
         if head.entries:
-            self.anchor = signed
+            self.anchor = head_bytes
         return head
 
     def _encode_head(self, head: Head) -> bytes:
@@ -336,7 +344,7 @@ class AuditLog:
             "at": head.at,
             "key": self._key.public.hex(),
             "certificate": self._certificate.hex(),
-            "signature": self._key.sign(head.signed()).hex(),
+            "signature": self._key.sign(head.signed_bytes()).hex(),
         }
         return json.dumps(table).encode() + b"\n"
 
@@ -348,7 +356,7 @@ async def watch_log(check: Callable[[], Awaitable[None]]) -> None:
             await check()
         except StorageError as error:
             _log.error("cannot check the audit log: %s", error)
-        await asyncio.sleep(_WATCH_SECONDS)
+        await asyncio.sleep(_CHECK_INTERVAL_SECONDS)
 
 
 def missing_entries(path: Path, head: Head, earlier: Head) -> str:
@@ -359,7 +367,7 @@ def missing_entries(path: Path, head: Head, earlier: Head) -> str:
     """
     if not earlier.entries:
         return ""
-    end = _END.format(earlier.hash).encode()
+    end = _LINE_END_TEMPLATE.format(earlier.hash).encode()
     trimmed = Trimmed.read(path)
     if earlier.size < trimmed.size + len(end):
         return f"the anchor of {format_time(earlier.at)} is older than the entries that `keep_audit` keeps"
@@ -379,13 +387,14 @@ class AuditReport:
     """The entries of a log, and the result of verifying it.
 
     Attributes:
-        entries: those that were asked for.
+        entries: the entries that passed the filter.
         count: number of all entries.
         head: the log's head, or None if it has no valid one.
         problem: the first entry that was changed, removed or cut off, or what is wrong with the head; empty if the
             log is as it was written.
         gaps: numbers of the entries before which others may be missing, because a backup was restored.
-        own: the entries `BEGIN`, `BROKEN`, `RESTORE` and `TRIM`, whatever was asked for.
+        maintenance_entries: the entries `BEGIN_EVENT`, `BROKEN_EVENT`, `RESTORE_EVENT` and `TRIM_EVENT`, regardless of
+            the filter.
         trimmed: number of the oldest entries that retention has deleted.
     """
 
@@ -394,7 +403,7 @@ class AuditReport:
     head: Head | None
     problem: str
     gaps: tuple[int, ...] = ()
-    own: tuple[AuditEntry, ...] = ()
+    maintenance_entries: tuple[AuditEntry, ...] = ()
     trimmed: int = 0
 
     @property
@@ -404,14 +413,14 @@ class AuditReport:
 
 
 def read_log(
-    path: Path, *, key: bytes | None = None, wanted: Callable[[AuditEntry], bool] = lambda entry: True
+    path: Path, *, key: bytes | None = None, entry_filter: Callable[[AuditEntry], bool] = lambda entry: True
 ) -> AuditReport:
     """Read a log and check every entry; entries after a wrong one are still returned.
 
     Args:
         path: the log, with its head next to it.
         key: public key of the service that wrote it; None for the key in the head, which the caller has to compare.
-        wanted: whether to return an entry.
+        entry_filter: whether to return an entry.
 
     Raises:
         ConfigError: the log cannot be read.
@@ -419,65 +428,72 @@ def read_log(
     if not path.exists():
         return AuditReport((), 0, None, "the log is missing: either the service never ran or the log was deleted")
     head = None
-    no_head = ""
-    own = []
-    found = []
+    head_problem = ""
+    maintenance_entries = []
+    entries = []
     problem = ""
     gaps = []
-    before = ""
+    previous_event = ""
     try:
         try:
-            stated, _ = _read_head(path)
-            if key not in (None, stated.key):
-                raise ConfigError(f"{head_of(path).name} is signed with a different key ({stated.key.hex()})")
-            head = stated
+            stored_head, _ = _read_head(path)
+            if key not in (None, stored_head.key):
+                raise ConfigError(f"{head_of(path).name} is signed with a different key ({stored_head.key.hex()})")
+            head = stored_head
         except ConfigError as error:
-            no_head = str(error)
+            head_problem = str(error)
         with path.open("rb") as file:
-            trimmed = Trimmed.decode(file.readline(MAX_LINE))
+            trimmed = Trimmed.decode(file.readline(MAX_LINE_BYTES))
             file.seek(len(trimmed.line()))
             number = trimmed.entries
             position = trimmed.size
-            last = trimmed.hash
+            last_hash = trimmed.hash
             # What follows the signed part is being written at this moment, or was left by a crash.
-            while (head is None or position < head.size) and (line := file.readline(MAX_LINE)):
+            while (head is None or position < head.size) and (line := file.readline(MAX_LINE_BYTES)):
                 number += 1
                 position += len(line)
-                entry, last, wrong = _check(line, number, last)
-                problem = problem or wrong
+                entry, last_hash, line_problem = _check_line(line, number, last_hash)
+                problem = problem or line_problem
                 if entry is not None:
                     number = entry.number
                     # An operator can send a command of any name, which is then logged as rejected.
-                    what = "" if entry.rejected else entry.what
-                    if what in (RESTORE, CATCH_UP) and before not in (RESTORE, CATCH_UP):
+                    event = "" if entry.rejected else entry.what
+                    if event in (RESTORE_EVENT, CATCH_UP_EVENT) and previous_event not in (
+                        RESTORE_EVENT,
+                        CATCH_UP_EVENT,
+                    ):
                         gaps.append(number)
-                    before = what
-                    if what in (BEGIN, BROKEN, RESTORE, TRIM):
-                        own.append(entry)
-                    if wanted(entry):
-                        found.append(entry)
+                    previous_event = event
+                    if event in (BEGIN_EVENT, BROKEN_EVENT, RESTORE_EVENT, TRIM_EVENT):
+                        maintenance_entries.append(entry)
+                    if entry_filter(entry):
+                        entries.append(entry)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
     if head is not None and not problem:
-        problem = _compare(head, Head(number, position, last))
-    if trimmed.entries and not any(each.what == TRIM and each.about == asdict(trimmed) for each in own):
+        problem = _compare(head, Head(number, position, last_hash))
+    if trimmed.entries and not any(
+        logged.what == TRIM_EVENT and logged.about == asdict(trimmed) for logged in maintenance_entries
+    ):
         problem = problem or f"the first {trimmed.entries} entries were removed, but not by the service"
-    return AuditReport(tuple(found), number, head, problem or no_head, tuple(gaps), tuple(own), trimmed.entries)
+    return AuditReport(
+        tuple(entries), number, head, problem or head_problem, tuple(gaps), tuple(maintenance_entries), trimmed.entries
+    )
 
 
-def _compare(head: Head, found: Head) -> str:
+def _compare(head: Head, actual: Head) -> str:
     """Describe how the end of a log differs from its signed head."""
-    if found.entries < head.entries:
+    if actual.entries < head.entries:
         return (
-            f"entry {found.entries + 1} is missing, along with all later ones; the signed head covers {head.entries} "
+            f"entry {actual.entries + 1} is missing, along with all later ones; the signed head covers {head.entries} "
             "entries"
         )
-    if (found.entries, found.size, found.hash) != (head.entries, head.size, head.hash):
+    if (actual.entries, actual.size, actual.hash) != (head.entries, head.size, head.hash):
         return "entries were rewritten: their hash chain is intact, but it does not match the signed head"
     return ""
 
 
-def _check(line: bytes, number: int, before: str) -> tuple[AuditEntry | None, str, str]:
+def _check_line(line: bytes, number: int, previous_hash: str) -> tuple[AuditEntry | None, str, str]:
     """Return the entry in a line, its hash, and what is wrong with it."""
     try:
         value = json.loads(line)
@@ -489,15 +505,15 @@ def _check(line: bytes, number: int, before: str) -> tuple[AuditEntry | None, st
             about=dict(value["about"]),
             rejected=str(value.get("rejected", "")),
         )
-        stated = str(value["hash"])
+        stored_hash = str(value["hash"])
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
-        return None, before, f"entry {number} is corrupt"
+        return None, previous_hash, f"entry {number} is corrupt"
     if entry.number != number:
-        return entry, stated, f"entry {number} is missing: found entry {entry.number} in its place"
-    end = len(_END.format(_FIRST))
-    if line[-end:] != _END.format(_hash(before, line[:-end])).encode():
-        return entry, stated, f"entry {number} was changed"
-    return entry, stated, ""
+        return entry, stored_hash, f"entry {number} is missing: found entry {entry.number} in its place"
+    suffix_length = len(_LINE_END_TEMPLATE.format(_INITIAL_HASH))
+    if line[-suffix_length:] != _LINE_END_TEMPLATE.format(_hash(previous_hash, line[:-suffix_length])).encode():
+        return entry, stored_hash, f"entry {number} was changed"
+    return entry, stored_hash, ""
 
 
 def _encode(entry: AuditEntry) -> bytes:
@@ -508,7 +524,7 @@ def _encode(entry: AuditEntry) -> bytes:
         "at": datetime.fromtimestamp(entry.at / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "who": entry.who[:100],
         "what": entry.what[:100],
-        "about": entry.about if len(about) <= _MAX_ABOUT else {"shortened": about[:_MAX_ABOUT]},
+        "about": entry.about if len(about) <= _MAX_ABOUT_CHARS else {"shortened": about[:_MAX_ABOUT_CHARS]},
     }
     if entry.rejected:
         value["rejected"] = entry.rejected[:100]
@@ -516,14 +532,14 @@ def _encode(entry: AuditEntry) -> bytes:
 
 
 def _json(value: object) -> str:
-    def plain(other: object) -> str:
+    def to_text(other: object) -> str:
         return f"{len(other)} bytes" if isinstance(other, bytes) else str(other)
 
-    return json.dumps(value, separators=(",", ":"), default=plain, skipkeys=True)
+    return json.dumps(value, separators=(",", ":"), default=to_text, skipkeys=True)
 
 
-def _hash(before: str, line: bytes) -> str:
-    return hashlib.sha256(before.encode() + line).hexdigest()
+def _hash(previous_hash: str, line: bytes) -> str:
+    return hashlib.sha256(previous_hash.encode() + line).hexdigest()
 
 
 def head_of(path: Path) -> Path:
@@ -542,12 +558,12 @@ def signed_part(path: Path) -> dict[Path, bytes]:
         return {}
 
 
-def continues(log: bytes, earlier: bytes) -> bool:
+def extends(log: bytes, earlier: bytes) -> bool:
     """Return whether one copy of a log equals or extends an ``earlier`` one, as far as retention has kept both."""
-    own = Trimmed.decode(log)
-    other = Trimmed.decode(earlier)
-    start = max(own.size, other.size)
-    return log[own.offset(start) :].startswith(earlier[other.offset(start) :])
+    log_trimmed = Trimmed.decode(log)
+    earlier_trimmed = Trimmed.decode(earlier)
+    start = max(log_trimmed.size, earlier_trimmed.size)
+    return log[log_trimmed.offset(start) :].startswith(earlier[earlier_trimmed.offset(start) :])
 
 
 def _read_head(path: Path) -> tuple[Head, bytes]:

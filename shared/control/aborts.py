@@ -1,6 +1,6 @@
 """Explain to operators why rounds were aborted or cannot open, and what they can do. Pure.
 
-Gateways count the reasons; unknown ones were replaced before (`RoundRecord.report`).
+Gateways count the reasons. `RoundRecord.report` has already replaced unknown ones.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.policy import BelowPolicyError
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Plan
 
-RUINED: Final = "the sum ruined the version"
-"""The start of the reason of a round whose version was discarded."""
-_PAUSE_AFTER: Final = 10
-"""Number of rounds in a row that are aborted for lasting reasons before rounds pause."""
+RUINED_REASON_PREFIX: Final = "the sum ruined the version"
+"""Begins the reason of a round whose version was discarded."""
+_ABORTED_ROUNDS_BEFORE_PAUSE: Final = 10
+"""Rounds pause after this many consecutive aborts for persistent reasons."""
 
-_LASTING: Final = frozenset(
+_PERSISTENT_DECLINE_REASONS: Final = frozenset(
     {
         DeclineReason.LABELS,
         DeclineReason.POLICY,
@@ -27,8 +27,8 @@ _LASTING: Final = frozenset(
         DeclineReason.CANNOT_ANSWER,
     }
 )
-"""Lasting reasons, for which the same devices decline the next round as well."""
-_SHORTAGES: Final = {
+"""A device that declines for one of these reasons also declines the next round."""
+_SHORTAGE_MESSAGES: Final = {
     RejectReason.BELOW_MINIMUM: "a site had fewer updates than minimum_cohort",
     RejectReason.BELOW_OWNERS: "a site had updates from fewer owners than minimum_owners",
 }
@@ -38,25 +38,27 @@ _SHORTAGES: Final = {
 def explain(row: RoundRow) -> str:
     """Return why a round has no version, with every reason and its count."""
     reason = row.reason.removeprefix(f"{RejectReason.BELOW_MINIMUM}: ")
-    shortages = (words for label, words in _SHORTAGES.items() if label in row.excluded)
-    return "; ".join([reason or "no reason given", *absences(row), *shortages])
+    shortages = (message for label, message in _SHORTAGE_MESSAGES.items() if label in row.excluded)
+    return "; ".join([reason or "no reason given", *describe_absences(row), *shortages])
 
 
-def absences(row: RoundRow) -> list[str]:
+def describe_absences(row: RoundRow) -> list[str]:
     """Return why devices are missing in a round, with every reason and its count."""
-    kinds = {
+    counts_by_kind = {
         "declined": row.declined,
         "rejected by gateways": row.rejected,
         "left out": row.excluded,
         "sums failed": row.failed_reveals,
     }
-    parts = [f"{sum(counts.values())} {words}: {tally(counts)}" for words, counts in kinds.items() if counts]
+    parts = [
+        f"{sum(counts.values())} {kind}: {format_counts(counts)}" for kind, counts in counts_by_kind.items() if counts
+    ]
     if silent := silent_devices(row):
         parts.append(f"{silent} did not answer")
     return parts
 
 
-def tally(counts: Mapping[str, int]) -> str:
+def format_counts(counts: Mapping[str, int]) -> str:
     """Return reasons with their counts, the most frequent first."""
     ordered = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
     return ", ".join(f"{reason} ({count})" for reason, count in ordered)
@@ -85,14 +87,14 @@ def remedy(row: RoundRow, labels: Mapping[str, str]) -> str:
     declined = row.declined
     if not declined:
         # They are silent or rejected, or have become not ready during the round.
-        named = "`fleetfed fleet devices` lists these devices first"
+        hint = "`fleetfed fleet devices` lists these devices first"
         if silent_devices(row) or RejectReason.LATE in row.rejected:
-            return f"{named}; if they need more time, raise the deadline"
-        return named if row.rejected else ""
-    reason = max(declined, key=lambda each: (declined[each], each))
+            return f"{hint}; if they need more time, raise the deadline"
+        return hint if row.rejected else ""
+    reason = max(declined, key=lambda label: (declined[label], label))
     if reason == DeclineReason.LABELS and labels:
-        wanted = " ".join(f"--label {name}={value}" for name, value in sorted(labels.items()))
-        return f"the plan selects devices by label, and `fleetfed fleet devices {wanted}` lists those that match"
+        label_options = " ".join(f"--label {name}={value}" for name, value in sorted(labels.items()))
+        return f"the plan selects devices by label, and `fleetfed fleet devices {label_options}` lists those that match"
     if reason == DeclineReason.CANNOT_ANSWER:
         return (
             "these devices lack the features, the held-out examples, the trainer method or the time that the plan "
@@ -103,39 +105,44 @@ def remedy(row: RoundRow, labels: Mapping[str, str]) -> str:
     return f"`fleetfed fleet devices --reason {reason}` lists these devices"
 
 
-def lasting_failure(history: Iterable[RoundRow], *, failures: int) -> str:
-    """Return why rounds pause, if every device declined all the last ones for lasting reasons; else nothing.
+def persistent_failure(history: Iterable[RoundRow], *, failures: int) -> str:
+    """Return why rounds pause if every device declined all recent ones for persistent reasons, or else "".
 
     Args:
         history: The last rounds, oldest first.
         failures: The number of rounds without a version since an operator started or resumed them.
     """
-    last = list(history)[-_PAUSE_AFTER:]
-    if failures < _PAUSE_AFTER or not all(_is_declined_for_good(row) for row in last):
+    recent = list(history)[-_ABORTED_ROUNDS_BEFORE_PAUSE:]
+    if failures < _ABORTED_ROUNDS_BEFORE_PAUSE or not all(_is_persistently_declined(row) for row in recent):
         return ""
-    return f"{failures} rounds in a row were aborted: {explain(last[-1])}"
+    return f"{failures} rounds in a row were aborted: {explain(recent[-1])}"
 
 
-def _is_declined_for_good(row: RoundRow) -> bool:
+def _is_persistently_declined(row: RoundRow) -> bool:
     others = row.committed or row.excluded or row.rejected or silent_devices(row)
-    return row.outcome == Outcome.ABORTED and bool(row.declined) and row.declined.keys() <= _LASTING and not others
+    return (
+        row.outcome == Outcome.ABORTED
+        and bool(row.declined)
+        and row.declined.keys() <= _PERSISTENT_DECLINE_REASONS
+        and not others
+    )
 
 
 def too_few_selected(plan: Plan) -> str:
     """Return the message for an operator whose plan would invite too few devices."""
-    fewest = plan.fewest_per_site
+    min_per_site = plan.fewest_per_site
     if plan.eligibility.fraction >= 1:
-        cohort = f" at sites with a cohort of {fewest}" if fewest > 1 else ""
-        needed = max(fewest, plan.quorum.minimum)
+        cohort = f" at sites with a cohort of {min_per_site}" if min_per_site > 1 else ""
+        needed = max(min_per_site, plan.quorum.minimum)
         return f"devices: a version needs {needed} available ones{cohort}. See `fleetfed fleet devices`"
-    sites = f", at sites with at least {fewest} each" if fewest > 1 else ""
+    sites = f", at sites with at least {min_per_site} each" if min_per_site > 1 else ""
     return (
         f"fraction = {plan.eligibility.fraction:g} selects too few of the ready devices. A version needs "
         f"{plan.quorum.minimum}{sites}. Start the rounds with a larger --fraction, or wait for more devices"
     )
 
 
-def why_no_plan(error: RemoteProtocolError) -> str:
+def explain_plan_failure(error: RemoteProtocolError) -> str:
     """Return why no plan can be made, and what an operator can do."""
     match error.reason:
         case RejectReason.BELOW_POLICY:

@@ -26,7 +26,7 @@ from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
-NOT_ALLOWED: Final = "not_allowed"
+NOT_ALLOWED_LABEL: Final = "not_allowed"
 """Error label of a command that the sender's role does not allow."""
 
 
@@ -41,7 +41,7 @@ def check_access(
     site_of: Callable[[str], str | None],
     is_withdrawn: Callable[[str], bool],
 ) -> None:
-    """Reject a command that the sender may not give.
+    """Reject a command that the sender is not allowed to send.
 
     Args:
         sender: The verified certificate of one of these roles.
@@ -67,8 +67,8 @@ def check_access(
     elif not isinstance(command, QuarantineDevice | UnquarantineDevice):
         reason = f"{sender.id} is {role}, and may change only the quarantine of its devices"
     elif (site := site_of(command.id)) != sender.site:
-        found = f"no gateway lists {command.id}" if site is None else f"{command.id} is at site {site}"
-        reason = f"{sender.id} is {role}, but {found}"
+        location = f"no gateway lists {command.id}" if site is None else f"{command.id} is at site {site}"
+        reason = f"{sender.id} is {role}, but {location}"
     elif is_withdrawn(command.id):
         reason = f"{sender.id} is {role}, but {command.id} was withdrawn from the fleet"
     else:
@@ -77,4 +77,6 @@ def check_access(
 
 
 def _not_allowed(command: Operation[Any], reason: str) -> CommandError:
-    return CommandError(NOT_ALLOWED, f"{command.command} is not allowed: {reason}. Ask an operator of the whole fleet.")
+    return CommandError(
+        NOT_ALLOWED_LABEL, f"{command.command} is not allowed: {reason}. Ask an operator of the whole fleet."
+    )

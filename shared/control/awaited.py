@@ -12,13 +12,13 @@ from fleetfed.shared.trust.device_names import name_order
 from fleetfed.shared.wire.messages import MissingAnswer, Status
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
-_NAMED: Final = 5
-"""Most awaited members that are named; the others are only counted."""
+_MAX_NAMED_MEMBERS: Final = 5
+"""Further awaited members are only counted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Naming:
-    """What an operator calls members.
+    """The names under which members are shown to an operator.
 
     Attributes:
         names: The result of `display_names`. A member without a name is shown by its ID.
@@ -29,34 +29,36 @@ class Naming:
     sites: frozenset[str] = frozenset()
 
 
-BY_ID: Final = Naming()
+NAMING_BY_ID: Final = Naming()
 
 
-def awaited(status: Status, *, now: int, naming: Naming = BY_ID) -> str:
+def describe_awaited(status: Status, *, now: int, naming: Naming = NAMING_BY_ID) -> str:
     """Return the members that the open round waits for, and for how much longer; empty for none."""
-    members = [each for each in status.missing if each.until]
+    members = [missing for missing in status.missing if missing.until]
     if not members:
         return ""
-    unnamed = max(len(members), status.expected - status.accepted) - _NAMED
+    unnamed = max(len(members), status.expected - status.accepted) - _MAX_NAMED_MEMBERS
     others = f" and {unnamed} more" if unnamed > 0 else ""
-    left = max(0, max(each.until for each in members) - now)
-    return f"{_names(members[:_NAMED], naming)}{others}, at most {format_countdown(left)} more"
+    remaining_ms = max(0, max(missing.until for missing in members) - now)
+    return (
+        f"{_format_names(members[:_MAX_NAMED_MEMBERS], naming)}{others}, at most {format_countdown(remaining_ms)} more"
+    )
 
 
-def absent(status: Status, *, naming: Naming = BY_ID) -> str:
+def describe_absent(status: Status, *, naming: Naming = NAMING_BY_ID) -> str:
     """Return the members that rounds do not wait for, since they missed the last ones; empty for none."""
-    return _names([each for each in status.missing if not each.until], naming)
+    return _format_names([missing for missing in status.missing if not missing.until], naming)
 
 
-def _names(members: Sequence[MissingAnswer], naming: Naming) -> str:
-    sites = naming.sites.union(each.site for each in members) - {CLOUD_SITE}
+def _format_names(members: Sequence[MissingAnswer], naming: Naming) -> str:
+    sites = naming.sites.union(missing.site for missing in members) - {CLOUD_SITE}
     has_one_site = bool(naming.sites) and len(sites) == 1
     texts = []
-    for each in members:
-        name = naming.names.get(each.member, each.member)
-        if has_one_site or each.site == CLOUD_SITE:
+    for missing in members:
+        name = naming.names.get(missing.member, missing.member)
+        if has_one_site or missing.site == CLOUD_SITE:
             texts.append(name)
         else:
-            texts.append(f"{name} ({each.site})")
+            texts.append(f"{name} ({missing.site})")
     # Gateways claim the IDs and sites, so they may contain control characters.
     return printable(", ".join(sorted(texts, key=name_order)))

@@ -8,27 +8,28 @@ from typing import Final
 
 from fleetfed.shared.wire.messages import ShortSite
 
-_MIN_MASKED: Final = 2
-"""Fewest devices in a masked sum under any settings: the sum of one device would be its update."""
-_POLICY: Final = " for one run, if the policy allows it (`fleetfed keys policy set`)"
+_MIN_MASKED_DEVICES: Final = 2
+"""No setting can lower this, because the sum of one device would be its update."""
+_POLICY_HINT: Final = " for one run, if the policy allows it (`fleetfed keys policy set`)"
 
 
-def shortage(site: ShortSite) -> str:
+def describe_shortage(site: ShortSite) -> str:
     """Return how many devices or owners a site lacks, why, and the consequence.
 
-    >>> shortage(ShortSite(site="north", devices=4, needed=5, reasons={"quarantined": 1}, quarantined=("d-03",)))
+    >>> site = ShortSite(site="north", devices=4, needed=5, reasons={"quarantined": 1}, quarantined=("d-03",))
+    >>> describe_shortage(site)
     'site north has 4 of the 5 devices that secure aggregation needs, so it is excluded (quarantined: d-03)'
     """
     if site.devices < site.needed:
-        has = f"{site.devices} of the {site.needed} devices that secure aggregation needs"
+        available = f"{site.devices} of the {site.needed} devices that secure aggregation needs"
     else:
-        has = f"devices from {site.owners} of the {site.owners_needed} owners that secure aggregation needs"
+        available = f"devices from {site.owners} of the {site.owners_needed} owners that secure aggregation needs"
     reasons = {reason: str(count) for reason, count in site.reasons.items()}
     if site.quarantined:
         unnamed = site.reasons.get("quarantined", 0) - len(site.quarantined)
         reasons["quarantined"] = ", ".join(site.quarantined) + (f" and {unnamed} more" if unnamed > 0 else "")
-    why = "; ".join(f"{reason.replace('_', ' ')}: {which}" for reason, which in reasons.items())
-    return f"site {site.site} has {has}, so it is excluded{f' ({why})' if why else ''}"
+    reasons_text = "; ".join(f"{reason.replace('_', ' ')}: {devices}" for reason, devices in reasons.items())
+    return f"site {site.site} has {available}, so it is excluded{f' ({reasons_text})' if reasons_text else ''}"
 
 
 def remedy(site: ShortSite) -> str:
@@ -37,20 +38,20 @@ def remedy(site: ShortSite) -> str:
     >>> remedy(ShortSite(site="north", devices=1, needed=5, quarantined=("d-03",)))
     '`fleetfed fleet unquarantine d-03` lifts the quarantine'
     """
-    found = []
+    remedies = []
     if site.quarantined:
-        found.append(f"`fleetfed fleet unquarantine {shlex.quote(site.quarantined[0])}` lifts the quarantine")
+        remedies.append(f"`fleetfed fleet unquarantine {shlex.quote(site.quarantined[0])}` lifts the quarantine")
     elif site.reasons:
-        found.append(f"`fleetfed fleet devices --site {shlex.quote(site.site)}` shows the missing devices")
+        remedies.append(f"`fleetfed fleet devices --site {shlex.quote(site.site)}` shows the missing devices")
     if site.devices >= site.needed:
-        found.append(f"`fleetfed round start --minimum-owners {site.owners}` lowers the minimum{_POLICY}")
-    elif site.devices >= _MIN_MASKED:
-        found.append(f"`fleetfed round start --minimum-cohort {site.devices}` lowers the minimum{_POLICY}")
+        remedies.append(f"`fleetfed round start --minimum-owners {site.owners}` lowers the minimum{_POLICY_HINT}")
+    elif site.devices >= _MIN_MASKED_DEVICES:
+        remedies.append(f"`fleetfed round start --minimum-cohort {site.devices}` lowers the minimum{_POLICY_HINT}")
     if not site.reasons and not site.quarantined:
-        found.append("let its devices share a gateway with others, so that they form a cohort")
-    return ", or ".join(found)
+        remedies.append("let its devices share a gateway with others, so that they form a cohort")
+    return ", or ".join(remedies)
 
 
 def cohort_warnings(sites: Iterable[ShortSite]) -> list[str]:
     """Return a line with a remedy for each site that is too small for secure aggregation."""
-    return [f"{shortage(site)}: {remedy(site)}" for site in sites]
+    return [f"{describe_shortage(site)}: {remedy(site)}" for site in sites]

@@ -28,11 +28,11 @@ from fleetfed.shared.wire.metric import Metric
 
 R = TypeVar("R")
 
-MAX_NAMED: Final = 1000
-"""Most devices that one search can find by their names."""
-_LARGEST: Final = 2**31 - 1
-Count = Annotated[int, Range(0, _LARGEST)]
-Positive = Annotated[int, Range(1, _LARGEST)]
+MAX_NAME_MATCHES: Final = 1000
+"""The maximum number of devices that one search can find by name."""
+_INT32_MAX: Final = 2**31 - 1
+Count = Annotated[int, Range(0, _INT32_MAX)]
+Positive = Annotated[int, Range(1, _INT32_MAX)]
 Text = Annotated[str, Length(0, 1000)]
 Labels = Annotated[dict[str, str], Length(0, 32)]
 
@@ -45,8 +45,8 @@ class Operation(Generic[R]):
 
     def arguments(self) -> Table:
         """Return the arguments for a request, without those that are None and the unused sparse ones."""
-        written = written_fields(self)
-        unset = {name for name in vars(self) if written.get(name) is None}
+        sent_fields = written_fields(self)
+        unset = {name for name in vars(self) if sent_fields.get(name) is None}
         return {name: value for name, value in to_table(self).items() if name not in unset}
 
     @classmethod
@@ -59,7 +59,9 @@ class Operation(Generic[R]):
         fields = dataclasses.fields(cls)
         try:
             for name, value in arguments.items():
-                if not any(each.name == name or each.metadata == schema.OTHER_KEYS for each in fields):
+                if not any(
+                    argument.name == name or argument.metadata == schema.OTHER_KEYS_METADATA for argument in fields
+                ):
                     raise SchemaError("no such argument", name)
                 # Neither a path nor a PostgreSQL string can contain one.
                 if isinstance(value, str) and "\0" in value:
@@ -74,9 +76,9 @@ class Operation(Generic[R]):
         Raises:
             CommandFailedError: The result does not have the form of this command's reply.
         """
-        kind: type[R] = typing.get_args(vars(type(self))["__orig_bases__"][0])[0]
+        reply_type: type[R] = typing.get_args(vars(type(self))["__orig_bases__"][0])[0]
         try:
-            return schema.build(kind, result)
+            return schema.build(reply_type, result)
         except SchemaError as error:
             raise CommandFailedError(
                 f"the coordinator's reply to {self.command} is invalid ({error}). "
@@ -100,7 +102,7 @@ class StartRounds(Change[replies.RunStarted]):
     """Start rounds. The settings override those in the coordinator's ``[rounds]`` table."""
 
     command = Command.ROUND_START
-    settings: Table = field(default_factory=dict, metadata=schema.OTHER_KEYS)
+    settings: Table = field(default_factory=dict, metadata=schema.OTHER_KEYS_METADATA)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,7 +127,7 @@ class CheckSettings(Query[replies.RoundSettings]):
     """Return the settings that `StartRounds` would use, if the policy allows them."""
 
     command = Command.ROUND_CHECK
-    settings: Table = field(default_factory=dict, metadata=schema.OTHER_KEYS)
+    settings: Table = field(default_factory=dict, metadata=schema.OTHER_KEYS_METADATA)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,7 +145,7 @@ class Evaluate(Change[replies.EvaluationStarted]):
 
 
 class PauseRounds(Change[replies.RunSummary]):
-    """Let the open round finish, and open no further one."""
+    """Let the open round finish, and do not open another."""
 
     command = Command.ROUND_PAUSE
 
@@ -219,7 +221,7 @@ class ListCosts(Query[replies.CostPage]):
     command = Command.ROUND_COSTS
     by: CostGroup = CostGroup.ROUND
     first: Positive = 1
-    last: Positive = _LARGEST
+    last: Positive = _INT32_MAX
     skip: Count = 0
 
 
@@ -323,7 +325,7 @@ class PromoteRelease(Change[replies.ReleaseList]):
     version: Count | None = None
     percent: Positive = 100
     labels: Labels = field(default_factory=dict)
-    site: Annotated[str, Length(0, limits.MAX_ID)] = ""
+    site: Annotated[str, Length(0, limits.MAX_ID_CHARACTERS)] = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -376,7 +378,7 @@ class ListDevices(Query[replies.DevicePage]):
     software: Text = field(default="", metadata=MUST_UNDERSTAND)
     behind: bool = field(default=False, metadata=MUST_UNDERSTAND)
     search: Text = field(default="", metadata=MUST_UNDERSTAND)
-    named: Annotated[tuple[Id, ...], Length(0, MAX_NAMED)] = field(default=(), metadata=MUST_UNDERSTAND)
+    named: Annotated[tuple[Id, ...], Length(0, MAX_NAME_MATCHES)] = field(default=(), metadata=MUST_UNDERSTAND)
     after: Text = ""
     limit: Positive = 500
 
@@ -474,6 +476,10 @@ class PublishTrust(Change[replies.TrustStatus]):
     expiries: Annotated[tuple[Expiry, ...], Length(0, MAX_EXPIRIES)] | None = None
 
 
-_KINDS: Final[tuple[type[Operation[Any]], ...]] = (*Query.__subclasses__(), *Change.__subclasses__(), UploadPart)
-OPERATIONS: Final[dict[str, type[Operation[Any]]]] = {kind.command: kind for kind in _KINDS}
+_OPERATION_CLASSES: Final[tuple[type[Operation[Any]], ...]] = (
+    *Query.__subclasses__(),
+    *Change.__subclasses__(),
+    UploadPart,
+)
+OPERATIONS: Final[dict[str, type[Operation[Any]]]] = {kind.command: kind for kind in _OPERATION_CLASSES}
 """The class of each command, by its name on the wire."""

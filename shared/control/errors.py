@@ -15,10 +15,10 @@ from typing import Final
 
 from fleetfed.shared.errors import FleetFedError
 
-CLOCK: Final = "clock"
+CLOCK_ERROR_LABEL: Final = "clock"
 """Error label of a command that had expired when it arrived; the response's timestamp is the coordinator's time."""
 
-UNKNOWN_COMMAND: Final = "unknown_command"
+UNKNOWN_COMMAND_LABEL: Final = "unknown_command"
 """Error label of a command that this coordinator does not know, perhaps because it is too old."""
 
 

@@ -17,11 +17,11 @@ from fleetfed.shared.schema import Length, Range, SchemaError
 from fleetfed.shared.wire.codec import MUST_UNDERSTAND
 from fleetfed.shared.wire.fields import Millis, Name
 from fleetfed.shared.wire.messages import Command
-from fleetfed.shared.wire.tasks import DEFAULT
+from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
-MAX_REQUEST: Final = 1024
-"""Bytes of a request, and of its correlation data."""
-_ID: Final = re.compile(r"[ -~]{0,64}")
+MAX_REQUEST_BYTES: Final = 1024
+"""This also limits a request's correlation data."""
+_REQUEST_ID_PATTERN: Final = re.compile(r"[ -~]{0,64}")
 
 
 class JsonCommand(StrEnum):
@@ -46,7 +46,7 @@ class JsonRequest:
 
     command: JsonCommand
     id: Annotated[str, Length(0, 64)] = ""
-    task: Name = DEFAULT
+    task: Name = DEFAULT_TASK_NAME
     expires: Millis = 0
     rounds: Annotated[int, Range(1, 1_000_000)] | None = field(default=None, metadata=MUST_UNDERSTAND)
 
@@ -105,21 +105,21 @@ def parse_object(payload: bytes) -> Table:
     Raises:
         CommandError: It is too large, or is not a JSON object.
     """
-    if len(payload) > MAX_REQUEST:
-        raise _invalid(f"it has {len(payload)} bytes, but the limit is {MAX_REQUEST}")
+    if len(payload) > MAX_REQUEST_BYTES:
+        raise _invalid_request_error(f"it has {len(payload)} bytes, but the limit is {MAX_REQUEST_BYTES}")
     try:
         table = json.loads(payload)
     except (ValueError, RecursionError) as error:
-        raise _invalid(f"it is not JSON ({error})") from error
+        raise _invalid_request_error(f"it is not JSON ({error})") from error
     if not isinstance(table, dict):
-        raise _invalid("it is not a JSON object")
+        raise _invalid_request_error("it is not a JSON object")
     return table
 
 
 def id_of(table: Table) -> str:
     """Return the id of a request that may be invalid. It is empty if the id is missing or invalid."""
-    found = table.get("id")
-    return found if isinstance(found, str) and _ID.fullmatch(found) else ""
+    request_id = table.get("id")
+    return request_id if isinstance(request_id, str) and _REQUEST_ID_PATTERN.fullmatch(request_id) else ""
 
 
 def decode_request(table: Table) -> JsonRequest:
@@ -128,36 +128,36 @@ def decode_request(table: Table) -> JsonRequest:
     Raises:
         CommandError: A field is missing, unknown or invalid.
     """
-    if unknown := table.keys() - {each.name for each in fields(JsonRequest)}:
-        raise _invalid(f"the field {min(unknown)!r} is unknown")
+    if unknown := table.keys() - {request_field.name for request_field in fields(JsonRequest)}:
+        raise _invalid_request_error(f"the field {min(unknown)!r} is unknown")
     try:
         request = schema.build(JsonRequest, table)
     except SchemaError as error:
-        raise _invalid(str(error)) from error
+        raise _invalid_request_error(str(error)) from error
     if request.id != id_of(table):
-        raise _invalid("its id is not printable ASCII")
+        raise _invalid_request_error("its id is not printable ASCII")
     if not request.id and request.command is not JsonCommand.STATUS:
-        raise _invalid(f"{request.command} needs an id, so that a redelivered copy is not executed again")
+        raise _invalid_request_error(f"{request.command} needs an id, so that a redelivered copy is not executed again")
     if request.rounds is not None and request.command is not JsonCommand.START:
-        raise _invalid(f"only {JsonCommand.START} takes rounds")
+        raise _invalid_request_error(f"only {JsonCommand.START} takes rounds")
     return request
 
 
 def encode(message: Reply | Table) -> bytes:
     """Return a message as one line of JSON. A number that is not finite becomes null."""
     table = to_table(message) if isinstance(message, Reply) else message
-    return json.dumps(_finite(table), separators=(",", ":"), default=bytes.hex).encode()
+    return json.dumps(_replace_non_finite(table), separators=(",", ":"), default=bytes.hex).encode()
 
 
-def _finite(value: Any) -> Any:
+def _replace_non_finite(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _finite(item) for key, item in value.items()}
+        return {key: _replace_non_finite(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_finite(item) for item in value]
+        return [_replace_non_finite(item) for item in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def _invalid(problem: str) -> CommandError:
+def _invalid_request_error(problem: str) -> CommandError:
     return CommandError(
         "invalid",
         f'the request is invalid: {problem}. Expected {{"command": "round.start", "id": "a new string"}}, optionally '

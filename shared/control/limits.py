@@ -1,4 +1,4 @@
-"""Name the limits that make a round differ from FedAvg, and warn about those that last. Pure."""
+"""Name the limits that make a round differ from FedAvg, and warn about persistent ones. Pure."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Collection, Sequence
 from enum import StrEnum
 from typing import Final
 
-_WINDOW: Final = 5
-_LASTING: Final = 3
+_WINDOW_ROUNDS: Final = 5
+_MIN_ROUNDS_TO_WARN: Final = 3
 
 
 class Limit(StrEnum):
@@ -29,7 +29,7 @@ class Limit(StrEnum):
     RELEASE = "release"
 
 
-_AT_ONCE: Final = (
+_IMMEDIATE_WARNING_LIMITS: Final = (
     Limit.LARGEST_STEP,
     Limit.LARGEST_DP_STEP,
     Limit.NOISE_CLIP,
@@ -38,7 +38,7 @@ _AT_ONCE: Final = (
     Limit.RELEASE,
 )
 """The limits that cause a warning if they applied in the last round."""
-_WARNINGS: Final = {
+_WARNING_MESSAGES: Final = {
     Limit.CLIPS: "devices report updates that are too large for the widest clips. A device may have faulty data, or "
     "send false reports. If the updates are honest, raise clips.reach",
     Limit.ROBUST: "the robust rule clips updates that are far larger than the typical one. To learn what few devices "
@@ -74,21 +74,22 @@ _WARNINGS: Final = {
 def limit_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
     """Return a warning, with the setting that lifts it, for each limit that applied in three of the last five rounds.
 
-    For the limits in `_AT_ONCE`, the last round is enough.
+    For the limits in `_IMMEDIATE_WARNING_LIMITS`, the last round is enough.
 
     Args:
         rounds: The ``limits`` of each round that made a version, oldest first.
     """
-    recent = rounds[-_WINDOW:]
+    recent = rounds[-_WINDOW_ROUNDS:]
     last = rounds[-1] if rounds else ()
     return [
         warning
-        for limit, warning in _WARNINGS.items()
-        if sum(limit in each for each in recent) >= _LASTING or (limit in _AT_ONCE and limit in last)
+        for limit, warning in _WARNING_MESSAGES.items()
+        if sum(limit in applied_limits for applied_limits in recent) >= _MIN_ROUNDS_TO_WARN
+        or (limit in _IMMEDIATE_WARNING_LIMITS and limit in last)
     ]
 
 
 def past_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
     """Return every warning that `limit_warnings` gave after any of these rounds, once."""
-    windows = (rounds[max(end - _WINDOW, 0) : end] for end, last in enumerate(rounds, start=1) if last)
+    windows = (rounds[max(end - _WINDOW_ROUNDS, 0) : end] for end, last in enumerate(rounds, start=1) if last)
     return list(dict.fromkeys(warning for window in windows for warning in limit_warnings(window)))

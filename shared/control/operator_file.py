@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 from typing import Final
 
-VARIABLE: Final = "FLEETFED_CONFIG"
-_NAME: Final = "operator.toml"
-SEARCH_ORDER: Final = f"${VARIABLE}, ./{_NAME}, ~/.config/fleetfed/{_NAME}"
+CONFIG_ENV_VARIABLE: Final = "FLEETFED_CONFIG"
+_FILE_NAME: Final = "operator.toml"
+SEARCH_ORDER: Final = f"${CONFIG_ENV_VARIABLE}, ./{_FILE_NAME}, ~/.config/fleetfed/{_FILE_NAME}"
 
 
 def user_operator_file() -> Path:
@@ -17,20 +17,20 @@ def user_operator_file() -> Path:
     if not base.is_absolute():
         # `Path.home` raises for a container's user that has no home directory.
         base = Path(os.path.expanduser("~/.config"))
-    return base / "fleetfed" / _NAME
+    return base / "fleetfed" / _FILE_NAME
 
 
-def find_operator_file(given: str | Path | None = None) -> Path | None:
-    """Return ``given``, or else the first of `SEARCH_ORDER`, or None.
+def find_operator_file(path: str | Path | None = None) -> Path | None:
+    """Return ``path``, or else the first of `SEARCH_ORDER`, or None.
 
-    A file that ``given`` or the environment names is returned even if it is missing. Otherwise, a typing error would
-    send a command to another fleet.
+    A file that ``path`` or the environment names is returned even if it is missing. Otherwise, a typo would send a
+    command to another fleet.
     """
-    if named := given or os.environ.get(VARIABLE):
-        return Path(named)
-    return next(filter(os.path.lexists, (Path(_NAME), user_operator_file())), None)
+    if explicit_path := path or os.environ.get(CONFIG_ENV_VARIABLE):
+        return Path(explicit_path)
+    return next(filter(os.path.lexists, (Path(_FILE_NAME), user_operator_file())), None)
 
 
-def operator_file(given: str | Path | None = None) -> Path:
+def operator_file(path: str | Path | None = None) -> Path:
     """Return the result of `find_operator_file`, or else the user's file, which its reader reports as missing."""
-    return find_operator_file(given) or user_operator_file()
+    return find_operator_file(path) or user_operator_file()

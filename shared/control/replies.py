@@ -95,7 +95,7 @@ class RoundRow(Reply):
         changed_settings: Some settings that differ from those of the previous training round, as ``name = value``.
         purpose: The kind of the round's purpose, such as ``train``, ``evaluate`` or ``statistics``.
         evaluates: The version that an evaluation round measured.
-        metrics: All other measurements. A custom evaluator chooses the names of its own.
+        metrics: All other measurements. A custom evaluator chooses its own metric names.
     """
 
     round: int
@@ -126,7 +126,7 @@ class RoundRow(Reply):
     holdout_loss: float | None = None
     comparison: ComparisonRow | None = None
     drift: DriftRow | None = None
-    metrics: Table = field(default_factory=dict, metadata=schema.OTHER_KEYS)
+    metrics: Table = field(default_factory=dict, metadata=schema.OTHER_KEYS_METADATA)
 
     @property
     def score(self) -> Score | None:
@@ -244,12 +244,12 @@ class RoundStatus(RunSummary):
 class RoundSettings(Reply):
     """A complete ``[rounds]`` table."""
 
-    settings: Table = field(metadata=schema.OTHER_KEYS)
+    settings: Table = field(metadata=schema.OTHER_KEYS_METADATA)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ContributorPage(Reply):
-    """The ids of some of the devices whose updates count in a round, and the number of all of them."""
+    """A page of the ids of the devices whose updates count in a round, and their total number."""
 
     devices: tuple[str, ...]
     total: int
@@ -257,7 +257,7 @@ class ContributorPage(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class StatisticsPage(Reply):
-    """Some of the summed words of a statistics round, and the number of all of them."""
+    """A page of the summed words of a statistics round, and their total number."""
 
     words: tuple[int, ...]
     total: int
@@ -298,7 +298,7 @@ class Prices(Reply):
     currency: str
     device_watts: float
     server_watts: float
-    others: Table = field(metadata=schema.OTHER_KEYS)
+    others: Table = field(metadata=schema.OTHER_KEYS_METADATA)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -395,7 +395,10 @@ class MetricReport(Reply):
     @property
     def main(self) -> Measurement | None:
         """The measurement with metrics per class, or None. The validation set's comes first."""
-        return next((each for each in (self.validation, self.holdout) if each and each.per_class), None)
+        return next(
+            (measurement for measurement in (self.validation, self.holdout) if measurement and measurement.per_class),
+            None,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -408,7 +411,7 @@ class FilePart(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class Rollout(Reply):
-    """How far a release has come.
+    """The progress of a release across its devices.
 
     Attributes:
         received: The number of devices that have received it. They may still hold it back.
@@ -429,8 +432,8 @@ class ReleaseRow(Reply):
 
     Attributes:
         fraction, labels, sites: The devices that the release is for.
-        devices, held_back: For a release in use, the number of its devices, and of those that hold it back by reason.
-        rollout: For a release in use, how far it has come.
+        devices, held_back: For an active release, its number of devices, and how many hold it back, by reason.
+        rollout: For an active release, its progress.
     """
 
     version: int
@@ -574,7 +577,7 @@ class DeviceDetails(Reply):
     id: str
     gateway: str
     clock_offset: int | None = None
-    others: Table = field(metadata=schema.OTHER_KEYS)
+    others: Table = field(metadata=schema.OTHER_KEYS_METADATA)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -601,7 +604,7 @@ class Quarantined(QuarantineChange):
 
 @dataclass(frozen=True, kw_only=True)
 class Withdrawal(Reply):
-    """What the deleted record of a device said.
+    """A summary of a device's deleted record.
 
     Attributes:
         contributions: The number of rounds in which its update went into a version; 0 if there was no record.

@@ -27,5 +27,5 @@ class State(StrEnum):
     """The requested number of rounds or the target score is reached."""
 
 
-NOT_OPENED: Final = "the requested round did not open"
-"""The start of the warning from which a client learns why its evaluation or query has ended."""
+NOT_OPENED_WARNING_PREFIX: Final = "the requested round did not open"
+"""Begins the warning that tells a client why its evaluation or query has ended."""

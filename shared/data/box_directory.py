@@ -1,7 +1,7 @@
 """Read a directory of pictures with label files in YOLO's text format.
 
-A box is in shares of the upright picture, as labeling tools show it. The media reader turns a picture upright and
-stretches it, so the box's numbers stay as they are. Label files are small, and are not cached.
+Box coordinates are fractions of the upright picture, as labeling tools show it. The media reader rotates a picture
+upright and stretches it, so the coordinates stay valid. Label files are small, and are not cached.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.boxes import MAX_CLASSES
 
-_MAX_LINES: Final = 10_000
-"""Far more than a picture may have, so a longer file is rejected anyway."""
+_MAX_LABEL_FILE_LINES: Final = 10_000
+"""This is far more than the boxes that a picture may have, so a longer file is rejected anyway."""
 
 
 def read_boxes(intake: Intake, directory: Path, targets: Targets) -> Content:
@@ -43,7 +43,7 @@ def read_boxes(intake: Intake, directory: Path, targets: Targets) -> Content:
 
 
 class _Labels:
-    """Parses the label files of one reading, and gives their classes the model's numbers."""
+    """Parses the label files of one load, and maps their classes to the model's numbers."""
 
     def __init__(self, directory: Path, layout: Layout, targets: Targets) -> None:
         self._directory = directory
@@ -77,15 +77,15 @@ class _Labels:
         """Return a picture's target and its record; raise `ConfigError` or `OSError` if it is unusable."""
         file = self._layout.label_file(picture)
         path = self._directory / file
-        found = []
+        box_rows = []
         with text_of(path) as text:
-            for number, line in itertools.islice(read_lines(text), _MAX_LINES):
+            for number, line in itertools.islice(read_lines(text), _MAX_LABEL_FILE_LINES):
                 try:
-                    found.append(self._parse(line, self._names[file.parent]))
+                    box_rows.append(self._parse(line, self._names[file.parent]))
                 except ValueError as error:
                     raise DataError(DataProblem.UNFIT, f"{path}: line {number}: {error}") from error
         try:
-            return rows.as_target(found), self._layout.record(picture)
+            return rows.as_target(box_rows), self._layout.record(picture)
         except ValueError as error:
             raise DataError(DataProblem.UNFIT, f"{path}: {error}") from error
 
@@ -99,7 +99,7 @@ class _Labels:
             remedy = "Export without confidences, track ids, angles, keypoints or polygons"
             if len(row) < 5:
                 remedy = "Correct or remove the line"
-            raise ValueError(f"expected 5 numbers ({rows.FORM}), found {line.strip()[:60]!r}. {remedy}")
+            raise ValueError(f"expected 5 numbers ({rows.ROW_FORMAT}), found {line.strip()[:60]!r}. {remedy}")
         objects = self._targets.objects
         rows.check_row(row, objects.classes if objects and not names else MAX_CLASSES)
         return [self._model_class(int(row[0]), names), *row[1:]]
@@ -111,20 +111,20 @@ class _Labels:
         if number not in names.by_number:
             raise ValueError(f"class {number} has no name in {names.file}, which counts from 0. Correct one of them")
         try:
-            return self._targets.named(names.by_number[number])
+            return self._targets.number_of_name(names.by_number[number])
         except ValueError as error:
             raise ValueError(f"{error}. Give it the model's name in {names.file}, or remove its boxes") from error
 
     def notes(self) -> Iterator[str]:
-        """Yield how the labels that were read have been interpreted."""
+        """Yield notes on how the labels were interpreted."""
         objects = self._targets.objects
         if not (objects and objects.names):
             return
         if self._unnamed:
-            meaning = ", ".join(f"{each} is {objects.name_of(each)!r}" for each in sorted(self._unnamed)[:3])
+            meaning = ", ".join(f"{number} is {objects.name_of(number)!r}" for number in sorted(self._unnamed)[:3])
             yield f"the labels have no class names, so the model's numbers apply ({meaning}). Add a classes.txt"
-        lists = {each.file: each.by_number for each in self._names.values() if each}
-        for file, by_number in lists.items():
+        names_by_file = {names.file: names.by_number for names in self._names.values() if names}
+        for file, by_number in names_by_file.items():
             listed = {name.casefold() for name in by_number.values()}
             missing = [name for name in map(objects.name_of, objects.trained) if name.casefold() not in listed]
             if missing:

@@ -12,13 +12,13 @@ from typing import Final, NamedTuple
 from fleetfed.shared.data.files import text_of
 from fleetfed.shared.errors import ConfigError
 
-_MAX_CHARACTERS: Final = 1 << 18
-_LONGEST_ITEM: Final = 300
-_YAML: Final = (".yaml", ".yml")
-_QUOTED: Final = r"""'(?:[^']|'')*'|"(?:[^"\\]|\\.)*\""""
-_COMMENT: Final = re.compile(rf"(?<!\w)({_QUOTED})|(?:^|\s)#.*")
-_ITEM: Final = re.compile(rf"""\s*(?:- +|['"]?(\d+)['"]? *: *)?({_QUOTED}|[^\s'"\[{{&*!|>][^:]*?)\s*""")
-_FLOW_ITEM: Final = re.compile(rf"(?:(?<!\w)(?:{_QUOTED})|[^,])+")
+_MAX_FILE_CHARS: Final = 1 << 18
+_MAX_ITEM_CHARS: Final = 300
+_YAML_SUFFIXES: Final = (".yaml", ".yml")
+_QUOTED_PATTERN: Final = r"""'(?:[^']|'')*'|"(?:[^"\\]|\\.)*\""""
+_COMMENT_PATTERN: Final = re.compile(rf"(?<!\w)({_QUOTED_PATTERN})|(?:^|\s)#.*")
+_ITEM_PATTERN: Final = re.compile(rf"""\s*(?:- +|['"]?(\d+)['"]? *: *)?({_QUOTED_PATTERN}|[^\s'"\[{{&*!|>][^:]*?)\s*""")
+_FLOW_ITEM_PATTERN: Final = re.compile(rf"(?:(?<!\w)(?:{_QUOTED_PATTERN})|[^,])+")
 
 
 class Names(NamedTuple):
@@ -30,7 +30,11 @@ class Names(NamedTuple):
 
 def may_have_names(path: Path) -> bool:
     """Return whether a file is named like a list of classes."""
-    return path.name in ("classes.txt", "labels.txt", "notes.json") or path.suffix in (".names", ".labels", *_YAML)
+    return path.name in ("classes.txt", "labels.txt", "notes.json") or path.suffix in (
+        ".names",
+        ".labels",
+        *_YAML_SUFFIXES,
+    )
 
 
 def files_above(directory: Path) -> list[Path]:
@@ -46,22 +50,26 @@ def read_names(paths: Iterable[Path]) -> Names | None:
         ConfigError: a file is not understood, or two disagree.
         OSError: a file cannot be read.
     """
-    found = [Names(path, names) for path in paths if (names := _read(path))]
-    for one, other in itertools.pairwise(found):
-        if one.by_number != other.by_number:
-            raise ConfigError(f"{one.file} and {other.file} list different classes. Remove the file that is outdated")
-    return found[0] if found else None
+    name_lists = [Names(path, names) for path in paths if (names := _read(path))]
+    for first, second in itertools.pairwise(name_lists):
+        if first.by_number != second.by_number:
+            raise ConfigError(
+                f"{first.file} and {second.file} list different classes. Remove the file that is outdated"
+            )
+    return name_lists[0] if name_lists else None
 
 
 def _read(path: Path) -> dict[int, str]:
     with text_of(path) as file:
-        text = file.read(_MAX_CHARACTERS + 1)
+        text = file.read(_MAX_FILE_CHARS + 1)
     try:
-        if len(text) > _MAX_CHARACTERS:
-            raise ValueError(f"the file has more than {_MAX_CHARACTERS:,} characters")
+        if len(text) > _MAX_FILE_CHARS:
+            raise ValueError(f"the file has more than {_MAX_FILE_CHARS:,} characters")
         if path.suffix == ".json":
-            return {int(each["id"]): each["name"].strip() for each in json.loads(text).get("categories", ())}
-        if path.suffix in _YAML:
+            return {
+                int(category["id"]): category["name"].strip() for category in json.loads(text).get("categories", ())
+            }
+        if path.suffix in _YAML_SUFFIXES:
             return _parse_yaml(text)
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         remedy = "Replace the file by a classes.txt with one name on each line"
@@ -71,20 +79,20 @@ def _read(path: Path) -> dict[int, str]:
 
 def _parse_yaml(text: str) -> dict[int, str]:
     """Return the list or mapping under ``names``. Devices have no YAML library, so other syntax raises `ValueError`."""
-    text = "\n".join(_COMMENT.sub(r"\1", line) for line in text.splitlines())
-    found = re.search(r"""^['"]?names['"]? *:(.*(?:\n(?:[- \t\]}].*|$))*)""", text, re.MULTILINE)
-    if found is None:
+    text = "\n".join(_COMMENT_PATTERN.sub(r"\1", line) for line in text.splitlines())
+    match = re.search(r"""^['"]?names['"]? *:(.*(?:\n(?:[- \t\]}].*|$))*)""", text, re.MULTILINE)
+    if match is None:
         return {}
-    value = found[1].strip()
+    value = match[1].strip()
     if value[:1] + value[-1:] in ("[]", "{}"):
-        items = _FLOW_ITEM.findall(" ".join(value[1:-1].split()))
-    elif found[1].partition("\n")[0].strip():
+        items = _FLOW_ITEM_PATTERN.findall(" ".join(value[1:-1].split()))
+    elif match[1].partition("\n")[0].strip():
         raise ValueError(f"expected a list under `names`, found {value[:40]!r}")
     else:
         items = value.splitlines()
     names = {}
     for position, item in enumerate(filter(str.strip, items)):
-        parts = _ITEM.fullmatch(item) if len(item) <= _LONGEST_ITEM else None
+        parts = _ITEM_PATTERN.fullmatch(item) if len(item) <= _MAX_ITEM_CHARS else None
         if parts is None:
             raise ValueError(f"expected a name, found {item.strip()[:40]!r}")
         names[int(parts[1] or position)] = _unquote(parts[2])

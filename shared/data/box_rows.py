@@ -13,10 +13,10 @@ from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, ExamplesError
 from fleetfed.shared.model.boxes import MAX_BOXES, MAX_CLASSES, Objects
 
-FORM: Final = "class, center x, center y, width, height"
-_MAX_OUTSIDE: Final = 0.1
-"""The share of the picture by which a box may cross its edge. More is a sign of another format, such as corners."""
-_ROUNDING: Final = 1e-3
+ROW_FORMAT: Final = "class, center x, center y, width, height"
+_MAX_OVERHANG_FRACTION: Final = 0.1
+"""A box that extends further beyond the picture's edge suggests another format, such as corners."""
+_ROUNDING_TOLERANCE: Final = 1e-3
 
 
 def check_row(row: Sequence[float], classes: int = MAX_CLASSES) -> None:
@@ -29,8 +29,8 @@ def check_row(row: Sequence[float], classes: int = MAX_CLASSES) -> None:
         raise ValueError(f"{box} is not in shares from 0 to 1. Divide pixels by the picture's width and height")
     if not (width > 0 and height > 0):
         raise ValueError(f"{box} needs a width and a height above 0. Correct or remove the box")
-    reach = max(abs(x - 0.5) + width / 2, abs(y - 0.5) + height / 2)
-    if not (0 <= x <= 1 and 0 <= y <= 1 and reach <= 0.5 + _MAX_OUTSIDE):
+    extent = max(abs(x - 0.5) + width / 2, abs(y - 0.5) + height / 2)
+    if not (0 <= x <= 1 and 0 <= y <= 1 and extent <= 0.5 + _MAX_OVERHANG_FRACTION):
         raise ValueError(f"{box} is not within the picture. Give its center and size, not its corners")
 
 
@@ -47,7 +47,7 @@ def is_ragged(y: Any, pictures: int) -> bool:
     """Return whether targets are a list with a varying number of rows for each picture."""
     if not isinstance(y, list | tuple) or len(y) != pictures:
         return False
-    shapes = {np.shape(each) for each in y}
+    shapes = {np.shape(picture_rows) for picture_rows in y}
     return len(shapes) > 1 and all(shape == (0,) or shape[1:] == (5,) for shape in shapes)
 
 
@@ -58,41 +58,41 @@ def stack(y: Any, where: str) -> Array:
         DataError: they are not rows of five numbers.
     """
     expected = f"{where}: an object detector needs boxes of shape (k, 5) for each picture"
-    remedy = f"Give each box as five numbers: {FORM}"
+    remedy = f"Give each box as five numbers: {ROW_FORMAT}"
     try:
-        pictures = [np.asarray(each, np.float32) for each in y]
+        pictures = [np.asarray(picture_rows, np.float32) for picture_rows in y]
     except (ValueError, TypeError) as error:
         raise DataError(DataProblem.UNFIT, f"{expected} ({error}). {remedy}") from error
-    for at, rows in enumerate(pictures):
+    for index, rows in enumerate(pictures):
         if rows.shape != (0,) and rows.shape[1:] != (5,):
-            raise DataError(DataProblem.UNFIT, f"{expected}, but example {at + 1} has shape {rows.shape}. {remedy}")
-    whole = np.zeros((len(pictures), max([MAX_BOXES, *map(len, pictures)]), 5), np.float32)
-    for target, rows in zip(whole, pictures, strict=True):
+            raise DataError(DataProblem.UNFIT, f"{expected}, but example {index + 1} has shape {rows.shape}. {remedy}")
+    padded = np.zeros((len(pictures), max([MAX_BOXES, *map(len, pictures)]), 5), np.float32)
+    for target, rows in zip(padded, pictures, strict=True):
         target[: len(rows)] = rows.reshape(-1, 5)
-    return whole
+    return padded
 
 
 def fit(y: Array, objects: Objects, where: str) -> tuple[Array, list[str]]:
     """Return the targets for padded rows of shape (n, k, 5), and notes for the user.
 
     Raises:
-        DataError: the shape is wrong. It is an `ExamplesError` if single pictures have unusable boxes.
+        DataError: the shape is wrong. It is an `ExamplesError` if individual pictures have unusable boxes.
     """
     padded = stack(y, where)
     targets = padded[:, :MAX_BOXES]
-    good = np.ones(len(y), np.bool_)
+    is_valid = np.ones(len(y), np.bool_)
     message = ""
-    for at, picture in enumerate(padded):
+    for index, picture in enumerate(padded):
         rows = picture[picture.any(axis=1)].tolist()
         try:
             for row in rows:
                 check_row(row, objects.classes)
-            targets[at] = as_target(rows)
+            targets[index] = as_target(rows)
         except ValueError as error:
-            good[at] = False
-            message = message or f"{where}: example {at + 1}: {error}"
+            is_valid[index] = False
+            message = message or f"{where}: example {index + 1}: {error}"
     if message:
-        raise ExamplesError(DataProblem.UNFIT, message, good)
+        raise ExamplesError(DataProblem.UNFIT, message, is_valid)
     notes = list(_note_classes(count_classes(targets), objects))
     if clipped := sum(map(_clip, targets)):
         notes.append(f"clipped {clipped} boxes at the edge of their picture")
@@ -104,7 +104,7 @@ def _clip(target: Array) -> int:
     center = target[:, 1:3]
     size = target[:, 3:]
     low, high = np.maximum(center - size / 2, 0), np.minimum(center + size / 2, 1)
-    is_outside = (size - (high - low) > _ROUNDING).any(axis=1)
+    is_outside = (size - (high - low) > _ROUNDING_TOLERANCE).any(axis=1)
     target[is_outside, 1:] = np.hstack([(low + high) / 2, high - low])[is_outside]
     return int(is_outside.sum())
 
@@ -115,17 +115,22 @@ def _note_classes(counts: Counter[int], objects: Objects) -> Iterator[str]:
             "no picture has a box. A fleet that trains only on false alarms learns to detect nothing. "
             "Also label pictures with real objects, on this device or on others"
         )
-    others = sorted(counts.keys() - set(objects.trained))
-    if not others:
+    untrained = sorted(counts.keys() - set(objects.trained))
+    if not untrained:
         return
-    found = first_names([objects.name_of(each) for each in others])
+    untrained_names = first_names([objects.name_of(number) for number in untrained])
     remedy = "Check the labels' classes, or name them with --train-class when you build the model"
-    if len(others) == len(counts):
-        trained = first_names([objects.name_of(each) for each in objects.trained])
-        yield f"all boxes are of {found}, and none of a trained class. The model will unlearn {trained}. {remedy}"
+    if len(untrained) == len(counts):
+        trained = first_names([objects.name_of(number) for number in objects.trained])
+        yield (
+            f"all boxes are of {untrained_names}, and none of a trained class. "
+            f"The model will unlearn {trained}. {remedy}"
+        )
     else:
-        boxes = sum(counts[each] for each in others)
-        yield f"{boxes} boxes are of classes that are not trained ({found}), and teach only positions. {remedy}"
+        boxes = sum(counts[number] for number in untrained)
+        yield (
+            f"{boxes} boxes are of classes that are not trained ({untrained_names}), and teach only positions. {remedy}"
+        )
 
 
 def count_classes(y: Array) -> Counter[int]:
@@ -134,7 +139,7 @@ def count_classes(y: Array) -> Counter[int]:
 
 
 def are_boxes(y: Array) -> bool:
-    """Return whether targets have the form of padded rows. Use it only where no model tells."""
+    """Return whether targets have the form of padded rows. Use it only if no model card is available."""
     if y.shape[2:] != (5,) or y.dtype.kind != "f" or not y.size:
         return False
     has_sizes = y[y.any(axis=2), 3:].all()
@@ -143,4 +148,4 @@ def are_boxes(y: Array) -> bool:
 
 def main_classes(y: Array) -> Array:
     """Return the most frequent class of each picture; -1 for one without boxes."""
-    return np.array([max(each, key=each.__getitem__, default=-1) for each in map(count_classes, y)], np.int32)
+    return np.array([max(counts, key=counts.__getitem__, default=-1) for counts in map(count_classes, y)], np.int32)

@@ -17,49 +17,49 @@ from fleetfed.shared.model.boxes import MAX_BOXES
 
 Boxes = Iterable[Iterable[Any]]
 """For each box of a picture: its class name or number, center x, center y, width and height."""
-_NAMES: Final = "box_class_names"
+_NAMES_ARRAY_KEY: Final = "box_class_names"
 """The array with a name for each row of ``y``. Where it is empty, the row has the class number."""
 
 
 def pack_boxes(boxes: Boxes) -> dict[str, Array]:
     """Return the arrays that store one picture's boxes; raise `ConfigError` if one is invalid."""
     try:
-        given = [_split(box) for box in boxes]
+        named_rows = [_split(box) for box in boxes]
     except (ValueError, TypeError) as error:
-        found = f"expected a list of ({rows.FORM}), got {boxes!r:.80}"
-        raise ConfigError(f"boxes: {found}. Pass one such tuple for each box, or [] for none") from error
+        problem = f"expected a list of ({rows.ROW_FORMAT}), got {boxes!r:.80}"
+        raise ConfigError(f"boxes: {problem}. Pass one such tuple for each box, or [] for none") from error
     # Rows of zeros are padding.
-    given = [(name, row) for name, row in given if name or any(row)]
+    named_rows = [(name, row) for name, row in named_rows if name or any(row)]
     try:
-        for _, row in given:
+        for _, row in named_rows:
             rows.check_row(row)
-        target = rows.as_target([row for _, row in given])
+        target = rows.as_target([row for _, row in named_rows])
     except ValueError as error:
         raise ConfigError(f"boxes: {error}") from error
-    names = [name for name, _ in given] + [""] * (MAX_BOXES - len(given))
-    return {"y": target, _NAMES: np.array(names)}
+    names = [name for name, _ in named_rows] + [""] * (MAX_BOXES - len(named_rows))
+    return {"y": target, _NAMES_ARRAY_KEY: np.array(names)}
 
 
 def _split(box: Iterable[Any]) -> tuple[str, list[float]]:
     label, x, y, width, height = box
     name = label.strip() if isinstance(label, str) else ""
-    return name, [float(each) for each in (0 if name else label, x, y, width, height)]
+    return name, [float(value) for value in (0 if name else label, x, y, width, height)]
 
 
 def with_class_numbers(batches: Iterable[SourcedBatch], intake: Intake, targets: Targets) -> Iterator[SourcedBatch]:
     """Replace the class names of boxes by the model's numbers, and skip the pictures with an unknown one."""
     for batch in batches:
-        if _NAMES not in batch.arrays:
+        if _NAMES_ARRAY_KEY not in batch.arrays:
             yield batch
             continue
         arrays = dict(batch.arrays)
-        names = arrays.pop(_NAMES)
-        good = np.ones(len(names), np.bool_)
+        names = arrays.pop(_NAMES_ARRAY_KEY)
+        is_valid = np.ones(len(names), np.bool_)
         if targets.objects or targets.card is None:
-            for at, (target, own) in enumerate(zip(arrays["y"], names, strict=True)):
+            for index, (target, box_names) in enumerate(zip(arrays["y"], names, strict=True)):
                 try:
-                    target[own != "", 0] = [targets.named(name) for name in own.tolist() if name]
+                    target[box_names != "", 0] = [targets.number_of_name(name) for name in box_names.tolist() if name]
                 except ValueError as error:
-                    good[at] = False
+                    is_valid[index] = False
                     intake.skip(DataError(DataProblem.UNFIT, f"{intake.where}: {error}. Add only the model's classes"))
-        yield SourcedBatch({name: part[good] for name, part in arrays.items()}, batch.origins[good])
+        yield SourcedBatch({name: part[is_valid] for name, part in arrays.items()}, batch.origins[is_valid])

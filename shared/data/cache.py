@@ -1,6 +1,6 @@
 """Keep decoded images and audio on disk, because the training process ends between rounds.
 
-An entry is written once, when its file is first read. A reading deletes the entries that it did not use, so the memory
+An entry is written once, when its file is first read. Each load deletes the entries that it did not use, so the memory
 limit bounds the cache too. A missing or corrupt entry only costs time, so nothing is synced.
 """
 
@@ -21,8 +21,8 @@ from fleetfed.shared.system.logs import warn_once
 
 _log = logging.getLogger(__name__)
 
-RESERVE: Final = 256 << 20
-"""Bytes of the disk that stay free for models and updates."""
+DISK_RESERVE_BYTES: Final = 256 << 20
+"""This much disk space stays free for models and updates."""
 
 
 def key_of(value: object) -> str:
@@ -31,11 +31,11 @@ def key_of(value: object) -> str:
 
 
 class Cache:
-    """The entries of one reading.
+    """The cache entries of one load of the data.
 
     Args:
         root: the cache's directory; None to keep nothing.
-        use: the name of the readings that replace each other's entries.
+        use: the purpose of the load. Loads with the same purpose replace each other's entries.
     """
 
     def __init__(self, root: Path | None, use: str) -> None:
@@ -60,7 +60,7 @@ class Cache:
         return arrays
 
     def delete_unused(self) -> None:
-        """End the reading."""
+        """Delete the entries that this load did not use."""
         if self._root is not None:
             _delete(self._root, self._unused)
 
@@ -70,18 +70,18 @@ def delete_orphans(root: Path, files: Iterable[object]) -> None:
     names = [path.name for path in root.glob("*")]
     if not names:
         return
-    gone = {_file_key(name) for name in names}
+    orphan_keys = {_file_key(name) for name in names}
     with suppress(OSError):
         for file in files:
-            gone.discard(key_of(file))
-    _delete(root, (name for name in names if _file_key(name) in gone))
+            orphan_keys.discard(key_of(file))
+    _delete(root, (name for name in names if _file_key(name) in orphan_keys))
 
 
 def _store(path: Path, arrays: dict[str, Array]) -> None:
     problem = "the disk is almost full"
     try:
         path.parent.mkdir(mode=0o700, exist_ok=True)
-        if shutil.disk_usage(path.parent).free > RESERVE:
+        if shutil.disk_usage(path.parent).free > DISK_RESERVE_BYTES:
             data = store.pack(arrays)
             path.write_bytes(zlib.crc32(data).to_bytes(4) + data)
             return

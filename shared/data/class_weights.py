@@ -13,7 +13,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard, Task, weight_feeds
 from fleetfed.shared.model.feeds import weights_of
-from fleetfed.shared.model.scores import counted
+from fleetfed.shared.model.scores import counted_mask
 
 Setting = str | Mapping[str, float] | None
 """``balanced``, weights by class name or index, or None."""
@@ -35,11 +35,11 @@ def class_weights(setting: Setting, card: ModelCard, data: Dataset | None = None
     output = card.output
     if output.task is not Task.CLASSIFICATION or output.steps != output.target_shape:
         if output.task is Task.CLASSIFICATION:
-            found = "a loss that combines many labels"
+            problem = "a loss that combines many labels"
         else:
-            found = f"the objective {output.task}"
+            problem = f"the objective {output.task}"
         raise ConfigError(
-            f"training.class_weight needs one class for each value of the loss, but model {card.name} has {found}. "
+            f"training.class_weight needs one class for each value of the loss, but model {card.name} has {problem}. "
             "Remove the setting, or put sample weights into the data"
         )
     weights = np.ones(output.classes, dtype=np.float32)
@@ -62,17 +62,19 @@ def _count_classes(card: ModelCard, data: Dataset) -> NDArray[np.int64]:
     for start in range(0, len(data), card.batch):
         x, y = data.batch(np.arange(start, min(start + card.batch, len(data))))
         labels = part_of(y, card.output.name)
-        counts += np.bincount(labels[counted(card, card.output, x, labels)], minlength=card.classes)
+        counts += np.bincount(labels[counted_mask(card, card.output, x, labels)], minlength=card.classes)
     return counts
 
 
-def weighted(card: ModelCard, y: Array, w: Array | None, by_class: NDArray[np.float32] | None) -> Array | None:
+def apply_class_weights(
+    card: ModelCard, y: Array, w: Array | None, by_class: NDArray[np.float32] | None
+) -> Array | None:
     """Return the sample weights ``w`` of a batch with the targets ``y``, times what `class_weights` returned."""
     if by_class is None:
         return w
     main = card.output
     outputs = (main, *weight_feeds(card.outputs).values())
-    parts = {each.name: weights_of(each, w, len(y)) for each in outputs}
+    parts = {output.name: weights_of(output, w, len(y)) for output in outputs}
     # An ignored label may be any number, and its weight has no effect.
     parts[main.name] *= by_class.take(part_of(y, main.name), mode="clip")
     return join(parts) if len(parts) > 1 else parts[main.name]

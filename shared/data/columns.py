@@ -20,22 +20,22 @@ def in_model_order(names: Sequence[str], card: ModelCard | None, where: str, *, 
         processed: whether a processing function comes next. It may make the model's columns from other ones.
 
     Raises:
-        DataError: a column is missing, or is there twice.
+        DataError: a column is missing or duplicated.
     """
-    wanted = card.inputs[0].columns if card and card.inputs else ()
-    found = [name.casefold() for name in names]
-    keys = [name.casefold() for name in wanted]
-    is_derived = processed and sorted(found) != sorted(keys)
-    if not wanted or found == keys or is_derived:
+    model_columns = card.inputs[0].columns if card and card.inputs else ()
+    table_keys = [name.casefold() for name in names]
+    model_keys = [name.casefold() for name in model_columns]
+    is_derived = processed and sorted(table_keys) != sorted(model_keys)
+    if not model_columns or table_keys == model_keys or is_derived:
         return list(range(len(names)))
-    wrong = [name for name in wanted if found.count(name.casefold()) != 1]
-    if wrong:
+    unmatched = [name for name in model_columns if table_keys.count(name.casefold()) != 1]
+    if unmatched:
         raise DataError(
             DataProblem.UNFIT,
-            f"{where}: required columns are missing or duplicated: {first_names(wrong)}. The columns are "
+            f"{where}: required columns are missing or duplicated: {first_names(unmatched)}. The columns are "
             f"{first_names(names)}. Rename or add columns",
         )
-    return [found.index(key) for key in keys]
+    return [table_keys.index(key) for key in model_keys]
 
 
 def with_columns(card: ModelCard, names: Sequence[str]) -> ModelCard:

@@ -8,10 +8,10 @@ from typing import Annotated, Final
 
 from fleetfed.shared.data.sensor_config import SensorConfig
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.schema import INTERNAL, Length, Range
+from fleetfed.shared.schema import INTERNAL_METADATA, Length, Range
 
 _Name = Annotated[str, Length(1, 100)]
-SAMPLE_WEIGHT: Final = "sample_weight"
+SAMPLE_WEIGHT_NAME: Final = "sample_weight"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +57,7 @@ class DataConfig:
     function: Annotated[str, Length(0, 200)] = ""
     x: _Name = "x"
     y: _Name = "y"
-    sample_weight: _Name = SAMPLE_WEIGHT
+    sample_weight: _Name = SAMPLE_WEIGHT_NAME
     label: _Name | Annotated[tuple[_Name, ...], Length(1, 65_536)] = "label"
     ignore: Annotated[tuple[_Name, ...], Length(0, 1000)] = ()
     shape: Annotated[tuple[Annotated[int, Range(1, 1 << 24)], ...], Length(0, 3)] = ()
@@ -66,11 +66,11 @@ class DataConfig:
     seed: Annotated[int, Range(0, 2**32 - 1)] = 0
     scale: Annotated[float, Range(0.0, 1e9)] = 0.0
     processing: Annotated[str, Length(0, 200)] = ""
-    max_examples: int = field(default=10_000_000, metadata=INTERNAL)
-    allow_missing: bool = field(default=False, metadata=INTERNAL)
-    cache: Path | None = field(default=None, metadata=INTERNAL)
-    features: Path | None = field(default=None, metadata=INTERNAL)
-    readings: Path | None = field(default=None, metadata=INTERNAL)
+    max_examples: int = field(default=10_000_000, metadata=INTERNAL_METADATA)
+    allow_missing: bool = field(default=False, metadata=INTERNAL_METADATA)
+    cache: Path | None = field(default=None, metadata=INTERNAL_METADATA)
+    features: Path | None = field(default=None, metadata=INTERNAL_METADATA)
+    readings: Path | None = field(default=None, metadata=INTERNAL_METADATA)
     max_mib: Annotated[int, Range(1, 1 << 20)] = 512
 
     def __post_init__(self) -> None:

@@ -17,13 +17,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from fleetfed.shared.data import files, fingerprints, functions, inputs, own_statistics, sources, store, tokens
+from fleetfed.shared.data import files, fingerprints, functions, inputs, machine_statistics, sources, store, tokens
 from fleetfed.shared.data.columns import with_columns
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.intake import Intake
-from fleetfed.shared.data.own_statistics import OwnStatistics
-from fleetfed.shared.data.reading import READING
+from fleetfed.shared.data.load_stats import LOAD_STATS
+from fleetfed.shared.data.machine_statistics import MachineStatistics
 from fleetfed.shared.data.readings import examples as readings
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.data.targets import Targets
@@ -37,7 +37,7 @@ Indices = NDArray[np.integer[Any]]
 
 
 class Dataset:
-    """Examples and their targets. A subset refers to the arrays of the whole, and copies nothing until it is read.
+    """Examples and their targets. A subset shares the full data set's arrays, and copies nothing until it is read.
 
     Args:
         x: numbers of any type, shape (n, ...); for several inputs a dict of such arrays, or a structured array.
@@ -57,7 +57,7 @@ class Dataset:
         all_inputs, all_targets, all_weights: the arrays of the whole data set as they were stored, the inputs by name.
         all_origins: the origins of the whole data set.
         scales, pixels, names, notes, columns: as given.
-        statistics: those of each machine, by which `batch` standardizes; empty if it does not.
+        statistics: each machine's statistics, which `batch` uses to standardize; empty if it does not standardize.
     """
 
     def __init__(
@@ -85,15 +85,15 @@ class Dataset:
         self.columns = columns
         self._target_dtype = y.dtype if target_dtype is None else target_dtype
         self._rows: Indices | None = None
-        self.statistics: list[OwnStatistics] = []
+        self.statistics: list[MachineStatistics] = []
         self._machine_ends: Indices = np.empty(0, np.intp)
 
     @classmethod
     def of_inputs(cls, fitted: Mapping[str, inputs.FittedInput], y: Array, **others: Any) -> Dataset:
         """Return the data set for a result of `inputs.fit`. ``others`` are further arguments of the class."""
-        x = {name: each.x for name, each in fitted.items()}
-        pixels = {name: each.pixels for name, each in fitted.items() if each.pixels is not None}
-        return cls(x, y, tuple(each.scale for each in fitted.values()), pixels=pixels, **others)
+        x = {name: fitted_input.x for name, fitted_input in fitted.items()}
+        pixels = {name: fitted_input.pixels for name, fitted_input in fitted.items() if fitted_input.pixels is not None}
+        return cls(x, y, tuple(fitted_input.scale for fitted_input in fitted.values()), pixels=pixels, **others)
 
     def __len__(self) -> int:
         return len(self.all_targets if self._rows is None else self._rows)
@@ -122,7 +122,7 @@ class Dataset:
         return x, self._targets(rows)
 
     def standardized(self, card: ModelCard, sizes: Sequence[int]) -> Dataset:
-        """Return a whole data set without absurd examples, standardized by the statistics of each machine.
+        """Return a whole data set without outliers, standardized by the statistics of each machine.
 
         Args:
             card: a detector's card with `Scaling.DEVICE`.
@@ -134,16 +134,16 @@ class Dataset:
         statistics = []
         plausible = []
         for part in np.split(x, ends[:-1]):
-            own = own_statistics.measure(part, card.series)
-            plausible.append(own_statistics.find_plausible(part, own))
-            statistics.append(OwnStatistics(own.mean * np.float32(scale), own.std * np.float32(scale)))
-        kept = self.take(np.flatnonzero(np.concatenate(plausible)))
-        kept.use_statistics(list(zip(sizes, statistics, strict=True)))
-        if absurd := len(self) - len(kept):
-            kept.notes += (f"skipped {absurd} of {len(self)} examples with a value far from all others",)
-        return kept
+            measured = machine_statistics.measure(part, card.series)
+            plausible.append(machine_statistics.find_plausible(part, measured))
+            statistics.append(MachineStatistics(measured.mean * np.float32(scale), measured.std * np.float32(scale)))
+        inliers = self.take(np.flatnonzero(np.concatenate(plausible)))
+        inliers.use_statistics(list(zip(sizes, statistics, strict=True)))
+        if outlier_count := len(self) - len(inliers):
+            inliers.notes += (f"skipped {outlier_count} of {len(self)} examples with a value far from all others",)
+        return inliers
 
-    def use_statistics(self, parts: Sequence[tuple[int, OwnStatistics]]) -> None:
+    def use_statistics(self, parts: Sequence[tuple[int, MachineStatistics]]) -> None:
         """Make `batch` standardize consecutive parts of the whole data set. Each has a size and its statistics."""
         self.statistics = [statistics for _, statistics in parts]
         self._machine_ends = np.cumsum([size for size, _ in parts])
@@ -182,8 +182,8 @@ class Dataset:
 
     def fingerprints(self) -> Fingerprints:
         """Return a number for each example that depends on its input values alone, whatever their dtype."""
-        whole = fingerprints.combine(_value_fingerprints(part) for part in self.all_inputs.values())
-        return whole if self._rows is None else whole[self._rows]
+        combined = fingerprints.combine(_value_fingerprints(part) for part in self.all_inputs.values())
+        return combined if self._rows is None else combined[self._rows]
 
     def _inputs(self, rows: Indices | slice, *, scaled: bool) -> Array:
         parts = {}
@@ -196,8 +196,8 @@ class Dataset:
                 parts[name] = _scaled(part[rows], scale)
         if len(parts) > 1:
             return join(parts)
-        (only,) = parts.values()
-        return only
+        (single_input,) = parts.values()
+        return single_input
 
     def _targets(self, rows: Indices | slice) -> Array:
         return self.all_targets[rows].astype(self._target_dtype, copy=False)
@@ -232,7 +232,7 @@ def _scaled(x: Array, scale: float) -> Array:
     return x
 
 
-@READING.timed()
+@LOAD_STATS.timed()
 def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = None) -> Dataset:
     """Read the configured source and fit it to a model, by the rule in `fleetfed.shared.data.intake`.
 
@@ -246,60 +246,60 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
         DataError: the data is missing, or much of it is corrupt or does not fit. The message gives location and fix.
         ConfigError: a setting is wrong.
     """
-    READING.left_out = 0, False
+    LOAD_STATS.left_out = 0, False
     if arrays is None and readings.has_readings(config, card):
-        whole = _load_readings(config, card)
+        dataset = _load_readings(config, card)
     elif card is not None and isinstance(arrays, readings.MachineExamples):
-        whole = of_machines([arrays], card)
+        dataset = of_machines([arrays], card)
     else:
-        whole = _load_examples(config, card, arrays)
+        dataset = _load_examples(config, card, arrays)
         if card is not None and card.names_faults:
-            whole.use_statistics([(len(whole), _measure_normal_class(whole, card))])
+            dataset.use_statistics([(len(dataset), _measure_normal_class(dataset, card))])
         elif card is not None and card.scales_on_device:
-            if whole.all_targets.size:
+            if dataset.all_targets.size:
                 raise DataError(DataProblem.UNFIT, f"model {card.name} is a detector. Remove the data's targets")
-            whole = whole.standardized(card, [len(whole)])
-    if not len(whole):
+            dataset = dataset.standardized(card, [len(dataset)])
+    if not len(dataset):
         raise DataError(DataProblem.UNFIT, "every example has a value far from all others. Check the sensors")
-    return whole
+    return dataset
 
 
-def _measure_normal_class(whole: Dataset, card: ModelCard) -> OwnStatistics:
+def _measure_normal_class(dataset: Dataset, card: ModelCard) -> MachineStatistics:
     assert card.series is not None
     assert card.normal_class is not None
-    normal, _ = whole.batch(np.flatnonzero(whole.y == card.normal_class))
+    normal, _ = dataset.batch(np.flatnonzero(dataset.y == card.normal_class))
     if not len(normal):
         problem = f"model {card.name} compares each machine with its class {card.class_names[card.normal_class]}"
         raise DataError(DataProblem.UNFIT, f"{problem}, but no example has that class. Add some")
-    return own_statistics.measure_for_classes(normal, card.series)
+    return machine_statistics.measure_for_classes(normal, card.series)
 
 
 def _load_readings(config: DataConfig, card: ModelCard | None) -> Dataset:
     if card is None:
         raise DataError(DataProblem.MISSING, "readings become examples only for a model that describes its channels")
-    # These counts do not go into `READING.left_out`, which the fleet may learn.
+    # These counts do not go into `LOAD_STATS.left_out`, which the fleet may learn.
     skipped = Skipped()
     machines = readings.read_machines(config, card, skipped)
     notes = readings.describe_skipped(skipped)
-    usable = [each for each in machines.values() if len(each.x)]
+    usable = [machine for machine in machines.values() if len(machine.x)]
     if not usable:
         problem = DataProblem.MISSING if config.listens else DataProblem.UNFIT
-        raise DataError(problem, "; ".join([readings.explain_nothing(machines, config, card), *notes]))
-    whole = of_machines(usable, card)
-    whole.notes += (*notes, *inputs.note_raw_units(usable[0].x, card.inputs[0]))
-    return whole
+        raise DataError(problem, "; ".join([readings.explain_no_examples(machines, config, card), *notes]))
+    dataset = of_machines(usable, card)
+    dataset.notes += (*notes, *inputs.note_raw_units(usable[0].x, card.inputs[0]))
+    return dataset
 
 
 def of_machines(machines: Sequence[readings.MachineExamples], card: ModelCard) -> Dataset:
-    """Join the examples of machines that each have some."""
-    x = np.concatenate([each.x for each in machines])
-    y = np.concatenate([each.y for each in machines])
-    whole = Dataset({card.inputs[0].name: x}, y, names=card.class_names)
+    """Join the examples of several machines. Each must have at least one."""
+    x = np.concatenate([machine.x for machine in machines])
+    y = np.concatenate([machine.y for machine in machines])
+    dataset = Dataset({card.inputs[0].name: x}, y, names=card.class_names)
     if card.names_faults:
-        whole.use_statistics([season for each in machines for season in each.seasons])
+        dataset.use_statistics([season for machine in machines for season in machine.seasons])
     elif card.scales_on_device:
-        return whole.standardized(card, [len(each.x) for each in machines])
-    return whole
+        return dataset.standardized(card, [len(machine.x) for machine in machines])
+    return dataset
 
 
 def _load_examples(config: DataConfig, card: ModelCard | None, arrays: object) -> Dataset:
@@ -309,12 +309,12 @@ def _load_examples(config: DataConfig, card: ModelCard | None, arrays: object) -
         try:
             return _fit(content, intake, targets)
         except ExamplesError as error:
-            intake.skip(error, int((~error.good).sum()))
-            content = content.map(partial(_keep, np.flatnonzero(error.good), in_place=intake.owns_arrays))
+            intake.skip(error, int((~error.is_valid).sum()))
+            content = content.map(partial(_select_rows, np.flatnonzero(error.is_valid), in_place=intake.owns_arrays))
 
 
-def _keep(rows: Indices, values: Array, *, in_place: bool) -> Array:
-    """Return these rows. A copy may not fit into the memory."""
+def _select_rows(rows: Indices, values: Array, *, in_place: bool) -> Array:
+    """Return these rows. ``in_place`` avoids a copy, which may not fit in memory."""
     if not in_place:
         return values[rows]
     start = 0
@@ -331,25 +331,25 @@ def _fit(content: files.Content, intake: Intake, targets: Targets) -> Dataset:
     examples = files.count(content, where)
     # An application may record a new class long before the fleet's model has it.
     is_store = config.path is not None and store.is_store(config.path)
-    excused = targets.of_new_classes if is_store and examples else 0
-    intake.judge(examples, excused=excused)
+    excused = targets.unknown_class_count if is_store and examples else 0
+    intake.check_unusable(examples, excused=excused)
 
     expected = card.inputs if card else ()
-    taken = inputs.fit(content.x, expected, scale=config.scale, allow_missing=config.allow_missing, where=where)
-    x = {name: each.x for name, each in taken.items()}
+    fitted = inputs.fit(content.x, expected, scale=config.scale, allow_missing=config.allow_missing, where=where)
+    x = {name: fitted_input.x for name, fitted_input in fitted.items()}
     labels = None if _repeats_input(content, card) else content.y
     if card and card.output.next_token:
         labels = tokens.next_tokens(x, labels, where)
     y = targets.fit(labels, examples, where)
     w = fit_weights(content.w, card, where)
-    READING.left_out = intake.unusable, intake.is_full
+    LOAD_STATS.left_out = intake.unusable, intake.is_full
 
     notes = list(intake.describe(examples))
     notes.extend(dict.fromkeys(targets.notes))
-    for each in taken.values():
-        notes.extend(each.notes)
+    for fitted_input in fitted.values():
+        notes.extend(fitted_input.notes)
     return Dataset.of_inputs(
-        taken,
+        fitted,
         y,
         names=tuple(targets.names),
         notes=tuple(notes),
@@ -368,7 +368,7 @@ def read_targets(config: DataConfig, *, arrays: object = None) -> Array:
     """
     content, intake = _read(config, Targets(), arrays)
     examples = files.count(content, intake.where)
-    intake.judge(examples)
+    intake.check_unusable(examples)
     if content.y is None or _repeats_input(content, None):
         return np.empty((examples, 0))
     return content.y
@@ -389,7 +389,7 @@ def _read(config: DataConfig, targets: Targets, arrays: object) -> tuple[files.C
         intake.owns_arrays = True
     if config.processing:
         if intake.unusable:
-            intake.judge(files.count(content, intake.where), final=True)
+            intake.check_unusable(files.count(content, intake.where), final=True)
         content = functions.process(config, content, targets)
         intake.where = f"{intake.where} after {config.processing}"
         intake.owns_arrays = False
@@ -407,7 +407,7 @@ def _repeats_input(content: files.Content, card: ModelCard | None) -> bool:
 
 
 def name_columns(card: ModelCard, config: DataConfig, *, arrays: object = None) -> ModelCard:
-    """Return a card that names no columns with those of a table or a data frame; any other card as it is."""
+    """Add the column names of a table or data frame to a card that has none. Other cards are unchanged."""
     if arrays is None and readings.has_readings(config, card):
         return card
     if arrays is None:
@@ -429,15 +429,15 @@ def split(dataset: Dataset, *, holdout: float, seed: int) -> tuple[Dataset, Data
         seed: the seed of the split.
 
     Returns:
-        Training and held-out data. The former is never empty, the latter only if its share is below half an example or
-        there is a single example.
+        Training and held-out data. The training data is never empty. The held-out data is empty only if its share is
+        below half an example, or if there is a single example.
     """
-    held = np.zeros(len(dataset), dtype=np.bool_)
+    is_held_out = np.zeros(len(dataset), dtype=np.bool_)
     if holdout:
-        drawn = fingerprints.draw(dataset.fingerprints(), seed)
-        held = drawn < np.uint32(holdout * 2**32)
+        draws = fingerprints.draw(dataset.fingerprints(), seed)
+        is_held_out = draws < np.uint32(holdout * 2**32)
         if round(holdout * len(dataset)):
-            held[drawn.argmin()] = True
-        if held.all():
-            held[drawn.argmax()] = False
-    return dataset.take(np.flatnonzero(~held)), dataset.take(np.flatnonzero(held))
+            is_held_out[draws.argmin()] = True
+        if is_held_out.all():
+            is_held_out[draws.argmax()] = False
+    return dataset.take(np.flatnonzero(~is_held_out)), dataset.take(np.flatnonzero(is_held_out))

@@ -21,14 +21,14 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.data import sources
-from fleetfed.shared.data.cache import RESERVE
+from fleetfed.shared.data.cache import DISK_RESERVE_BYTES
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.store import LOCK_SECONDS
+from fleetfed.shared.data.store import LOCK_TIMEOUT_SECONDS
 from fleetfed.shared.system.database import transaction
 
 _log = logging.getLogger(__name__)
 
-_SCHEMA: Final = (
+_SCHEMA_SQL: Final = (
     "CREATE TABLE IF NOT EXISTS features (key BLOB PRIMARY KEY, origin INTEGER, value BLOB NOT NULL)",
     "CREATE TABLE IF NOT EXISTS source (base BLOB NOT NULL, stamp TEXT NOT NULL, examples BLOB NOT NULL)",
 )
@@ -49,7 +49,7 @@ class FeatureStore:
     def base(self) -> bytes | None:
         """Return the hash of the base whose features are stored; None if there are none."""
         base = None
-        with self._or_delete(), self._open() as connection:
+        with self._delete_on_error(), self._open() as connection:
             base = _source(connection)[0]
         return base  # noqa: RET504 - an error skips the assignment
 
@@ -63,17 +63,17 @@ class FeatureStore:
         """
         # The second attempt starts with a new file.
         for _ in range(2):
-            with self._or_delete():
+            with self._delete_on_error():
                 with suppress(FileExistsError):
                     self._file.touch(0o600, exist_ok=False)
                 with self._open() as connection:
-                    known_base, known_stamp, _ = _source(connection)
-                    found = connection.execute("SELECT key FROM features").fetchall()
-                    unused = found
-                    if known_base == base:
-                        unused = [row for row in found if row[0] not in keys]
+                    stored_base, stored_stamp, _ = _source(connection)
+                    rows = connection.execute("SELECT key FROM features").fetchall()
+                    unused = rows
+                    if stored_base == base:
+                        unused = [row for row in rows if row[0] not in keys]
                     connection.executemany("DELETE FROM features WHERE key = ?", unused)
-                    if known_base != base or known_stamp != repr(stamp):
+                    if stored_base != base or stored_stamp != repr(stamp):
                         self._record_source(connection, base, stamp)
                 return True
         return False
@@ -90,26 +90,26 @@ class FeatureStore:
 
     def get(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
         """Return the values that are stored and intact."""
-        found = {}
-        with self._or_delete(), self._open() as connection:
+        values = {}
+        with self._delete_on_error(), self._open() as connection:
             for key in keys:
                 for (value,) in connection.execute("SELECT value FROM features WHERE key = ?", (key,)).fetchall():
                     if value[:4] != _checksum(key, value[4:]):
                         raise ValueError("an entry has a wrong checksum")
-                    found[key] = value[4:]
-        return found
+                    values[key] = value[4:]
+        return values
 
-    def room(self) -> int:
+    def free_bytes(self) -> int:
         """Return the bytes that may be added. Nothing is evicted, since every epoch reads all entries equally often."""
         try:
-            spare = shutil.disk_usage(self._file).free - RESERVE
-            return min(spare, (self._config.max_mib << 20) - self._file.stat().st_size)
+            spare_bytes = shutil.disk_usage(self._file).free - DISK_RESERVE_BYTES
+            return min(spare_bytes, (self._config.max_mib << 20) - self._file.stat().st_size)
         except OSError:
             return 0
 
     def put(self, entries: Iterable[tuple[bytes, int | None, bytes]]) -> None:
         """Store entries, each of which is a key, an origin and a value."""
-        with self._or_delete(), self._open() as connection:
+        with self._delete_on_error(), self._open() as connection:
             rows = ((key, origin, _checksum(key, value) + value) for key, origin, value in entries)
             connection.executemany("INSERT OR REPLACE INTO features (key, origin, value) VALUES (?, ?, ?)", rows)
 
@@ -119,19 +119,19 @@ class FeatureStore:
         Args:
             check: whether to read the whole file. After a power cut, it may hold entries that no query finds.
         """
-        with self._or_delete(), self._open() as connection:
+        with self._delete_on_error(), self._open() as connection:
             if check and connection.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
                 raise ValueError("its integrity check failed")
-            now = np.frombuffer(self._examples(), np.uint32)
+            current = np.frombuffer(self._examples(), np.uint32)
             _, _, recorded = _source(connection)
-            before = np.frombuffer(recorded, np.uint32)
-            kept: set[int | None] = set(now.tolist())
-            if len(before) and np.isin(before, now).all():
+            previous = np.frombuffer(recorded, np.uint32)
+            live_origins: set[int | None] = set(current.tolist())
+            if len(previous) and np.isin(previous, current).all():
                 # No example was deleted, so the entries without an origin may stay.
-                kept.add(None)
-            found = connection.execute("SELECT rowid, origin FROM features").fetchall()
-            gone = [(row,) for row, origin in found if origin not in kept]
-            connection.executemany("DELETE FROM features WHERE rowid = ?", gone)
+                live_origins.add(None)
+            rows = connection.execute("SELECT rowid, origin FROM features").fetchall()
+            stale_rows = [(row,) for row, origin in rows if origin not in live_origins]
+            connection.executemany("DELETE FROM features WHERE rowid = ?", stale_rows)
 
     def delete(self) -> None:
         """Delete the file, or log why the features remain on disk."""
@@ -152,17 +152,19 @@ class FeatureStore:
 
     @contextmanager
     def _open(self) -> Iterator[sqlite3.Connection]:
-        """Open the file for one transaction. It has a rollback journal, so that a deleted entry stays in no log."""
+        """Open the file for one transaction. It uses a rollback journal, so that no log retains a deleted entry."""
         address = f"{self._file.absolute().as_uri()}?mode=rw"
-        with closing(sqlite3.connect(address, uri=True, timeout=LOCK_SECONDS, isolation_level=None)) as connection:
+        with closing(
+            sqlite3.connect(address, uri=True, timeout=LOCK_TIMEOUT_SECONDS, isolation_level=None)
+        ) as connection:
             connection.executescript("PRAGMA synchronous = OFF; PRAGMA secure_delete = ON")
             if not self._file.stat().st_size:
-                connection.executescript(";".join(("PRAGMA auto_vacuum = FULL", *_SCHEMA)))
+                connection.executescript(";".join(("PRAGMA auto_vacuum = FULL", *_SCHEMA_SQL)))
             with transaction(connection):
                 yield connection
 
     @contextmanager
-    def _or_delete(self) -> Iterator[None]:
+    def _delete_on_error(self) -> Iterator[None]:
         try:
             yield
         except (sqlite3.Error, OSError, ValueError, TypeError) as error:

@@ -18,20 +18,20 @@ import numpy as np
 
 from fleetfed.shared.data.dataset import Dataset, Indices
 from fleetfed.shared.data.feature_store import FeatureStore
-from fleetfed.shared.data.reading import READING
+from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.model.arrays import Array, join, part_of
-from fleetfed.shared.model.card import FEATURES, ModelCard
+from fleetfed.shared.model.card import FEATURES_NAME, ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.system import progress
 
 Batches = Callable[[Model, Dataset, Indices], tuple[Array, Array]]
 """Returns the chosen examples of a data set as a model takes them, and their targets."""
 
-_MAX_IN_MEMORY: Final = 64 << 20
-_MAX_READ: Final = 4 << 20
-"""Bytes that stay in memory after they were read from the store, which takes as long as a small head's step."""
-_ENTRY_BYTES: Final = 200
-"""What an entry takes in addition to its value, about."""
+_MAX_MEMORY_STORE_BYTES: Final = 64 << 20
+_MAX_READ_CACHE_BYTES: Final = 4 << 20
+"""Entries stay in memory after a read from the store, because a read takes as long as a small head's step."""
+_ENTRY_OVERHEAD_BYTES: Final = 200
+"""An estimate of the space that an entry takes in addition to its value."""
 
 
 def uncached(model: Model, data: Dataset, indices: Indices) -> tuple[Array, Array]:
@@ -51,7 +51,7 @@ class FeatureCache:
         self._memory = _MemoryStore()
         self._store: FeatureStore | _MemoryStore = self._memory
         self._keys: list[bytes] = []
-        self._read: dict[bytes, bytes] = {}
+        self._read_cache: dict[bytes, bytes] = {}
 
     def reset(self) -> None:
         """Prepare for other examples or another model. The features that still apply are kept."""
@@ -76,7 +76,7 @@ class FeatureCache:
         if not evict and stored not in (None, base.sha256):
             return uncached
         if not self._keys or (disk and stored != base.sha256):
-            with READING.timed():
+            with LOAD_STATS.timed():
                 self._choose_store(data, base.sha256, stamp)
         return self._batch
 
@@ -85,7 +85,7 @@ class FeatureCache:
         if not self._keys:
             self._keys = _keys_of(data, base)
         keys = set(self._keys)
-        self._read = {}
+        self._read_cache = {}
         self._memory.keep(keys)
         if data.all_origins is not None:
             stamp = None
@@ -99,55 +99,56 @@ class FeatureCache:
         rows = data.rows(indices)
         assert base is not None
         keys = [self._keys[row] for row in rows]
-        entry_bytes = 4 * base.size + _ENTRY_BYTES
-        found = self._look_up(keys, entry_bytes)
-        missing = [at for at, key in enumerate(keys) if key not in found]
+        entry_bytes = 4 * base.size + _ENTRY_OVERHEAD_BYTES
+        values = self._look_up(keys, entry_bytes)
+        missing = [index for index, key in enumerate(keys) if key not in values]
         if missing:
-            found |= self._compute(model, data, indices[missing], entry_bytes)
-        features = [np.frombuffer(found[key], np.float32) for key in keys]
-        parts = {FEATURES: np.stack(features)}
+            values |= self._compute(model, data, indices[missing], entry_bytes)
+        features = [np.frombuffer(values[key], np.float32) for key in keys]
+        parts = {FEATURES_NAME: np.stack(features)}
         if base.inputs:
             x = data.batch(indices)[0]
             parts = {name: part_of(x, name) for name in base.inputs} | parts
         return join(parts), data.take(indices).y
 
     def _look_up(self, keys: list[bytes], entry_bytes: int) -> dict[bytes, bytes]:
-        found = {key: self._read[key] for key in keys if key in self._read}
-        unread = [key for key in keys if key not in found]
+        values = {key: self._read_cache[key] for key in keys if key in self._read_cache}
+        unread = [key for key in keys if key not in values]
         if unread:
-            found |= self._store.get(unread)
-            if (len(self._read) + len(found)) * entry_bytes <= _MAX_READ:
-                self._read |= found
-        return found
+            values |= self._store.get(unread)
+            if (len(self._read_cache) + len(values)) * entry_bytes <= _MAX_READ_CACHE_BYTES:
+                self._read_cache |= values
+        return values
 
     def _compute(self, model: Model, data: Dataset, indices: Indices, entry_bytes: int) -> dict[bytes, bytes]:
         """Run the base on the chosen examples, and store as many of their features as fit."""
-        free_entries = max(self._store.room(), 0) // entry_bytes
-        # Like decoding, this is done once. As training time, it would make a new device a straggler in many rounds.
+        free_entries = max(self._store.free_bytes(), 0) // entry_bytes
+        # Like decoding, this happens once. If it counted as training time, a new device would be a straggler in many
+        # rounds.
         is_reading = free_entries > 0 and self._store is self._disk
-        with READING.timed() if is_reading else nullcontext():
+        with LOAD_STATS.timed() if is_reading else nullcontext():
             computed = model.features(data.batch(indices)[0])
         rows = data.rows(indices)
-        found = {}
+        values_by_key = {}
         for row, values in zip(rows, computed, strict=True):
-            found[self._keys[row]] = values.tobytes()
+            values_by_key[self._keys[row]] = values.tobytes()
         entries = []
         for row in rows[:free_entries]:
             key = self._keys[row]
             origin = None if data.all_origins is None else int(data.all_origins[row])
-            entries.append((key, origin, found[key]))
+            entries.append((key, origin, values_by_key[key]))
         self._store.put(entries)
-        return found
+        return values_by_key
 
 
 def _keys_of(data: Dataset, base: bytes) -> list[bytes]:
-    """Return a hash of the base and the input of each example of the whole data set. A CRC would confuse some."""
+    """Hash the base with each example's input, for the whole data set. A CRC would have collisions."""
     form = [(name, part.dtype.str, part.shape[1:]) for name, part in data.all_inputs.items()]
-    start = hashlib.sha1(repr((base, form, data.scales, data.pixels)).encode(), usedforsecurity=False)
+    prefix_hash = hashlib.sha1(repr((base, form, data.scales, data.pixels)).encode(), usedforsecurity=False)
     keys = []
     for parts in zip(*data.all_inputs.values(), strict=True):
         progress.advance()
-        digest = start.copy()
+        digest = prefix_hash.copy()
         for part in parts:
             digest.update(np.ascontiguousarray(part).data)
         keys.append(digest.digest())
@@ -166,10 +167,10 @@ class _MemoryStore:
     def get(self, keys: Iterable[bytes]) -> dict[bytes, bytes]:
         return {key: self._values[key] for key in keys if key in self._values}
 
-    def room(self) -> int:
+    def free_bytes(self) -> int:
         # All values have the same size.
         value = next(iter(self._values.values()), b"")
-        return _MAX_IN_MEMORY - len(self._values) * (len(value) + _ENTRY_BYTES)
+        return _MAX_MEMORY_STORE_BYTES - len(self._values) * (len(value) + _ENTRY_OVERHEAD_BYTES)
 
     def put(self, entries: Iterable[tuple[bytes, int | None, bytes]]) -> None:
         self._values |= {key: value for key, _, value in entries}

@@ -22,21 +22,21 @@ import numpy as np
 
 from fleetfed.shared.data import fingerprints, unsupported
 from fleetfed.shared.data.columns import in_model_order
-from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
+from fleetfed.shared.data.config import SAMPLE_WEIGHT_NAME, DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.gzip_log import GzipLog
 from fleetfed.shared.data.intake import MIB, Intake
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import TextTable, first_names, open_text, read_lines
-from fleetfed.shared.data.tokens import TOKENS
+from fleetfed.shared.data.tokens import TOKENS_INPUT_NAME
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, join, output_named
 from fleetfed.shared.system import progress
 
-_GZIP: Final = b"\x1f\x8b"
-_ZIP: Final = (b"PK\3\4", b"PK\5\6")
-_NPY: Final = b"\x93NUMPY"
-_IDX: Final = b"\0\0"
+_GZIP_MAGIC: Final = b"\x1f\x8b"
+_ZIP_MAGICS: Final = (b"PK\3\4", b"PK\5\6")
+_NPY_MAGIC: Final = b"\x93NUMPY"
+_IDX_MAGIC: Final = b"\0\0"
 _IDX_TYPES: Final[dict[int, np.dtype[Any]]] = {
     0x08: np.dtype(np.uint8),
     0x09: np.dtype(np.int8),
@@ -45,11 +45,11 @@ _IDX_TYPES: Final[dict[int, np.dtype[Any]]] = {
     0x0D: np.dtype(">f4"),
     0x0E: np.dtype(">f8"),
 }
-_FEW: Final = 10
-"""Numbered columns whose order is not looked at: they may well be different sensors."""
-_MAX_KNOWN: Final = 65_536
-"""Labels that are remembered as they were written; a model has no more classes."""
-_LARGEST: Final = float(np.finfo(np.float32).max)
+_MAX_UNCHECKED_COLUMNS: Final = 10
+"""The order of this many numbered columns is not checked, because they may be different sensors."""
+_MAX_CACHED_LABELS: Final = 65_536
+"""No model has more classes than this."""
+_FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
 
 
 class Content(NamedTuple):
@@ -83,7 +83,7 @@ class Content(NamedTuple):
         return Content(x, y, self.columns, w, origins)
 
     def newest(self, intake: Intake) -> Content:
-        """Return the last examples that fit into the memory; raise as `count`."""
+        """Return the last examples that fit in memory. Raises like `count`."""
         examples = count(self, intake.where)
         start = intake.surplus(examples, self.nbytes // max(examples, 1))
         return self.map(lambda part: part[start:])
@@ -160,7 +160,7 @@ def read_fingerprints(path: Path) -> Fingerprints:
                 lines = TextTable(str(path), text, key="", needed=False).lines()
                 return np.fromiter((zlib.crc32(line.encode()) for line in lines), dtype=np.uint32)
         if reader is _read_pair:
-            with _unpacked(path) as file:
+            with _open_decompressed(path) as file:
                 return _array_fingerprints(file, path)
         with zipfile.ZipFile(path) as archive:
             names = sorted(name for name in archive.namelist() if name.endswith(".npy"))
@@ -173,7 +173,7 @@ def read_fingerprints(path: Path) -> Fingerprints:
 
 
 def _array_fingerprints(file: IO[bytes], path: Path) -> Fingerprints:
-    shape, dtype, by_column = _array_header(file, str(path))
+    shape, dtype, fortran_order = _array_header(file, str(path))
     rows = shape[0] if shape else 0
     width = math.prod(shape[1:])
 
@@ -185,7 +185,7 @@ def _array_fingerprints(file: IO[bytes], path: Path) -> Fingerprints:
 
     if dtype.hasobject or not rows * width:
         return np.empty(0, dtype=np.uint32)
-    if by_column:
+    if fortran_order:
         return fingerprints.combine(fingerprints.of_rows(stream(1)) for _ in range(width))
     return fingerprints.of_rows(stream(width))
 
@@ -198,38 +198,40 @@ def _reader(path: Path) -> Callable[[Intake, Path, Targets], Content]:
     """
     # Reading a pipe would block this process until another one writes into it.
     if path.exists() and not path.is_file():
-        raise DataError(DataProblem.MISSING, f"{path} is not a regular file. To use it, {unsupported.USE_FUNCTION}")
+        raise DataError(
+            DataProblem.MISSING, f"{path} is not a regular file. To use it, {unsupported.USE_FUNCTION_REMEDY}"
+        )
     head = head_of(path)
     if not head:
         raise DataError(DataProblem.MISSING, f"{path}: the file is empty; add examples to it")
-    if head.startswith(_ZIP):
+    if head.startswith(_ZIP_MAGICS):
         return _read_npz
-    # A file of nothing but zeros, as a power cut may leave it, begins like IDX too.
-    is_idx = head.startswith(_IDX) and len(head) > 2 and head[2] in _IDX_TYPES
-    if is_idx or head.startswith(_NPY):
+    # A file of only zeros, which a power cut may leave, also begins like IDX.
+    is_idx = head.startswith(_IDX_MAGIC) and len(head) > 2 and head[2] in _IDX_TYPES
+    if is_idx or head.startswith(_NPY_MAGIC):
         return _read_pair
     if message := unsupported.explain_file(path, head):
         raise ConfigError(message)
     if path.suffix.lower() == ".npz":
         raise ConfigError(f"{path} is not a readable .npz file; create it with numpy.savez")
-    resembles_idx = head.startswith(_IDX) and head[2:3] != b"\0"
+    resembles_idx = head.startswith(_IDX_MAGIC) and head[2:3] != b"\0"
     if resembles_idx or path.suffix.lower() == ".npy":
         return _read_pair
     return _read_table
 
 
-def _unpacked(path: Path) -> IO[bytes]:
-    """Open a file for reading, through gzip where it is compressed."""
+def _open_decompressed(path: Path) -> IO[bytes]:
+    """Open a file for reading, and decompress it if it is gzipped."""
     with path.open("rb") as file:
-        compressed = file.read(2) == _GZIP
+        compressed = file.read(2) == _GZIP_MAGIC
     if compressed:
         return cast("IO[bytes]", gzip.open(path))
     return path.open("rb")
 
 
 def head_of(path: Path) -> bytes:
-    """Return the first bytes of a file's content, which tell its format."""
-    with suppress(EOFError, zlib.error, gzip.BadGzipFile), _unpacked(path) as file:
+    """Return the first bytes of a file's content, which identify its format."""
+    with suppress(EOFError, zlib.error, gzip.BadGzipFile), _open_decompressed(path) as file:
         return file.read(unsupported.HEAD_BYTES)
     with path.open("rb") as file:
         return GzipLog(file).read(unsupported.HEAD_BYTES) or b""
@@ -239,7 +241,7 @@ def head_of(path: Path) -> bytes:
 def text_of(path: Path) -> Iterator[TextIO]:
     """Open a text file, which may be compressed."""
     with path.open("rb") as file:
-        content = GzipLog(file) if file.peek().startswith(_GZIP) else file
+        content = GzipLog(file) if file.peek().startswith(_GZIP_MAGIC) else file
         with open_text(content) as text:
             yield text
 
@@ -261,61 +263,63 @@ def from_arrays(
     Raises:
         ConfigError: one is missing.
     """
-    y = _family(names, config.y)
-    w = _family(names, config.sample_weight)
-    if targets.several and targets.outputs and (y or targets.needed):
-        given = _by_output(y, targets, where)
+    y = _arrays_with_stem(names, config.y)
+    w = _arrays_with_stem(names, config.sample_weight)
+    if targets.is_multi_output and targets.outputs and (y or targets.needed):
+        y_by_output = _by_output(y, targets, where)
         w = _by_output(w, targets, where)
         y = {}
         for output in targets.outputs:
-            y[output.name] = given.get(output.name) or _target_name(where, names, output.name, config, targets)
+            y[output.name] = y_by_output.get(output.name) or _target_name(where, names, output.name, config, targets)
     elif "" in y or (len(y) == 1 and targets.card is not None):
         y = {"": y[min(y)]}
     elif targets.card is not None:
         y = {}
     others = []
-    if y or TOKENS in names:
-        taken = {*y.values(), *w.values()}
-        others = [name for name in names if name not in taken]
+    if y or TOKENS_INPUT_NAME in names:
+        used_names = {*y.values(), *w.values()}
+        others = [name for name in names if name not in used_names]
     inputs = _input_names(where, names, config, targets, others)
     if not y and targets.needed:
-        raise _missing(where, names, config.y, "set `y` to the name of the label array")
-    if not w and config.sample_weight != SAMPLE_WEIGHT:
-        raise _missing(where, names, config.sample_weight, "set `sample_weight` to the name of the weight array")
+        raise _missing_array_error(where, names, config.y, "set `y` to the name of the label array")
+    if not w and config.sample_weight != SAMPLE_WEIGHT_NAME:
+        raise _missing_array_error(
+            where, names, config.sample_weight, "set `sample_weight` to the name of the weight array"
+        )
     if "" in w and len(w) > 1:
         raise ConfigError(f"{where}: {first_names(list(w.values()))} overlap; provide one array, or one per output")
-    x = {own: get(name) for own, name in inputs.items()}
-    return Content(x, _read_family(y, get, where), w=_read_family(w, get, where))
+    x = {input_name: get(name) for input_name, name in inputs.items()}
+    return Content(x, _read_by_output(y, get, where), w=_read_by_output(w, get, where))
 
 
-def _family(names: Sequence[str], stem: str) -> dict[str, str]:
+def _arrays_with_stem(names: Sequence[str], stem: str) -> dict[str, str]:
     """Return the arrays named ``stem_<output>`` by their output, and the one named ``stem`` under the empty name."""
-    found = {name.removeprefix(f"{stem}_"): name for name in names if name.startswith(f"{stem}_")}
-    if plain := _named(names, stem):
-        found[""] = plain
-    return found
+    by_output = {name.removeprefix(f"{stem}_"): name for name in names if name.startswith(f"{stem}_")}
+    if plain := _find_name(names, stem):
+        by_output[""] = plain
+    return by_output
 
 
-def _by_output(family: dict[str, str], targets: Targets, where: str) -> dict[str, str]:
-    """Key a family by the names in the card. A list may leave out the outputs that take no target."""
+def _by_output(arrays: dict[str, str], targets: Targets, where: str) -> dict[str, str]:
+    """Key the arrays by the output names in the card. A list may omit the outputs that take no target."""
     assert targets.card is not None
-    positions = [int(key) for key in family if key.isdecimal()]
+    positions = [int(key) for key in arrays if key.isdecimal()]
     length = max(positions, default=-1) + 1
     listed = targets.card.outputs if length > len(targets.outputs) else targets.outputs
-    outputs = [each.name for each in listed]
+    outputs = [output.name for output in listed]
     if length > len(outputs) and str(length - 1) not in outputs:
         raise ConfigError(f"{where}: found a list of {length} arrays; provide one for each of {first_names(outputs)}")
-    return {output_named(key, outputs): name for key, name in family.items()}
+    return {output_named(key, outputs): name for key, name in arrays.items()}
 
 
-def _read_family(names: dict[str, str], get: Callable[[str], Array], where: str) -> Array | None:
+def _read_by_output(names: dict[str, str], get: Callable[[str], Array], where: str) -> Array | None:
     if not names:
         return None
     if "" in names:
         return get(names[""])
     parts = {name: get(name) for name in names.values()}
     _count(parts, where)
-    return join({own: objects_as_text(parts[name]) for own, name in names.items()})
+    return join({output_name: objects_as_text(parts[name]) for output_name, name in names.items()})
 
 
 def objects_as_text(values: Array) -> Array:
@@ -324,12 +328,14 @@ def objects_as_text(values: Array) -> Array:
 
 
 def _target_name(where: str, names: Sequence[str], output: str, config: DataConfig, targets: Targets) -> str:
-    name = _named(names, f"{config.y}_{output}")
+    name = _find_name(names, f"{config.y}_{output}")
     if name is None and len(targets.outputs) == 1:
-        name = _named(names, config.y)
+        name = _find_name(names, config.y)
     if name is None:
-        wanted = first_names([f"{config.y}_{each.name}" for each in targets.outputs])
-        raise _missing(where, names, f"{config.y}_{output}", f"provide one array for each model output: {wanted}")
+        expected_names = first_names([f"{config.y}_{model_output.name}" for model_output in targets.outputs])
+        raise _missing_array_error(
+            where, names, f"{config.y}_{output}", f"provide one array for each model output: {expected_names}"
+        )
     return name
 
 
@@ -338,31 +344,33 @@ def _input_names(
 ) -> dict[str, str]:
     """Return the name of each input's array, by the input's name. ``others`` are neither targets nor weights."""
     inputs = () if targets.card is None or len(targets.card.inputs) == 1 else targets.card.inputs
-    found = {}
-    for each in inputs:
-        name = _named(names, each.name)
+    array_names = {}
+    for model_input in inputs:
+        name = _find_name(names, model_input.name)
         if name is None:
-            remedy = f"provide one array for each model input: {first_names([each.name for each in inputs])}"
-            raise _missing(where, names, each.name, remedy)
-        found[each.name] = name
-    if found:
-        return found
-    if x := _named(names, config.x):
+            remedy = (
+                f"provide one array for each model input: {first_names([other_input.name for other_input in inputs])}"
+            )
+            raise _missing_array_error(where, names, model_input.name, remedy)
+        array_names[model_input.name] = name
+    if array_names:
+        return array_names
+    if x := _find_name(names, config.x):
         return {"x": x}
     if targets.card is None and len(others) > 1:
         # These may be the inputs of a model that is not known yet.
         return {name: name for name in others}
-    raise _missing(where, names, config.x, "set `x` to the name of the input array")
+    raise _missing_array_error(where, names, config.x, "set `x` to the name of the input array")
 
 
-def _named(names: Sequence[str], name: str) -> str | None:
+def _find_name(names: Sequence[str], name: str) -> str | None:
     if name in names:
         return name
-    found = [each for each in names if each.casefold() == name.casefold()]
-    return found[0] if len(found) == 1 else None
+    matches = [candidate for candidate in names if candidate.casefold() == name.casefold()]
+    return matches[0] if len(matches) == 1 else None
 
 
-def _missing(where: str, names: Sequence[str], name: str, remedy: str) -> ConfigError:
+def _missing_array_error(where: str, names: Sequence[str], name: str, remedy: str) -> ConfigError:
     return ConfigError(f"{where}: there is no array {name!r} (found {first_names(sorted(names))}); {remedy}")
 
 
@@ -383,13 +391,13 @@ def _read_npz(intake: Intake, path: Path, targets: Targets) -> Content:
 
 def _read_pair(intake: Intake, path: Path, targets: Targets) -> Content:
     if labels := intake.config.labels:
-        # This names another format, and rejects a pipe.
+        # This raises for an unsupported format or a pipe.
         _reader(labels)
     elif targets.needed:
         raise ConfigError(f"{path} contains only one array; set `labels` to the file that contains the labels")
 
     def open_array(name: str) -> tuple[IO[bytes], str]:
-        return _unpacked(Path(name)), name
+        return _open_decompressed(Path(name)), name
 
     def collect(get: Callable[[str], Array]) -> Content:
         x = get(str(path))
@@ -402,7 +410,7 @@ def _read_pair(intake: Intake, path: Path, targets: Targets) -> Content:
 def _read_newest(
     intake: Intake, open_: Callable[[str], tuple[IO[bytes], str]], collect: Callable[[Callable[[str], Array]], Content]
 ) -> Content:
-    """Read the last rows of the arrays that ``collect`` asks for. Their headers tell how many fit into the memory."""
+    """Read the last rows of the arrays that ``collect`` asks for. Their headers show how many fit in memory."""
     lengths = []
     sizes = []
 
@@ -426,37 +434,39 @@ def _read_newest(
 def _read_array(opened: IO[bytes], where: str, start: int) -> Array:
     """Read an .npy or IDX array from the row ``start`` on, straight into its final memory, and close the file."""
     with opened as file:
-        shape, dtype, by_column = _array_header(file, where)
-        kept = (max(shape[0] - start, 0), *shape[1:]) if shape else ()
+        shape, dtype, fortran_order = _array_header(file, where)
+        tail_shape = (max(shape[0] - start, 0), *shape[1:]) if shape else ()
         size = math.prod(shape) * dtype.itemsize
-        found = 0
-        data = np.empty(math.prod(kept) * dtype.itemsize, dtype=np.uint8)
+        bytes_read = 0
+        data = np.empty(math.prod(tail_shape) * dtype.itemsize, dtype=np.uint8)
         runs = 1
-        if by_column and start and size:
+        if fortran_order and start and size:
             # In Fortran order, each column begins with old rows.
             runs = math.prod(shape[1:])
         for run in data.reshape(runs, len(data) // runs):
-            found += _read_tail(file, size // runs, run)
-        if found < size or file.read(1):
-            has = found if found < size else "more"
-            raise ValueError(f"the header of {where} declares {size} bytes of data, but the file contains {has}")
-    return data.view(dtype).reshape(kept, order="F" if by_column else "C")
+            bytes_read += _read_tail(file, size // runs, run)
+        if bytes_read < size or file.read(1):
+            actual_size = bytes_read if bytes_read < size else "more"
+            raise ValueError(
+                f"the header of {where} declares {size} bytes of data, but the file contains {actual_size}"
+            )
+    return data.view(dtype).reshape(tail_shape, order="F" if fortran_order else "C")
 
 
 def _read_tail(file: IO[bytes], size: int, tail: Array) -> int:
-    """Read ``size`` bytes, and keep the last ones in ``tail``; return how many were there."""
-    found = 0
+    """Read ``size`` bytes, and keep the last ones in ``tail``. Return the number of bytes read."""
+    bytes_read = 0
     # The bytes before the tail have negative positions.
-    at = len(tail) - size
+    position = len(tail) - size
     while True:
-        wanted = -at if at < 0 else len(tail) - at
-        part = file.read(min(MIB, wanted))
+        bytes_to_read = -position if position < 0 else len(tail) - position
+        part = file.read(min(MIB, bytes_to_read))
         if not part:
-            return found
-        if at >= 0:
-            tail[at : at + len(part)] = np.frombuffer(part, dtype=np.uint8)
-        at += len(part)
-        found += len(part)
+            return bytes_read
+        if position >= 0:
+            tail[position : position + len(part)] = np.frombuffer(part, dtype=np.uint8)
+        position += len(part)
+        bytes_read += len(part)
         progress.advance()
 
 
@@ -466,14 +476,14 @@ def _array_header(file: IO[bytes], where: str) -> tuple[tuple[int, ...], np.dtyp
     IDX (Y. LeCun's format) has two zero bytes, type, dimensions, then their sizes and the values, big-endian.
     """
     magic = file.read(4)
-    if _NPY.startswith(magic) and magic:
+    if _NPY_MAGIC.startswith(magic) and magic:
         version = file.read(4)[2:]
         if version == b"\1\0":
-            shape, by_column, dtype = np.lib.format.read_array_header_1_0(file)
+            shape, fortran_order, dtype = np.lib.format.read_array_header_1_0(file)
         else:
-            shape, by_column, dtype = np.lib.format.read_array_header_2_0(file)
-        return shape, dtype, by_column
-    if len(magic) != 4 or magic[:2] != _IDX or magic[2] not in _IDX_TYPES or not 1 <= magic[3] <= 8:
+            shape, fortran_order, dtype = np.lib.format.read_array_header_2_0(file)
+        return shape, dtype, fortran_order
+    if len(magic) != 4 or magic[:2] != _IDX_MAGIC or magic[2] not in _IDX_TYPES or not 1 <= magic[3] <= 8:
         raise ConfigError(f"{where} is not in .npy or IDX format; create it with numpy.save")
     sizes = file.read(4 * magic[3])
     if len(sizes) != 4 * magic[3]:
@@ -516,38 +526,38 @@ class _Rows:
         labels = self._find_labels()
         # A cell that may be a class name is parsed separately. Other labels are numbers like the inputs.
         self._label: int | None = None
-        self._numbers: list[int] = []
-        if len(labels) == 1 and targets.of_classes:
+        self._target_columns: list[int] = []
+        if len(labels) == 1 and targets.labels_are_classes:
             self._label = labels[0]
         elif targets.needed or targets.card is None:
-            self._numbers = labels
+            self._target_columns = labels
         self._weight = self._find_weight()
         self._columns = self._find_inputs(labels)
         self.names = tuple(table.names[index] for index in self._columns)
-        self._read = self._columns + self._numbers
+        self._numeric_columns = self._columns + self._target_columns
         if self._weight is not None:
-            self._read.append(self._weight)
-        self._commas_lead = 0
+            self._numeric_columns.append(self._weight)
+        self._comma_surplus = 0
 
     def _find_labels(self) -> list[int]:
         table = self._table
         labels = {name: table.column(name) for name in self._targets.in_order(self._config.label_columns)}
-        found = []
+        columns = []
         for name, column in labels.items():
             if column is not None:
-                found.append(column)
+                columns.append(column)
             elif self._targets.needed:
                 raise ConfigError(
                     f"{table.where}: there is no column {name!r} (found {first_names(table.names)}); "
                     "set `label` to the name of the label column"
                 )
-        return found
+        return columns
 
     def _find_weight(self) -> int | None:
         table = self._table
         name = self._config.sample_weight
         column = table.column(name)
-        if column is None and name != SAMPLE_WEIGHT:
+        if column is None and name != SAMPLE_WEIGHT_NAME:
             raise ConfigError(
                 f"{table.where}: there is no column {name!r} (found {first_names(table.names)}); "
                 "set `sample_weight` to the name of the weight column"
@@ -563,7 +573,7 @@ class _Rows:
         ignored |= {*labels, self._weight}
         columns = []
         for index, name in enumerate(table.names):
-            # pandas writes its index under no name, and a separator at the end of a line makes one more column.
+            # pandas writes its index as an unnamed column, and a separator at the end of a line adds another.
             if name and not name.startswith("Unnamed:") and index not in ignored:
                 columns.append(index)
         if not columns:
@@ -572,80 +582,80 @@ class _Rows:
         order = in_model_order(names, card, table.where, processed=bool(config.processing))
         if not (card and card.inputs and card.inputs[0].columns):
             _check_order(names, table.where)
-        return [columns[at] for at in order]
+        return [columns[position] for position in order]
 
     def read(self, intake: Intake, lines: int) -> Content:
         """Read the newest rows of a table that has this many lines after its header."""
         table = self._table
-        width = len(self._read)
+        width = len(self._numeric_columns)
         values = array.array("f")
         labels = array.array("f")
-        known = {"": 0.0} if self._label is None else {}
+        label_numbers = {"": 0.0} if self._label is None else {}
         start = intake.surplus(lines, values.itemsize * (width + 1))
         for line, row in table.rows(intake.skip, start):
             label = "" if self._label is None else row[self._label]
-            cells = [row[index] for index in self._read]
+            cells = [row[index] for index in self._numeric_columns]
             try:
-                if label not in known:
-                    if len(known) > _MAX_KNOWN:
-                        known.clear()
-                    known[label] = self._targets.number(label)
+                if label not in label_numbers:
+                    if len(label_numbers) > _MAX_CACHED_LABELS:
+                        label_numbers.clear()
+                    label_numbers[label] = self._targets.number(label)
                 if self._config.allow_missing:
                     cells = [cell.strip() or "nan" for cell in cells]
-                texts = cells if table.separator == "," else self._with_points(cells)
+                texts = cells if table.separator == "," else self._with_decimal_points(cells)
                 numbers = list(map(float, texts))
                 # NaN, infinity and values too large for float32 all show up in the sum.
-                if not (abs(sum(numbers)) <= _LARGEST or self._config.allow_missing):
+                if not (abs(sum(numbers)) <= _FLOAT32_MAX or self._config.allow_missing):
                     raise ValueError
             except ValueError as error:
-                if label in known:
+                if label in label_numbers:
                     column, reason = self._diagnose(line, cells)
                 else:
-                    column, reason = self._wrong_label(line, error)
+                    column, reason = self._label_error(line, error)
                 # Truncation affects only the end of a row. An earlier error was in the original data.
                 if table.is_truncated and column == len(table.names) - 1:
                     table.drop_last_row()
                 else:
                     intake.skip(reason)
                 continue
-            labels.append(known[label])
+            labels.append(label_numbers[label])
             values.extend(numbers)
         intake.notes += table.notes
         # Inputs and targets are views of the rows.
         rows = np.frombuffer(values, dtype=np.float32).reshape(-1, width)
         inputs = len(self._columns)
         y: Array | None = None
-        if self._numbers:
-            y = rows[:, inputs : inputs + len(self._numbers)]
+        if self._target_columns:
+            y = rows[:, inputs : inputs + len(self._target_columns)]
         elif self._label is not None:
             y = np.frombuffer(labels, dtype=np.float32)
         w = None if self._weight is None else rows[:, -1]
         return Content({"x": rows[:, :inputs]}, y, self.names, w)
 
-    def _with_points(self, cells: list[str]) -> list[str]:
-        """Return the numbers with decimal points; if other characters separate them, they may have decimal commas."""
+    def _with_decimal_points(self, cells: list[str]) -> list[str]:
+        """Return the numbers with decimal points. They may have decimal commas if the separator is not a comma."""
         text = "\n".join(cells)
         commas = "," in text
         points = "." in text
-        self._commas_lead += commas - points
-        if (commas and self._commas_lead <= 0) or (points and self._commas_lead >= 0):
+        self._comma_surplus += commas - points
+        if (commas and self._comma_surplus <= 0) or (points and self._comma_surplus >= 0):
             raise ValueError
         if commas:
             return [cell.replace(",", ".") for cell in cells]
         return cells
 
-    def _wrong_label(self, line: int, error: ValueError) -> tuple[int | None, ConfigError]:
+    def _label_error(self, line: int, error: ValueError) -> tuple[int | None, ConfigError]:
         located = self._table.error(line, str(error), self._label)
         return self._label, DataError(DataProblem.UNFIT, str(located))
 
     def _diagnose(self, line: int, cells: list[str]) -> tuple[int | None, ConfigError]:
-        """Find out which column's value was rejected, and why; the column is None if it is not a single one."""
+        """Return the column whose value was rejected, and why. The column is None if no single one is at fault."""
         table = self._table
-        for column, cell in zip(self._read, cells, strict=True):
-            spare = table.names[column] if column in self._columns else ""
-            wrong = _wrong_number(cell, spare, decimal_commas=table.separator != ",")
-            if wrong:
-                return column, table.error(line, wrong, column)
+        for column, cell in zip(self._numeric_columns, cells, strict=True):
+            ignorable_column = table.names[column] if column in self._columns else ""
+            problem = _number_problem(cell, ignorable_column, decimal_commas=table.separator != ",")
+            if problem:
+                return column, table.error(line, problem, column)
         if table.separator != ",":
             mixed = "the file mixes decimal commas and decimal points; use one format for all numbers"
             return None, table.error(line, mixed)
@@ -660,10 +670,10 @@ def _check_order(names: Sequence[str], where: str) -> None:
         if stem != name:
             digits = name.removeprefix(stem)
             numbers.setdefault(stem, []).append(int(digits[-9:]))
-    for stem, found in numbers.items():
-        if len(found) <= _FEW or found == sorted(found, reverse=True):
+    for stem, suffixes in numbers.items():
+        if len(suffixes) <= _MAX_UNCHECKED_COLUMNS or suffixes == sorted(suffixes, reverse=True):
             continue
-        for before, after in itertools.pairwise(found):
+        for before, after in itertools.pairwise(suffixes):
             if before > after:
                 raise ConfigError(
                     f"{where}: the numbered columns are out of order: {stem + str(before)!r} comes before "
@@ -671,13 +681,13 @@ def _check_order(names: Sequence[str], where: str) -> None:
                 )
 
 
-def _wrong_number(cell: str, spare: str, *, decimal_commas: bool) -> str:
-    """Return why a cell is not a usable number, and what to do; empty for a good one.
+def _number_problem(cell: str, ignorable_column: str, *, decimal_commas: bool) -> str:
+    """Return why a cell is not a usable number, and what to do; empty if it is usable.
 
     Args:
         cell: its text.
-        spare: the name of its column, if that column may be dropped because it is not a label.
-        decimal_commas: whether numbers may have these.
+        ignorable_column: the name of its column, if that column may be dropped because it is not a label.
+        decimal_commas: whether numbers may have decimal commas.
     """
     if not cell.strip():
         return "the value is missing; fill it in, or remove the line"
@@ -688,12 +698,13 @@ def _wrong_number(cell: str, spare: str, *, decimal_commas: bool) -> str:
             return f"{cell[:40]!r} has both commas and points; remove the thousands separators"
         if "," in cell and not decimal_commas:
             return f"{cell[:40]!r} contains a comma; use decimal points, or separate the columns with semicolons"
-        wrong = f"{cell[:40]!r} is not a number"
-        if not spare:
-            return f"{wrong}, but the model needs a numeric target; fix the value or remove the line"
+        problem = f"{cell[:40]!r} is not a number"
+        if not ignorable_column:
+            return f"{problem}, but the model needs a numeric target; fix the value or remove the line"
         return (
-            f"{wrong}; fix the value or remove the line. If the column is not a model input, set ignore = [{spare!r}]"
+            f"{problem}; fix the value or remove the line. If the column is not a model input, "
+            f"set ignore = [{ignorable_column!r}]"
         )
-    if abs(value) <= _LARGEST:
+    if abs(value) <= _FLOAT32_MAX:
         return ""
     return f"{cell[:40]!r} is not finite or is too large; fix the value or remove the line"

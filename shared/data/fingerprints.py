@@ -14,9 +14,9 @@ from fleetfed.shared.model.arrays import Array
 Fingerprints = NDArray[np.uint32]
 """One number for each example, shape (n,)."""
 
-_BLOCK: Final = 1 << 16
-_COPIES: Final = 8
-"""Copies of an example that get the same draw."""
+_BLOCK_EXAMPLES: Final = 1 << 16
+_MAX_COPIES_PER_DRAW: Final = 8
+"""Up to this many copies of an example get the same draw."""
 
 
 class SourcedBatch(NamedTuple):
@@ -28,7 +28,7 @@ class SourcedBatch(NamedTuple):
 
 def of_records(records: Iterable[object]) -> Fingerprints:
     """Return the fingerprints of values that identify examples, such as a file's path, size and modification time."""
-    return np.fromiter((zlib.crc32(repr(each).encode()) for each in records), dtype=np.uint32)
+    return np.fromiter((zlib.crc32(repr(record).encode()) for record in records), dtype=np.uint32)
 
 
 def of_rows(blocks: Iterable[Array]) -> Fingerprints:
@@ -44,35 +44,37 @@ def _row_checksums(blocks: Iterable[Array]) -> Iterator[int]:
 
 def combine(parts: Iterable[Fingerprints]) -> Fingerprints:
     """Return the fingerprints of examples from those of their parts, such as inputs."""
-    each = iter(parts)
-    whole = next(each, np.empty(0, dtype=np.uint32))
-    for part in each:
-        whole = _mix(whole) ^ part
-    return whole
+    iterator = iter(parts)
+    combined = next(iterator, np.empty(0, dtype=np.uint32))
+    for part in iterator:
+        combined = _mix(combined) ^ part
+    return combined
 
 
 def draw(fingerprints: Fingerprints, seed: int) -> Fingerprints:
     """Return a uniform random number for each example that depends only on its content and the seed.
 
     An input that occurs very often is a common value, such as a combination of a few switches, and not one example. Its
-    copies beyond `_COPIES` get independent draws, so that no holdout set takes all of them.
+    copies beyond `_MAX_COPIES_PER_DRAW` get independent draws, so that no holdout set takes all of them.
     """
-    drawn = _mix(fingerprints ^ _mix(np.array([seed], dtype=np.uint32)))
-    ordered = np.sort(drawn)
-    if (ordered[_COPIES:] == ordered[:-_COPIES]).any():
-        order = np.argsort(drawn, kind="stable")
-        for start in range(0, len(drawn), _BLOCK):
-            block = ordered[start : start + _BLOCK]
+    draws = _mix(fingerprints ^ _mix(np.array([seed], dtype=np.uint32)))
+    ordered = np.sort(draws)
+    if (ordered[_MAX_COPIES_PER_DRAW:] == ordered[:-_MAX_COPIES_PER_DRAW]).any():
+        order = np.argsort(draws, kind="stable")
+        for start in range(0, len(draws), _BLOCK_EXAMPLES):
+            block = ordered[start : start + _BLOCK_EXAMPLES]
             copy = (np.arange(start, start + len(block)) - np.searchsorted(ordered, block)).astype(np.uint32)
-            drawn[order[start : start + _BLOCK]] = np.where(copy < _COPIES, block, _mix(block + copy))
-    return drawn
+            draws[order[start : start + _BLOCK_EXAMPLES]] = np.where(
+                copy < _MAX_COPIES_PER_DRAW, block, _mix(block + copy)
+            )
+    return draws
 
 
-def count_new(now: Fingerprints, before: Fingerprints) -> int:
+def count_new(current: Fingerprints, previous: Fingerprints) -> int:
     """Return how many examples are new; a further copy of a known example is new as well."""
-    values, counts = np.unique(now, return_counts=True)
-    known = np.sort(before)
-    counts -= np.searchsorted(known, values, side="right") - np.searchsorted(known, values)
+    values, counts = np.unique(current, return_counts=True)
+    sorted_previous = np.sort(previous)
+    counts -= np.searchsorted(sorted_previous, values, side="right") - np.searchsorted(sorted_previous, values)
     return int(counts[counts > 0].sum())
 
 

@@ -27,12 +27,12 @@ from fleetfed.shared.model.arrays import Array, by_position
 from fleetfed.shared.system import progress
 from fleetfed.shared.system.plugins import load_function
 
-_ORIGINS: Final = ("origins", "")
-_MAX_EMPTY: Final = 1000
-"""Batches without examples, one after the other, after which a sensor has no more."""
-_ENDLESS: Final = 100
-"""Times the memory limit after which a function is taken to never return."""
-_LABELS: Final = ("labels", "label", "targets", "target")
+_ORIGINS_KEY: Final = ("origins", "")
+_MAX_EMPTY_BATCHES: Final = 1000
+"""After this many consecutive empty batches, a sensor is assumed to have no more examples."""
+_MAX_YIELD_FACTOR: Final = 100
+"""A function that yields more than this multiple of the memory limit is assumed to never return."""
+_COMMON_LABEL_KEYS: Final = ("labels", "label", "targets", "target")
 """The usual names of the targets in the batches of PyTorch and Hugging Face."""
 
 
@@ -40,7 +40,7 @@ def read(intake: Intake, targets: Targets) -> Content:
     """Call the configured data function, and return its examples.
 
     Raises:
-        DataError: it fails, or gives no examples, or never ends.
+        DataError: it fails, returns no examples, or never ends.
         ConfigError: there is no such function.
     """
     config = intake.config
@@ -56,13 +56,13 @@ def read(intake: Intake, targets: Targets) -> Content:
             DataProblem.UNREADABLE,
             f"{config.function} returned {type(value).__name__}, expected (x, y) or an iterable of (x, y) pairs",
         )
-    return join(_guarded(iter(value), config.function), intake, targets)
+    return join(_wrap_errors(iter(value), config.function), intake, targets)
 
 
 def read_dataset(source: Any, intake: Intake, targets: Targets) -> Content:
     """Return the examples of a PyTorch ``Dataset`` or ``DataLoader``. Raises like `read`."""
     with torch_data.batches(source, intake.config.seed) as batches:
-        return join(_guarded(batches, intake.where), intake, targets)
+        return join(_wrap_errors(batches, intake.where), intake, targets)
 
 
 def _is_ragged(parts: tuple[Any, ...]) -> bool:
@@ -71,43 +71,47 @@ def _is_ragged(parts: tuple[Any, ...]) -> bool:
         return False
     if not all(isinstance(part, list | np.ndarray) for part in parts):
         return False
-    lengths = {len(each) if isinstance(each, Sized) else None for each in parts[0]}
+    lengths = {len(example) if isinstance(example, Sized) else None for example in parts[0]}
     return len(lengths) > 1
 
 
 def _single_examples(parts: tuple[Any, ...]) -> Iterator[tuple[Any, ...]]:
-    """Yield each example as a batch, so that one of an odd length can be skipped."""
+    """Yield each example as a batch, so that one with a different length can be skipped."""
     for example in zip(*parts, strict=True):
         yield tuple([part] for part in example)
 
 
 def join(values: Iterable[Any], intake: Intake, targets: Targets) -> Content:
-    """Concatenate the newest of the batches, which have the forms that a function returns. Skip those of an odd shape.
+    """Concatenate the latest batches, in any form that a function returns. Skip those with an unusual shape.
 
     Raises:
         DataError: there are no examples, or too many of them are unusable.
     """
     windows: dict[object, _Window] = {}
-    main = None
+    largest = None
     for batch in _batches(values, intake, targets):
         window = windows.setdefault(_form_of(batch), _Window(batch.columns))
         window.append(batch, intake)
-        if main is None or window.seen > main.seen:
-            main = window
-        if window is not main and intake.surplus(window.seen + main.seen, main.size):
-            window.drop(window.held)
-    if main is None:
-        intake.judge(0)
+        if largest is None or window.appended_count > largest.appended_count:
+            largest = window
+        if window is not largest and intake.surplus(
+            window.appended_count + largest.appended_count, largest.example_bytes
+        ):
+            window.drop(window.retained_count)
+    if largest is None:
+        intake.check_unusable(0)
         raise DataError(DataProblem.MISSING, f"{intake.where}: there are no examples to train on")
-    odd = ConfigError(
+    shape_error = ConfigError(
         f"{intake.where} has batches with different shapes; all examples must have the same shape, so pad or crop them"
     )
-    seen = sum(each.seen for each in windows.values())
-    intake.skip(odd, seen - main.seen)
-    content = main.content().newest(intake)
+    total = sum(shape_window.appended_count for shape_window in windows.values())
+    intake.skip(shape_error, total - largest.appended_count)
+    content = largest.content().newest(intake)
     intake.owns_arrays = True
     # Only the example store has named boxes. An application may record a class before the model has it.
-    intake.judge(main.seen, final=intake.is_full, excused=targets.of_new_classes if targets.objects else 0)
+    intake.check_unusable(
+        largest.appended_count, final=intake.is_full, excused=targets.unknown_class_count if targets.objects else 0
+    )
     return content
 
 
@@ -124,7 +128,7 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
     """Apply the configured preprocessing function to the loaded data.
 
     Raises:
-        DataError: it fails, or gives no examples.
+        DataError: it fails, or returns no examples.
         ConfigError: there is no such function.
     """
     x: Any = content.x if len(content.x) > 1 else next(iter(content.x.values()))
@@ -135,7 +139,7 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
     return as_content(value, config, targets, config.processing)._replace(columns=content.columns)
 
 
-def _guarded(values: Iterator[Any], reference: str) -> Iterator[Any]:
+def _wrap_errors(values: Iterator[Any], reference: str) -> Iterator[Any]:
     try:
         yield from itertools.takewhile(lambda item: item is not None, values)
     except (Exception, SystemExit) as error:
@@ -145,10 +149,10 @@ def _guarded(values: Iterator[Any], reference: str) -> Iterator[Any]:
 def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterator[Content]:
     config = intake.config
     where = intake.where
-    size = empty = examples = 0
+    total_bytes = empty_batches = examples = 0
     for item in values:
         progress.advance()
-        empty += 1
+        empty_batches += 1
         try:
             arrays, origins = item if isinstance(item, SourcedBatch) else (item, None)
             batch = as_content(arrays, config, targets, where)
@@ -162,14 +166,16 @@ def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterato
             if examples and not all(part.size for part in _parts(batch).values()):
                 intake.skip(ConfigError(f"{where}: an example has no values"), examples)
             elif examples:
-                empty = 0
-                size += batch.nbytes
+                empty_batches = 0
+                total_bytes += batch.nbytes
                 yield batch.map(objects_as_text)
-        if config.function and (empty > _MAX_EMPTY or size > _ENDLESS * config.max_mib * MIB):
-            if not size:
-                intake.judge(0)
-            found = "only empty batches" if empty else f"more than {_ENDLESS} times data.max_mib"
-            raise DataError(DataProblem.MISSING, f"{where} yields {found}; it must return when it has no more data")
+        if config.function and (
+            empty_batches > _MAX_EMPTY_BATCHES or total_bytes > _MAX_YIELD_FACTOR * config.max_mib * MIB
+        ):
+            if not total_bytes:
+                intake.check_unusable(0)
+            problem = "only empty batches" if empty_batches else f"more than {_MAX_YIELD_FACTOR} times data.max_mib"
+            raise DataError(DataProblem.MISSING, f"{where} yields {problem}; it must return when it has no more data")
 
 
 def _parts(batch: Content) -> dict[tuple[str, str], Array]:
@@ -179,7 +185,7 @@ def _parts(batch: Content) -> dict[tuple[str, str], Array]:
     if batch.w is not None:
         parts["w", ""] = batch.w
     if batch.origins is not None:
-        parts[_ORIGINS] = batch.origins
+        parts[_ORIGINS_KEY] = batch.origins
     return parts
 
 
@@ -187,52 +193,52 @@ class _Window:
     """The newest examples of one shape. It changes in place, so that they are never in memory twice.
 
     Attributes:
-        seen, held: the number of examples that were appended, and that are still here.
-        size: the bytes of one example.
+        appended_count, retained_count: the number of examples that were appended, and that are still stored.
+        example_bytes: the bytes of one example.
     """
 
     def __init__(self, columns: tuple[str, ...]) -> None:
         self._columns = columns
         self._parts: dict[tuple[str, str], tuple[bytearray, np.dtype[Any], tuple[int, ...]]] = {}
-        self.seen = self.held = self.size = 0
+        self.appended_count = self.retained_count = self.example_bytes = 0
 
     def append(self, batch: Content, intake: Intake) -> None:
         for key, part in _parts(batch).items():
             if key not in self._parts:
                 self._parts[key] = bytearray(), part.dtype, part.shape[1:]
-            data, before, shape = self._parts[key]
+            data, stored_dtype, shape = self._parts[key]
             try:
-                dtype = np.promote_types(before, part.dtype)
+                dtype = np.promote_types(stored_dtype, part.dtype)
             except TypeError as error:
                 raise DataError(DataProblem.UNREADABLE, f"{intake.where} has batches with different shapes") from error
-            if dtype != before:
-                data = bytearray(np.frombuffer(data, before).astype(dtype).data)
+            if dtype != stored_dtype:
+                data = bytearray(np.frombuffer(data, stored_dtype).astype(dtype).data)
             data += part.astype(dtype, copy=False).tobytes()
             self._parts[key] = data, dtype, shape
-        self.seen += len(part)
-        self.held += len(part)
-        held_bytes = sum(len(data) for key, (data, _, _) in self._parts.items() if key != _ORIGINS)
-        self.size = held_bytes // self.held
-        surplus = intake.surplus(self.held, self.size)
+        self.appended_count += len(part)
+        self.retained_count += len(part)
+        retained_bytes = sum(len(data) for key, (data, _, _) in self._parts.items() if key != _ORIGINS_KEY)
+        self.example_bytes = retained_bytes // self.retained_count
+        surplus = intake.surplus(self.retained_count, self.example_bytes)
         # Dropping moves all other examples, so it is not done for each batch.
-        if surplus > self.held // 16:
+        if surplus > self.retained_count // 16:
             self.drop(surplus)
 
-    def drop(self, oldest: int) -> None:
+    def drop(self, count: int) -> None:
         for data, _, _ in self._parts.values():
-            cut = len(data) // self.held * oldest
+            cut_bytes = len(data) // self.retained_count * count
             # After `del data[:cut]`, Python would copy the rest when it grows.
             with memoryview(data) as view:
-                view[:-cut] = view[cut:]
-            del data[-cut:]
-        self.held -= oldest
+                view[:-cut_bytes] = view[cut_bytes:]
+            del data[-cut_bytes:]
+        self.retained_count -= count
 
     def content(self) -> Content:
         arrays = {}
         for key, (data, dtype, shape) in self._parts.items():
             arrays[key] = np.frombuffer(data, dtype).reshape(-1, *shape)
         x = {name: part for (kind, name), part in arrays.items() if kind == "x"}
-        return Content(x, arrays.get(("y", "")), self._columns, arrays.get(("w", "")), arrays.get(_ORIGINS))
+        return Content(x, arrays.get(("y", "")), self._columns, arrays.get(("w", "")), arrays.get(_ORIGINS_KEY))
 
 
 def column_names(value: object) -> tuple[str, ...]:
@@ -251,17 +257,17 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
     x = torch_data.from_tensor(x)
     if isinstance(x, np.ndarray) and x.dtype.names:
         x = {name: x[name] for name in x.dtype.names}
-    several = isinstance(x, Mapping)
+    has_named_inputs = isinstance(x, Mapping)
     is_unlabeled_array = isinstance(x, np.ndarray) and not targets.needed
-    is_complete = several or y is not None or is_unlabeled_array
+    is_complete = has_named_inputs or y is not None or is_unlabeled_array
     if isinstance(x, tuple) or not is_complete:
         raise DataError(DataProblem.UNREADABLE, f"{where}: expected a pair (x, y), got {type(value).__name__}")
     if columns := column_names(value):
         order = in_model_order(columns, targets.card, where, processed=bool(config.processing))
-        columns = tuple(columns[at] for at in order)
+        columns = tuple(columns[index] for index in order)
         x = x[list(columns)]
     try:
-        inputs = x if several else {config.x: x}
+        inputs = x if has_named_inputs else {config.x: x}
         if targets.objects and y is None:
             inputs = dict(inputs)
             y = inputs.pop(config.y, None)
@@ -269,12 +275,12 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
         examples = _first_length(arrays.values())
         if y is not None and (targets.objects or (not targets.needed and box_rows.is_ragged(y, examples))):
             y = box_rows.stack(y, where)
-        for stem, given in ((config.y, y), (config.sample_weight, w)):
-            arrays |= _named_parts(stem, by_position(given, examples, len(targets.outputs)))
+        for stem, values in ((config.y, y), (config.sample_weight, w)):
+            arrays |= _named_parts(stem, by_position(values, examples, len(targets.outputs)))
     except ValueError as error:
         message = f"{where}: x or y is not an array ({error}); all examples must have the same shape"
         raise DataError(DataProblem.UNREADABLE, message) from error
-    if several:
+    if has_named_inputs:
         arrays = _with_configured_names(arrays, config, targets)
     try:
         return from_arrays(where, list(arrays), arrays.__getitem__, config, targets)._replace(columns=columns)
@@ -300,29 +306,29 @@ def _first_length(arrays: Iterable[Array]) -> int:
 
 def _with_configured_names(arrays: dict[str, Array], config: DataConfig, targets: Targets) -> dict[str, Array]:
     """Rename a batch such as ``{"image": ..., "label": ...}``, and drop its text, which cannot be an input."""
-    known = {}
+    non_inputs = {}
     inputs = {}
     for name, part in arrays.items():
         if _has_stem(name, config.y) or _has_stem(name, config.sample_weight):
-            known[name] = part
+            non_inputs[name] = part
         else:
             inputs[name] = part
     expected = {config.x}
     if targets.card:
-        expected.update(each.name for each in targets.card.inputs)
+        expected.update(model_input.name for model_input in targets.card.inputs)
 
-    if not any(_has_stem(name, config.y) for name in known):
-        for name in _LABELS:
+    if not any(_has_stem(name, config.y) for name in non_inputs):
+        for name in _COMMON_LABEL_KEYS:
             if name in inputs and name not in expected:
-                known[config.y] = inputs.pop(name)
+                non_inputs[config.y] = inputs.pop(name)
                 break
     usable = {name: part for name, part in inputs.items() if part.dtype.kind != "U" or name in expected}
     if usable:
         inputs = usable
     if len(inputs) == 1 and expected.isdisjoint(inputs):
-        (only,) = inputs.values()
-        inputs = {config.x: only}
-    return inputs | known
+        (single_input,) = inputs.values()
+        inputs = {config.x: single_input}
+    return inputs | non_inputs
 
 
 def _has_stem(name: str, stem: str) -> bool:
@@ -333,7 +339,7 @@ def _has_stem(name: str, stem: str) -> bool:
 def _as_array(value: Any) -> Array:
     """Return an array in which a missing number is NaN and not None."""
     array = np.asarray(torch_data.from_tensor(value))
-    if array.dtype == object and any(each is None for each in array.flat):
+    if array.dtype == object and any(item is None for item in array.flat):
         with suppress(ValueError, TypeError):
             return array.astype(np.float32)
     return array
@@ -352,7 +358,7 @@ def _call(reference: str, *arguments: Any) -> Any:
     function = load_function(reference)
     try:
         return function(*arguments)
-    # The function is the user's own and may raise anything; the message must reach the person who configured it.
+    # The user's function may raise anything, and the message must reach the person who configured it.
     except (Exception, SystemExit) as error:
         raise _failure(reference, error) from error
 

@@ -1,4 +1,4 @@
-"""Read gzip-compressed text past its torn and corrupt members.
+"""Read gzip-compressed text, and continue after truncated or corrupt members.
 
 A logger appends a new member whenever it opens the file. A power cut leaves the previous member without its end, and
 the standard reader then fails. Here a null byte stands for each lost line, so that the line counts as unusable.
@@ -16,12 +16,12 @@ from typing import IO, Any, Final
 
 from fleetfed.shared.system import progress
 
-_START: Final = re.compile(rb"\x1f\x8b\x08[\0-\x1f].{4}[\0\2\4][\0-\x13\xff]", re.DOTALL)
-"""A member's header (RFC 1952). Its first three bytes alone would occur by chance in every 16 MB."""
-_BLOCK: Final = 1 << 12
-"""Compressed bytes in one step. They expand to 4 MiB at most."""
-_HEADER: Final = 10
-_CHECKSUM: Final = 4
+_MEMBER_HEADER_PATTERN: Final = re.compile(rb"\x1f\x8b\x08[\0-\x1f].{4}[\0\2\4][\0-\x13\xff]", re.DOTALL)
+"""Matches a header as in RFC 1952. Its first three bytes alone would occur by chance once in 16 MB."""
+_BLOCK_BYTES: Final = 1 << 12
+"""A compressed block of this size expands to at most 4 MiB."""
+_HEADER_BYTES: Final = 10
+_CHECKSUM_BYTES: Final = 4
 
 
 class GzipLog(io.RawIOBase):
@@ -58,17 +58,17 @@ def _text(file: IO[bytes]) -> Iterator[bytes]:
 
 
 def _salvage(file: IO[bytes], start: int, end: int, size: int) -> Iterator[bytes]:
-    """Yield the text of a torn member, or a null byte for each line that a corrupt one is known to have."""
-    written = _without_zeros(file, start, end)
+    """Yield the text of a truncated member, or a null byte for each line that a corrupt one is known to have."""
+    data_end = _end_before_zeros(file, start, end)
     lines = 0
     try:
-        # Small steps, because zlib returns nothing of the step that fails.
-        step = _CHECKSUM if written - start < _BLOCK else _BLOCK
-        for part in _inflate(file, start, written, step):
+        # Use small steps, because zlib returns no output from the step that fails.
+        step = _CHECKSUM_BYTES if data_end - start < _BLOCK_BYTES else _BLOCK_BYTES
+        for part in _inflate(file, start, data_end, step):
             lines += part.count(b"\n")
     except EOFError:
         with suppress(EOFError):
-            yield from _inflate(file, start, written)
+            yield from _inflate(file, start, data_end)
         yield b"\0\n" if end < size else b"\0"
     except zlib.error:
         if end - start == size:
@@ -77,8 +77,8 @@ def _salvage(file: IO[bytes], start: int, end: int, size: int) -> Iterator[bytes
             yield b"\0\n"
 
 
-def _inflate(file: IO[bytes], start: int, end: int, step: int = _BLOCK) -> Iterator[bytes]:
-    """Yield a member's text, and seek to its end; raise `EOFError` if it is torn, or `zlib.error`."""
+def _inflate(file: IO[bytes], start: int, end: int, step: int = _BLOCK_BYTES) -> Iterator[bytes]:
+    """Yield a member's text, and seek to its end. Raise `EOFError` if it is truncated, or `zlib.error`."""
     inflater = zlib.decompressobj(16 + zlib.MAX_WBITS)
     file.seek(start)
     while not inflater.eof:
@@ -91,7 +91,7 @@ def _inflate(file: IO[bytes], start: int, end: int, step: int = _BLOCK) -> Itera
 
 
 def _intact_end(file: IO[bytes], start: int, size: int) -> int:
-    """Return where a member ends; 0 unless its checksum is right."""
+    """Return where a member ends, or 0 if its checksum is wrong."""
     try:
         for _ in _inflate(file, start, size):
             pass
@@ -102,18 +102,18 @@ def _intact_end(file: IO[bytes], start: int, size: int) -> int:
 
 def _next_member(file: IO[bytes], start: int, size: int) -> int:
     """Return the position of the first header from ``start`` on, or else ``size``."""
-    for position in range(start, size, _BLOCK):
+    for position in range(start, size, _BLOCK_BYTES):
         file.seek(position)
-        if found := _START.search(file.read(_BLOCK + _HEADER)):
-            return position + found.start()
+        if match := _MEMBER_HEADER_PATTERN.search(file.read(_BLOCK_BYTES + _HEADER_BYTES)):
+            return position + match.start()
     return size
 
 
-def _without_zeros(file: IO[bytes], start: int, end: int) -> int:
-    """Return ``end``, less the zeros that a power cut leaves in place of the last writes."""
-    for position in reversed(range(start, end, _BLOCK)):
+def _end_before_zeros(file: IO[bytes], start: int, end: int) -> int:
+    """Return ``end``, excluding the zeros that a power cut leaves in place of the last writes."""
+    for position in reversed(range(start, end, _BLOCK_BYTES)):
         file.seek(position)
-        data = file.read(min(_BLOCK, end - position)).rstrip(b"\0")
+        data = file.read(min(_BLOCK_BYTES, end - position)).rstrip(b"\0")
         if data:
             return position + len(data)
     return start

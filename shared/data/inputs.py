@@ -10,30 +10,30 @@ import numpy as np
 
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
-from fleetfed.shared.model.arrays import Array, ExamplesError, check_finite, passes, reshape_examples
+from fleetfed.shared.model.arrays import Array, ExamplesError, check_finite, examples_passing, reshape_examples
 from fleetfed.shared.model.card import Input, Scaling
-from fleetfed.shared.model.pixels import BYTES, Pixels, ask_for_range
+from fleetfed.shared.model.pixels import BYTE_PIXEL_RANGE, Pixels, ask_for_range
 from fleetfed.shared.model.table import INT32
 
 _BYTE_SCALE: Final = 1.0 / 255.0
-_SAMPLED: Final = 1 << 18
-"""About how many values are compared with the model's range."""
-_FAR: Final = 3.0
-"""Times the largest value that a model is made for: beyond it a value is a peak, or in another unit."""
-_IMPOSSIBLE: Final = 100.0
-"""Times that largest value: beyond it a value is a sensor's error code or corrupt, and would dominate the gradient."""
-_PEAKS: Final = 0.1
-"""Part of the values other than zero that may be peaks. In another unit nearly all of them are so large."""
-_BELOW: Final = 0.25
-"""Part of the largest value by which a value may fall below a range that begins at 0, as a sensor's noise does."""
-_SHIFTED: Final = 1 / 3
-"""Part of the values that may lie further below: of standardized or centered data, more do."""
-_DARK: Final = 32
-"""Bytes of brightness reach further than this, except in the dark."""
-_LARGE: Final = 20.0
-_SMALL: Final = 1e-3
-"""Root mean squares beyond which initial weights and learning rates, made for values around 1, no longer work."""
-_WORDS: Final = (-(2**31), 2**31 - 1)
+_MAX_SAMPLED_VALUES: Final = 1 << 18
+"""About this many values are compared with the model's range."""
+_OUT_OF_RANGE_FACTOR: Final = 3.0
+"""A value beyond this multiple of the model's largest expected value is a peak, or is in another unit."""
+_ERROR_CODE_FACTOR: Final = 100.0
+"""A value beyond this multiple of the model's largest is an error code or corrupt, and would dominate the gradient."""
+_MAX_PEAK_FRACTION: Final = 0.1
+"""This fraction of the nonzero values may be peaks. In another unit, nearly all of them would be that large."""
+_NEGATIVE_NOISE_FRACTION: Final = 0.25
+"""If a range begins at 0, sensor noise may fall below it by this fraction of the range's maximum."""
+_MAX_NEGATIVE_VALUES_FRACTION: Final = 1 / 3
+"""This fraction of the values may be more negative than noise. Standardized or centered data has more."""
+_MAX_DARK_BYTE_VALUE: Final = 32
+"""Pixel values from 0 to 255 exceed this unless every picture is dark."""
+_MAX_INPUT_RMS: Final = 20.0
+_MIN_INPUT_RMS: Final = 1e-3
+"""Initial weights and learning rates are made for values around 1, and do not work outside these bounds."""
+_INT32_RANGE: Final = (-(2**31), 2**31 - 1)
 
 
 class FittedInput(NamedTuple):
@@ -58,7 +58,7 @@ def fit(
     """Fit examples to a model's inputs.
 
     Args:
-        parts: one array for each input, by its name; that of a single one does not matter.
+        parts: one array for each input, by name. The name does not matter if there is only one input.
         expected: the model's inputs, in whose order the examples are returned; none while there is no model.
         scale: the configured factor, or 0 to choose it automatically.
         where: the source of the examples, for messages.
@@ -70,21 +70,23 @@ def fit(
     fitted = {}
     if not expected:
         for name, part in parts.items():
-            fitted[name] = _fit(part, None, scale, _place(where, name, parts), allow_missing)
+            fitted[name] = _fit(part, None, scale, _input_location(where, name, parts), allow_missing)
         return fitted
     if len(expected) == len(parts) == 1:
         (part,) = parts.values()
         return {expected[0].name: _fit(part, expected[0], scale, where)}
-    names = [each.name for each in expected]
+    names = [model_input.name for model_input in expected]
     if parts.keys() != set(names):
         message = f"{where}: the model expects the inputs {first_names(names)}"
         raise DataError(DataProblem.UNFIT, f"{message}; provide an .npz file or a dict with one named array per input")
-    for each in expected:
-        fitted[each.name] = _fit(parts[each.name], each, scale, _place(where, each.name, parts))
+    for model_input in expected:
+        fitted[model_input.name] = _fit(
+            parts[model_input.name], model_input, scale, _input_location(where, model_input.name, parts)
+        )
     return fitted
 
 
-def _place(where: str, name: str, parts: dict[str, Array]) -> str:
+def _input_location(where: str, name: str, parts: dict[str, Array]) -> str:
     return where if len(parts) == 1 else f"{where}: {name}"
 
 
@@ -96,9 +98,9 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str, allow_missi
     if x.ndim == 1:
         x = x[:, None]
     if expected is not None:
-        x = _shaped(x, expected.shape, where)
+        x = _reshape_to_model(x, expected.shape, where)
         if expected.dtype == INT32:
-            return FittedInput(_whole(x, expected, where), 0.0)
+            return FittedInput(_check_token_ids(x, expected, where), 0.0)
         if x.dtype == np.uint8 and not scale and expected.pixel_rule is not None:
             return _fit_pictures(x, expected, expected.pixel_rule, where)
     factor = scale or _default_scale(x, expected)
@@ -106,11 +108,11 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str, allow_missi
         return FittedInput(x, factor)
     if expected.range and not scale and factor != 1.0:
         _check_bytes(x, where)
-    sample = x[:: 1 + x.size // _SAMPLED].astype(np.float32) * np.float32(factor)
+    sample = x[:: 1 + x.size // _MAX_SAMPLED_VALUES].astype(np.float32) * np.float32(factor)
     notes: tuple[str, ...] = ()
     if expected.range:
         notes = _compare_range(sample, expected, where)
-        _check_possible(x, factor, expected, where)
+        _check_error_codes(x, factor, expected, where)
     return FittedInput(x, factor, notes or note_raw_units(sample, expected))
 
 
@@ -120,7 +122,7 @@ def _fit_pictures(x: Array, expected: Input, pixels: Pixels, where: str) -> Fitt
         raise DataError(DataProblem.UNFIT, f"{problem}. {ask_for_range(expected.shape)}")
     black, white = pixels.range
     # Only a range that begins at 0 can be reached with the factor that the error suggests.
-    if expected.range and black == 0 and pixels != BYTES:
+    if expected.range and black == 0 and pixels != BYTE_PIXEL_RANGE:
         _check_bytes(x, where, white)
     return FittedInput(x, (white - black) / 255, pixels=pixels)
 
@@ -140,58 +142,65 @@ def _default_scale(x: Array, expected: Input | None) -> float:
     return 1.0 if takes_raw_bytes(expected.range, expected.scaling) else _BYTE_SCALE
 
 
-def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
+def _reshape_to_model(x: Array, shape: tuple[int, ...], where: str) -> Array:
     """Reshape examples to the model's shape, or explain why that is ambiguous."""
-    fitting = reshape_examples(x, shape)
-    if fitting is not None:
-        return fitting
-    found = x.shape[1:]
+    reshaped = reshape_examples(x, shape)
+    if reshaped is not None:
+        return reshaped
+    actual_shape = x.shape[1:]
     size = math.prod(shape)
-    if math.prod(found) == size:
+    if math.prod(actual_shape) == size:
         remedy = "the axis order is ambiguous; reorder the axes in the file, or set a processing function"
-    elif len(found) == 1 and found[0] > size:
+    elif len(actual_shape) == 1 and actual_shape[0] > size:
         remedy = "if a column is not a model input (such as a timestamp or a row number), list it in `ignore`"
-    elif len(found) == 1:
+    elif len(actual_shape) == 1:
         remedy = "add the missing values to each example"
     else:
         remedy = "crop or resample the examples in the file, or set a processing function"
-    raise DataError(DataProblem.UNFIT, f"{where}: examples have shape {found}, but the model expects {shape}; {remedy}")
+    raise DataError(
+        DataProblem.UNFIT, f"{where}: examples have shape {actual_shape}, but the model expects {shape}; {remedy}"
+    )
 
 
-def _whole(x: Array, expected: Input, where: str) -> Array:
+def _check_token_ids(x: Array, expected: Input, where: str) -> Array:
     """Check token or category ids. They are indices into a table, so each must be in range."""
-    low, high = expected.range or _WORDS
-    good = passes(x, lambda block: (block >= low) & (block <= high) & (block % 1 == 0))
-    if not good.all():
-        wrong = int(np.argmin(good))
-        found = f"{where}: example {wrong + 1} has values from {x[wrong].min():g} to {x[wrong].max():g}"
+    low, high = expected.range or _INT32_RANGE
+    is_valid = examples_passing(x, lambda block: (block >= low) & (block <= high) & (block % 1 == 0))
+    if not is_valid.all():
+        first_invalid = int(np.argmin(is_valid))
+        problem = (
+            f"{where}: example {first_invalid + 1} has values from {x[first_invalid].min():g} to "
+            f"{x[first_invalid].max():g}"
+        )
         limits = f" from {low:g} to {high:g}" if expected.range else ""
         remedy = "use the same token or category IDs that the model was trained with"
-        raise ExamplesError(DataProblem.UNFIT, f"{found}, but the model expects integers{limits}; {remedy}", good)
+        raise ExamplesError(DataProblem.UNFIT, f"{problem}, but the model expects integers{limits}; {remedy}", is_valid)
     return x
 
 
-def _check_possible(x: Array, factor: float, expected: Input, where: str) -> None:
+def _check_error_codes(x: Array, factor: float, expected: Input, where: str) -> None:
     """Raise `ExamplesError` for the examples with a value that cannot be a measurement."""
     low, high = expected.range
-    limit = _IMPOSSIBLE * max(abs(low), abs(high)) / abs(factor)
+    limit = _ERROR_CODE_FACTOR * max(abs(low), abs(high)) / abs(factor)
     if max(float(x.max()), -float(x.min())) > limit:
-        good = passes(x, lambda block: np.abs(block.astype(np.float64)) <= limit)
-        wrong = int(np.argmin(good))
-        found = (
-            f"{where}: example {wrong + 1} has values from {x[wrong].min() * factor:g} to {x[wrong].max() * factor:g}"
+        is_valid = examples_passing(x, lambda block: np.abs(block.astype(np.float64)) <= limit)
+        first_invalid = int(np.argmin(is_valid))
+        problem = (
+            f"{where}: example {first_invalid + 1} has values from {x[first_invalid].min() * factor:g} to "
+            f"{x[first_invalid].max() * factor:g}"
         )
-        message = f"{found}, but the model expects {low:g} to {high:g}; check the sensor and its unit"
-        raise ExamplesError(DataProblem.UNFIT, message, good)
+        message = f"{problem}, but the model expects {low:g} to {high:g}; check the sensor and its unit"
+        raise ExamplesError(DataProblem.UNFIT, message, is_valid)
 
 
 def _check_bytes(x: Array, where: str, white: float = 1.0) -> None:
-    """Reject bytes that do not look like brightness from 0 to 255, for which the default factor is right."""
-    most = int(x.max())
-    if 0 < most <= _DARK:
-        message = f"{where}: byte values range from 0 to {most}, but the expected range is 0 to 255"
+    """Reject bytes that do not look like brightness from 0 to 255, which the default factor assumes."""
+    brightest = int(x.max())
+    if 0 < brightest <= _MAX_DARK_BYTE_VALUE:
+        message = f"{where}: byte values range from 0 to {brightest}, but the expected range is 0 to 255"
         remedy = (
-            f"set `scale` to a factor that maps the values to the range 0 to {white:g} ({white / most:.6g} if {most} "
+            f"set `scale` to a factor that maps the values to the range 0 to {white:g} "
+            f"({white / brightest:.6g} if {brightest} "
             "is the brightest value)"
         )
         raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
@@ -208,17 +217,17 @@ def note_raw_units(sample: Array, expected: Input) -> tuple[str, ...]:
         )
     if expected.scaling is not Scaling.NONE:
         return ()
-    sizes = np.sqrt(np.square(sample.reshape(-1, sample.shape[-1]), dtype=np.float64).mean(axis=0))
-    largest = int(sizes.argmax())
-    if not (sizes[largest] > _LARGE or 0 < sizes[largest] < _SMALL):
+    rms = np.sqrt(np.square(sample.reshape(-1, sample.shape[-1]), dtype=np.float64).mean(axis=0))
+    largest = int(rms.argmax())
+    if not (rms[largest] > _MAX_INPUT_RMS or 0 < rms[largest] < _MIN_INPUT_RMS):
         return ()
-    if len(expected.columns) == len(sizes):
-        which = repr(expected.columns[largest])
+    if len(expected.columns) == len(rms):
+        subject = repr(expected.columns[largest])
     else:
-        which = f"input {expected.name!r}"
+        subject = f"input {expected.name!r}"
     return (
         (
-            f"{which} looks like raw units (values around {sizes[largest]:.3g}), and the model does not normalize "
+            f"{subject} looks like raw units (values around {rms[largest]:.3g}), and the model does not normalize "
             "it, so training may make little progress. Start the model with a Normalization or Rescaling layer, "
             "or scale the values to about 1 in the same way on all devices (data.scale, data.processing). "
             "Build an anomaly detector with `--standardize device` instead"
@@ -227,7 +236,7 @@ def note_raw_units(sample: Array, expected: Input) -> tuple[str, ...]:
 
 
 def _compare_range(signed: Array, expected: Input, where: str) -> tuple[str, ...]:
-    """Compare values with those that the model was built for; return a note where they look odd.
+    """Compare values with the range that the model was built for, and return a note if they look wrong.
 
     Raises:
         DataError: they are in another unit.
@@ -236,20 +245,25 @@ def _compare_range(signed: Array, expected: Input, where: str) -> tuple[str, ...
     largest = max(abs(low), abs(high))
     values = np.abs(signed)
     unit = f" ({expected.unit})" if expected.unit else ""
-    found = f"values reach ±{values.max():.4g}, but the model expects {low:g} to {high:g}{unit}"
-    far = int((values > _FAR * largest).sum())
-    if far > _PEAKS * np.count_nonzero(values):
+    problem = f"values reach ±{values.max():.4g}, but the model expects {low:g} to {high:g}{unit}"
+    far_count = int((values > _OUT_OF_RANGE_FACTOR * largest).sum())
+    if far_count > _MAX_PEAK_FRACTION * np.count_nonzero(values):
         remedy = "set `scale` to the factor that converts your values to that range"
         if (low, high) == (0, 1):
             remedy += f" ({_BYTE_SCALE:.8f} for values from 0 to 255)"
-        raise DataError(DataProblem.UNFIT, f"{where}: {found}; {remedy}")
-    if low == 0 and np.count_nonzero(signed < -_BELOW * high) > _SHIFTED * signed.size:
-        found = f"values range from {signed.min():.4g} to {signed.max():.4g}, but the model expects 0 to {high:g}{unit}"
+        raise DataError(DataProblem.UNFIT, f"{where}: {problem}; {remedy}")
+    if (
+        low == 0
+        and np.count_nonzero(signed < -_NEGATIVE_NOISE_FRACTION * high) > _MAX_NEGATIVE_VALUES_FRACTION * signed.size
+    ):
+        problem = (
+            f"values range from {signed.min():.4g} to {signed.max():.4g}, but the model expects 0 to {high:g}{unit}"
+        )
         remedy = "provide the raw values, without standardizing or centering them"
-        raise DataError(DataProblem.UNFIT, f"{where}: {found}; {remedy}")
-    if far:
-        return (f"{found}; check the {far} values that are far out of range",)
+        raise DataError(DataProblem.UNFIT, f"{where}: {problem}; {remedy}")
+    if far_count:
+        return (f"{problem}; check the {far_count} values that are far out of range",)
     # This is only a note, because a sensor at rest is not an error.
     if values.max() < largest / 50:
-        return (f"{found}; check that the data uses the same unit",)
+        return (f"{problem}; check that the data uses the same unit",)
     return ()

@@ -1,4 +1,4 @@
-"""The rule that all readers follow, since a source grows without end and nobody repairs it.
+"""The rules that all readers follow, because a source grows without limit and nobody repairs it.
 
 1. An unusable example is skipped and counted.
 2. A source is rejected if more than a quarter of what was read is unusable. That is a wrong setup and not an accident.
@@ -17,26 +17,26 @@ from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 _Form = TypeVar("_Form", bound=Hashable)
 
 MIB: Final = 1 << 20
-MAX_UNUSABLE: Final = 0.25
-_BOOKKEEPING: Final = 32
-"""Bytes for each example that the split and the order of training take at most."""
+MAX_UNUSABLE_FRACTION: Final = 0.25
+_EXAMPLE_OVERHEAD_BYTES: Final = 32
+"""The holdout split and the training order take at most this much memory per example."""
 
 
-def usual(forms: Iterable[_Form], default: _Form) -> _Form:
+def most_frequent(forms: Iterable[_Form], default: _Form) -> _Form:
     """Return the most frequent shape, rate or other form. The first example must not decide: it may be the bad one."""
     counts = Counter(forms)
     return max(counts, key=counts.__getitem__, default=default)
 
 
 class Intake:
-    """Counts what one reading of a source leaves out.
+    """Counts the examples that one load of a source leaves out.
 
     Attributes:
         config: the source.
         where: its name, for messages.
         unusable: the number of skipped examples.
         is_full: whether older examples were left out.
-        owns_arrays: whether the examples are in memory that the user's code does not have.
+        owns_arrays: whether the examples are in memory that the user's code does not share.
         notes: other remarks for the user.
     """
 
@@ -44,8 +44,8 @@ class Intake:
         self.config = config
         self.where = where
         self.unusable = 0
-        self._judged = 0
-        self._lead = 0
+        self._already_checked = 0
+        self._cause_votes = 0
         self.is_full = False
         self.owns_arrays = False
         self.notes: list[str] = []
@@ -56,12 +56,12 @@ class Intake:
         self.unusable += count
         # A majority vote (Boyer and Moore) finds the main cause. Messages of one cause end with the same remedy.
         if str(error)[-20:] == str(self._cause)[-20:]:
-            self._lead += count
+            self._cause_votes += count
         else:
-            self._lead -= count
-        if self._lead < 0:
+            self._cause_votes -= count
+        if self._cause_votes < 0:
             self._cause = error.with_traceback(None)
-            self._lead = -self._lead
+            self._cause_votes = -self._cause_votes
 
     def surplus(self, examples: int, size: int) -> int:
         """Return how many of the oldest examples to leave out, if each takes ``size`` bytes.
@@ -69,27 +69,29 @@ class Intake:
         Raises:
             DataError: not even one fits.
         """
-        most = min(self.config.max_examples, self.config.max_mib * MIB // (size + _BOOKKEEPING))
-        if not most:
-            found = f"one example ({size / MIB:.1f} MiB) exceeds the limit of {self.config.max_mib} MiB"
-            raise DataError(DataProblem.UNREADABLE, f"{self.where}: {found}. Raise data.max_mib")
-        self.is_full |= examples > most
-        return max(examples - most, 0)
+        max_examples = min(self.config.max_examples, self.config.max_mib * MIB // (size + _EXAMPLE_OVERHEAD_BYTES))
+        if not max_examples:
+            problem = f"one example ({size / MIB:.1f} MiB) exceeds the limit of {self.config.max_mib} MiB"
+            raise DataError(DataProblem.UNREADABLE, f"{self.where}: {problem}. Raise data.max_mib")
+        self.is_full |= examples > max_examples
+        return max(examples - max_examples, 0)
 
-    def judge(self, usable: int, *, final: bool = False, excused: int = 0) -> None:
+    def check_unusable(self, usable: int, *, final: bool = False, excused: int = 0) -> None:
         """Raise `DataError` if too many examples were skipped for this many usable ones.
 
-        A ``final`` call starts a new count, for a step that changes the number of examples. ``excused`` of the
-        skipped examples are no sign of a wrong setup.
+        A ``final`` call starts a new count, for a step that changes the number of examples. ``excused`` is the number
+        of skipped examples that do not indicate a wrong setup.
         """
         cause = self._cause
-        skipped = self.unusable - self._judged - excused
-        if skipped > MAX_UNUSABLE * (usable + skipped):
+        skipped = self.unusable - self._already_checked - excused
+        if skipped > MAX_UNUSABLE_FRACTION * (usable + skipped):
             problem = cause.problem if isinstance(cause, DataError) else DataProblem.UNREADABLE
-            share = f"{skipped} of {usable + skipped} examples are unusable, and the limit is {MAX_UNUSABLE:.0%}"
+            share = (
+                f"{skipped} of {usable + skipped} examples are unusable, and the limit is {MAX_UNUSABLE_FRACTION:.0%}"
+            )
             raise DataError(problem, f"{cause}. {share}")
         if final:
-            self._judged = self.unusable
+            self._already_checked = self.unusable
 
     def describe(self, usable: int) -> Iterator[str]:
         """Yield the notes for the user."""

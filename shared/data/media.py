@@ -20,22 +20,22 @@ from fleetfed.shared.data.cache import Cache, key_of
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import SourcedBatch, of_records
-from fleetfed.shared.data.intake import MAX_UNUSABLE, Intake, usual
+from fleetfed.shared.data.intake import MAX_UNUSABLE_FRACTION, Intake, most_frequent
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
 from fleetfed.shared.system import extras, progress
 
-IMAGES: Final = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".pgm", ".ppm")
-AUDIO: Final = (".wav", ".flac", ".ogg")
-_DECODERS: Final = ("PNG", "JPEG", "BMP", "GIF", "TIFF", "WEBP", "PPM")
+IMAGE_SUFFIXES: Final = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".pgm", ".ppm")
+AUDIO_SUFFIXES: Final = (".wav", ".flac", ".ogg")
+_PILLOW_FORMATS: Final = ("PNG", "JPEG", "BMP", "GIF", "TIFF", "WEBP", "PPM")
 """Pillow detects formats by content, and would run an external program for some others."""
-_MODES: Final = {1: "L", 3: "RGB", 4: "RGBA"}
-_PREVIEW: Final = 64
-"""The largest height and width of images while there is no model, so that photos fit into memory."""
-_RECENT: Final = 1000
-_SAMPLE: Final = 31
-"""Headers that are read among the `_RECENT` files, to find the usual sample rate, bit depth and shape."""
+_PILLOW_MODES_BY_CHANNELS: Final = {1: "L", 3: "RGB", 4: "RGBA"}
+_MAX_PREVIEW_SIDE_PIXELS: Final = 64
+"""Without a model, images are limited to this height and width, so that photos fit in memory."""
+_RECENT_FILE_COUNT: Final = 1000
+_SAMPLED_HEADER_COUNT: Final = 31
+"""This many headers of recent files are read to find the most frequent sample rate, bit depth and shape."""
 
 Shape = tuple[int, ...]
 Entry = tuple[Path, int, int]
@@ -46,7 +46,7 @@ Labels = Callable[[Entry], tuple[Array, object]]
 
 def is_media(path: Path) -> bool:
     """Return whether a file's name is that of an image or an audio file that is not hidden."""
-    return path.suffix.lower() in IMAGES + AUDIO and not path.name.startswith(".")
+    return path.suffix.lower() in IMAGE_SUFFIXES + AUDIO_SUFFIXES and not path.name.startswith(".")
 
 
 def listing(directory: Path) -> Iterator[Entry]:
@@ -82,14 +82,14 @@ def read(intake: Intake, directory: Path, targets: Targets) -> Content:
         ConfigError: There are no such files, too many are unusable, or the library is not installed.
         OSError: A directory cannot be read.
     """
-    found = sorted(listing(directory), key=lambda entry: entry[2])
-    entries = [entry for entry in found if is_media(entry[0])]
+    all_entries = sorted(listing(directory), key=lambda entry: entry[2])
+    entries = [entry for entry in all_entries if is_media(entry[0])]
     if not entries:
         message = f"{directory} is a directory without images, audio files or an example store"
         raise DataError(DataProblem.MISSING, f"{message}. Add examples to it, or set data.path to a file")
-    others = [path for path, _, _ in found if not is_media(path)]
-    if others:
-        intake.notes.append(f"ignored {len(others)} files that are not images or audio, such as {others[-1]}")
+    other_files = [path for path, _, _ in all_entries if not is_media(path)]
+    if other_files:
+        intake.notes.append(f"ignored {len(other_files)} files that are not images or audio, such as {other_files[-1]}")
     return read_entries(intake, directory, entries, targets)
 
 
@@ -103,7 +103,7 @@ def read_entries(
 
 
 class _Reader:
-    """One reading of a directory's media files. ``entries`` lists them oldest first."""
+    """One load of a directory's media files. ``entries`` lists them oldest first."""
 
     def __init__(
         self, directory: Path, entries: list[Entry], intake: Intake, targets: Targets, labels: Labels | None
@@ -115,7 +115,7 @@ class _Reader:
         self._cache = Cache(intake.config.cache, "model" if targets.card else "statistics")
         self._decoder = _choose_decoder(directory, entries, intake.config, targets)
         classes = [path.parts[0] for path, _, _ in entries if len(path.parts) > 1]
-        most_have_labels = len(entries) - len(classes) <= MAX_UNUSABLE * len(entries)
+        most_have_labels = len(entries) - len(classes) <= MAX_UNUSABLE_FRACTION * len(entries)
         self._is_labeled = labels is not None or targets.needed or (targets.card is None and most_have_labels)
         longest_label = max(map(len, classes), default=1)
         self._label_dtype = f"U{longest_label}"
@@ -128,7 +128,7 @@ class _Reader:
             try:
                 label, record = self._labels(entry)
                 for part in self._parts(entry):
-                    batch = self._batch(part["x"][::-1], label, record, held=examples)
+                    batch = self._batch(part["x"][::-1], label, record, loaded=examples)
                     examples += len(batch.origins)
                     if part.get("padded"):
                         padded += 1
@@ -158,7 +158,7 @@ class _Reader:
         for number in itertools.count():
             decode = partial(_decode, self._decoder, path, number)
             if path.suffix.lower() == ".wav":
-                # A WAV file is smaller than its copy, and as fast to read.
+                # A WAV file is smaller than its cached copy, and as fast to read.
                 part = decode()
             else:
                 part = self._cache.get(entry, (self._decoder.form, number), decode)
@@ -168,13 +168,13 @@ class _Reader:
             if not part.get("more"):
                 return
 
-    def _batch(self, x: Array, label: Array, record: object, *, held: int) -> SourcedBatch:
-        """Return as many of a file's examples as fit into the memory, in addition to the ``held`` ones."""
+    def _batch(self, x: Array, label: Array, record: object, *, loaded: int) -> SourcedBatch:
+        """Return as many of a file's examples as fit in memory, in addition to the ``loaded`` ones."""
         config = self._intake.config
         example_bytes = x[0].nbytes
         if self._is_labeled:
             example_bytes += label.nbytes
-        surplus = self._intake.surplus(held + len(x), example_bytes)
+        surplus = self._intake.surplus(loaded + len(x), example_bytes)
         x = x[: len(x) - surplus]
         arrays = {config.x: x}
         if self._is_labeled:
@@ -183,19 +183,19 @@ class _Reader:
 
 
 def _choose_decoder(directory: Path, entries: list[Entry], config: DataConfig, targets: Targets) -> _Images | _Audio:
-    recent = [path for path, _, _ in entries[-_RECENT:]]
+    recent = [path for path, _, _ in entries[-_RECENT_FILE_COUNT:]]
     # A sample by hash rarely changes when a file is added.
     recent.sort(key=key_of)
-    sample = [directory / path for path in recent[:_SAMPLE]]
-    are_images = [path.suffix.lower() in IMAGES for path in sample]
-    if usual(are_images, default=True):
+    sample = [directory / path for path in recent[:_SAMPLED_HEADER_COUNT]]
+    are_images = [path.suffix.lower() in IMAGE_SUFFIXES for path in sample]
+    if most_frequent(are_images, default=True):
         return _Images(config, targets, sample)
     return _Audio(config, targets, sample)
 
 
 def _decode(decoder: _Images | _Audio, path: Path, number: int) -> dict[str, Array]:
-    """Return a part of a file, or its ``error`` if the content is corrupt. Raise an error that may pass."""
-    # The libraries do not tell a file that cannot be opened from a corrupt one.
+    """Return a part of a file, or its ``error`` if the content is corrupt. Transient errors are raised."""
+    # The libraries do not distinguish a file that cannot be opened from a corrupt one.
     path.open("rb").close()
     try:
         return decoder.decode(path, number)
@@ -206,20 +206,20 @@ def _decode(decoder: _Images | _Audio, path: Path, number: int) -> dict[str, Arr
         return {"error": np.array(str(error))}
 
 
-def _usual_header(read_header: Callable[[Path], Shape], sample: list[Path], fields: int) -> Shape:
+def _most_frequent_header(read_header: Callable[[Path], Shape], sample: list[Path], fields: int) -> Shape:
     """Return the most frequent value of each field."""
     headers = []
     for path in sample:
         with suppress(Exception):
             headers.append(read_header(path))
-    most_frequent = []
+    header_values = []
     for field in range(fields):
         values = [header[field] for header in headers]
-        most_frequent.append(usual(values, default=1))
-    return tuple(most_frequent)
+        header_values.append(most_frequent(values, default=1))
+    return tuple(header_values)
 
 
-def _wanted_shape(config: DataConfig, targets: Targets) -> Shape:
+def _required_shape(config: DataConfig, targets: Targets) -> Shape:
     """Return the configured shape of an example, or else the model's; nothing if the files decide."""
     if config.shape:
         return config.shape
@@ -233,48 +233,50 @@ class _Images:
 
     def __init__(self, config: DataConfig, targets: Targets, sample: list[Path]) -> None:
         extras.require("images", "PIL", purpose="a directory of images")
-        shape = _wanted_shape(config, targets)
+        shape = _required_shape(config, targets)
         if len(shape) == 2:
             shape = (*shape, 1)
-        self._channels_first = len(shape) == 3 and shape[0] in _MODES and shape[2] not in _MODES
+        self._channels_first = (
+            len(shape) == 3 and shape[0] in _PILLOW_MODES_BY_CHANNELS and shape[2] not in _PILLOW_MODES_BY_CHANNELS
+        )
         if self._channels_first:
             shape = (*shape[1:], shape[0])
         self._shape: Shape = ()
-        if len(shape) == 3 and shape[2] in _MODES:
+        if len(shape) == 3 and shape[2] in _PILLOW_MODES_BY_CHANNELS:
             self._shape = shape
         if config.shape and not self._shape:
             raise ConfigError(f"data.shape is {list(config.shape)}. Images need [height, width, 1, 3 or 4 channels]")
         self._is_preview = targets.card is None and not config.processing and not config.shape
-        self._is_deep, height, width, channels = _usual_header(self._header, sample, 4)
+        self._has_high_bit_depth, height, width, channels = _most_frequent_header(self._header, sample, 4)
         if self._is_preview:
-            height = min(height, _PREVIEW)
-            width = min(width, _PREVIEW)
+            height = min(height, _MAX_PREVIEW_SIDE_PIXELS)
+            width = min(width, _MAX_PREVIEW_SIDE_PIXELS)
         if not self._shape:
             self._shape = height, width, channels
-        self.form = self._shape, self._channels_first, self._is_deep, self._is_preview
+        self.form = self._shape, self._channels_first, self._has_high_bit_depth, self._is_preview
 
     @staticmethod
     def _header(path: Path) -> Shape:
         from PIL import ExifTags, Image
 
-        with Image.open(path, formats=_DECODERS) as image:
-            # The method of a PNG image would decode it.
-            is_turned = Image.Image.getexif(image).get(ExifTags.Base.Orientation, 1) > 4
+        with Image.open(path, formats=_PILLOW_FORMATS) as image:
+            # A PNG image's own `getexif` would decode it.
+            is_rotated = Image.Image.getexif(image).get(ExifTags.Base.Orientation, 1) > 4
             width, height = image.size
-            if is_turned:
+            if is_rotated:
                 width, height = height, width
-            is_deep = image.mode[0] in "IF"
+            has_high_bit_depth = image.mode[0] in "IF"
             channels = 1 if Image.getmodebase(image.mode) == "L" else 3
-            return is_deep, height, width, channels
+            return has_high_bit_depth, height, width, channels
 
     def decode(self, path: Path, _: int) -> dict[str, Array]:
         """Return as ``x`` a batch of one image: uint8, or float32 for gray images of more than eight bits."""
         from PIL import Image, ImageOps
 
-        with Image.open(path, formats=_DECODERS) as opened:
+        with Image.open(path, formats=_PILLOW_FORMATS) as opened:
             # Converting these to bytes would clip them at 255.
-            is_deep = opened.mode[0] in "IF"
-            if is_deep != self._is_deep:
+            has_high_bit_depth = opened.mode[0] in "IF"
+            if has_high_bit_depth != self._has_high_bit_depth:
                 raise ConfigError(f"{path} has a different bit depth than the other images. Convert them to one depth")
             image = ImageOps.exif_transpose(opened)
         height, width, channels = self._shape
@@ -283,7 +285,7 @@ class _Images:
         # Pillow warns if it drops a palette's transparency in one step.
         if image.mode == "P":
             image = image.convert("RGBA")
-        mode = "F" if is_deep else _MODES[channels]
+        mode = "F" if has_high_bit_depth else _PILLOW_MODES_BY_CHANNELS[channels]
         image = image.convert(mode).resize((width, height), resample)
         pixels = np.broadcast_to(np.asarray(image).reshape(1, height, width, -1), (1, *self._shape))
         if self._channels_first:
@@ -296,7 +298,7 @@ class _Audio:
 
     def __init__(self, config: DataConfig, targets: Targets, sample: list[Path]) -> None:
         extras.require("audio", "soundfile", purpose="a directory of audio files")
-        shape = _wanted_shape(config, targets)
+        shape = _required_shape(config, targets)
         if len(shape) == 1:
             shape = (*shape, 1)
         self._channels_first = len(shape) == 2 and shape[0] < shape[1]
@@ -305,7 +307,7 @@ class _Audio:
         self._shape: Shape = shape if len(shape) == 2 else ()
         if config.shape and not self._shape:
             raise ConfigError(f"data.shape is {list(config.shape)}. Audio needs [samples] or [samples, channels]")
-        rate, frames, channels = _usual_header(self._header, sample, 3)
+        rate, frames, channels = _most_frequent_header(self._header, sample, 3)
         self._rate = config.sample_rate or rate
         self._shape = self._shape or (frames, channels)
         self.form = self._shape, self._channels_first, self._rate
@@ -318,10 +320,11 @@ class _Audio:
             return file.samplerate, file.frames or 1, file.channels
 
     def decode(self, path: Path, number: int) -> dict[str, Array]:
-        """Return one part of a recording, counted from its end. The whole may not fit into the memory.
+        """Return one part of a recording, counted from its end. The whole recording may not fit in memory.
 
         Returns:
-            As ``x`` complete clips or one ``padded`` clip, float32 from -1 to 1; and whether there are ``more`` parts.
+            ``x`` has complete clips or one ``padded`` clip, as float32 from -1 to 1. ``more`` is whether there are
+            further parts.
         """
         import soundfile
 

@@ -22,7 +22,7 @@ from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints
-from fleetfed.shared.data.intake import MAX_UNUSABLE, Intake, usual
+from fleetfed.shared.data.intake import MAX_UNUSABLE_FRACTION, Intake, most_frequent
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import first_names, read_lines
 from fleetfed.shared.errors import ConfigError
@@ -30,12 +30,12 @@ from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
 
-_PARQUET: Final = b"PAR1\x15", b"PAR1\0"
-_JSON_LINES: Final = re.compile(rb'(\xef\xbb\xbf)?\s*\{ *"')
-_PANDAS_INDEX: Final = re.compile(r"__index_level_\d+__")
-_PARQUET_ROWS: Final = 256
-_MIN_ROWS: Final = 8
-"""Lines in a batch, so that a bad one is in the minority."""
+_PARQUET_MAGICS: Final = b"PAR1\x15", b"PAR1\0"
+_JSON_LINES_PATTERN: Final = re.compile(rb'(\xef\xbb\xbf)?\s*\{ *"')
+_PANDAS_INDEX_PATTERN: Final = re.compile(r"__index_level_\d+__")
+_PARQUET_BATCH_ROWS: Final = 256
+_MIN_BATCH_ROWS: Final = 8
+"""A batch needs enough rows that a bad one is in the minority."""
 
 
 class _Column(NamedTuple):
@@ -43,12 +43,12 @@ class _Column(NamedTuple):
 
     Attributes:
         values: shape (k, ...).
-        odd: the rows whose cell has another shape or type than most. Their values mean nothing.
+        irregular_rows: the rows whose cell differs from most in shape or type. Their values are placeholders.
         is_stray: whether only a few rows have this key.
     """
 
     values: Array
-    odd: tuple[int, ...] = ()
+    irregular_rows: tuple[int, ...] = ()
     is_stray: bool = False
 
 
@@ -60,9 +60,9 @@ def is_records(path: Path) -> bool:
     if not path.is_file():
         return False
     head = files.head_of(path)
-    # Only the name is left if the first line is corrupt.
+    # If the first line is corrupt, only the name identifies the format.
     by_name = bool(head) and not {".jsonl", ".ndjson"}.isdisjoint(path.suffixes)
-    return by_name or head.startswith(_PARQUET) or _JSON_LINES.match(head) is not None
+    return by_name or head.startswith(_PARQUET_MAGICS) or _JSON_LINES_PATTERN.match(head) is not None
 
 
 def read(intake: Intake, path: Path, targets: Targets) -> Content:
@@ -74,7 +74,7 @@ def read(intake: Intake, path: Path, targets: Targets) -> Content:
     """
     layout = _read_layout(intake.config, path, targets)
     with closing(_batches(path, intake, layout.size)) as batches:
-        arranged = (layout.arrange(each, intake) for each in batches)
+        arranged = (layout.arrange(batch, intake) for batch in batches)
         content = functions.join(filter(None, arranged), intake, targets)
         return content._replace(columns=layout.scalars)
 
@@ -87,23 +87,23 @@ def read_columns(config: DataConfig, path: Path, targets: Targets) -> tuple[str,
 def _read_layout(config: DataConfig, path: Path, targets: Targets) -> _Layout:
     intake = Intake(config, str(path))
     with closing(_batches(path, intake)) as batches:
-        for first in batches:
-            return _Layout(_common(first), config, targets, str(path))
-    intake.judge(0)
+        for first_batch in batches:
+            return _Layout(_common(first_batch), config, targets, str(path))
+    intake.check_unusable(0)
     raise ConfigError(f"{path} has no complete rows. Add examples to it")
 
 
 def _common(columns: _Columns) -> dict[str, Array]:
-    return {name: each.values for name, each in columns.items() if not each.is_stray}
+    return {name: column.values for name, column in columns.items() if not column.is_stray}
 
 
 def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
     """Return a fingerprint of each row; raise as `read`."""
-    found = [np.empty(0, dtype=np.uint32)]
+    parts = [np.empty(0, dtype=np.uint32)]
     for batch in _batches(path, Intake(config, str(path))):
         columns = _common(batch).values()
-        found.append(fingerprints.combine(map(_fingerprints, columns)))
-    return np.concatenate(found)
+        parts.append(fingerprints.combine(map(_fingerprints, columns)))
+    return np.concatenate(parts)
 
 
 def _fingerprints(column: Array) -> Fingerprints:
@@ -122,48 +122,50 @@ class _Layout:
         size: The bytes that an example's inputs take.
     """
 
-    def __init__(self, first: dict[str, Array], config: DataConfig, targets: Targets, where: str) -> None:
+    def __init__(self, first_batch: dict[str, Array], config: DataConfig, targets: Targets, where: str) -> None:
         self._config = config
         self._where = where
-        self._labels, self._named = self._find_targets(first, targets)
-        self._inputs = [name for name in first if name not in self._labels and name not in self._named]
+        self._labels, self._passthrough_columns = self._find_targets(first_batch, targets)
+        self._inputs = [
+            name for name in first_batch if name not in self._labels and name not in self._passthrough_columns
+        ]
         if not self._inputs:
-            raise ConfigError(f"{where} has no columns other than {first_names(list(first))}")
+            raise ConfigError(f"{where} has no columns other than {first_names(list(first_batch))}")
         self.scalars: tuple[str, ...] = ()
-        self._narrow_inputs(first, targets.card)
+        self._narrow_inputs(first_batch, targets.card)
         if self.scalars:
             self.size: int = 4 * len(self.scalars)
         else:
-            self.size = sum(_cell_bytes(first[name]) for name in self._inputs)
+            self.size = sum(_cell_bytes(first_batch[name]) for name in self._inputs)
 
-    def _find_targets(self, first: dict[str, Array], targets: Targets) -> tuple[list[str], list[str]]:
+    def _find_targets(self, first_batch: dict[str, Array], targets: Targets) -> tuple[list[str], list[str]]:
         """Return the label columns, and the columns that keep their names: targets by output, and sample weights."""
         config = self._config
-        names = {name.casefold(): name for name in first}
+        names = {name.casefold(): name for name in first_batch}
         matches = [names.get(name.casefold()) for name in targets.in_order(config.label_columns)]
-        has_lists = any(column.ndim > 1 for column in first.values())
-        if matches == [None] and config.y in first and (has_lists or len(first) == 2):
+        has_lists = any(column.ndim > 1 for column in first_batch.values())
+        if matches == [None] and config.y in first_batch and (has_lists or len(first_batch) == 2):
             matches = [config.y]
         per_output = []
-        if has_lists or targets.several:
-            per_output = [name for name in first if name.startswith(f"{config.y}_")]
+        if has_lists or targets.is_multi_output:
+            per_output = [name for name in first_batch if name.startswith(f"{config.y}_")]
         if targets.needed and None in matches and not per_output:
             missing = config.label_columns[matches.index(None)]
             raise ConfigError(
-                f"{self._where}: there is no column {missing!r} (found {first_names(list(first))}); "
+                f"{self._where}: there is no column {missing!r} (found {first_names(list(first_batch))}); "
                 "set `label` to the name of the label column"
             )
         labels = [name for name in matches if name is not None]
-        weights = [name for name in first if f"{name}_".startswith(f"{config.sample_weight}_")]
-        named = [name for name in per_output + weights if name not in labels]
-        return labels, named
+        weights = [name for name in first_batch if f"{name}_".startswith(f"{config.sample_weight}_")]
+        passthrough = [name for name in per_output + weights if name not in labels]
+        return labels, passthrough
 
-    def _narrow_inputs(self, first: dict[str, Array], card: ModelCard | None) -> None:
+    def _narrow_inputs(self, first_batch: dict[str, Array], card: ModelCard | None) -> None:
         """Keep only the input columns that the model takes, and set `scalars` if they are stacked."""
         config = self._config
-        lists = [name for name in self._inputs if first[name].ndim > 1]
+        lists = [name for name in self._inputs if first_batch[name].ndim > 1]
         if card and len(card.inputs) > 1:
-            expected = {each.name for each in card.inputs}
+            expected = {model_input.name for model_input in card.inputs}
             self._inputs = [name for name in self._inputs if name in expected]
         elif not lists:
             order = in_model_order(self._inputs, card, self._where, processed=bool(config.processing))
@@ -179,25 +181,25 @@ class _Layout:
 
     def arrange(self, columns: _Columns, intake: Intake) -> dict[str, Array] | None:
         """Return the usable rows of a batch by the names of an ``.npz``; None if there are none."""
-        names = (*self._inputs, *self._labels, *self._named)
+        names = (*self._inputs, *self._labels, *self._passthrough_columns)
         first = next(iter(columns.values()))
-        good = np.ones(len(first.values), dtype=np.bool_)
+        is_valid = np.ones(len(first.values), dtype=np.bool_)
         for name in names:
             if name in columns:
-                odd = list(columns[name].odd)
+                irregular_rows = list(columns[name].irregular_rows)
             else:
-                odd = list(range(len(good)))
-            if odd:
-                found = f"the values or lists in column {name!r} are missing or differ in length or type"
+                irregular_rows = list(range(len(is_valid)))
+            if irregular_rows:
+                problem = f"the values or lists in column {name!r} are missing or differ in length or type"
                 remedy = f"Give them one shape. If the model does not need the column, set ignore = [{name!r}]"
-                intake.skip(ConfigError(f"{self._where}: {found}. {remedy}"), int(good[odd].sum()))
-                good[odd] = False
-        if not good.any():
+                intake.skip(ConfigError(f"{self._where}: {problem}. {remedy}"), int(is_valid[irregular_rows].sum()))
+                is_valid[irregular_rows] = False
+        if not is_valid.any():
             return None
         try:
-            return self._arrange({name: columns[name].values[good] for name in names})
+            return self._arrange({name: columns[name].values[is_valid] for name in names})
         except (ConfigError, ValueError) as error:
-            intake.skip(ConfigError(str(error)), int(good.sum()))
+            intake.skip(ConfigError(str(error)), int(is_valid.sum()))
             return None
 
     def _arrange(self, columns: dict[str, Array]) -> dict[str, Array]:
@@ -212,7 +214,7 @@ class _Layout:
             targets[self._config.y] = np.stack(labels, axis=1)
         elif labels:
             targets[self._config.y] = labels[0]
-        for name in self._named:
+        for name in self._passthrough_columns:
             targets[name] = columns[name]
         return inputs | targets
 
@@ -231,13 +233,13 @@ def _cell_bytes(column: Array) -> int:
 
 
 def _batches(path: Path, intake: Intake, size: int = 0) -> Generator[_Columns]:
-    """Yield the rows. With the ``size`` of an example, pass over those that are too old to fit into the memory."""
+    """Yield the rows. If an example's ``size`` is given, skip the old rows that do not fit in memory."""
     ignored = {name.casefold() for name in intake.config.ignore}
-    reader = _parquet if files.head_of(path).startswith(_PARQUET) else _json
-    yield from filter(None, reader(path, ignored, intake, size))
+    read_batches = _read_parquet_batches if files.head_of(path).startswith(_PARQUET_MAGICS) else _read_json_batches
+    yield from filter(None, read_batches(path, ignored, intake, size))
 
 
-def _json(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[_Columns]:
+def _read_json_batches(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[_Columns]:
     start = intake.surplus(files.count_lines(path), size) if size else 0
     rows = []
     characters = 0
@@ -254,7 +256,7 @@ def _json(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[
                 intake.skip(ConfigError(f"{path}: line {number} is not a JSON object. Write one example on each line"))
             else:
                 intake.notes.append(f"line {number} is incomplete and was skipped")
-            if characters > BLOCK_VALUES and len(rows) >= _MIN_ROWS:
+            if characters > BLOCK_VALUES and len(rows) >= _MIN_BATCH_ROWS:
                 yield _json_columns(rows, ignored)
                 rows = []
                 characters = 0
@@ -267,36 +269,36 @@ def _json_columns(rows: list[dict[str, Any]], ignored: set[str]) -> _Columns:
     for name, count in key_counts.items():
         if name.casefold() not in ignored:
             column = _stack([row.get(name) for row in rows])
-            columns[name] = column._replace(is_stray=count <= MAX_UNUSABLE * len(rows))
+            columns[name] = column._replace(is_stray=count <= MAX_UNUSABLE_FRACTION * len(rows))
     return columns
 
 
 def _stack(cells: list[Any], dtype: Any = None) -> _Column:
-    """Return cells as one array of their usual shape and type."""
+    """Return cells as one array of their most frequent shape and type."""
     # No class name is longer, and one long text would widen all cells.
     cells = [cell[:101] if isinstance(cell, str) else cell for cell in cells]
-    whole = _to_array(cells, dtype)
-    if whole.dtype.kind in "biuf":
-        return _Column(whole)
+    stacked = _to_array(cells, dtype)
+    if stacked.dtype.kind in "biuf":
+        return _Column(stacked)
 
-    given = {row: _to_array(cell, dtype) for row, cell in enumerate(cells) if cell is not None}
-    shape, kind = usual(map(_form_of, given.values()), default=((), "f"))
-    good = {row: cell for row, cell in given.items() if _form_of(cell) == (shape, kind)}
+    present = {row: _to_array(cell, dtype) for row, cell in enumerate(cells) if cell is not None}
+    shape, kind = most_frequent(map(_form_of, present.values()), default=((), "f"))
+    regular = {row: cell for row, cell in present.items() if _form_of(cell) == (shape, kind)}
     # A missing number becomes NaN, which statistics count. A missing string becomes empty.
     if shape:
-        filler = good[min(good)]
+        filler = regular[min(regular)]
     elif kind == "U":
         filler = np.array("")
     else:
         filler = np.array(np.nan)
     values = []
-    odd = []
+    irregular_rows = []
     for row in range(len(cells)):
-        values.append(good.get(row, filler))
-        is_missing_scalar = not shape and row not in given
-        if row not in good and not is_missing_scalar:
-            odd.append(row)
-    return _Column(np.stack(values), tuple(odd))
+        values.append(regular.get(row, filler))
+        is_missing_scalar = not shape and row not in present
+        if row not in regular and not is_missing_scalar:
+            irregular_rows.append(row)
+    return _Column(np.stack(values), tuple(irregular_rows))
 
 
 def _to_array(value: Any, dtype: Any) -> Array:
@@ -312,29 +314,29 @@ def _form_of(cell: Array) -> tuple[tuple[int, ...], str]:
     return cell.shape, cell.dtype.kind
 
 
-def _parquet(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[_Columns]:
+def _read_parquet_batches(path: Path, ignored: set[str], intake: Intake, size: int) -> Iterator[_Columns]:
     extras.require("parquet", "pyarrow", purpose=f"the Parquet file {path}")
     from pyarrow import parquet
 
     # Without a buffer, a whole row group is read at once.
     with parquet.ParquetFile(path, buffer_size=1 << 16, pre_buffer=False) as file:
         names = file.schema_arrow.names
-        names = [name for name in names if name.casefold() not in ignored and not _PANDAS_INDEX.fullmatch(name)]
+        names = [name for name in names if name.casefold() not in ignored and not _PANDAS_INDEX_PATTERN.fullmatch(name)]
         start = intake.surplus(file.metadata.num_rows, size) if size else 0
         end = 0
         for group in range(file.num_row_groups):
-            at = end
+            row = end
             end += file.metadata.row_group(group).num_rows
             if end <= start:
                 continue
             try:
-                for batch in file.iter_batches(_PARQUET_ROWS, [group], names, use_threads=False):
-                    if at + len(batch) > start:
+                for batch in file.iter_batches(_PARQUET_BATCH_ROWS, [group], names, use_threads=False):
+                    if row + len(batch) > start:
                         yield {name: _parquet_column(batch.column(name)) for name in names}
-                    at += len(batch)
+                    row += len(batch)
             except (OSError, ValueError) as error:
                 message = f"{path}: row group {group + 1} is corrupt: {str(error).strip()!r}. Write the file again"
-                intake.skip(ConfigError(message), end - max(at, start))
+                intake.skip(ConfigError(message), end - max(row, start))
 
 
 def _parquet_column(cells: Any) -> _Column:
@@ -356,5 +358,5 @@ def _parquet_column(cells: Any) -> _Column:
         return _stack(cells.to_pylist(), column.drop_null().to_numpy(zero_copy_only=False).dtype)
     if column.type in (pyarrow.string(), pyarrow.large_string()):
         texts = column.fill_null("").cast(pyarrow.large_binary()).to_pylist()
-        return _Column(np.array([each.decode(errors="replace") for each in texts]).reshape(shape))
+        return _Column(np.array([text.decode(errors="replace") for text in texts]).reshape(shape))
     return _Column(np.reshape(column.to_numpy(zero_copy_only=False), shape))

@@ -19,10 +19,10 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.detections import agreement
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.scores import answers_of, score_examples
-from fleetfed.shared.wire.metric import AGREEMENT
+from fleetfed.shared.wire.metric import AGREEMENT_KEY
 
-_LOW_AGREEMENT: Final = 0.6
-"""A version that has kept its classes still differs on about a fifth: there the original is unsure, and often wrong."""
+_MIN_AGREEMENT_FRACTION: Final = 0.6
+"""Even a version that has kept its classes differs on about a fifth, where the original is unsure and often wrong."""
 
 
 def read_rehearsal(file: bytes | memoryview, card: ModelCard) -> tuple[Dataset, Dataset]:
@@ -40,13 +40,13 @@ def read_rehearsal(file: bytes | memoryview, card: ModelCard) -> tuple[Dataset, 
     except ConfigError as error:
         # A `DataError` would blame the device's own data.
         raise ConfigError(str(error)) from error
-    whole = Dataset.of_inputs(fitted, y)
-    training, held_out = np.split(np.arange(len(whole)), [rehearsal.training])
-    return whole.take(training), whole.take(held_out)
+    dataset = Dataset.of_inputs(fitted, y)
+    training, held_out = np.split(np.arange(len(dataset)), [rehearsal.training])
+    return dataset.take(training), dataset.take(held_out)
 
 
 def measure_agreement(file: bytes, card: ModelCard) -> dict[str, float]:
-    """Return as `AGREEMENT` how often a version gives the original's answer, from 0 to 1; nothing without rehearsal.
+    """Return a version's agreement with the original, from 0 to 1, as `AGREEMENT_KEY`; nothing without rehearsal.
 
     Raises:
         ConfigError: as `read_rehearsal`, or no TFLite runtime is installed.
@@ -58,20 +58,21 @@ def measure_agreement(file: bytes, card: ModelCard) -> dict[str, float]:
     with Model(file, card) as model:
         outputs = model.infer(x, chunk=1)
     if card.objects:
-        return {AGREEMENT: agreement(outputs, original, card.objects)}
+        return {AGREEMENT_KEY: agreement(outputs, original, card.objects)}
     y = answers_of(replace(card.output, probabilities=False), original)
-    return {AGREEMENT: float(score_examples(card, outputs, x, y).mean())}
+    return {AGREEMENT_KEY: float(score_examples(card, outputs, x, y).mean())}
 
 
 def agreement_warnings(metrics: Mapping[str, float]) -> list[str]:
     """Return a warning if the metrics of the latest version show a large fall of its agreement."""
-    if metrics.get(AGREEMENT, 1.0) >= _LOW_AGREEMENT:
+    if metrics.get(AGREEMENT_KEY, 1.0) >= _MIN_AGREEMENT_FRACTION:
         return []
     remedy = "Lower learning_rate, or import the file with more --examples"
     if metrics.get("epsilon") or metrics.get("epsilon_spent"):
         remedy = "The DP noise can cause this. Lower privacy.clip, or use more devices"
     warning = (
-        f"the latest version agrees with the original file on less than {_LOW_AGREEMENT:.0%} of the held-out rehearsal "
+        f"the latest version agrees with the original file on less than {_MIN_AGREEMENT_FRACTION:.0%} of "
+        "the held-out rehearsal "
         f"examples, so it may have forgotten classes. {remedy}"
     )
     return [warning]

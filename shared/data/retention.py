@@ -1,7 +1,7 @@
-"""The time by which a store erases its rows. A board may boot with a wrong clock, and erasing cannot be undone.
+"""The clock by which a store erases its rows. A board may boot with a wrong clock, and erasing is permanent.
 
-A store believes a jump of the clock once that clock shows an hour more. A pause looks like a jump. The store remembers
-the jump, so on a board that is on for only minutes, a later boot confirms it. All times are Unix seconds.
+A store trusts a jump of the clock once that clock has advanced by another hour. A pause looks like a jump. The store
+remembers the jump, so on a board that is on for only minutes, a later boot confirms it. All times are Unix seconds.
 """
 
 # The names in the statements are constants of the stores.
@@ -13,13 +13,13 @@ import sqlite3
 from dataclasses import astuple, dataclass, replace
 from typing import Final
 
-EARLIEST: Final = 1e9
+EARLIEST_VALID_UNIX_SECONDS: Final = 1e9
 """A clock that shows an earlier time was never set."""
-_CONFIRMATION: Final = 3600.0
-_JUMP: Final = 7200.0
-"""A smaller step is believed at once."""
+_JUMP_CONFIRMATION_SECONDS: Final = 3600.0
+_MIN_JUMP_SECONDS: Final = 7200.0
+"""A smaller step of the clock is trusted immediately."""
 
-CLOCK_SCHEMA: Final = """
+CLOCK_SCHEMA_SQL: Final = """
 CREATE TABLE clock (
     id INTEGER PRIMARY KEY, believed REAL NOT NULL, highest REAL NOT NULL, ahead REAL, behind REAL, last_dated INTEGER
 );
@@ -33,7 +33,7 @@ class RetentionClock:
 
     Attributes:
         believed: The time up to which rows may expire.
-        highest: The highest time that was ever believed.
+        highest: The latest time that was ever trusted.
         ahead, behind: The time just after an unconfirmed jump in that direction, or None.
     """
 
@@ -43,28 +43,28 @@ class RetentionClock:
     behind: float | None = None
 
     def after(self, now: float) -> RetentionClock:
-        """Return what is known once the system's clock has shown this time."""
-        if now <= self.believed - _JUMP:
-            return self._after_setback(now)
+        """Return the state after the system clock has shown this time."""
+        if now <= self.believed - _MIN_JUMP_SECONDS:
+            return self._after_backward_jump(now)
         if now <= self.believed:
             return replace(self, behind=None)
-        if now < self.believed + _JUMP:
-            return self._believe(now)
+        if now < self.believed + _MIN_JUMP_SECONDS:
+            return self._trust(now)
         if self.ahead is None or now < self.ahead:
             return replace(self, ahead=now, behind=None)
-        if now >= self.ahead + _CONFIRMATION:
-            return self._believe(self.ahead).after(now)
+        if now >= self.ahead + _JUMP_CONFIRMATION_SECONDS:
+            return self._trust(self.ahead).after(now)
         return replace(self, behind=None)
 
-    def _after_setback(self, now: float) -> RetentionClock:
+    def _after_backward_jump(self, now: float) -> RetentionClock:
         # `ahead` stays, because a board without a battery starts every boot in the past.
-        if self.behind is None or now < self.behind or self.behind < EARLIEST <= now:
+        if self.behind is None or now < self.behind or self.behind < EARLIEST_VALID_UNIX_SECONDS <= now:
             return replace(self, behind=now)
-        if now >= max(self.behind + _CONFIRMATION, EARLIEST):
-            return self._believe(self.behind).after(now)
+        if now >= max(self.behind + _JUMP_CONFIRMATION_SECONDS, EARLIEST_VALID_UNIX_SECONDS):
+            return self._trust(self.behind).after(now)
         return self
 
-    def _believe(self, time: float) -> RetentionClock:
+    def _trust(self, time: float) -> RetentionClock:
         return RetentionClock(time, max(self.highest, time))
 
     @property
@@ -79,7 +79,7 @@ class RetentionClock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatedRows:
-    """A table with increasing ids, in a database with `CLOCK_SCHEMA`. All methods raise `sqlite3.Error`.
+    """A table with increasing ids, in a database with `CLOCK_SCHEMA_SQL`. All methods raise `sqlite3.Error`.
 
     Attributes:
         table: Its name.
@@ -92,16 +92,16 @@ class DatedRows:
     correction: str
 
     def read_clock(self, db: sqlite3.Connection, now: float) -> RetentionClock:
-        """Return the stored clock. A store without one believes its last row."""
+        """Return the stored clock. A store without one trusts the time of its last row."""
         stored = db.execute("SELECT believed, highest, ahead, behind FROM clock").fetchone()
         if stored is not None:
             return RetentionClock(*stored)
         last = db.execute(f"SELECT {self.time} FROM {self.table} ORDER BY id DESC LIMIT 1").fetchone()
-        believed = max(last[0] if last else now, EARLIEST)
+        believed = max(last[0] if last else now, EARLIEST_VALID_UNIX_SECONDS)
         return RetentionClock(believed, believed)
 
     def write_clock(self, db: sqlite3.Connection, clock: RetentionClock, now: float) -> None:
-        """Store the clock: before the rows of a clock that is behind, and again after them.
+        """Store the clock. If it is behind, call this before adding rows, and again afterwards.
 
         Rows from a clock that was behind would look expired. So their age counts from that clock's correction.
         """
@@ -120,8 +120,8 @@ class DatedRows:
         """Delete the rows that are older than ``keep_seconds``."""
         cutoff = clock.cutoff(keep_seconds, now)
         if clock.behind is None:
-            # A row from a clock that was ahead has expired if a row that was stored after it has.
-            future = max(clock.highest, now) + _JUMP
+            # A row written while the clock was ahead has expired if any later row has.
+            future = max(clock.highest, now) + _MIN_JUMP_SECONDS
             last_expired = f"SELECT max(+id) FROM {self.table} WHERE {self.time} < ?"
             db.execute(f"DELETE FROM {self.table} WHERE {self.time} > ? AND id < ({last_expired})", (future, cutoff))
         db.execute(f"DELETE FROM {self.table} WHERE {self.time} < ?", (cutoff,))

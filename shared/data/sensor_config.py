@@ -12,11 +12,11 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range
 
 MAX_MACHINES: Final = 32
-"""The number of machines that one device serves."""
-_DEFAULT_DAYS: Final = 28.0
+"""The limit on the machines that one device serves."""
+_DEFAULT_KEEP_DAYS: Final = 28.0
 _Text = Annotated[str, Length(0, 500)]
 ANY_VALUE: Final = "*"
-"""In ``where``, this declares that a field does not tell senders apart."""
+"""In ``where``, this declares that a field does not distinguish senders."""
 
 
 def has_wildcard(pattern: object) -> bool:
@@ -59,12 +59,13 @@ class ChannelSource:
 
     Attributes:
         topic: The MQTT topic. One ``+`` stands for the name of a machine.
-        field: The value's place in a message or a log's record, such as ``DS18B20.Temperature``.
+        field: The value's path in a message or a log's record, such as ``DS18B20.Temperature``.
         where: The fields that a record must have, such as ``{ name = "Flow" }``. The value ``+`` stands for the name
             of a machine, and ``*`` for any value.
-        time: The place of the reading's time. A message defaults to its arrival. ``Date+Time`` joins a log's columns.
-        time_format: The format of a log's times or only of their dates, such as ``%d/%m/%Y``.
-        unit: The unit after ``scale`` and ``offset``. It must be the model's.
+        time: The path of the reading's time. For a message, the default is its arrival time. ``Date+Time`` joins a
+            log's columns.
+        time_format: The format of a log's times, or of only their dates, such as ``%d/%m/%Y``.
+        unit: The unit after ``scale`` and ``offset``. It must match the model's unit.
         scale, offset: The conversion ``value * scale + offset``.
     """
 
@@ -81,7 +82,7 @@ class ChannelSource:
         wildcards = self.topic.split("/").count("+")
         if "#" in self.topic or wildcards > 1 or wildcards != self.topic.count("+") or not self.topic.isprintable():
             raise ConfigError(f"topic {self.topic!r} is invalid. It may have one level that is +, and no #")
-        if wildcards + sum(str(each).count("+") for each in self.where.values() if has_wildcard(each)) > 1:
+        if wildcards + sum(str(value).count("+") for value in self.where.values() if has_wildcard(value)) > 1:
             raise ConfigError("`topic` and `where` have more than one +. Keep the one that names the machine")
 
     @property
@@ -97,8 +98,8 @@ class SensorConfig:
     Attributes:
         broker: The sensors' broker. Without it, ``data.path`` is a log of readings.
         channels: The source of each of the model's channels (docs/how-to/sensors.md).
-        results: The beginning of this device's topics for results, labels and status. Defaults to ``fleetfed/`` and
-            the device's ID.
+        results: The prefix of this device's topics for results, labels and status. Defaults to ``fleetfed/`` and the
+            device's ID.
         keep_days: The number of days for which readings from topics are stored, including labeled faults. If omitted,
             readings expire after 28 days, except for labeled faults, some readings before each, and one stretch that
             is labeled normal.
@@ -132,7 +133,7 @@ class SensorConfig:
     @property
     def keep_seconds(self) -> float:
         """The age beyond which ordinary readings are deleted."""
-        return 86_400 * (self.keep_days or _DEFAULT_DAYS)
+        return 86_400 * (self.keep_days or _DEFAULT_KEEP_DAYS)
 
     @property
     def keeps_faults(self) -> bool:
@@ -142,12 +143,12 @@ class SensorConfig:
     def has_same_machines(self, other: SensorConfig) -> bool:
         """Return whether a name means the same machine in both. Machines without a name must have a common source."""
         # Otherwise, a publisher on one broker could erase the machines of another.
-        if len({each.broker and (each.broker.host, each.broker.port) for each in (self, other)}) > 1:
+        if len({config.broker and (config.broker.host, config.broker.port) for config in (self, other)}) > 1:
             return False
         if self.has_wildcard or other.has_wildcard:
             return self.has_wildcard and other.has_wildcard
-        sources = [(each.topic, each.where) for each in self.channels.values()]
-        return any((each.topic, each.where) in sources for each in other.channels.values())
+        sources = [(source.topic, source.where) for source in self.channels.values()]
+        return any((source.topic, source.where) in sources for source in other.channels.values())
 
     def find_mismatch(self, units: Mapping[str, str]) -> str:
         """Return why these settings cannot supply a model's channels in these units, or an empty string."""

@@ -60,7 +60,7 @@ def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
 def name_classes(file: bytes, card: ModelCard, paths: Iterable[Path | None]) -> ModelCard:
     """Name an untrained classifier's classes after the sources' subdirectories, in alphabetical order as Keras does.
 
-    The card stays as it is if it has names, or if the subdirectories are numbered or are not one for each class.
+    The card is unchanged if it has names, or if the subdirectories are numbered or do not match the number of classes.
 
     Raises:
         DataError: the head is trained, so its classes have an order already, but the card does not name them.

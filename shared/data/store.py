@@ -21,26 +21,25 @@ import numpy as np
 
 from fleetfed.shared.data.fingerprints import Fingerprints, SourcedBatch, of_records
 from fleetfed.shared.data.intake import Intake
-from fleetfed.shared.data.retention import CLOCK_SCHEMA
+from fleetfed.shared.data.retention import CLOCK_SCHEMA_SQL
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 
-FILE: Final = "examples.db"
-"""The database in the store's directory."""
-VERSION: Final = 1
-"""Additions to `SCHEMA` keep this number, because applications and devices are upgraded separately."""
-SCHEMA: Final = f"""
+DATABASE_FILE_NAME: Final = "examples.db"
+SCHEMA_VERSION: Final = 1
+"""Additions to `SCHEMA_SQL` keep this number, because applications and devices are upgraded separately."""
+SCHEMA_SQL: Final = f"""
 CREATE TABLE examples (id INTEGER PRIMARY KEY AUTOINCREMENT, time REAL NOT NULL, class, arrays BLOB NOT NULL);
 CREATE INDEX by_time ON examples (time);
 CREATE INDEX by_class ON examples (class);
 CREATE TABLE retention (keep INTEGER NOT NULL, keep_days REAL NOT NULL, keep_per_class INTEGER NOT NULL);
-{CLOCK_SCHEMA}"""
-LOCK_SECONDS: Final = 30.0
+{CLOCK_SCHEMA_SQL}"""
+LOCK_TIMEOUT_SECONDS: Final = 30.0
 """The longest wait for another process's transaction."""
-_DAY: Final = 86_400
+_DAY_SECONDS: Final = 86_400
 _BATCH_BYTES: Final = 1 << 20
-_LONGEST_GAP: Final = 100_000
-"""Ids that are tried in vain after which no more examples are expected."""
+_MAX_ID_GAP: Final = 100_000
+"""After this many consecutive ids without an intact example, the reader expects no more."""
 
 
 class _Example(NamedTuple):
@@ -55,8 +54,8 @@ class _Example(NamedTuple):
 
 def is_store(path: Path) -> bool:
     """Return whether a path is the directory of an example store."""
-    # Unlike the method of `Path`, this raises nothing if the directory may not be entered.
-    return os.path.isfile(path / FILE)
+    # Unlike the method of `Path`, this does not raise if access to the directory is denied.
+    return os.path.isfile(path / DATABASE_FILE_NAME)
 
 
 def pack(example: Mapping[str, Array]) -> bytes:
@@ -79,11 +78,11 @@ def unpack(packed: bytes) -> dict[str, Array]:
 def keep_seconds(connection: sqlite3.Connection) -> float:
     """Return the age at which examples expire; 0 for never."""
     (days,) = connection.execute("SELECT keep_days FROM retention").fetchone()
-    return float(days * _DAY)
+    return float(days * _DAY_SECONDS)
 
 
 def oldest_kept(connection: sqlite3.Connection) -> float:
-    """Return the unix time before which a device uses no example. This erases nothing, so it believes any clock."""
+    """Return the unix time before which a device uses no example. This erases nothing, so it trusts any clock."""
     seconds = keep_seconds(connection)
     return time.time() - seconds if seconds else -math.inf
 
@@ -94,50 +93,50 @@ def batches(directory: Path, intake: Intake) -> Iterator[SourcedBatch]:
     Raises:
         DataError: The store is empty, corrupt or not readable.
     """
-    with _reading(directory) as connection:
-        # Examples that are added meanwhile are left for the next reading, which therefore ends.
+    with _connect_for_reading(directory) as connection:
+        # Examples that are added meanwhile are left for the next load, so that this one ends.
         oldest = oldest_kept(connection)
         [(end,)] = connection.execute("SELECT max(id) FROM examples WHERE +time >= ?", (oldest,)).fetchall()
         query = "SELECT id, time, arrays FROM examples WHERE id > ? AND id <= ? AND +time >= ? ORDER BY id LIMIT ?"
-        last = 0
-        last_intact = 0
+        last_id = 0
+        last_intact_id = 0
         count = 1
-        corrupt = ConfigError(f"{directory}: an example is corrupt. If many are, rename the directory")
-        while last < min(end or 0, last_intact + _LONGEST_GAP):
+        corrupt_error = ConfigError(f"{directory}: an example is corrupt. If many are, rename the directory")
+        while last_id < min(end or 0, last_intact_id + _MAX_ID_GAP):
             try:
-                rows = connection.execute(query, (last, end, oldest, count)).fetchall()
+                rows = connection.execute(query, (last_id, end, oldest, count)).fetchall()
             except sqlite3.DatabaseError as error:
                 if getattr(error, "sqlite_errorname", "") != "SQLITE_CORRUPT":
                     raise
-                # Single steps find the end of a corrupt page.
+                # Advance one id at a time to find the end of a corrupt page.
                 if count == 1:
-                    last += 1
-                    intake.skip(corrupt)
+                    last_id += 1
+                    intake.skip(corrupt_error)
                 count = 1
                 continue
             if not rows:
                 # A corrupt id ends a query early.
-                last += 1
+                last_id += 1
             examples = []
-            for number, added, packed in rows:
-                last = max(number, last + 1)
+            for number, added_at, packed in rows:
+                last_id = max(number, last_id + 1)
                 try:
-                    examples.append(_Example(unpack(packed), (number, added)))
-                    last_intact = last
+                    examples.append(_Example(unpack(packed), (number, added_at)))
+                    last_intact_id = last_id
                     count = min(count + 1, 1 + _BATCH_BYTES // len(packed))
                 except ValueError:
-                    intake.skip(corrupt)
-            for _, alike in itertools.groupby(examples, _Example.shapes):
-                yield _stack(list(alike))
-    if not last:
+                    intake.skip(corrupt_error)
+            for _, same_shape in itertools.groupby(examples, _Example.shapes):
+                yield _stack(list(same_shape))
+    if not last_id:
         raise DataError(DataProblem.MISSING, f"{directory} has no examples. Add some with Examples.add()")
 
 
 def _stack(examples: list[_Example]) -> SourcedBatch:
     arrays = {}
     for name in examples[0].arrays:
-        arrays[name] = np.stack([each.arrays[name] for each in examples])
-    return SourcedBatch(arrays, of_records(each.record for each in examples))
+        arrays[name] = np.stack([example.arrays[name] for example in examples])
+    return SourcedBatch(arrays, of_records(example.record for example in examples))
 
 
 def stamp(directory: Path) -> tuple[Any, ...]:
@@ -152,7 +151,7 @@ def fingerprints(directory: Path) -> Fingerprints:
 
 def _select(directory: Path, columns: str) -> Fingerprints:
     """Return a checksum of each row of a query about the examples that have not expired."""
-    with _reading(directory) as connection:
+    with _connect_for_reading(directory) as connection:
 
         def run(hint: str) -> Fingerprints:
             query = f"SELECT {columns} FROM examples {hint} WHERE time >= ?"  # noqa: S608 - constants
@@ -166,14 +165,16 @@ def _select(directory: Path, columns: str) -> Fingerprints:
 
 
 @contextmanager
-def _reading(directory: Path) -> Iterator[sqlite3.Connection]:
+def _connect_for_reading(directory: Path) -> Iterator[sqlite3.Connection]:
     # With write access, a reader rolls back an interrupted transaction. Without it, SQLite opens the file read-only.
-    address = f"{(directory / FILE).absolute().as_uri()}?mode=rw"
+    address = f"{(directory / DATABASE_FILE_NAME).absolute().as_uri()}?mode=rw"
     try:
-        with closing(sqlite3.connect(address, uri=True, timeout=LOCK_SECONDS, isolation_level=None)) as connection:
+        with closing(
+            sqlite3.connect(address, uri=True, timeout=LOCK_TIMEOUT_SECONDS, isolation_level=None)
+        ) as connection:
             (version,) = connection.execute("PRAGMA user_version").fetchone()
-            if version != VERSION:
-                message = f"{directory}: expected an example store of version {VERSION}, found version {version}"
+            if version != SCHEMA_VERSION:
+                message = f"{directory}: expected an example store of version {SCHEMA_VERSION}, found version {version}"
                 raise DataError(DataProblem.UNREADABLE, f"{message}. Use the same FleetFed in the application")
             yield connection
     except (sqlite3.Error, ValueError, KeyError, TypeError) as error:
@@ -182,7 +183,7 @@ def _reading(directory: Path) -> Iterator[sqlite3.Connection]:
         match getattr(error, "sqlite_errorname", ""):
             case "SQLITE_CANTOPEN":
                 problem = DataProblem.MISSING
-                remedy = f"Give this user read access to {FILE}"
+                remedy = f"Give this user read access to {DATABASE_FILE_NAME}"
             case "SQLITE_READONLY_ROLLBACK":
                 remedy = "The application was interrupted while it wrote. Start it again, which repairs the store"
         raise DataError(problem, f"{directory}: the examples cannot be read: {error}. {remedy}") from error

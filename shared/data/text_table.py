@@ -19,18 +19,18 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import IO, Any, Final, TextIO, cast
 
-from fleetfed.shared.data.unsupported import USE_FUNCTION
+from fleetfed.shared.data.unsupported import USE_FUNCTION_REMEDY
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import progress
 
-MAX_LINE: Final = 16 << 20
-"""Characters of the longest line, so that a file without line breaks cannot fill the memory."""
-_MAX_LINES: Final = 100
-"""Lines of one row. A quotation mark that stays open for longer belongs to a torn line."""
+MAX_LINE_CHARS: Final = 16 << 20
+"""Keeps a file without line breaks from filling the memory."""
+_MAX_LINES_PER_ROW: Final = 100
+"""A quotation mark that stays open for more lines belongs to a truncated line."""
 _SEPARATORS: Final = ",;\t|"
-_CELL_ERROR: Final = re.compile(r"#(N/?A|NV|[A-Z0/]+[!?])")
-"""Text in a spreadsheet's cell that could not be computed. It begins like a comment."""
-_ENCODINGS: Final = (
+_CELL_ERROR_PATTERN: Final = re.compile(r"#(N/?A|NV|[A-Z0/]+[!?])")
+"""Matches a spreadsheet's error value, which begins like a comment."""
+_ENCODINGS_BY_BOM: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -55,15 +55,15 @@ def open_text(file: IO[bytes] | io.RawIOBase) -> TextIO:
     return io.TextIOWrapper(buffered, encoding=encoding, errors="fleetfed-latin1")
 
 
-def _encoding_of(begin: bytes) -> str:
+def _encoding_of(head: bytes) -> str:
     # Without a byte order mark, zeros next to the first two letters indicate UTF-16.
-    zeros = [byte == 0 for byte in begin]
+    zeros = [byte == 0 for byte in head]
     if zeros == [False, True, False, True]:
         return "utf-16-le"
     if zeros == [True, False, True, False]:
         return "utf-16-be"
-    for mark, name in _ENCODINGS:
-        if begin.startswith(mark):
+    for mark, name in _ENCODINGS_BY_BOM:
+        if head.startswith(mark):
             return name
     return "utf-8"
 
@@ -72,10 +72,10 @@ def read_lines(text: TextIO) -> Iterator[tuple[int, str]]:
     """Yield the number and text of each line that is not blank. A null byte replaces text that is lost or too long."""
     for number in itertools.count(1):
         progress.advance()
-        line = rest = text.readline(MAX_LINE)
-        while len(rest) == MAX_LINE and not rest.endswith("\n"):
+        line = chunk = text.readline(MAX_LINE_CHARS)
+        while len(chunk) == MAX_LINE_CHARS and not chunk.endswith("\n"):
             line = "\0\n"
-            rest = text.readline(MAX_LINE)
+            chunk = text.readline(MAX_LINE_CHARS)
         if not line:
             return
         if not line.isspace():
@@ -93,7 +93,7 @@ class TextTable:
         where: name of the file, for messages.
         text: the text, positioned at its start.
         key: name of a column, which distinguishes a header from a comment.
-        remedy: what to do where the column has another name.
+        remedy: what to do if the column has another name.
         needed: whether the table must have the column.
 
     Attributes:
@@ -111,7 +111,7 @@ class TextTable:
         self.separator = ""
         self.names: list[str] = []
         self._line = 0
-        self._whole = True
+        self._line_is_complete = True
         self._lines = read_lines(text)
         self._read_header(key, remedy, needed=needed)
 
@@ -121,13 +121,15 @@ class TextTable:
         Raises:
             ConfigError: there are two.
         """
-        found = [index for index, each in enumerate(self.names) if each == name]
-        if not found:
-            found = [index for index, each in enumerate(self.names) if each.casefold() == name.casefold()]
-        if len(found) > 1:
-            places = " and ".join(str(index + 1) for index in found)
-            raise ConfigError(f"{self.where}: columns {places} have the same name, {name!r}; make the names unique")
-        return found[0] if found else None
+        matches = [index for index, column_name in enumerate(self.names) if column_name == name]
+        if not matches:
+            matches = [
+                index for index, column_name in enumerate(self.names) if column_name.casefold() == name.casefold()
+            ]
+        if len(matches) > 1:
+            positions = " and ".join(str(index + 1) for index in matches)
+            raise ConfigError(f"{self.where}: columns {positions} have the same name, {name!r}; make the names unique")
+        return matches[0] if matches else None
 
     def rows(
         self, on_error: Callable[[ConfigError], None] = _reject, start: int = 0
@@ -135,10 +137,11 @@ class TextTable:
         """Yield each row's line number and cells, as many as there are names.
 
         Args:
-            on_error: called for a row that is torn or has more or fewer cells. By default, the error is raised.
-            start: the number of lines to pass over.
+            on_error: called for a row that is truncated or has the wrong number of cells. By default, the error is
+                raised.
+            start: the number of lines to skip.
         """
-        named_rows_lead = 0
+        named_row_votes = 0
         for text, cells in self._records(itertools.islice(self._lines, start, None), on_error):
             if not cells or _is_comment(cells[0]):
                 continue
@@ -153,10 +156,10 @@ class TextTable:
             # R writes the name of each row, in quotes, and no column name for it. It writes numbers without quotes.
             extra = len(cells) - len(self.names)
             if extra == 0:
-                named_rows_lead -= 1
+                named_row_votes -= 1
             elif extra == 1 and text.startswith('"') and text.count('"') < 2 * len(cells):
-                named_rows_lead += 1
-            expected_extra = 1 if named_rows_lead > 0 else 0
+                named_row_votes += 1
+            expected_extra = 1 if named_row_votes > 0 else 0
             if extra == expected_extra:
                 yield self._line, cells[extra:]
             elif self.is_truncated and extra <= 0:
@@ -171,53 +174,56 @@ class TextTable:
     def _records(
         self, lines: Iterator[tuple[int, str]], on_error: Callable[[ConfigError], None]
     ) -> Iterator[tuple[str, list[str]]]:
-        """Yield each row's text and cells. A cell may have line breaks, but a torn one must not swallow other rows."""
-        again: deque[tuple[int, str]] = deque()
-        taken: list[tuple[int, str]] = []
+        """Yield each row's text and cells.
+
+        A cell may have line breaks, but a truncated one must not absorb other rows.
+        """
+        pushed_back: deque[tuple[int, str]] = deque()
+        row_lines: list[tuple[int, str]] = []
 
         cells: list[str]
 
         def feed() -> Iterator[str]:
-            while len(taken) < _MAX_LINES:
-                line = again.popleft() if again else next(lines, None)
+            while len(row_lines) < _MAX_LINES_PER_ROW:
+                line = pushed_back.popleft() if pushed_back else next(lines, None)
                 if line is None:
                     return
-                taken.append(line)
+                row_lines.append(line)
                 yield line[1]
 
         while True:
-            taken.clear()
+            row_lines.clear()
             try:
                 cells = next(self._reader(feed()), [])
-                wrong = ""
+                problem = ""
             except csv.Error as error:
                 cells = []
-                wrong = str(error)
-            if not taken:
+                problem = str(error)
+            if not row_lines:
                 return
-            text = "".join(line for _, line in taken)
-            self._line, first_line = taken[0]
-            self._whole = first_line.endswith("\n")
+            text = "".join(line for _, line in row_lines)
+            self._line, first_line = row_lines[0]
+            self._line_is_complete = first_line.endswith("\n")
             # After a power cut some file systems hold zeros where the last lines were to be.
             if "\0" in text:
-                wrong = "the line is corrupt (null bytes) or too long"
-            elif len(taken) > 1 and (
-                len(cells) != len(self.names) or text.count('"') % 2 or self._has_row(taken[1:-1])
+                problem = "the line is corrupt (null bytes) or too long"
+            elif len(row_lines) > 1 and (
+                len(cells) != len(self.names) or text.count('"') % 2 or self._has_row(row_lines[1:-1])
             ):
-                wrong = "a closing quotation mark is missing"
-            if not wrong:
+                problem = "a closing quotation mark is missing"
+            if not problem:
                 yield text, cells
             elif self.is_truncated:
                 self.drop_last_row()
             else:
-                on_error(self.error(self._line, f"{wrong}; fix or remove the line"))
-                again.extendleft(reversed(taken[1:]))
+                on_error(self.error(self._line, f"{problem}; fix or remove the line"))
+                pushed_back.extendleft(reversed(row_lines[1:]))
 
     def _has_row(self, lines: list[tuple[int, str]]) -> bool:
         return any(line.count(self.separator) == len(self.names) - 1 for _, line in lines)
 
     def lines(self) -> Iterator[str]:
-        """Yield the text of each row, without an unnamed first column: pandas numbers the rows again there."""
+        """Yield the text of each row, without an unnamed first column, in which pandas renumbers the rows."""
         for _, line in self._lines:
             if _is_comment(line):
                 continue
@@ -228,7 +234,7 @@ class TextTable:
     @property
     def is_truncated(self) -> bool:
         """Return whether the last row may be incomplete, because no line break follows it."""
-        return not self._whole
+        return not self._line_is_complete
 
     def drop_last_row(self) -> None:
         """Note that the last row is incomplete and was not used."""
@@ -236,14 +242,14 @@ class TextTable:
 
     def error(self, line: int, text: str, column: int | None = None) -> ConfigError:
         """Return an error with its location."""
-        at = "" if column is None else f", column {self.names[column]!r}"
-        return ConfigError(f"{self.where}: line {line}{at}: {text}")
+        column_text = "" if column is None else f", column {self.names[column]!r}"
+        return ConfigError(f"{self.where}: line {line}{column_text}: {text}")
 
     def _reader(self, lines: Iterator[str]) -> Any:
         return csv.reader(lines, delimiter=self.separator, skipinitialspace=True)
 
     def _read_header(self, key: str, remedy: str, *, needed: bool) -> None:
-        told = ""
+        declared_separator = ""
         for number, line in self._lines:
             # A logger whose first write was lost starts again after the zeros.
             self._line = number
@@ -254,27 +260,27 @@ class TextTable:
                 raise ConfigError(f"{self.where} is a Parquet file, not a text table; save it as CSV")
             if "\0" in (text or line):
                 unknown = "the file contains null bytes and is not in a supported format (CSV, .npz, .npy or IDX)"
-                raise self.error(number, f"{unknown}. If the file is intact, {USE_FUNCTION}")
+                raise self.error(number, f"{unknown}. If the file is intact, {USE_FUNCTION_REMEDY}")
             # Excel writes and expects this line if the separator differs from that of the system locale.
             if text[:4].lower() == "sep=" and len(text) == 5:
-                told = text[4]
+                declared_separator = text[4]
                 continue
             names = text.lstrip("# ")
-            self.separator = told or _separator(names)
+            self.separator = declared_separator or _separator(names)
             cells: list[str] = next(self._reader(iter([names])), [])
-            found = [cell.strip() for cell in cells]
+            column_names = [cell.strip() for cell in cells]
             # numpy writes its header as a comment.
-            if text and (text[0] != "#" or key.casefold() in map(str.casefold, found)):
-                self.names = found
+            if text and (text[0] != "#" or key.casefold() in map(str.casefold, column_names)):
+                self.names = column_names
                 break
         else:
             raise ConfigError(f"{self.where}: the file is empty; expected a header line with column names")
         if self.column(key) is None:
             if all(map(_is_number, self.names)):
-                wanted = "found numbers instead of column names; add a header line"
+                problem = "found numbers instead of column names; add a header line"
                 if needed:
-                    wanted += f" that includes {key!r}"
-                raise self.error(self._line, wanted)
+                    problem += f" that includes {key!r}"
+                raise self.error(self._line, problem)
             if not needed:
                 return
             missing = f"there is no column {key!r} (found {first_names(self.names)})"
@@ -284,15 +290,15 @@ class TextTable:
 
 
 def _is_comment(cell: str) -> bool:
-    return cell[:1] == "#" and not _CELL_ERROR.fullmatch(cell.strip())
+    return cell[:1] == "#" and not _CELL_ERROR_PATTERN.fullmatch(cell.strip())
 
 
 def _separator(header: str) -> str:
-    bare = re.sub(r'"[^"]*"', "", header)
-    most = max(_SEPARATORS, key=bare.count)
-    if most in bare:
-        return most
-    return " " if " " in bare else ","
+    unquoted = re.sub(r'"[^"]*"', "", header)
+    most_frequent = max(_SEPARATORS, key=unquoted.count)
+    if most_frequent in unquoted:
+        return most_frequent
+    return " " if " " in unquoted else ","
 
 
 def first_names(names: Sequence[str]) -> str:

@@ -60,7 +60,7 @@ def _read(source: Any) -> Iterator[Any]:
 
 def _with_batch_axis(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {name: _with_batch_axis(each) for name, each in value.items()}
+        return {name: _with_batch_axis(part) for name, part in value.items()}
     return np.asarray(from_tensor(value))[None]
 
 

@@ -6,7 +6,7 @@ import numpy as np
 
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
-from fleetfed.shared.model.arrays import Array, ExamplesError, check_finite, join, passes, reshape_examples
+from fleetfed.shared.model.arrays import Array, ExamplesError, check_finite, examples_passing, join, reshape_examples
 from fleetfed.shared.model.card import ModelCard, Output, weight_feeds
 
 
@@ -24,7 +24,7 @@ def fit_weights(w: Array | None, card: ModelCard | None, where: str) -> Array | 
     if w is None or card is None:
         return w
     where = f"{where}: sample weights"
-    outputs = {each.name: each for each in weight_feeds(card.outputs).values()}
+    outputs = {output.name: output for output in weight_feeds(card.outputs).values()}
     if not w.dtype.names:
         return _fit(w, list(outputs.values()), where)
     unknown = [name for name in w.dtype.names if name not in outputs]
@@ -35,17 +35,17 @@ def fit_weights(w: Array | None, card: ModelCard | None, where: str) -> Array | 
 
 
 def _fit(w: Array, outputs: list[Output], where: str) -> Array:
-    good = passes(check_finite(w, where), lambda block: block >= 0)
-    if not good.all():
-        message = f"{where}: example {int(np.argmin(good)) + 1} has a negative weight"
-        raise ExamplesError(DataProblem.UNFIT, f"{message}; use 0 for an example that should not count", good)
-    steps = {each.steps for each in outputs}
+    is_valid = examples_passing(check_finite(w, where), lambda block: block >= 0)
+    if not is_valid.all():
+        message = f"{where}: example {int(np.argmin(is_valid)) + 1} has a negative weight"
+        raise ExamplesError(DataProblem.UNFIT, f"{message}; use 0 for an example that should not count", is_valid)
+    steps = {output.steps for output in outputs}
     shapes: list[tuple[int, ...]] = [()]
     if len(steps) == 1 and () not in steps:
         shapes.extend(steps)
     for shape in shapes:
-        found = reshape_examples(w, shape)
-        if found is not None:
-            return found.astype(np.float32, copy=False)
+        reshaped = reshape_examples(w, shape)
+        if reshaped is not None:
+            return reshaped.astype(np.float32, copy=False)
     message = f"{where} have shape {w.shape[1:]} per example, expected {' or '.join(map(str, shapes))}"
     raise DataError(DataProblem.UNFIT, f"{message}; provide one weight for each value of the loss, or for each example")

@@ -17,10 +17,10 @@ try:
 except ImportError as error:
     raise ConfigError(f"a key in a PKCS#11 token needs python-pkcs11: {how_to_install('pkcs11')}") from error
 
-_ATTRIBUTES: Final = {"token", "serial", "object", "id", "module-path", "pin-source"}
-_IGNORED: Final = {"manufacturer", "model", "type"}
+_URI_ATTRIBUTES: Final = {"token", "serial", "object", "id", "module-path", "pin-source"}
+_IGNORED_URI_ATTRIBUTES: Final = {"manufacturer", "model", "type"}
 """Attributes that p11tool prints, and that are not needed to find a key."""
-_LOCK: Final = threading.Lock()
+_SESSION_LOCK: Final = threading.Lock()
 """A session performs one operation at a time."""
 
 
@@ -29,11 +29,13 @@ class TokenKey:
 
     def __init__(self, uri: str) -> None:
         path, _, query = uri.removeprefix("pkcs11:").partition("?")
-        self._parts = dict(each.partition("=")[::2] for each in (*path.split(";"), *query.split("&")) if each)
+        self._parts = dict(
+            attribute.partition("=")[::2] for attribute in (*path.split(";"), *query.split("&")) if attribute
+        )
         self._name = f"pkcs11:{path}"
         self._private: Any = None
-        if unknown := sorted(self._parts.keys() - _ATTRIBUTES - _IGNORED):
-            raise ConfigError(f"a PKCS#11 URI cannot contain {unknown[0]}; use {', '.join(sorted(_ATTRIBUTES))}")
+        if unknown := sorted(self._parts.keys() - _URI_ATTRIBUTES - _IGNORED_URI_ATTRIBUTES):
+            raise ConfigError(f"a PKCS#11 URI cannot contain {unknown[0]}; use {', '.join(sorted(_URI_ATTRIBUTES))}")
         if not self._text("module-path") or not (self._text("object") or self._text("id")):
             raise ConfigError(f"{self._name} is incomplete; expected pkcs11:token=NAME;object=NAME?module-path=LIBRARY")
 
@@ -74,7 +76,7 @@ class TokenKey:
     @contextmanager
     def _access(self) -> Iterator[None]:
         try:
-            with _LOCK:
+            with _SESSION_LOCK:
                 yield
         except pkcs11.PKCS11Error as error:
             raise ConfigError(

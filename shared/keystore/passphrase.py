@@ -14,10 +14,10 @@ from nacl.secret import SecretBox
 
 from fleetfed.shared.errors import ConfigError
 
-VARIABLE: Final = "FLEETFED_PASSPHRASE_FILE"
+FILE_ENV_VARIABLE: Final = "FLEETFED_PASSPHRASE_FILE"
 """The environment variable that names a file with the passphrase, for scripts."""
-_PASSES = 3
-_MEMORY = 256 << 20
+_ARGON2_PASSES = 3
+_ARGON2_MEMORY_BYTES = 256 << 20
 """libsodium's moderate limits. They are part of the file format."""
 
 
@@ -33,7 +33,7 @@ def decrypt(data: bytes, path: Path) -> bytes:
     Raises:
         ConfigError: the passphrase is wrong or unavailable.
     """
-    passphrase = ask(f"the passphrase of {path}", os.environ.get(VARIABLE), f"set {VARIABLE}")
+    passphrase = ask(f"the passphrase of {path}", os.environ.get(FILE_ENV_VARIABLE), f"set {FILE_ENV_VARIABLE}")
     try:
         return _box(passphrase, data[: argon2id.SALTBYTES]).decrypt(data[argon2id.SALTBYTES :])
     except CryptoError as error:
@@ -46,28 +46,32 @@ def choose(file: str | None) -> str:
     Raises:
         ConfigError: it is empty or unavailable, or the two entries differ.
     """
-    first, second = (ask(what, file, "pass it in a file") for what in ("a new passphrase", "the new passphrase again"))
+    first, second = (
+        ask(description, file, "pass it in a file") for description in ("a new passphrase", "the new passphrase again")
+    )
     if first != second:
         raise ConfigError("the two passphrases differ; run the command again")
     return first
 
 
-def ask(what: str, file: str | None, remedy: str) -> str:
+def ask(description: str, file: str | None, remedy: str) -> str:
     """Return the first line of ``file``. Without a file, ask for the secret on the terminal.
 
     Raises:
         ConfigError: the secret is empty, the file is unreadable, or there is no terminal.
     """
     if not file and not sys.stdin.isatty():
-        raise ConfigError(f"cannot ask for {what} without a terminal; {remedy}")
+        raise ConfigError(f"cannot ask for {description} without a terminal; {remedy}")
     try:
-        secret = Path(file).read_text("utf-8-sig").partition("\n")[0] if file else getpass.getpass(f"Enter {what}: ")
+        secret = (
+            Path(file).read_text("utf-8-sig").partition("\n")[0] if file else getpass.getpass(f"Enter {description}: ")
+        )
     except (OSError, UnicodeError) as error:
-        raise ConfigError(f"cannot read {what}: {error}") from error
+        raise ConfigError(f"cannot read {description}: {error}") from error
     if not secret:
-        raise ConfigError(f"{what} must not be empty")
+        raise ConfigError(f"{description} must not be empty")
     return secret
 
 
 def _box(passphrase: str, salt: bytes) -> SecretBox:
-    return SecretBox(argon2id.kdf(SecretBox.KEY_SIZE, passphrase.encode(), salt, _PASSES, _MEMORY))
+    return SecretBox(argon2id.kdf(SecretBox.KEY_SIZE, passphrase.encode(), salt, _ARGON2_PASSES, _ARGON2_MEMORY_BYTES))

@@ -16,19 +16,27 @@ from typing import Final
 
 from fleetfed.shared.errors import ConfigError
 
-TOKEN_MARK: Final = ".tpm-"  # noqa: S105 - not a password
+TOKEN_SEPARATOR: Final = ".tpm-"  # noqa: S105 - not a password
 """Precedes the encrypted secret in an enrollment token for one TPM."""
-_FIXED: Final = "fixedtpm|fixedparent|userwithauth|noda"
+_KEY_ATTRIBUTES: Final = "fixedtpm|fixedparent|userwithauth|noda"
 """Without ``noda``, the TPM counts each power cut as a wrong password, and eventually locks the key."""
-_PRIMARY: Final = f"createprimary -C o -G ecc256:aes128cfb -a {_FIXED}|sensitivedataorigin|restricted|decrypt -c parent"
+_CREATE_PRIMARY_COMMAND: Final = (
+    f"createprimary -C o -G ecc256:aes128cfb -a {_KEY_ATTRIBUTES}|sensitivedataorigin|restricted|decrypt -c parent"
+)
 """The TPM derives the same key each time, so nothing has to be stored in it."""
-_SECONDS: Final = 300
+_COMMAND_TIMEOUT_SECONDS: Final = 300
 
 
 def seal(seed: bytes) -> bytes:
     """Return ``seed`` in a form that only this TPM can unseal."""
     with _workspace() as directory:
-        _run(directory, "seal the key", _PRIMARY, f"create -C parent -a {_FIXED} -i - -u public -r private", data=seed)
+        _run(
+            directory,
+            "seal the key",
+            _CREATE_PRIMARY_COMMAND,
+            f"create -C parent -a {_KEY_ATTRIBUTES} -i - -u public -r private",
+            data=seed,
+        )
         return (directory / "public").read_bytes() + (directory / "private").read_bytes()
 
 
@@ -37,13 +45,15 @@ def unseal(sealed: bytes, path: Path) -> bytes:
     end = 2 + int.from_bytes(sealed[:2])
     with _workspace(public=sealed[:end], private=sealed[end:]) as directory:
         load = "load -C parent -u public -r private -c seed"
-        return _run(directory, f"unseal {path}, which only its own TPM can do", _PRIMARY, load, "unseal -c seed")
+        return _run(
+            directory, f"unseal {path}, which only its own TPM can do", _CREATE_PRIMARY_COMMAND, load, "unseal -c seed"
+        )
 
 
 def describe() -> str:
     """Return the name of this TPM's storage key in hex, followed by its RSA endorsement certificate in PEM."""
     with _workspace() as directory:
-        steps = _PRIMARY, "readpublic -c parent -n name", "nvread 0x1c00002 -o certificate"
+        steps = _CREATE_PRIMARY_COMMAND, "readpublic -c parent -n name", "nvread 0x1c00002 -o certificate"
         _run(directory, "read the endorsement certificate", *steps)
         name = (directory / "name").read_bytes()
         der = (directory / "certificate").read_bytes()
@@ -62,13 +72,19 @@ def wrap(secret: bytes, endorsement_key: bytes, name: bytes) -> bytes:
 def unwrap(wrapped: bytes) -> bytes:
     """Return the secret that `wrap` encrypted for this TPM."""
     with _workspace(wrapped=wrapped) as directory:
-        what = "decrypt the token, which only the TPM that it was created for can do"
-        _run(directory, what, _PRIMARY, "createek -G rsa -c ek", "startauthsession --policy-session -S session")
+        action = "decrypt the token, which only the TPM that it was created for can do"
+        _run(
+            directory,
+            action,
+            _CREATE_PRIMARY_COMMAND,
+            "createek -G rsa -c ek",
+            "startauthsession --policy-session -S session",
+        )
         try:
             activate = "activatecredential -c parent -C ek -i wrapped -o secret -P session:session"
-            _run(directory, what, "policysecret -S session -c e", activate)
+            _run(directory, action, "policysecret -S session -c e", activate)
         finally:
-            _call(directory, what, "flushcontext session", check=False)
+            _call(directory, action, "flushcontext session", check=False)
         return (directory / "secret").read_bytes()
 
 
@@ -80,25 +96,29 @@ def _workspace(**files: bytes) -> Iterator[Path]:
         yield Path(directory)
 
 
-def _run(directory: Path, what: str, *commands: str, data: bytes = b"") -> bytes:
+def _run(directory: Path, action: str, *commands: str, data: bytes = b"") -> bytes:
     """Run commands on the TPM; return the output of the last one."""
     output = b""
     for command in commands:
         try:
-            output = _call(directory, what, command, data)
+            output = _call(directory, action, command, data)
         finally:
             # A TPM holds as few as three objects. Without a resource manager, they outlive the program.
-            _call(directory, what, "flushcontext -t", check=False)
+            _call(directory, action, "flushcontext -t", check=False)
     return output
 
 
-def _call(directory: Path, what: str, command: str, data: bytes = b"", *, check: bool = True) -> bytes:
-    words = f"tpm2_{command}".split()
+def _call(directory: Path, action: str, command: str, data: bytes = b"", *, check: bool = True) -> bytes:
+    argv = f"tpm2_{command}".split()
     try:
-        done = subprocess.run(words, cwd=directory, input=data, capture_output=True, timeout=_SECONDS, check=False)
+        process = subprocess.run(
+            argv, cwd=directory, input=data, capture_output=True, timeout=_COMMAND_TIMEOUT_SECONDS, check=False
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise ConfigError(f"cannot {what}: {error}. Check that tpm2-tools is installed") from error
-    if check and done.returncode:
-        detail = "; ".join(done.stderr.decode(errors="replace").strip().splitlines()[-2:])
-        raise ConfigError(f"cannot {what}. {words[0]} reports: {detail}. Check that this user can access the right TPM")
-    return done.stdout
+        raise ConfigError(f"cannot {action}: {error}. Check that tpm2-tools is installed") from error
+    if check and process.returncode:
+        detail = "; ".join(process.stderr.decode(errors="replace").strip().splitlines()[-2:])
+        raise ConfigError(
+            f"cannot {action}. {argv[0]} reports: {detail}. Check that this user can access the right TPM"
+        )
+    return process.stdout

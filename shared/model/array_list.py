@@ -1,8 +1,8 @@
 """Keep a list of arrays, as Flower exchanges them, in a ``.safetensors`` model file.
 
-Weights are stored as float32 with at least one axis. So each array has a label that records what the list needs back,
-as in ``0003.float64.scalar``. An array without a name is stored under its label. Named arrays keep their names, and the
-file's metadata holds their labels.
+Weights are stored as float32 with at least one axis. So each array has a label that records its position, dtype and
+whether it is a scalar, as in ``0003.float64.scalar``. An array without a name is stored under its label. Named arrays
+keep their names, and the file's metadata holds their labels.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import numpy as np
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 
-LABELS: Final = "labels"
+LABELS_METADATA_KEY: Final = "labels"
 """The key in the metadata whose value maps each label to its array's name."""
 
 
@@ -29,36 +29,36 @@ def name_arrays(arrays: Sequence[Array], variances: Collection[int] | None = Non
         variances: The indices of batch normalizations' variances, which compression must not make negative. Each
             follows its mean. By default, they are recognized by their position.
     """
-    names = [f"{index:04}.{each.dtype.name}{'' if each.ndim else '.scalar'}" for index, each in enumerate(arrays)]
+    names = [f"{index:04}.{array.dtype.name}{'' if array.ndim else '.scalar'}" for index, array in enumerate(arrays)]
     if variances is None:
-        variances = _counted_variances(arrays) | _keras_variances(arrays)
+        variances = _pytorch_variances(arrays) | _keras_variances(arrays)
     for index in variances:
         names[index - 1] += ".running_mean"
         names[index] += ".running_var"
     return dict(zip(names, arrays, strict=True))
 
 
-def _counted_variances(arrays: Sequence[Array]) -> set[int]:
+def _pytorch_variances(arrays: Sequence[Array]) -> set[int]:
     """Find the variances between a mean and a counter, as PyTorch lists them."""
-    found = set()
+    indices = set()
     for index in range(1, len(arrays) - 1):
         mean, variance, counter = arrays[index - 1 : index + 2]
         is_vector = variance.ndim == 1 and variance.dtype.kind == "f" and mean.shape == variance.shape
         if is_vector and variance.min(initial=0) >= 0 and not counter.ndim and counter.dtype.kind == "i":
-            found.add(index)
-    return found
+            indices.add(index)
+    return indices
 
 
 def _keras_variances(arrays: Sequence[Array]) -> set[int]:
     """Find the variances in each run of equally long vectors."""
-    found = set()
+    indices = set()
     start = 0
-    for (shape, kind), group in itertools.groupby(arrays, lambda each: (each.shape, each.dtype.kind)):
+    for (shape, kind), group in itertools.groupby(arrays, lambda array: (array.shape, array.dtype.kind)):
         run = list(group)
         if len(shape) == 1 and shape[0] > 1 and kind == "f":
-            found |= {start + index for index in _variances_in(run)}
+            indices |= {start + index for index in _variances_in(run)}
         start += len(run)
-    return found
+    return indices
 
 
 def _variances_in(run: Sequence[Array]) -> Iterator[int]:
@@ -71,7 +71,7 @@ def _variances_in(run: Sequence[Array]) -> Iterator[int]:
     last = len(run) - 1
     # The run may end with the two vectors of a layer normalization.
     candidates = [last, last - 2]
-    # Or it ends with the slopes of a PReLU. Two layer normalizations have a scale in the offset's place.
+    # Or it ends with the slopes of a PReLU. Two layer normalizations would have a scale where the offset is.
     if last >= 3 and run[last - 3].min() <= 0:
         candidates.append(last - 1)
     while variances := [index for index in candidates if is_variance(index)]:
@@ -88,7 +88,7 @@ def read_list(file: bytes) -> dict[str, Array]:
     arrays = {}
     try:
         start, header, names = _read_header(file)
-        for label, name in sorted((names or {each: each for each in header}).items()):
+        for label, name in sorted((names or {key: key for key in header}).items()):
             _, dtype, *marks = label.split(".")
             if np.dtype(dtype).name != dtype:
                 raise ValueError(label)
@@ -121,4 +121,4 @@ def _read_header(file: bytes) -> tuple[int, dict[str, Any], dict[str, str]]:
     start = 8 + int.from_bytes(file[:8], "little")
     header = json.loads(file[8:start])
     metadata = header.pop("__metadata__", {})
-    return start, header, json.loads(metadata.get(LABELS, "{}"))
+    return start, header, json.loads(metadata.get(LABELS_METADATA_KEY, "{}"))

@@ -16,22 +16,22 @@ from fleetfed.shared.system import progress
 Array = NDArray[Any]
 
 BLOCK_VALUES: Final = 1 << 18
-"""Values that are worked on at once, so that no temporary array is as large as the data."""
+"""The number of values that are processed at once, so that no temporary array is as large as the data."""
 
 
 class ExamplesError(DataError):
-    """Raised if single examples are unusable.
+    """Raised if individual examples are unusable.
 
     Attributes:
-        good: whether each example passed the check, shape (n,).
+        is_valid: whether each example passed the check, shape (n,).
     """
 
-    def __init__(self, problem: DataProblem, message: str, good: Array) -> None:
+    def __init__(self, problem: DataProblem, message: str, is_valid: Array) -> None:
         super().__init__(problem, message)
-        self.good = good
+        self.is_valid = is_valid
 
     def __reduce__(self) -> tuple[type[DataError], tuple[DataProblem, str]]:
-        """Leave a child process without the array."""
+        """Support pickling without the array, so that a child process can pass the error to its parent."""
         return DataError, (self.problem, str(self))
 
 
@@ -46,10 +46,10 @@ def blocks(values: Array) -> Iterator[Array]:
 def join(parts: Mapping[str, Array]) -> Array:
     """Return one structured array with a field for each part, shape (n,)."""
     first = next(iter(parts.values()))
-    whole = np.empty(len(first), dtype=[(name, part.dtype, part.shape[1:]) for name, part in parts.items()])
+    joined = np.empty(len(first), dtype=[(name, part.dtype, part.shape[1:]) for name, part in parts.items()])
     for name, part in parts.items():
-        whole[name] = part
-    return whole
+        joined[name] = part
+    return joined
 
 
 def identifier(name: str) -> str:
@@ -66,12 +66,12 @@ def by_position(values: Any, examples: int, outputs: int = 0) -> Any:
         return values
     if len(values) == examples and not examples == outputs > 1 and len(set(map(np.shape, values))) < 2:
         return values
-    return {str(at): part for at, part in enumerate(values) if part is not None}
+    return {str(index): part for index, part in enumerate(values) if part is not None}
 
 
 def output_named(key: str, outputs: Sequence[str]) -> str:
     """Return the name of the output that a key means: a name as Keras has it, or a position from `by_position`."""
-    positions = {str(at): name for at, name in enumerate(outputs) if key not in outputs}
+    positions = {str(index): name for index, name in enumerate(outputs) if key not in outputs}
     return positions.get(key, identifier(key))
 
 
@@ -80,42 +80,44 @@ def part_of(values: Array, name: str) -> Array:
     return values[name] if values.dtype.names else values
 
 
-def passes(values: Array, test: Callable[[Array], Array]) -> NDArray[np.bool_]:
+def examples_passing(values: Array, test: Callable[[Array], Array]) -> NDArray[np.bool_]:
     """Return for each example whether all its values pass an elementwise test, shape (n,)."""
-    found = [test(block).reshape(len(block), -1).all(axis=1) for block in blocks(values)]
-    return np.concatenate([np.ones(0, dtype=np.bool_), *found])
+    block_results = [test(block).reshape(len(block), -1).all(axis=1) for block in blocks(values)]
+    return np.concatenate([np.ones(0, dtype=np.bool_), *block_results])
 
 
-def check_finite(values: Array, what: str) -> Array:
+def check_finite(values: Array, description: str) -> Array:
     """Check that these are numbers that are finite as float32; return them unchanged.
 
     Args:
         values: shape (n, ...), with examples along the first axis.
-        what: a description of the values and their source, for messages.
+        description: a description of the values and their source, for messages.
 
     Raises:
         DataError: they are not numbers, or one of them is NaN, infinite or too large.
     """
     if values.dtype.kind not in "biuf":
-        raise DataError(DataProblem.UNREADABLE, f"{what} has dtype {values.dtype}, expected numbers")
+        raise DataError(DataProblem.UNREADABLE, f"{description} has dtype {values.dtype}, expected numbers")
     if values.dtype.kind != "f":
         return values
     with np.errstate(over="ignore"):
-        good = passes(values, lambda block: np.isfinite(block.astype(np.float32, copy=False)))
-    if not good.all():
-        others = int((~good).sum()) - 1
+        is_valid = examples_passing(values, lambda block: np.isfinite(block.astype(np.float32, copy=False)))
+    if not is_valid.all():
+        other_invalid_count = int((~is_valid).sum()) - 1
         message = (
-            f"{what}: example {int(np.argmin(good)) + 1} of {len(values)} contains NaN, infinity or a number that is "
-            f"too large{f' ({others + 1} examples are affected)' if others else ''}; remove the invalid examples or "
+            f"{description}: example {int(np.argmin(is_valid)) + 1} of {len(values)} contains NaN, "
+            "infinity or a number that is "
+            f"too large{f' ({other_invalid_count + 1} examples are affected)' if other_invalid_count else ''}; "
+            "remove the invalid examples or "
             "fill in the values"
         )
-        raise ExamplesError(DataProblem.UNREADABLE, message, good)
+        raise ExamplesError(DataProblem.UNREADABLE, message, is_valid)
     return values
 
 
 def reshape_examples(values: Array, shape: tuple[int, ...]) -> Array | None:
-    """Give each example a shape where only one arrangement is possible: flat rows, and axes of length 1; else None."""
-    found = values.shape[1:]
-    if found == (math.prod(shape),) or [n for n in found if n != 1] == [n for n in shape if n != 1]:
+    """Reshape examples if that is unambiguous, as for flat rows and axes of length 1. Otherwise return None."""
+    actual_shape = values.shape[1:]
+    if actual_shape == (math.prod(shape),) or [n for n in actual_shape if n != 1] == [n for n in shape if n != 1]:
         return values.reshape((len(values), *shape))
     return None

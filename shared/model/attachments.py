@@ -11,10 +11,10 @@ from typing import Annotated, Final
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
 
-MAX_EXAMPLES: Final = 256
-MAX_EXAMPLE_BYTES: Final = 16 * limits.MIB
-ORIGINAL_LOGITS: Final = "original_logits"
-IS_REHEARSED: Final = "is_rehearsed"
+MAX_REHEARSAL_EXAMPLES: Final = 256
+MAX_REHEARSAL_BYTES: Final = 16 * limits.MIB
+ORIGINAL_LOGITS_INPUT: Final = "original_logits"
+IS_REHEARSED_INPUT: Final = "is_rehearsed"
 """Two further inputs of a training step with rehearsal. Where the second is 1, the first replaces the target."""
 
 _Tensor = Annotated[int, Range(0, 1 << 24)]
@@ -30,8 +30,8 @@ class Span:
         size: their number.
     """
 
-    offset: Annotated[int, Range(0, limits.MAX_BLOB)]
-    size: Annotated[int, Range(1, limits.MAX_BLOB)]
+    offset: Annotated[int, Range(0, limits.MAX_BLOB_BYTES)]
+    size: Annotated[int, Range(1, limits.MAX_BLOB_BYTES)]
 
     def read(self, file: bytes | memoryview) -> bytes:
         """Return a copy of them."""
@@ -40,7 +40,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OriginLayer:
-    """The place of a trained layer in the original file.
+    """The location of a trained layer in the original file.
 
     Attributes:
         name: the prefix of its weights' names in the card.
@@ -88,13 +88,13 @@ class Rehearsal:
         x: their inputs, in the shape of the model's only input.
         y: the original's logits for them, as float32 in the shape of the only output. For those that are held
             out, only the order and the signs count. An object detector has its detections instead, as targets.
-        dtype: that of ``x``: the input's own, or ``uint8`` for bytes that devices scale.
-        training: how many of them train. These come first.
-        held_out: how many only measure a version's agreement with the original.
+        dtype: the dtype of ``x``, which is the input's dtype, or ``uint8`` for bytes that devices scale.
+        training: the number of examples that are trained on. These come first.
+        held_out: the number of examples that only measure a version's agreement with the original.
     """
 
     x: Span
     y: Span
     dtype: Annotated[str, Length(1, 16)]
-    training: Annotated[int, Range(1, MAX_EXAMPLES)]
-    held_out: Annotated[int, Range(1, MAX_EXAMPLES)]
+    training: Annotated[int, Range(1, MAX_REHEARSAL_EXAMPLES)]
+    held_out: Annotated[int, Range(1, MAX_REHEARSAL_EXAMPLES)]

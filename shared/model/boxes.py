@@ -1,6 +1,6 @@
-"""What a card says about an object detector.
+"""A model card's description of an object detector.
 
-A *box* is its center x, its center y, its width and its height, as shares of the picture from 0 to 1.
+A *box* is its center x, its center y, its width and its height, as fractions of the picture from 0 to 1.
 
 - The output has the shape (candidates, 4 + classes): a box, and the probability of each class.
 - A target has the shape (`MAX_BOXES`, 5): a class and a box, as in a YOLO label file. Rows of zeros pad it.
@@ -14,7 +14,7 @@ from typing import Annotated, Final
 from fleetfed.shared.schema import Length, Range
 
 MAX_BOXES: Final = 64
-"""The labeled boxes of one picture."""
+"""The limit on the labeled boxes of one picture."""
 MAX_CLASSES: Final = 4096
 MAX_DETECTIONS: Final = 300
 

@@ -16,18 +16,18 @@ from functools import lru_cache
 from typing import Annotated, TypedDict
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
-from fleetfed.shared.model.attachments import MAX_EXAMPLE_BYTES, Origin, Rehearsal
+from fleetfed.shared.model.attachments import MAX_REHEARSAL_BYTES, Origin, Rehearsal
 from fleetfed.shared.model.boxes import MAX_BOXES, Objects
 from fleetfed.shared.model.compiled import OptimizerSettings
-from fleetfed.shared.model.pixels import BYTES, UNIT, Pixels, picture_shape
+from fleetfed.shared.model.pixels import BYTE_PIXEL_RANGE, UNIT_PIXEL_RANGE, Pixels, picture_shape
 from fleetfed.shared.model.series import MAX_ROWS, Series, find_normal_class
 from fleetfed.shared.model.table import FLOAT32, INT32, TensorSlot, WeightTable
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.metric import Metric
 
-FORMAT = 3
-SIGNATURES = (
+CARD_FORMAT_VERSION = 3
+TRAINABLE_SIGNATURES = (
     "evaluate",
     "get_slots",
     "get_weights",
@@ -37,14 +37,14 @@ SIGNATURES = (
     "train_adam",
     "train_sgd",
 )
-"""Every file has these."""
-INFERENCE = ("infer",)
+"""Every trainable file has these."""
+INFERENCE_SIGNATURES = ("infer",)
 """A file without the training functions has these; see `fleetfed model export`."""
 BASE_SIGNATURES = ("base", "head")
 """A file with `Features` has these too."""
-FEATURES = "base_features"
+FEATURES_NAME = "base_features"
 """The name of a frozen base's outputs, in signatures and in structured arrays of examples."""
-MAX_FEATURES = 1 << 22
+MAX_FEATURE_VALUES = 1 << 22
 
 _MAX_COLUMNS = 4096
 _Text = Annotated[str, Length(0, 100)]
@@ -53,20 +53,20 @@ _Shape = Annotated[tuple[_Size, ...], Length(0, 5)]
 
 
 class Task(StrEnum):
-    """The kind of task that a model learns; it decides about targets and metric."""
+    """The kind of task that a model learns. It determines the targets and the metric."""
 
     CLASSIFICATION = "classification"
-    """One of several classes; a target is the number of a class, also where the model has a single sigmoid."""
+    """One of several classes. A target is the number of a class, even if the model has a single sigmoid."""
     MULTI_LABEL = "multi_label"
     """Any number of the classes; a target holds 0 or 1 for each."""
     REGRESSION = "regression"
     """Numbers; a target has the shape of the output."""
     RECONSTRUCTION = "reconstruction"
-    """The input itself, as of an autoencoder: examples need no target."""
+    """The input itself, as in an autoencoder. Examples need no target."""
     OBJECT_DETECTION = "object_detection"
     """Boxes and their classes in a picture; see `fleetfed.shared.model.boxes`."""
     CUSTOM = "custom"
-    """Whatever a custom loss makes of it; a target holds numbers in any shape."""
+    """Defined by a custom loss. A target holds numbers in any shape."""
     NONE = "none"
     """Nothing: the output has no loss, and examples need no target for it."""
 
@@ -100,11 +100,11 @@ class Input:
     """One input of a model.
 
     Attributes:
-        name: the model's own name for it; data with several inputs name them so.
-        shape: of one example, without the batch.
+        name: the model's name for it. Data with several inputs uses this name too.
+        shape: the shape of one example, without the batch axis.
         dtype: ``float32``, or ``int32`` for tokens and categories.
-        range: smallest and largest value that usual examples have, or nothing if that is unknown.
-        unit: what the values are, for people, such as ``g``.
+        range: the smallest and largest value of typical examples; empty if it is unknown.
+        unit: the unit of the values, for display, such as ``g``.
         scaling: what the model does with the values.
         columns: names of the table columns that hold the values, in order; empty if they are unknown.
         mean, std: constants with which the file standardizes each position of the last axis; empty if it does not.
@@ -137,12 +137,12 @@ class Input:
             return self.pixels
         if self.range:
             return Pixels(black=self.range[:1], white=self.range[1:])
-        return BYTES if self.scaling is Scaling.RAW else UNIT
+        return BYTE_PIXEL_RANGE if self.scaling is Scaling.RAW else UNIT_PIXEL_RANGE
 
     def takes_columns(self, names: Sequence[str]) -> bool:
         """Return whether these can be the `columns`: one distinct name for each value, and few enough for a card."""
         distinct = {name.casefold() for name in names if 0 < len(name) <= 100}
-        fits = len(names) <= _MAX_COLUMNS and len("".join(names).encode()) <= limits.MAX_MANIFEST // 4
+        fits = len(names) <= _MAX_COLUMNS and len("".join(names).encode()) <= limits.MAX_MANIFEST_BYTES // 4
         return fits and len(names) == len(distinct) == math.prod(self.shape)
 
 
@@ -166,10 +166,10 @@ class Output:
     """One output of a model, and its targets.
 
     Attributes:
-        name: the model's own name for it, or ``y`` for the only one; data with several targets name them so.
-        shape: of one example, without the batch.
+        name: the model's name for it, or ``y`` for the only one. Data with several targets uses this name too.
+        shape: the shape of one example, without the batch axis.
         task: what the output learns.
-        loss: Keras's name of the loss that training lowers, for people.
+        loss: Keras's name of the training loss, for display.
         custom_loss: whether the loss is the user's own code.
         classes: number of classes; 0 if the task has none.
         class_names: one per class, or none at all.
@@ -216,7 +216,7 @@ class Output:
             case Task.RECONSTRUCTION | Task.NONE:
                 return None
             case Task.CLASSIFICATION:
-                # A score per class, or the one of a sigmoid, becomes the number of a class.
+                # A score per class, or a sigmoid's single score, becomes the number of a class.
                 return self.shape[:-1]
             case Task.MULTI_LABEL | Task.REGRESSION:
                 return self.shape
@@ -267,7 +267,7 @@ class Output:
             raise _malformed(f"expected one name per class ({self.classes} in total), found {len(self.class_names)}")
         if not re.fullmatch(r"\w+", self.name, re.ASCII):
             raise _malformed(f"the output name {self.name!r} is invalid")
-        if self.autoencodes and [each.shape for each in inputs] != [self.target_shape]:
+        if self.autoencodes and [model_input.shape for model_input in inputs] != [self.target_shape]:
             raise _malformed(f"the target of output {self.name!r} does not have the shape of the only input")
         if len(self.mean) != len(self.std) or len(self.std) not in (0, math.prod(self.shape)):
             raise _malformed(f"output {self.name!r} needs one mean and one standard deviation per value")
@@ -291,19 +291,19 @@ class Features:
         sha256: the hash of the base's operators and weights. It does not depend on the head.
     """
 
-    size: Annotated[int, Range(1, MAX_FEATURES)]
+    size: Annotated[int, Range(1, MAX_FEATURE_VALUES)]
     inputs: Annotated[tuple[_Text, ...], Length(0, 16)] = ()
     sha256: Annotated[bytes, Length(32, 32)]
 
 
 def main_output(outputs: Sequence[Output]) -> Output:
     """Return the first output that has classes, else the first that learns."""
-    return min(outputs, key=lambda each: (not each.classes, each.task is Task.NONE))
+    return min(outputs, key=lambda output: (not output.classes, output.task is Task.NONE))
 
 
 def metric_of(outputs: Sequence[Output]) -> Metric:
     """Return the metric that judges a model: its loss if that is custom or the sum of several."""
-    learning = [each for each in outputs if each.task is not Task.NONE]
+    learning = [output for output in outputs if output.task is not Task.NONE]
     if len(learning) != 1 or learning[0].custom_loss or learning[0].task is Task.CUSTOM:
         return Metric.LOSS
     if learning[0].objects:
@@ -313,12 +313,14 @@ def metric_of(outputs: Sequence[Output]) -> Metric:
 
 def target_feeds(outputs: Sequence[Output]) -> dict[str, Output]:
     """Return the outputs that take a target, by the name under which the signatures take it."""
-    return {f"y_{each.name}" if len(outputs) > 1 else "y": each for each in outputs if each.target_shape is not None}
+    return {
+        f"y_{output.name}" if len(outputs) > 1 else "y": output for output in outputs if output.target_shape is not None
+    }
 
 
 def weight_feeds(outputs: Sequence[Output]) -> dict[str, Output]:
     """Return the outputs that take weights in addition to those of the examples, by the signatures' name for them."""
-    return {f"w_{each.name}": each for each in target_feeds(outputs).values() if each.steps or len(outputs) > 1}
+    return {f"w_{output.name}": output for output in target_feeds(outputs).values() if output.steps or len(outputs) > 1}
 
 
 class FileFields(TypedDict):
@@ -345,7 +347,7 @@ class ModelCard:
     Attributes:
         format: version of this card's format.
         name: the model's name, ``[a-z0-9_-]``.
-        builder: what built the file, for people.
+        builder: the tool that built the file, for display.
         file_bytes: length of the file.
         inputs: at least one where there are signatures.
         outputs: what the model returns and learns.
@@ -355,25 +357,26 @@ class ModelCard:
         added_classes: how many of the last classes the import has added to that head.
         origin: the ordinary file that applications get, with the trained weights; None if they get this file.
         rehearsal: the examples in the file that devices rehearse, or None.
-        metrics: those that the model was compiled with, except its own. Rounds report them by default.
+        metrics: the metrics that the model was compiled with, except its main one. Rounds report them by default.
         batch: number of examples in one training step, fixed in the file.
-        batchwise: whether the loss has a term of the batch as a whole, so that ``evaluate`` cannot skip padding.
+        batchwise: whether the loss has a term that depends on the whole batch, so that ``evaluate`` cannot skip
+            padding.
         tensors: the weight table.
         kinds: how each tensor changes; empty where all are trained.
         always_live: whether the trainer cannot freeze batch statistics, so that every round must average them.
         local_base: SHA-256 of the frozen PyTorch tensors that the file leaves out; empty if it has all tensors.
         clips: whether its training signatures can clip gradients (`optimizers`).
         optimizer: what the model was compiled with, or None.
-        signatures: names of the .tflite's signatures, sorted: `SIGNATURES` and any more, or `INFERENCE` alone; empty
-            for a ``.safetensors``.
+        signatures: names of the .tflite's signatures, sorted: `TRAINABLE_SIGNATURES` and any more, or
+            `INFERENCE_SIGNATURES` alone; empty for a ``.safetensors``.
         layout: `WeightTable.layout_hash` of the tensors.
         graph: `WeightTable.graph_hash` of the file.
     """
 
-    format: Annotated[int, Range(FORMAT, FORMAT)] = FORMAT
-    name: Annotated[str, Length(1, limits.MAX_ID)]
+    format: Annotated[int, Range(CARD_FORMAT_VERSION, CARD_FORMAT_VERSION)] = CARD_FORMAT_VERSION
+    name: Annotated[str, Length(1, limits.MAX_ID_CHARACTERS)]
     builder: _Text
-    file_bytes: Annotated[int, Range(1, limits.MAX_BLOB)]
+    file_bytes: Annotated[int, Range(1, limits.MAX_BLOB_BYTES)]
     inputs: Annotated[tuple[Input, ...], Length(0, 16)]
     outputs: Annotated[tuple[Output, ...], Length(1, 16)]
     series: Series | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
@@ -391,7 +394,7 @@ class ModelCard:
     local_base: Annotated[bytes, Length(0, 32)] = field(default=b"", metadata=codec.SPARSE)
     clips: bool = False
     optimizer: OptimizerSettings | None = field(default=None, metadata=codec.SPARSE)
-    signatures: Annotated[tuple[_Text, ...], Length(0, 64)] = SIGNATURES
+    signatures: Annotated[tuple[_Text, ...], Length(0, 64)] = TRAINABLE_SIGNATURES
     layout: Annotated[bytes, Length(32, 32)]
     graph: Annotated[bytes, Length(32, 32)]
 
@@ -408,7 +411,7 @@ class ModelCard:
     @property
     def measurable(self) -> bool:
         """Whether the file can compute the `metric`. An inference-only file has only an accuracy or an error."""
-        return self.signatures != INFERENCE or self.metric in (Metric.ACCURACY, Metric.ERROR)
+        return self.signatures != INFERENCE_SIGNATURES or self.metric in (Metric.ACCURACY, Metric.ERROR)
 
     @property
     def output(self) -> Output:
@@ -453,13 +456,13 @@ class ModelCard:
     @property
     def is_detector(self) -> bool:
         """Whether the only output reconstructs the only input. With a custom loss, it may hold something else."""
-        sizes = [math.prod(each.shape) for each in self.inputs]
+        sizes = [math.prod(model_input.shape) for model_input in self.inputs]
         return self.autoencoder and len(self.outputs) == 1 and sizes == [math.prod(self.output.shape)]
 
     @property
     def scales_on_device(self) -> bool:
         """Whether the file takes values that each device has standardized; see `Scaling.DEVICE`."""
-        return any(each.scaling is Scaling.DEVICE for each in self.inputs)
+        return any(model_input.scaling is Scaling.DEVICE for model_input in self.inputs)
 
     @property
     def normal_class(self) -> int | None:
@@ -488,7 +491,7 @@ class ModelCard:
 
     @property
     def can_rehearse(self) -> bool:
-        """Whether it classifies or detects objects with one input and one output, and its batch has room for others."""
+        """Whether this is a classifier or object detector with one input, one output and a batch size above 1."""
         return len(self.inputs) == len(self.outputs) == 1 and bool(self.classes or self.objects) and self.batch > 1
 
     @property
@@ -513,8 +516,10 @@ class ModelCard:
 
     def with_class_names(self, names: Sequence[str]) -> ModelCard:
         """Return the card with these names for the classes of the main output."""
-        named = replace(self.output, class_names=tuple(names))
-        return replace(self, outputs=tuple(named if each is self.output else each for each in self.outputs))
+        renamed_output = replace(self.output, class_names=tuple(names))
+        return replace(
+            self, outputs=tuple(renamed_output if output is self.output else output for output in self.outputs)
+        )
 
     def encode(self) -> bytes:
         """Return the card as msgpack; equal cards give equal bytes."""
@@ -525,7 +530,8 @@ class ModelCard:
         """Read a card from bytes of a peer or a file.
 
         Raises:
-            RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, `UNKNOWN_VERSION` or `OUT_OF_RANGE`, and nothing else.
+            RemoteProtocolError: `PACKET_TOO_LARGE_CODE`, `MALFORMED`, `UNKNOWN_VERSION` or `OUT_OF_RANGE`, and nothing
+                else.
         """
         return _decode(bytes(data))
 
@@ -533,28 +539,31 @@ class ModelCard:
         """Check what the fields' own bounds cannot: that they agree with each other.
 
         Raises:
-            RemoteProtocolError: `MALFORMED`, or `TOO_LARGE` from `WeightTable.validate`.
+            RemoteProtocolError: `MALFORMED`, or `PACKET_TOO_LARGE_CODE` from `WeightTable.validate`.
         """
         if not set(self.name) <= set("abcdefghijklmnopqrstuvwxyz0123456789_-"):
             raise _malformed(f"the name {self.name!r} is invalid")
-        if len({each.name for each in self.inputs}) != len(self.inputs):
+        if len({model_input.name for model_input in self.inputs}) != len(self.inputs):
             raise _malformed("two inputs have the same name")
-        for each in self.inputs:
-            if each.dtype not in (FLOAT32, INT32):
-                raise _malformed(f"input {each.name!r} has an unsupported dtype ({each.dtype!r})")
-            if each.columns and not each.takes_columns(each.columns):
+        for model_input in self.inputs:
+            if model_input.dtype not in (FLOAT32, INT32):
+                raise _malformed(f"input {model_input.name!r} has an unsupported dtype ({model_input.dtype!r})")
+            if model_input.columns and not model_input.takes_columns(model_input.columns):
                 raise _malformed(
-                    f"input {each.name!r} has shape {each.shape}, but its column count is {len(each.columns)}"
+                    f"input {model_input.name!r} has shape {model_input.shape}, "
+                    f"but its column count is {len(model_input.columns)}"
                 )
-            if (len(each.mean), len(each.std)) not in ((0, 0), each.shape[-1:] * 2):
-                raise _malformed(f"input {each.name!r} needs one mean and one standard deviation per feature")
-            if each.range and not each.range[0] < each.range[-1]:
-                raise _malformed(f"input {each.name!r} has an invalid range {each.range}")
-            if each.pixels is not None and not each.pixels.fits(each.shape):
-                raise _malformed(f"the pixel range of input {each.name!r} is invalid for its shape {each.shape}")
-        if len({each.name for each in self.outputs}) != len(self.outputs):
+            if (len(model_input.mean), len(model_input.std)) not in ((0, 0), model_input.shape[-1:] * 2):
+                raise _malformed(f"input {model_input.name!r} needs one mean and one standard deviation per feature")
+            if model_input.range and not model_input.range[0] < model_input.range[-1]:
+                raise _malformed(f"input {model_input.name!r} has an invalid range {model_input.range}")
+            if model_input.pixels is not None and not model_input.pixels.fits(model_input.shape):
+                raise _malformed(
+                    f"the pixel range of input {model_input.name!r} is invalid for its shape {model_input.shape}"
+                )
+        if len({output.name for output in self.outputs}) != len(self.outputs):
             raise _malformed("two outputs have the same name")
-        if len(self.outputs) > 1 and any(each.objects for each in self.outputs):
+        if len(self.outputs) > 1 and any(output.objects for output in self.outputs):
             raise _malformed("an object detector has only one output")
         for output in self.outputs:
             output.validate(self.inputs)
@@ -569,11 +578,11 @@ class ModelCard:
             raise _malformed(f"`kinds` has length {len(self.kinds)}, expected {len(self.tensors)} (one per tensor)")
         if self.features and not (
             set(BASE_SIGNATURES) <= set(self.signatures)
-            and set(self.features.inputs) <= {each.name for each in self.inputs}
+            and set(self.features.inputs) <= {model_input.name for model_input in self.inputs}
         ):
             raise _malformed("`features` needs the signatures base and head, and may name only the model's inputs")
-        known = self.signatures == INFERENCE or set(SIGNATURES) <= set(self.signatures)
-        if self.signatures and not (self.inputs and known):
+        is_complete = self.signatures == INFERENCE_SIGNATURES or set(TRAINABLE_SIGNATURES) <= set(self.signatures)
+        if self.signatures and not (self.inputs and is_complete):
             raise _malformed(f"the signatures {self.signatures} are incomplete, or the model has no inputs")
         self.table.validate(self.file_bytes)
         if self.layout != self.table.layout_hash():
@@ -590,11 +599,11 @@ class ModelCard:
         if self.rehearsal is not None:
             spans += [self.rehearsal.x, self.rehearsal.y]
             self._validate_rehearsal(self.rehearsal)
-        if spans and not set(SIGNATURES) <= set(self.signatures):
+        if spans and not set(TRAINABLE_SIGNATURES) <= set(self.signatures):
             raise _malformed("only a trainable .tflite can have `origin` or `rehearsal`")
         # The hash of the graph leaves out the weights, so a coordinator could change an attachment that overlaps them.
         weights_end = max(slot.end for slot in self.tensors)
-        if not all(weights_end <= each.offset <= self.file_bytes - each.size for each in spans):
+        if not all(weights_end <= span.offset <= self.file_bytes - span.size for span in spans):
             raise _malformed("an attachment does not lie between the last weight and the end of the file")
 
     def _validate_rehearsal(self, rehearsal: Rehearsal) -> None:
@@ -603,7 +612,7 @@ class ModelCard:
         count = rehearsal.training + rehearsal.held_out
         x_bytes = count * math.prod(self.input_shape) * (1 if rehearsal.dtype == "uint8" else 4)
         y_bytes = count * math.prod(self.output.rehearsed_shape) * 4
-        if (rehearsal.x.size, rehearsal.y.size) != (x_bytes, y_bytes) or x_bytes + y_bytes > MAX_EXAMPLE_BYTES:
+        if (rehearsal.x.size, rehearsal.y.size) != (x_bytes, y_bytes) or x_bytes + y_bytes > MAX_REHEARSAL_BYTES:
             raise _malformed("the examples in `rehearsal` have a wrong size")
 
     def find_series_problem(self) -> str:
@@ -629,13 +638,14 @@ class ModelCard:
             ConfigError: it is too large or invalid.
         """
         encoded = self.encode()
-        if len(encoded) > limits.MAX_MANIFEST:
-            names = len("".join(self.class_names).encode())
+        if len(encoded) > limits.MAX_MANIFEST_BYTES:
+            name_bytes = len("".join(self.class_names).encode())
             remedy = "Use fewer tensors, or shorten their names"
-            if names:
-                remedy = f"Its class names take {names:,} bytes. Shorten them, or omit them and use class indices"
+            if name_bytes:
+                remedy = f"Its class names take {name_bytes:,} bytes. Shorten them, or omit them and use class indices"
             raise ConfigError(
-                f"model {self.name}: the card has {len(encoded):,} bytes, but the limit is {limits.MAX_MANIFEST:,}. "
+                f"model {self.name}: the card has {len(encoded):,} bytes, "
+                f"but the limit is {limits.MAX_MANIFEST_BYTES:,}. "
                 f"{remedy}"
             )
         try:
@@ -656,8 +666,10 @@ class ModelCard:
             )
         if len(data) != self.file_bytes:
             problem = f"the file has {len(data)} bytes, but its card expects {self.file_bytes}"
-        elif (found := self.table.graph_hash(data)) != self.graph:
-            problem = f"the SHA-256 of the graph is {found.hex()[:12]}, but its card expects {self.graph.hex()[:12]}"
+        elif (graph_hash := self.table.graph_hash(data)) != self.graph:
+            problem = (
+                f"the SHA-256 of the graph is {graph_hash.hex()[:12]}, but its card expects {self.graph.hex()[:12]}"
+            )
         else:
             return
         raise ConfigError(f"model {self.name}: {problem}. Use a model and a card from the same build")
@@ -666,8 +678,10 @@ class ModelCard:
 # A device reads the same card six times in a round.
 @lru_cache(maxsize=2)
 def _decode(data: bytes) -> ModelCard:
-    codec.check_format(data, what="the model card", expected=FORMAT, limit=limits.MAX_MANIFEST)
-    card = codec.decode(ModelCard, data, limit=limits.MAX_MANIFEST)
+    codec.check_format(
+        data, description="the model card", expected=CARD_FORMAT_VERSION, limit=limits.MAX_MANIFEST_BYTES
+    )
+    card = codec.decode(ModelCard, data, limit=limits.MAX_MANIFEST_BYTES)
     card.validate()
     return card
 

@@ -1,4 +1,4 @@
-"""Notice a trained classifier that only guesses. It then gets other input than it was trained on. Pure."""
+"""Detect a trained classifier at chance level, which means its input differs from its training input. Pure."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from fleetfed.shared.wire.metric import Metric
 
 _MIN_CLIP_SAMPLES: Final = 4000
 """Half a second of telephone audio."""
-_MIN_MARGIN: Final = 0.03
-"""With many classes, a few lucky answers are already several times the chance."""
+_MIN_ACCURACY_MARGIN: Final = 0.03
+"""With many classes, a few lucky answers are already several times the chance level."""
 
 
 def has_trained_head(file: bytes, card: ModelCard) -> bool:
-    """Return whether a model is an imported classifier or one of pictures, and has learned its classes already."""
+    """Return whether a model is an imported or image classifier that has already learned its classes."""
     is_classifier = card.task is Task.CLASSIFICATION and card.metric is Metric.ACCURACY and not card.output.target_shape
-    takes_pictures = card.series is None and any(each.pixel_rule for each in card.inputs)
+    takes_pictures = card.series is None and any(model_input.pixel_rule for model_input in card.inputs)
     if not (card.signatures and is_classifier and (card.is_imported or takes_pictures)):
         return False
     return not is_untrained(file, card)
@@ -48,5 +48,5 @@ def _takes_sound(card: ModelCard) -> bool:
 
 def is_near_chance(accuracy: float, chance: float) -> bool:
     """Return whether an accuracy is hardly above that of guessing: below 60 % for two classes, and 20 % for ten."""
-    margin = min(max(chance, _MIN_MARGIN), (1 - chance) / 5)
+    margin = min(max(chance, _MIN_ACCURACY_MARGIN), (1 - chance) / 5)
     return accuracy < chance + margin

@@ -14,8 +14,8 @@ Rate = Annotated[float, Range(1e-9, 1e3)]
 Schedule = Annotated[dict[str, Rate], Length(1, 1000)]
 """The learning rate from each of these rounds on. The keys are strings, as in TOML."""
 
-_ADAM_RATE: Final = 0.001
-_SAMPLED: Final = (*range(1, 500), *(round(500 * 1.02**step) for step in range(385)))
+_DEFAULT_ADAM_LEARNING_RATE: Final = 0.001
+_SCHEDULE_SAMPLE_ROUNDS: Final = (*range(1, 500), *(round(500 * 1.02**step) for step in range(385)))
 """The rounds at which a function is sampled: each of the first 500, and then every 2 % up to a million."""
 
 
@@ -64,27 +64,31 @@ class OptimizerSettings:
             round_: The position in the learning rate's schedule, from 1.
             compiled: The model's compiled optimizer, which supplies the omitted settings.
         """
-        chosen = _given(self)
+        settings = _explicit_settings(self)
         if compiled is not None and self.optimizer in (None, compiled.optimizer):
-            chosen = _given(compiled) | chosen
-        if chosen.get("optimizer", Optimizer.SGD) is not Optimizer.SGD:
-            chosen.setdefault("learning_rate", _ADAM_RATE)
-        if isinstance(rates := chosen.get("learning_rate"), dict):
-            chosen["learning_rate"] = rates[max((first for first in rates if int(first) <= round_), key=int)]
-        return Training(**chosen)
+            settings = _explicit_settings(compiled) | settings
+        if settings.get("optimizer", Optimizer.SGD) is not Optimizer.SGD:
+            settings.setdefault("learning_rate", _DEFAULT_ADAM_LEARNING_RATE)
+        if isinstance(rates := settings.get("learning_rate"), dict):
+            settings["learning_rate"] = rates[
+                max((start_round for start_round in rates if int(start_round) <= round_), key=int)
+            ]
+        return Training(**settings)
 
 
-def _given(settings: OptimizerSettings) -> dict[str, Any]:
-    return {each.name: value for each in fields(settings) if (value := getattr(settings, each.name)) is not None}
+def _explicit_settings(settings: OptimizerSettings) -> dict[str, Any]:
+    return {
+        setting.name: value for setting in fields(settings) if (value := getattr(settings, setting.name)) is not None
+    }
 
 
 def as_schedule(function: Callable[[int], Any]) -> dict[str, float]:
     """Return the `Schedule` of a function of the round number. A Keras schedule advances by one step per round."""
-    first = 1 if hasattr(function, "get_config") else 0
+    first_round_offset = 1 if hasattr(function, "get_config") else 0
     schedule: dict[str, float] = {}
-    last = None
-    for round_ in _SAMPLED:
+    last_rate = None
+    for round_ in _SCHEDULE_SAMPLE_ROUNDS:
         # A decay ends at 0, which is not a valid learning rate.
-        if (rate := max(float(function(round_ - first)), 1e-9)) != last:
-            schedule[str(round_)] = last = rate
+        if (rate := max(float(function(round_ - first_round_offset)), 1e-9)) != last_rate:
+            schedule[str(round_)] = last_rate = rate
     return schedule

@@ -24,21 +24,21 @@ from numpy.typing import NDArray
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Output, Task
-from fleetfed.shared.model.scores import compared
-from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX, MAX_SCORE_BINS, CountQuery
-from fleetfed.shared.wire.metric import PER_CLASS, Metric
+from fleetfed.shared.model.scores import compare_outputs
+from fleetfed.shared.wire.analytics import MAX_CONFUSION_MATRIX_CLASSES, MAX_COUNTED_CLASSES, MAX_SCORE_BINS, CountQuery
+from fleetfed.shared.wire.metric import PER_CLASS_METRICS, Metric
 
 Numbers = NDArray[np.float64]
 
-_EPSILON: Final = 1e-7
-"""The distance that probabilities keep from 0 and 1, as in Keras's losses."""
-MAX_LOG_LOSS: Final = -math.log(_EPSILON)
+_PROBABILITY_EPSILON: Final = 1e-7
+"""Probabilities are clipped to this distance from 0 and 1, as in Keras's losses."""
+MAX_LOG_LOSS: Final = -math.log(_PROBABILITY_EPSILON)
 """The largest cross-entropy of one target, and the largest logit."""
-_ALL_BINS: Final = 512
-"""The bins that the curves of a model share. They take 8 KB of a masked update."""
-_MIN_BINS: Final = 48
-_LINEAR: Final = 0.3
-"""The distance from a guess, as a logit, up to which bins are about equally wide."""
+_TOTAL_HISTOGRAM_BINS: Final = 512
+"""All curves of a model share these bins. They take 8 KB of a masked update."""
+_MIN_BINS_PER_CURVE: Final = 48
+_LINEAR_LOGIT_RANGE: Final = 0.3
+"""Within this logit distance from chance level, bins are about equally wide."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -75,11 +75,11 @@ class Counts:
 def countable(output: Output) -> tuple[Metric, ...]:
     """Return the metrics that follow from the counts of a model's main output."""
     classes = output.classes
-    single = output.task is Task.CLASSIFICATION
+    is_single_label = output.task is Task.CLASSIFICATION
     return (
-        *((Metric.ACCURACY,) if single and classes <= MAX_MATRIX else ()),
-        *(PER_CLASS if 0 < classes <= MAX_COUNTED else ()),
-        *((Metric.PERPLEXITY,) if single else ()),
+        *((Metric.ACCURACY,) if is_single_label and classes <= MAX_CONFUSION_MATRIX_CLASSES else ()),
+        *(PER_CLASS_METRICS if 0 < classes <= MAX_COUNTED_CLASSES else ()),
+        *((Metric.PERPLEXITY,) if is_single_label else ()),
     )
 
 
@@ -89,17 +89,17 @@ def check_metrics(card: ModelCard, metrics: Iterable[Metric]) -> None:
     Raises:
         ConfigError: It lacks one of them.
     """
-    known = dict.fromkeys((card.metric, Metric.LOSS, *countable(card.output)))
+    available = dict.fromkeys((card.metric, Metric.LOSS, *countable(card.output)))
     for metric in metrics:
-        if metric not in known and card.objects:
+        if metric not in available and card.objects:
             raise ConfigError(
                 f"model {card.name} is an object detector, whose devices report only f1 and loss. Omit the metric "
                 f"{metric}. A validation set and a simulation always give AP50, precision and recall"
             )
-        if metric not in known:
+        if metric not in available:
             classes = f", {card.classes} classes" if card.classes else ""
             raise ConfigError(
-                f"model {card.name} ({card.task}{classes}) has no metric {metric}. Use one of: {', '.join(known)}"
+                f"model {card.name} ({card.task}{classes}) has no metric {metric}. Use one of: {', '.join(available)}"
             )
 
 
@@ -111,17 +111,17 @@ def count_query(card: ModelCard, metrics: Collection[Metric], *, bins: int = 0) 
         metrics: The metrics.
         bins: The number of bins of each histogram. By default, models with more classes get fewer.
     """
-    wanted = set(metrics) & set(countable(card.output))
-    if not wanted:
+    requested = set(metrics) & set(countable(card.output))
+    if not requested:
         return None
     multi_label = card.task is Task.MULTI_LABEL
     curves = 1 if card.classes == 2 and not multi_label else card.classes
-    bins = bins or min(max(_ALL_BINS // curves, _MIN_BINS), MAX_SCORE_BINS)
+    bins = bins or min(max(_TOTAL_HISTOGRAM_BINS // curves, _MIN_BINS_PER_CURVE), MAX_SCORE_BINS)
     return CountQuery(
-        classes=card.classes if wanted - {Metric.PERPLEXITY} else 0,
+        classes=card.classes if requested - {Metric.PERPLEXITY} else 0,
         multi_label=multi_label,
-        bins=bins if Metric.AUC in wanted else 0,
-        log_loss=Metric.PERPLEXITY in wanted,
+        bins=bins if Metric.AUC in requested else 0,
+        log_loss=Metric.PERPLEXITY in requested,
     )
 
 
@@ -139,7 +139,7 @@ def count_predictions(query: CountQuery, card: ModelCard, outputs: Array, x: Arr
     """
     if not card.classes or query.classes not in (0, card.classes):
         raise ValueError(f"the query is for {query.classes} classes, but the model has {card.classes}")
-    main = next(each for each in compared(card, outputs, x, y) if each.output == card.output)
+    main = next(comparison for comparison in compare_outputs(card, outputs, x, y) if comparison.output == card.output)
     scores = main.predicted[main.counted].astype(np.float64)
     target = main.target[main.counted]
     if not np.isfinite(scores).all():
@@ -154,7 +154,7 @@ def count_predictions(query: CountQuery, card: ModelCard, outputs: Array, x: Arr
         predicted = probabilities.argmax(axis=1)[:, None] == classes
     counts = Counts(query, np.zeros(query.size))
     counts.values[0] = len(actual)
-    probabilities = probabilities.clip(_EPSILON, 1 - _EPSILON)
+    probabilities = probabilities.clip(_PROBABILITY_EPSILON, 1 - _PROBABILITY_EPSILON)
     if query.log_loss:
         counts.values[1] = -np.log(probabilities[actual]).sum()
     if query.has_matrix:
@@ -169,8 +169,8 @@ def count_predictions(query: CountQuery, card: ModelCard, outputs: Array, x: Arr
 def _probabilities(scores: Numbers, card: ModelCard) -> Numbers:
     """Return the probability of each class, of shape (n, classes)."""
     if card.task is Task.MULTI_LABEL or scores.shape[1] == 1:
-        each = scores if card.output.probabilities else (1 + np.tanh(scores / 2)) / 2
-        return each if card.task is Task.MULTI_LABEL else np.hstack([1 - each, each])
+        sigmoid = scores if card.output.probabilities else (1 + np.tanh(scores / 2)) / 2
+        return sigmoid if card.task is Task.MULTI_LABEL else np.hstack([1 - sigmoid, sigmoid])
     if card.output.probabilities:
         return scores
     powers: Numbers = np.exp(scores - scores.max(axis=1, keepdims=True))
@@ -182,15 +182,15 @@ def _bins(probabilities: Numbers, query: CountQuery) -> NDArray[np.intp]:
     """Return the bin of each probability.
 
     Evenly spaced bins would put all scores of a confident model into two. These are evenly spaced in the inverse
-    hyperbolic sine of the logit, so they are narrow around a guess and still tell 0.999 from 0.9999.
+    hyperbolic sine of the logit, so they are narrow around chance level and still separate 0.999 from 0.9999.
     """
     odds = probabilities / (1 - probabilities) * (1 if query.multi_label else query.classes - 1)
-    place: Numbers = np.arcsinh(np.log(odds) / _LINEAR) / math.asinh(MAX_LOG_LOSS / _LINEAR)
-    return ((place + 1) / 2 * query.bins).astype(np.intp).clip(0, query.bins - 1)
+    position: Numbers = np.arcsinh(np.log(odds) / _LINEAR_LOGIT_RANGE) / math.asinh(MAX_LOG_LOSS / _LINEAR_LOGIT_RANGE)
+    return ((position + 1) / 2 * query.bins).astype(np.intp).clip(0, query.bins - 1)
 
 
-def _histograms(actual: NDArray[np.bool_], found: NDArray[Any], bins: int) -> NDArray[np.intp]:
-    """Count the values of ``found`` by column and by ``actual``, both of shape (n, k); return shape (k, 2, bins)."""
+def _histograms(actual: NDArray[np.bool_], bin_indices: NDArray[Any], bins: int) -> NDArray[np.intp]:
+    """Count ``bin_indices`` by column and by ``actual``, both of shape (n, k); return shape (k, 2, bins)."""
     columns = actual.shape[1]
-    places = (2 * np.arange(columns) + actual) * bins + found
-    return np.bincount(places.ravel(), minlength=2 * columns * bins).reshape(columns, 2, bins)
+    flat_indices = (2 * np.arange(columns) + actual) * bins + bin_indices
+    return np.bincount(flat_indices.ravel(), minlength=2 * columns * bins).reshape(columns, 2, bins)

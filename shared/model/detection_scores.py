@@ -14,16 +14,16 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.boxes import Objects
-from fleetfed.shared.model.detections import SAME_OBJECT, detect, labeled, overlaps
+from fleetfed.shared.model.detections import SAME_OBJECT_MIN_IOU, detect, labeled, pairwise_iou
 from fleetfed.shared.model.measurement import Measurement
-from fleetfed.shared.wire.metric import AP50, DETECTION_SCORES, Metric
+from fleetfed.shared.wire.metric import AP50_KEY, DETECTION_SCORES, Metric
 
-_MATCH: Final = np.dtype([("label", "i4"), ("score", "f4"), ("is_right", "?")])
-_RECALLS: Final = np.linspace(0, 1, 101)
+_MATCH_DTYPE: Final = np.dtype([("label", "i4"), ("score", "f4"), ("is_right", "?")])
+_RECALL_LEVELS: Final = np.linspace(0, 1, 101)
 
 
 class Matches(NamedTuple):
-    """What the scores need of one picture. It takes about a kilobyte, where its candidates take megabytes.
+    """The data that the scores need about one picture: about a kilobyte, whereas its candidates take megabytes.
 
     Attributes:
         detections: the ``label``, ``score`` and ``is_right`` of each detection.
@@ -37,9 +37,9 @@ class Matches(NamedTuple):
 class BoxCounts(NamedTuple):
     """One picture's boxes of the trained classes, at the model's threshold."""
 
-    right: int
-    false: int
-    missed: int
+    true_positives: int
+    false_positives: int
+    false_negatives: int
 
 
 def count_boxes(outputs: Array, targets: Array, objects: Objects) -> list[BoxCounts]:
@@ -49,10 +49,10 @@ def count_boxes(outputs: Array, targets: Array, objects: Objects) -> list[BoxCou
 
 def _count(picture: Matches, objects: Objects) -> BoxCounts:
     detections = picture.detections
-    shown = detections[(detections["score"] >= objects.threshold) & np.isin(detections["label"], objects.trained)]
-    right = int(shown["is_right"].sum())
+    reported = detections[(detections["score"] >= objects.threshold) & np.isin(detections["label"], objects.trained)]
+    true_positives = int(reported["is_right"].sum())
     labels = int(np.isin(picture.labels, objects.trained).sum())
-    return BoxCounts(right, len(shown) - right, labels - right)
+    return BoxCounts(true_positives, len(reported) - true_positives, labels - true_positives)
 
 
 def f1_score(pictures: Sequence[BoxCounts] | Array) -> float:
@@ -75,10 +75,10 @@ def linearized_f1(pictures: Sequence[BoxCounts] | Array) -> NDArray[np.float64]:
 
 
 def _f1_terms(pictures: Sequence[BoxCounts] | Array) -> tuple[Array, Array]:
-    right, false, missed = np.array(pictures).T
-    if not (right + missed).any():
-        return np.ones(len(pictures)), 1 + false
-    return 2 * right, 2 * right + false + missed
+    true_positives, false_positives, false_negatives = np.array(pictures).T
+    if not (true_positives + false_negatives).any():
+        return np.ones(len(pictures)), 1 + false_positives
+    return 2 * true_positives, 2 * true_positives + false_positives + false_negatives
 
 
 def match(outputs: Array, targets: Array, objects: Objects, *, min_score: float = 0.0) -> list[Matches]:
@@ -87,15 +87,15 @@ def match(outputs: Array, targets: Array, objects: Objects, *, min_score: float 
     return [_match(detect(candidates, objects, min_score), labeled(target)) for candidates, target in pictures]
 
 
-def _match(found: Array, labels: Array) -> Matches:
-    """Give each detection, the best first, the free label of its class that it overlaps most."""
-    detections = np.zeros(len(found), _MATCH)
-    detections["label"], detections["score"] = found["label"], found["score"]
-    quality = overlaps(found["box"], labels[:, 1:]) * (found["label"][:, None] == labels[:, 0])
-    for at, row in enumerate(quality):
-        if row.max(initial=0) >= SAME_OBJECT:
-            detections["is_right"][at] = True
-            quality[:, row.argmax()] = 0
+def _match(detected: Array, labels: Array) -> Matches:
+    """Match each detection, best first, with the unmatched label of its class that it overlaps most."""
+    detections = np.zeros(len(detected), _MATCH_DTYPE)
+    detections["label"], detections["score"] = detected["label"], detected["score"]
+    ious = pairwise_iou(detected["box"], labels[:, 1:]) * (detected["label"][:, None] == labels[:, 0])
+    for index, row in enumerate(ious):
+        if row.max(initial=0) >= SAME_OBJECT_MIN_IOU:
+            detections["is_right"][index] = True
+            ious[:, row.argmax()] = 0
     return Matches(detections, labels[:, 0].astype(np.int32))
 
 
@@ -107,36 +107,37 @@ def measure_matches(pictures: Sequence[Matches], objects: Objects) -> Measuremen
     """
     if not pictures:
         return Measurement()
-    found = np.concatenate([each.detections for each in pictures])
-    found = found[np.argsort(-found["score"], kind="stable")]
-    counts = np.bincount(np.concatenate([each.labels for each in pictures]), minlength=objects.classes)
+    detections = np.concatenate([picture.detections for picture in pictures])
+    detections = detections[np.argsort(-detections["score"], kind="stable")]
+    counts = np.bincount(np.concatenate([picture.labels for picture in pictures]), minlength=objects.classes)
     rows = [
-        _score_class(found[found["label"] == label], int(counts[label]), objects.threshold) for label in objects.trained
+        _score_class(detections[detections["label"] == label], int(counts[label]), objects.threshold)
+        for label in objects.trained
     ]
     values = {}
     for name in DETECTION_SCORES:
-        if known := [row[name] for row in rows if name in row]:
-            values[name] = float(np.mean(known))
+        if class_scores := [row[name] for row in rows if name in row]:
+            values[name] = float(np.mean(class_scores))
     values[Metric.F1.value] = f1_score([_count(picture, objects) for picture in pictures])
     per_class = {name: tuple(row.get(name) for row in rows) for name in ("support", *DETECTION_SCORES)}
     return Measurement(values=values, per_class=per_class)
 
 
-def _score_class(found: Array, labels: int, threshold: float) -> dict[str, float]:
-    shown = found["is_right"][found["score"] >= threshold]
+def _score_class(detections: Array, labels: int, threshold: float) -> dict[str, float]:
+    reported = detections["is_right"][detections["score"] >= threshold]
     scores = {"support": float(labels)}
-    if labels or len(shown):
-        scores[Metric.F1] = float(2 * shown.sum() / (len(shown) + labels))
-        scores[Metric.PRECISION] = float(shown.sum() / max(len(shown), 1))
+    if labels or len(reported):
+        scores[Metric.F1] = float(2 * reported.sum() / (len(reported) + labels))
+        scores[Metric.PRECISION] = float(reported.sum() / max(len(reported), 1))
     if labels:
-        scores[Metric.RECALL] = float(shown.sum() / labels)
-        scores[AP50] = _average_precision(found["is_right"], labels)
+        scores[Metric.RECALL] = float(reported.sum() / labels)
+        scores[AP50_KEY] = _average_precision(detections["is_right"], labels)
     return scores
 
 
 def _average_precision(is_right: Array, labels: int) -> float:
     """Return the mean, over 101 recalls, of the best precision with at least that recall."""
-    right = np.cumsum(is_right)
-    precisions = np.append(right / np.arange(1, len(right) + 1), 0.0)
+    true_positives = np.cumsum(is_right)
+    precisions = np.append(true_positives / np.arange(1, len(true_positives) + 1), 0.0)
     best = np.maximum.accumulate(precisions[::-1])[::-1]
-    return float(best[np.searchsorted(right / labels, _RECALLS)].mean())
+    return float(best[np.searchsorted(true_positives / labels, _RECALL_LEVELS)].mean())

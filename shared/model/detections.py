@@ -11,9 +11,9 @@ from numpy.typing import NDArray
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.boxes import MAX_BOXES, Objects
 
-DETECTION: Final = np.dtype([("label", "i4"), ("score", "f4"), ("box", "f4", (4,))])
-SAME_OBJECT: Final = 0.5
-"""The intersection over union from which two boxes show the same object."""
+DETECTION_DTYPE: Final = np.dtype([("label", "i4"), ("score", "f4"), ("box", "f4", (4,))])
+SAME_OBJECT_MIN_IOU: Final = 0.5
+"""Two boxes with at least this intersection over union show the same object."""
 
 
 def decode(tensors: Sequence[Array], scales: Sequence[float], classes: int) -> NDArray[np.float32]:
@@ -35,13 +35,15 @@ def decode(tensors: Sequence[Array], scales: Sequence[float], classes: int) -> N
     return np.concatenate(parts, axis=1, dtype=np.float32)
 
 
-def overlaps(one: Array, other: Array) -> Array:
+def pairwise_iou(first_boxes: Array, second_boxes: Array) -> Array:
     """Return the intersection over union of boxes of shape (n, 4) and (m, 4), of shape (n, m)."""
-    a = one[:, None]
-    b = other[None]
-    reach = (a[..., 2:] + b[..., 2:]) / 2 - np.abs(a[..., :2] - b[..., :2])
-    shared = np.maximum(np.minimum(reach, np.minimum(a[..., 2:], b[..., 2:])), 0).prod(axis=-1)
-    return np.asarray(shared / (np.abs(a[..., 2:].prod(axis=-1)) + b[..., 2:].prod(axis=-1) - shared + 1e-9))
+    a = first_boxes[:, None]
+    b = second_boxes[None]
+    overlap_extent = (a[..., 2:] + b[..., 2:]) / 2 - np.abs(a[..., :2] - b[..., :2])
+    intersection = np.maximum(np.minimum(overlap_extent, np.minimum(a[..., 2:], b[..., 2:])), 0).prod(axis=-1)
+    return np.asarray(
+        intersection / (np.abs(a[..., 2:].prod(axis=-1)) + b[..., 2:].prod(axis=-1) - intersection + 1e-9)
+    )
 
 
 def labeled(target: Array) -> Array:
@@ -50,26 +52,26 @@ def labeled(target: Array) -> Array:
 
 
 def detect(candidates: Array, objects: Objects, min_score: float = 0.0) -> Array:
-    """Return one picture's detections after non-maximum suppression, as an array of `DETECTION`, the best first.
+    """Return one picture's detections after non-maximum suppression, as an array of `DETECTION_DTYPE`, the best first.
 
     A candidate counts only for its likeliest class.
     """
-    found = np.empty(len(candidates), DETECTION)
-    found["box"] = candidates[:, :4]
-    found["label"] = candidates[:, 4:].argmax(axis=1)
-    found["score"] = candidates[:, 4:].max(axis=1)
-    found = found[found["score"] >= max(min_score, objects.min_score)]
-    found = found[np.argsort(-found["score"], kind="stable")]
-    kept: list[Array] = []
-    while len(found) and len(kept) < objects.most_detections:
-        best = found[0].copy()
-        found = found[1:]
-        kept.append(best)
-        is_suppressed = overlaps(best["box"][None], found["box"])[0] > objects.most_overlap
+    remaining = np.empty(len(candidates), DETECTION_DTYPE)
+    remaining["box"] = candidates[:, :4]
+    remaining["label"] = candidates[:, 4:].argmax(axis=1)
+    remaining["score"] = candidates[:, 4:].max(axis=1)
+    remaining = remaining[remaining["score"] >= max(min_score, objects.min_score)]
+    remaining = remaining[np.argsort(-remaining["score"], kind="stable")]
+    selected: list[Array] = []
+    while len(remaining) and len(selected) < objects.most_detections:
+        best = remaining[0].copy()
+        remaining = remaining[1:]
+        selected.append(best)
+        is_suppressed = pairwise_iou(best["box"][None], remaining["box"])[0] > objects.most_overlap
         if not objects.suppresses_across_classes:
-            is_suppressed &= found["label"] == best["label"]
-        found = found[~is_suppressed]
-    return np.array(kept, DETECTION)
+            is_suppressed &= remaining["label"] == best["label"]
+        remaining = remaining[~is_suppressed]
+    return np.array(selected, DETECTION_DTYPE)
 
 
 def as_target(candidates: Array, objects: Objects) -> NDArray[np.float32]:
@@ -81,11 +83,11 @@ def as_target(candidates: Array, objects: Objects) -> NDArray[np.float32]:
 
 
 def agreement(outputs: Array, targets: Array, objects: Objects) -> float:
-    """Return the share of two models' detections that the other has too. One model's come from `as_target`."""
+    """Return the fraction of two models' detections that both have. ``targets`` come from `as_target`."""
     has_partner: list[bool] = []
     for candidates, target in zip(outputs, targets, strict=True):
         new = labeled(as_target(candidates, objects))
         old = labeled(target)
-        is_same = (overlaps(new[:, 1:], old[:, 1:]) >= SAME_OBJECT) & (new[:, :1] == old[:, 0])
+        is_same = (pairwise_iou(new[:, 1:], old[:, 1:]) >= SAME_OBJECT_MIN_IOU) & (new[:, :1] == old[:, 0])
         has_partner += [*is_same.any(axis=0), *is_same.any(axis=1)]
     return float(np.mean(has_partner)) if has_partner else 1.0

@@ -9,22 +9,22 @@ import numpy as np
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
-from fleetfed.shared.model.attachments import IS_REHEARSED, ORIGINAL_LOGITS
-from fleetfed.shared.model.card import FEATURES, Input, ModelCard, Output, Task, target_feeds, weight_feeds
+from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
+from fleetfed.shared.model.card import FEATURES_NAME, Input, ModelCard, Output, Task, target_feeds, weight_feeds
 from fleetfed.shared.model.scores import target_of
 
 
 def has_features(card: ModelCard, x: Array) -> bool:
-    """Return whether examples have passed the model's frozen base already."""
-    return card.features is not None and FEATURES in (x.dtype.names or ())
+    """Return whether examples have already been through the model's frozen base."""
+    return card.features is not None and FEATURES_NAME in (x.dtype.names or ())
 
 
 def _inputs(card: ModelCard, x: Array) -> tuple[Input, ...]:
     """Return the inputs that these examples must have."""
     if card.features is None or not has_features(card, x):
         return card.inputs
-    others = (each for each in card.inputs if each.name in card.features.inputs)
-    return *others, Input(name=FEATURES, shape=(card.features.size,))
+    other_inputs = (model_input for model_input in card.inputs if model_input.name in card.features.inputs)
+    return *other_inputs, Input(name=FEATURES_NAME, shape=(card.features.size,))
 
 
 def check_examples(card: ModelCard, x: Array) -> None:
@@ -35,16 +35,17 @@ def check_examples(card: ModelCard, x: Array) -> None:
     """
     inputs = _inputs(card, x)
     if len(inputs) > 1 or has_features(card, x):
-        if x.dtype.names is None or not {each.name for each in inputs} <= set(x.dtype.names):
-            names = ", ".join(each.name for each in inputs)
+        if x.dtype.names is None or not {model_input.name for model_input in inputs} <= set(x.dtype.names):
+            names = ", ".join(model_input.name for model_input in inputs)
             raise ConfigError(f"model {card.name} expects a structured array with the fields {names}")
-        found = [(x[each.name].shape[1:], x[each.name].dtype) for each in inputs]
+        actual = [(x[model_input.name].shape[1:], x[model_input.name].dtype) for model_input in inputs]
     else:
-        found = [(x.shape[1:], x.dtype)]
-    for each, (shape, dtype) in zip(inputs, found, strict=True):
-        if x.ndim < 1 or shape != each.shape or dtype != each.dtype:
+        actual = [(x.shape[1:], x.dtype)]
+    for model_input, (shape, dtype) in zip(inputs, actual, strict=True):
+        if x.ndim < 1 or shape != model_input.shape or dtype != model_input.dtype:
             raise ConfigError(
-                f"model {card.name} expects {each.dtype} examples of shape {each.shape}, got {dtype} of shape {shape}"
+                f"model {card.name} expects {model_input.dtype} examples of shape {model_input.shape}, "
+                f"got {dtype} of shape {shape}"
             )
     if not len(x):
         raise ConfigError("there are no examples")
@@ -58,8 +59,8 @@ def check_targets(card: ModelCard, x: Array, y: Array) -> None:
     """
     check_examples(card, x)
     outputs = target_feeds(card.outputs).values()
-    if len(outputs) > 1 and not {each.name for each in outputs} <= set(y.dtype.names or ()):
-        names = ", ".join(each.name for each in outputs)
+    if len(outputs) > 1 and not {output.name for output in outputs} <= set(y.dtype.names or ()):
+        names = ", ".join(output.name for output in outputs)
         raise ConfigError(f"model {card.name} expects targets in a structured array with the fields {names}")
     for output in outputs:
         _check_target(output, target_of(output, x, y), len(x))
@@ -83,7 +84,7 @@ def _check_target(output: Output, y: Array, count: int) -> None:
 
 def input_feeds(card: ModelCard, x: Array) -> dict[str, Array]:
     """Return the arguments of the signature ``infer``, or of ``head``."""
-    return {each.name: np.ascontiguousarray(part_of(x, each.name)) for each in _inputs(card, x)}
+    return {model_input.name: np.ascontiguousarray(part_of(x, model_input.name)) for model_input in _inputs(card, x)}
 
 
 def loss_feeds(card: ModelCard, x: Array, y: Array, w: Array | None) -> dict[str, Array]:
@@ -91,23 +92,26 @@ def loss_feeds(card: ModelCard, x: Array, y: Array, w: Array | None) -> dict[str
     feeds = input_feeds(card, x)
     for name, output in target_feeds(card.outputs).items():
         feeds[name] = np.ascontiguousarray(target_of(output, x, y), dtype=output.target_dtype)
-    if IS_REHEARSED in (y.dtype.names or ()):
-        feeds |= {name: np.ascontiguousarray(y[name], np.float32) for name in (ORIGINAL_LOGITS, IS_REHEARSED)}
+    if IS_REHEARSED_INPUT in (y.dtype.names or ()):
+        feeds |= {
+            name: np.ascontiguousarray(y[name], np.float32) for name in (ORIGINAL_LOGITS_INPUT, IS_REHEARSED_INPUT)
+        }
     by_example = w is None or (w.ndim == 1 and not w.dtype.names)
-    own = {
-        name: weights_of(each, None if by_example else w, len(x)) for name, each in weight_feeds(card.outputs).items()
+    output_weights = {
+        name: weights_of(output, None if by_example else w, len(x))
+        for name, output in weight_feeds(card.outputs).items()
     }
     if w is None:
         w = np.ones(len(x))
     elif not by_example:
-        w = np.any([each.reshape(len(x), -1).any(axis=1) for each in own.values()], axis=0)
-    return feeds | own | {"w": np.ascontiguousarray(w, dtype=np.float32)}
+        w = np.any([weights.reshape(len(x), -1).any(axis=1) for weights in output_weights.values()], axis=0)
+    return feeds | output_weights | {"w": np.ascontiguousarray(w, dtype=np.float32)}
 
 
 def weights_of(output: Output, w: Array | None, count: int) -> Array:
     """Return the sample weights of one output for ``count`` examples: a new float32 array [count, *steps]."""
     weights = np.ones((count, *output.steps), dtype=np.float32)
     if w is not None and output.name in (w.dtype.names or (output.name,)):
-        given = part_of(w, output.name)
-        weights *= given.reshape(given.shape + (1,) * (weights.ndim - given.ndim))
+        output_weights = part_of(w, output.name)
+        weights *= output_weights.reshape(output_weights.shape + (1,) * (weights.ndim - output_weights.ndim))
     return weights

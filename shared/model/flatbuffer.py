@@ -22,7 +22,7 @@ def view(data: bytes | bytearray, offset: int, dtype: str, count: int) -> Array:
 
 
 def address_of(values: Array) -> int:
-    """Return where an array begins in memory, which shows the place in a file of which it is a view."""
+    """Return an array's memory address. For a view of a file, this gives its position in the file."""
     return int(values.__array_interface__["data"][0])
 
 

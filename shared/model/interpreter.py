@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 from fleetfed.shared.errors import ConfigError, LocalProtocolError
 from fleetfed.shared.model import optimizers
 from fleetfed.shared.model.arrays import join, part_of
-from fleetfed.shared.model.attachments import IS_REHEARSED, ORIGINAL_LOGITS
-from fleetfed.shared.model.card import FEATURES, ModelCard, TensorKind
+from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
+from fleetfed.shared.model.card import FEATURES_NAME, ModelCard, TensorKind
 from fleetfed.shared.model.detection_scores import BoxCounts, count_boxes, f1_score
 from fleetfed.shared.model.feeds import check_examples, check_targets, has_features, input_feeds, loss_feeds
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
@@ -35,7 +35,7 @@ from fleetfed.shared.model.tensors import map_file
 Floats = NDArray[np.float32]
 Array = NDArray[Any]
 
-_NEGLIGIBLE: Final = np.float32(1e-20)
+_MIN_SAMPLE_WEIGHT: Final = np.float32(1e-20)
 """Replaces a weight of 0, which marks padding. A real example still counts in batch statistics, as it does in Keras."""
 
 
@@ -72,17 +72,17 @@ class Evaluation(NamedTuple):
 class Model:
     """One model file in one interpreter: weights, anchor and the optimizer's slots live in it.
 
-    The anchor (`Optimizer.proximal` pulls toward it) and the start are the weights in the file, or the last that
-    `set_weights` set. Not for use by two threads at once.
+    The initial weights and the anchor, toward which `Optimizer.proximal` pulls, are the weights in the file or the last
+    ones passed to `set_weights`. The class is not thread-safe.
 
     Examples ``x`` are an array of shape (n, *shape) for a model with one input, float32 or int32 as the card specifies.
     For several inputs they are a structured array of shape (n,) with a field per input. Targets ``y`` are class indices
     [n, *target_shape] for classification, else float32 [n, *target_shape]; those of a reconstruction have the shape (n,
     0), as the target is the input. For several outputs they are a structured array with a field per output.
-    To rehearse in training, such an array also has the fields `ORIGINAL_LOGITS` and `IS_REHEARSED`.
+    To rehearse in training, such an array also has the fields `ORIGINAL_LOGITS_INPUT` and `IS_REHEARSED_INPUT`.
 
     If the card has `Features`, ``x`` may instead be a structured array with the inputs that these name, followed by the
-    field `FEATURES` with the result of `features`. The frozen base then does not run.
+    field `FEATURES_NAME` with the result of `features`. The frozen base then does not run.
 
     Sample weights ``w`` are float32 of shape (n,) or [n, *steps] (see `Output`), or a structured array of these with a
     field for some of the outputs. As in Keras, a batch's loss is the weighted sum divided by the number of examples.
@@ -94,7 +94,7 @@ class Model:
         source: path of the .tflite (mapped, not read), or its bytes.
         card: its card.
         num_threads: the runtime's thread count. More than one rarely helps models of this size.
-        delegate: whether the runtime may use XNNPACK: faster, for some more memory.
+        delegate: whether the runtime may use XNNPACK, which is faster but needs more memory.
         module: the PyTorch module that runs a file without a graph (see `torch_graph`); None for none.
 
     Raises:
@@ -134,14 +134,15 @@ class Model:
         Args:
             x: examples, see `Model`.
             y: their targets.
-            optimizer: rule and settings; keep to one rule between two `set_weights`, the slots are shared.
+            optimizer: rule and settings. Do not change the rule between two `set_weights`, because rules share the
+                slots.
             order: indices into ``x`` in the order of training, usually a permutation; may leave some out. The last
                 batch may be short: it is padded with examples of weight 0, which change nothing.
             w: sample weights, see `Model`; None for equal ones.
 
         Returns:
-            Mean loss over ``order``, each example's taken before the step that it was part of. Not finite where
-            training diverged.
+            Mean loss over ``order``. Each example's loss is taken before its step. It is not finite if training
+            diverged.
 
         Raises:
             ConfigError: shapes, dtypes or labels do not fit the card; nothing was trained then.
@@ -162,7 +163,7 @@ class Model:
         Args:
             x: examples, see `Model`.
             y: their targets.
-            chunk: examples at a time, which bounds the memory; the training batch where 0.
+            chunk: examples at a time, which bounds the memory. 0 selects the training batch size.
             w: sample weights, see `Model`. As in Keras, they apply to the loss, but not to accuracy or error.
 
         Raises:
@@ -170,7 +171,7 @@ class Model:
         """
         check_targets(self.card, x, y)
         parts = []
-        # Padding spares the runtime from allocating its memory again.
+        # With padding, the runtime does not have to reallocate its memory.
         for batch in self._batches(x, y, w, np.arange(len(x)), chunk or self.card.batch, pad=not self.card.batchwise):
             result = self._run("evaluate", **batch.feeds)
             steps = float(result.get("count", batch.examples)) / batch.examples
@@ -188,7 +189,7 @@ class Model:
 
         Args:
             x: examples, see `Model`.
-            chunk: examples at a time; the training batch where 0.
+            chunk: examples at a time. 0 selects the training batch size.
 
         Returns:
             float32 [n, *shape]; for several outputs, a structured array of shape (n,) with a field per output.
@@ -197,7 +198,7 @@ class Model:
             ConfigError: the shape or dtype does not fit the card.
         """
         check_examples(self.card, x)
-        outputs = {each.name: np.empty((len(x), *each.shape), dtype=np.float32) for each in self.card.outputs}
+        outputs = {output.name: np.empty((len(x), *output.shape), dtype=np.float32) for output in self.card.outputs}
         size = chunk or self.card.batch
         signature = "head" if has_features(self.card, x) else "infer"
         for start in range(0, len(x), size):
@@ -221,17 +222,17 @@ class Model:
             ConfigError: the shape or dtype does not fit the card.
         """
         check_examples(self.card, x)
-        feeds = (input_feeds(self.card, x[at : at + 1]) for at in range(len(x)))
-        return np.concatenate([self._run("base", **each)[FEATURES] for each in feeds])
+        feeds = (input_feeds(self.card, x[index : index + 1]) for index in range(len(x)))
+        return np.concatenate([self._run("base", **feed)[FEATURES_NAME] for feed in feeds])
 
     def after_base(self, x: Array) -> Array:
         """Return examples with their `features` as `Model` describes it, or unchanged if the card has none."""
         if self.card.features is None or has_features(self.card, x):
             return x
-        return join({name: part_of(x, name) for name in self.card.features.inputs} | {FEATURES: self.features(x)})
+        return join({name: part_of(x, name) for name in self.card.features.inputs} | {FEATURES_NAME: self.features(x)})
 
     def gradients(self, x: Array, y: Array, w: Array, *, optimizer: Optimizer | None = None) -> tuple[float, Floats]:
-        """Loss and gradient of exactly one training batch. The weights stay; anchor and slots are reset from them.
+        """Return the loss and gradient of one training batch. The weights stay, and anchor and slots are reset.
 
         After the first step of plain descent at the rate 1, the optimizer's slots are the gradients, so no separate
         signature is needed.
@@ -243,7 +244,7 @@ class Model:
             optimizer: supplies `live_statistics` and `noise`, or None for the defaults.
 
         Returns:
-            The loss, and its gradient as a flat vector: 0 for what no gradient moves.
+            The loss, and its gradient as a flat vector, which is 0 for weights that gradients do not train.
 
         Raises:
             ConfigError: shapes, dtypes or labels do not fit the card.
@@ -253,11 +254,11 @@ class Model:
             raise ConfigError(f"gradients() needs exactly {self.card.batch} examples, each with a weight")
         settings = optimizer or Sgd()
         rule = Sgd(lr=1.0, live_statistics=settings.live_statistics, noise=settings.noise + self.steps)
-        before = self.get_weights()
+        saved_weights = self.get_weights()
         self.steps = 0
         loss = self._step(loss_feeds(self.card, self.after_base(x), y, w), rule)
         gradient = self.get_slots(rule)
-        self.set_weights(before)
+        self.set_weights(saved_weights)
         return loss, gradient
 
     def get_weights(self) -> Floats:
@@ -283,9 +284,9 @@ class Model:
         """Return the optimizer's state, to restore it later.
 
         Returns:
-            float32 [parameters] for SGD, [2 * parameters] for Adam; 0 for what no gradient moves.
+            float32 [parameters] for SGD, [2 * parameters] for Adam; 0 for weights that gradients do not train.
         """
-        flat = np.zeros(self._table.parameters * _slots(optimizer), dtype=np.float32)
+        flat = np.zeros(self._table.parameters * _slot_count(optimizer), dtype=np.float32)
         self._read("get_slots", self._slot_parts(flat))
         return flat
 
@@ -300,11 +301,11 @@ class Model:
         Raises:
             ConfigError: ``flat`` has another shape or dtype.
         """
-        if flat.shape != (self._table.parameters * _slots(optimizer),) or flat.dtype != np.float32:
+        if flat.shape != (self._table.parameters * _slot_count(optimizer),) or flat.dtype != np.float32:
             raise ConfigError(f"the optimizer state ({flat.dtype} of shape {flat.shape}) does not match the model")
         values = self._slot_parts(flat)
-        for name in self._names("set_slots") - values.keys():
-            # The second slots, which SGD has no use for.
+        for name in self._input_names("set_slots") - values.keys():
+            # SGD does not use the second slots.
             values[name] = values["f" + name[1:]]
         self._run("set_slots", **values)
         self.steps = steps
@@ -344,19 +345,19 @@ class Model:
         result: dict[str, Any] = self._runner(signature)(**inputs)
         return result
 
-    def _names(self, signature: str) -> set[str]:
+    def _input_names(self, signature: str) -> set[str]:
         """Return the names of a signature's inputs."""
         return set(self._signatures[signature]["inputs"])
 
     def _step(self, feeds: dict[str, Any], optimizer: Optimizer) -> float:
         """Take one training step; return its loss."""
         name = optimizers.training_signature(optimizer)
-        numbers = optimizers.step_constants(optimizer, self.steps)
-        names = self._names(name)
-        if IS_REHEARSED in names and IS_REHEARSED not in feeds:
+        constants = optimizers.step_constants(optimizer, self.steps)
+        names = self._input_names(name)
+        if IS_REHEARSED_INPUT in names and IS_REHEARSED_INPUT not in feeds:
             logits = np.zeros((self.card.batch, *self.card.output.rehearsed_shape), np.float32)
-            feeds = feeds | {ORIGINAL_LOGITS: logits, IS_REHEARSED: np.zeros(self.card.batch, np.float32)}
-        vectors = {key: value.reshape(1) for key, value in numbers.items() if key in names}
+            feeds = feeds | {ORIGINAL_LOGITS_INPUT: logits, IS_REHEARSED_INPUT: np.zeros(self.card.batch, np.float32)}
+        vectors = {key: value.reshape(1) for key, value in constants.items() if key in names}
         loss = self._run(name, **feeds, **vectors)["loss"]
         self.steps += 1
         return float(loss.item())
@@ -381,16 +382,16 @@ class Model:
         self, x: Array, y: Array, w: Array | None, order: NDArray[np.integer[Any]], size: int, *, pad: bool
     ) -> Iterator[_Batch]:
         for start in range(0, len(order), size):
-            chosen = order[start : start + size]
-            count = len(chosen)
-            examples = self.after_base(x[chosen])
+            indices = order[start : start + size]
+            count = len(indices)
+            examples = self.after_base(x[indices])
             if pad and count < size:
-                chosen = np.resize(chosen, size)
+                indices = np.resize(indices, size)
                 examples = examples[np.arange(size) % count]
-            feeds = loss_feeds(self.card, examples, y[chosen], None if w is None else w[chosen])
-            feeds["w"] = np.maximum(feeds["w"], _NEGLIGIBLE)
+            feeds = loss_feeds(self.card, examples, y[indices], None if w is None else w[indices])
+            feeds["w"] = np.maximum(feeds["w"], _MIN_SAMPLE_WEIGHT)
             feeds["w"][count:] = 0.0
-            yield _Batch(feeds, count, examples[:count], y[chosen[:count]])
+            yield _Batch(feeds, count, examples[:count], y[indices[:count]])
 
 
 class _Batch(NamedTuple):
@@ -411,7 +412,7 @@ def _open_torch_graph(module: Any, source: Path | bytes, card: ModelCard) -> Any
     return TorchGraph(module, source.read_bytes() if isinstance(source, Path) else source, card)
 
 
-def _slots(optimizer: Optimizer) -> int:
+def _slot_count(optimizer: Optimizer) -> int:
     return 1 if isinstance(optimizer, Sgd) else 2
 
 

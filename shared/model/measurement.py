@@ -50,12 +50,12 @@ class Measurement:
 def measure(counts: Counts) -> Measurement:
     """Return all metrics that follow from counts."""
     query, (targets, log_loss) = counts.query, counts.values[:2]
-    found = _measure_classes(counts) if query.classes else Measurement()
+    measurement = _measure_classes(counts) if query.classes else Measurement()
     if query.log_loss and targets > 0:
-        found.values[Metric.PERPLEXITY.value] = math.exp(min(max(log_loss / targets, 0.0), MAX_LOG_LOSS))
+        measurement.values[Metric.PERPLEXITY.value] = math.exp(min(max(log_loss / targets, 0.0), MAX_LOG_LOSS))
     total, terms = (counts.cells.sum(), query.cells) if query.classes else (targets, 1)
     noise = counts.noise * math.sqrt(terms)
-    return replace(found, devices=counts.devices, noise=float(noise and noise / max(total, noise)))
+    return replace(measurement, devices=counts.devices, noise=float(noise and noise / max(total, noise)))
 
 
 def _measure_classes(counts: Counts) -> Measurement:
@@ -66,12 +66,12 @@ def _measure_classes(counts: Counts) -> Measurement:
         sums = cells.diagonal(), cells.sum(axis=1), cells.sum(axis=0)
     else:
         sums = cells[:, 1, 1], cells[:, 1].sum(axis=1), cells[:, :, 1].sum(axis=1)
-    right, actual, predicted = np.maximum(sums, 0)
+    correct, actual, predicted = np.maximum(sums, 0)
     columns: dict[str, Numbers] = {
-        Metric.PRECISION: _ratio(right, predicted),
-        Metric.RECALL: _ratio(right, actual),
-        Metric.F1: _ratio(2 * right, actual + predicted),
-        Metric.IOU: _ratio(right, actual + predicted - right),
+        Metric.PRECISION: _ratio(correct, predicted),
+        Metric.RECALL: _ratio(correct, actual),
+        Metric.F1: _ratio(2 * correct, actual + predicted),
+        Metric.IOU: _ratio(correct, actual + predicted - correct),
     }
     if query.is_binary:
         is_positive_class = np.arange(2) == 1
@@ -88,7 +88,7 @@ def _measure_classes(counts: Counts) -> Measurement:
         if not np.isnan(areas).all():
             values[Metric.AUC] = np.nanmean(areas)
     if query.has_matrix and actual.any():
-        values[Metric.ACCURACY] = min(right.sum() / actual.sum(), 1.0)
+        values[Metric.ACCURACY] = min(correct.sum() / actual.sum(), 1.0)
     unit = max(actual.sum(), counts.noise) if counts.noise else 1.0
     per_class = {"support": _nan_as_none(actual / unit)}
     for name, column in columns.items():
@@ -115,6 +115,6 @@ def _areas(histograms: Numbers) -> Numbers:
     return _ratio((positive * below).sum(axis=1), histograms.sum(axis=2).clip(0).prod(axis=1))
 
 
-def _ratio(part: Numbers, whole: Numbers) -> Numbers:
-    """Divide, and limit the result to 0 to 1. It is NaN where the whole is not positive."""
-    return (part / np.where(whole > 0, whole, np.nan)).clip(0, 1)
+def _ratio(part: Numbers, total: Numbers) -> Numbers:
+    """Divide, and limit the result to 0 to 1. It is NaN where the total is not positive."""
+    return (part / np.where(total > 0, total, np.nan)).clip(0, 1)

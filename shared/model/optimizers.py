@@ -27,32 +27,35 @@ from numpy.typing import NDArray
 
 Floats = NDArray[np.float32]
 
-NOISE_PERIOD: Final = 4091
-"""Steps after which dropout's noise repeats: a prime, so that products in float32 stay exact (see the file's noise)."""
+NOISE_PERIOD_STEPS: Final = 4091
+"""Dropout's noise repeats with this period. It is a prime, and products in float32 stay exact (see the file's noise).
+"""
 
-MOMENTUM: Final = 0.9
-"""Momentum of every moving statistic: ``moving <- moving * 0.9 + batch * 0.1``, whatever its Keras layer says. A device
-takes few steps in a round, and `estimate_statistic` then removes the rest of the initial value."""
+MOVING_STATISTIC_MOMENTUM: Final = 0.9
+"""Every moving statistic uses ``moving <- moving * 0.9 + batch * 0.1``, regardless of its Keras layer's setting. A
+device takes few steps in a round, so `estimate_statistic` then removes what remains of the initial value."""
 
-COMMON_CONSTANTS: Final = ("mu", "step", "rate", "fresh", "decay", "keep", "take")
-ADAM_CONSTANTS: Final = ("keep2", "take2", "floor")
+COMMON_CONSTANT_NAMES: Final = ("mu", "step", "rate", "fresh", "decay", "keep", "take")
+ADAM_CONSTANT_NAMES: Final = ("keep2", "take2", "floor")
 """The numbers that both training signatures take, and those that only Adam's takes. See `step_constants`."""
 
 _NADAM_DECAY: Final = 0.96
-# Nadam's momentum grows toward beta1. The product of what it lacks, over all steps so far; constant from the last on.
-_LACK: Final = tuple(accumulate((1 - 0.5 * _NADAM_DECAY**t for t in range(1, 1000)), operator.mul, initial=1.0))
+# Nadam's momentum is beta1 times a factor that grows toward 1. These are its running products, constant after the last.
+_NADAM_FACTOR_PRODUCTS: Final = tuple(
+    accumulate((1 - 0.5 * _NADAM_DECAY**t for t in range(1, 1000)), operator.mul, initial=1.0)
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Common:
+class _CommonSettings:
     """Settings that every optimizer has.
 
     Attributes:
         weight_decay: the fraction of each weight that a step subtracts, in units of the learning rate.
         clip_norm: the maximum norm of a tensor's gradient. Larger gradients are clipped. 0 for no limit.
         proximal: FedProx's mu: adds ``mu * (w - anchor)`` to the gradient.
-        live_statistics: whether batch normalization uses, and learns, the statistics of each batch; else those that
-            the weights hold stay as they are.
+        live_statistics: whether batch normalization uses and learns the statistics of each batch. Otherwise, the stored
+            statistics do not change.
         noise: the seed of dropout's noise. Another number gives other masks.
     """
 
@@ -64,14 +67,14 @@ class _Common:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sgd(_Common):
+class Sgd(_CommonSettings):
     """Stochastic gradient descent: ``v = momentum * v - lr * g; w += v``.
 
     Attributes:
         lr: learning rate.
         momentum: 0 is plain descent.
         nesterov: whether to look ahead: ``w += momentum * v - lr * g``.
-        corrected: whether the slot holds no velocity, but a constant that is added to every gradient (SCAFFOLD).
+        corrected: whether the slot holds a constant that is added to every gradient (SCAFFOLD), instead of a velocity.
     """
 
     lr: float = 0.01
@@ -81,7 +84,7 @@ class Sgd(_Common):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Adam(_Common):
+class Adam(_CommonSettings):
     """Adam, with epsilon outside the root; AdamW with a weight decay, Nadam with Nesterov's momentum.
 
     Attributes:
@@ -123,7 +126,7 @@ def step_constants(optimizer: Optimizer, step: int) -> dict[str, np.float32]:
         "decay": optimizer.lr * optimizer.weight_decay,
         "clip": optimizer.clip_norm or float(np.finfo(np.float32).max),
         "mu": optimizer.proximal,
-        "step": (optimizer.noise + step) % NOISE_PERIOD,
+        "step": (optimizer.noise + step) % NOISE_PERIOD_STEPS,
         "live": optimizer.live_statistics,
     }
     return {name: np.float32(value) for name, value in values.items()}
@@ -136,14 +139,14 @@ def estimate_statistic(start: Floats, moved: Floats, steps: int) -> Floats:
         start, moved: its values before and after; of one shape.
         steps: at least one.
     """
-    return start + (moved - start) / np.float32(1 - MOMENTUM**steps)
+    return start + (moved - start) / np.float32(1 - MOVING_STATISTIC_MOMENTUM**steps)
 
 
 def _sgd(rule: Sgd, step: int) -> dict[str, float]:
     if rule.corrected:
         return {"keep": 1.0, "take": 0.0, "rate": rule.lr, "fresh": rule.lr}
     keep = rule.momentum if step else 0.0
-    # The slot holds the velocity with its learning rate, so that a new rate changes new gradients alone.
+    # The velocity in the slot includes the learning rate, so a new rate affects only new gradients.
     if rule.nesterov:
         return {"keep": keep, "take": rule.lr, "rate": rule.momentum, "fresh": rule.lr}
     return {"keep": keep, "take": rule.lr, "rate": 1.0, "fresh": 0.0}
@@ -151,16 +154,16 @@ def _sgd(rule: Sgd, step: int) -> dict[str, float]:
 
 def _adam(rule: Adam, step: int) -> dict[str, float]:
     t = step + 1
-    # The correction of the mean square's bias, on the other side of the fraction.
+    # The bias correction of the mean square, moved to the numerator.
     root = math.sqrt(1 - rule.beta2**t)
     rate = root / (1 - rule.beta1**t)
     fresh = 0.0
     floor = rule.epsilon
     if rule.nesterov:
-        now, after = (rule.beta1 * (1 - 0.5 * _NADAM_DECAY**each) for each in (t, t + 1))
-        product = rule.beta1**t * _LACK[min(t, len(_LACK) - 1)]
-        rate = after * root / (1 - product * after)
-        fresh = (1 - now) * root / (1 - product)
+        current_momentum, next_momentum = (rule.beta1 * (1 - 0.5 * _NADAM_DECAY**i) for i in (t, t + 1))
+        product = rule.beta1**t * _NADAM_FACTOR_PRODUCTS[min(t, len(_NADAM_FACTOR_PRODUCTS) - 1)]
+        rate = next_momentum * root / (1 - product * next_momentum)
+        fresh = (1 - current_momentum) * root / (1 - product)
         floor = rule.epsilon * root
     return {
         "keep": rule.beta1 if step else 0.0,

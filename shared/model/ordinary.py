@@ -14,7 +14,7 @@ from fleetfed.shared.model.runtime import make_interpreter
 
 
 class OrdinaryModel:
-    """An ordinary file in an interpreter. Real values go in and come out. Not for use by two threads at once.
+    """An ordinary file in an interpreter. Inputs and outputs are dequantized values. Not thread-safe.
 
     Args:
         file: the original, or a result of `write_back`.
@@ -32,17 +32,19 @@ class OrdinaryModel:
         self.card = card
         self._box_scales = origin.box_scales
         interpreter = make_interpreter(model_content=file, num_threads=num_threads)
-        if not set(origin.outputs) <= {each["index"] for each in interpreter.get_output_details()}:
+        if not set(origin.outputs) <= {detail["index"] for detail in interpreter.get_output_details()}:
             # The runtime would reuse the memory of an inner tensor.
             interpreter = make_interpreter(model_content=file, delegate=False, experimental_preserve_all_tensors=True)
-        details = {each["index"]: each for each in interpreter.get_tensor_details()}
-        inputs = {each["index"] for each in interpreter.get_input_details()}
+        details = {detail["index"]: detail for detail in interpreter.get_tensor_details()}
+        inputs = {detail["index"] for detail in interpreter.get_input_details()}
         if inputs != set(origin.inputs) or not details.keys() >= set(origin.outputs):
             raise ValueError("the original file has other inputs or outputs than the card")
         interpreter.allocate_tensors()
         self._interpreter = interpreter
-        self._inputs = {each.name: details[at] for each, at in zip(card.inputs, origin.inputs, strict=True)}
-        self._outputs = [details[at] for at in origin.outputs]
+        self._inputs = {
+            model_input.name: details[index] for model_input, index in zip(card.inputs, origin.inputs, strict=True)
+        }
+        self._outputs = [details[index] for index in origin.outputs]
 
     def infer(self, x: Array, *, chunk: int = 1) -> Array:
         """Return the outputs as `Model.infer` does. The file takes one example at a time, whatever ``chunk`` is."""
@@ -53,33 +55,35 @@ class OrdinaryModel:
         """Take and return arrays of shape (n, ...) by name, as the trainable file's signature ``infer`` does."""
         interpreter = self._interpreter
         count = len(inputs[self.card.inputs[0].name])
-        outputs = {each.name: np.empty((count, *each.shape), np.float32) for each in self.card.outputs}
-        for at in range(count):
+        outputs = {output.name: np.empty((count, *output.shape), np.float32) for output in self.card.outputs}
+        for example in range(count):
             # An LSTM keeps its state between calls.
             interpreter.reset_all_variables()
             for name, detail in self._inputs.items():
-                interpreter.set_tensor(detail["index"], quantized(inputs[name][at], detail).reshape(detail["shape"]))
+                interpreter.set_tensor(
+                    detail["index"], quantize(inputs[name][example], detail).reshape(detail["shape"])
+                )
             interpreter.invoke()
-            tensors = [real_values(interpreter.get_tensor(detail["index"]), detail) for detail in self._outputs]
+            tensors = [dequantize(interpreter.get_tensor(detail["index"]), detail) for detail in self._outputs]
             if self.card.objects:
                 tensors = [decode(tensors, self._box_scales, self.card.objects.classes)]
             for values, tensor in zip(outputs.values(), tensors, strict=True):
-                values[at] = tensor.reshape(values.shape[1:])
+                values[example] = tensor.reshape(values.shape[1:])
         return outputs if len(outputs) > 1 else {"scores": outputs[self.card.output.name]}
 
 
-def quantized(values: Array, detail: dict[str, Any]) -> Array:
-    """Return real values as a tensor with these details of the interpreter stores them."""
+def quantize(values: Array, detail: dict[str, Any]) -> Array:
+    """Quantize real values for the tensor with these interpreter details."""
     scale, zero = detail["quantization"]
     if not scale:
         return np.asarray(values, detail["dtype"])
     limits = np.iinfo(detail["dtype"])
-    whole: Array = np.clip(np.rint(values / scale) + zero, limits.min, limits.max).astype(detail["dtype"])
-    return whole
+    integers: Array = np.clip(np.rint(values / scale) + zero, limits.min, limits.max).astype(detail["dtype"])
+    return integers
 
 
-def real_values(values: Array, detail: dict[str, Any]) -> NDArray[np.float32]:
-    """Undo `quantized`."""
+def dequantize(values: Array, detail: dict[str, Any]) -> NDArray[np.float32]:
+    """Undo `quantize`."""
     scale, zero = detail["quantization"]
     real: NDArray[np.float32] = values.astype(np.float32)
     if scale:

@@ -1,4 +1,4 @@
-"""The rule that maps a picture's bytes to a model's input: 0 becomes its value for black, and 255 that for white.
+"""Map a picture's bytes to a model's input: 0 becomes the model's value for black, and 255 its value for white.
 
 >>> Pixels(black=(-1.0,), white=(1.0,)).apply(np.array([[[0, 255]]], np.uint8), (1, 2)).round(3).tolist()
 [[[-1.0, 1.0]]]
@@ -14,10 +14,11 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.schema import Length
 
-_CHANNELS: Final = (1, 3, 4)
-_SMALLEST_GRAY: Final = 8
-"""An input without a channel axis is a picture if both sides are this long. Sensor windows have fewer channels."""
-_LARGEST: Final = 1e9
+_PICTURE_CHANNEL_COUNTS: Final = (1, 3, 4)
+_MIN_GRAYSCALE_SIDE_PIXELS: Final = 8
+"""An input without a channel axis is a picture if both sides are at least this long. Sensor windows have fewer
+channels."""
+_MAX_PIXEL_MAGNITUDE: Final = 1e9
 _MIN_UNCLIPPED_FRACTION: Final = 0.6
 
 
@@ -32,11 +33,11 @@ class PictureShape(NamedTuple):
 
 def picture_shape(shape: tuple[int, ...]) -> PictureShape | None:
     """Return how an input with this shape holds a picture, or None if it does not look like one."""
-    if len(shape) == 2 and min(shape) >= _SMALLEST_GRAY:
+    if len(shape) == 2 and min(shape) >= _MIN_GRAYSCALE_SIDE_PIXELS:
         return PictureShape(shape[0], shape[1], 1)
-    if len(shape) == 3 and shape[2] in _CHANNELS:
+    if len(shape) == 3 and shape[2] in _PICTURE_CHANNEL_COUNTS:
         return PictureShape(shape[0], shape[1], shape[2])
-    if len(shape) == 3 and shape[0] in _CHANNELS:
+    if len(shape) == 3 and shape[0] in _PICTURE_CHANNEL_COUNTS:
         return PictureShape(shape[1], shape[2], shape[0], channels_first=True)
     return None
 
@@ -53,7 +54,7 @@ class Pixels:
     white: Annotated[tuple[float, ...], Length(0, 4)] = ()
 
     def __str__(self) -> str:
-        return f"{_listed(self.black)} to {_listed(self.white)}"
+        return f"{_format_values(self.black)} to {_format_values(self.white)}"
 
     @property
     def is_known(self) -> bool:
@@ -70,7 +71,10 @@ class Pixels:
         picture = picture_shape(shape)
         if picture is None or len(self.black) != len(self.white) or len(self.black) not in (0, 1, picture.channels):
             return False
-        return all(-_LARGEST < low < high < _LARGEST for low, high in zip(self.black, self.white, strict=True))
+        return all(
+            -_MAX_PIXEL_MAGNITUDE < low < high < _MAX_PIXEL_MAGNITUDE
+            for low, high in zip(self.black, self.white, strict=True)
+        )
 
     def is_clipped_by(self, limits: tuple[float, ...]) -> bool:
         """Return whether much of the range lies outside an input's quantized range, which may be empty for none."""
@@ -91,29 +95,29 @@ class Pixels:
         return values
 
 
-def _listed(values: tuple[float, ...]) -> str:
-    return ",".join(f"{each:.4g}" for each in values)
+def _format_values(values: tuple[float, ...]) -> str:
+    return ",".join(f"{value:.4g}" for value in values)
 
 
-UNKNOWN: Final = Pixels()
-UNIT: Final = Pixels(black=(0.0,), white=(1.0,))
-BYTES: Final = Pixels(black=(0.0,), white=(255.0,))
-USUAL: Final = {
-    UNIT: "x / 255",
+UNKNOWN_PIXEL_RANGE: Final = Pixels()
+UNIT_PIXEL_RANGE: Final = Pixels(black=(0.0,), white=(1.0,))
+BYTE_PIXEL_RANGE: Final = Pixels(black=(0.0,), white=(255.0,))
+COMMON_PIXEL_RANGES: Final = {
+    UNIT_PIXEL_RANGE: "x / 255",
     Pixels(black=(-1.0,), white=(1.0,)): "x / 127.5 - 1",
-    BYTES: "x unchanged",
+    BYTE_PIXEL_RANGE: "x unchanged",
     Pixels(black=(-128.0,), white=(127.0,)): "x - 128",
     Pixels(black=(-2.1179, -2.0357, -1.8044), white=(2.2489, 2.4286, 2.64)): "ImageNet's mean and deviation",
 }
-"""The usual ranges, with what an application does to a byte ``x``."""
+"""Each range with the formula that an application applies to a byte ``x``."""
 
 
 def ask_for_range(shape: tuple[int, ...]) -> str:
     """Return the remedy for an input with this shape whose pixel range is not known."""
     choices = []
-    for pixels, formula in USUAL.items():
+    for pixels, formula in COMMON_PIXEL_RANGES.items():
         if pixels.fits(shape):
-            choices.append(f"`{_listed(pixels.black)} {_listed(pixels.white)}` for {formula}")
+            choices.append(f"`{_format_values(pixels.black)} {_format_values(pixels.white)}` for {formula}")
     return (
         "Build the model with --input-range LOW HIGH (`input_range` in fleetfed.build), as your application scales "
         f"each byte x: {', '.join(choices)}"

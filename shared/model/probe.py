@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import join
-from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, Sgd
 from fleetfed.shared.model.ordinary import OrdinaryModel
@@ -46,7 +46,7 @@ def probe(file: Path, card: ModelCard) -> None:
     }
     if card.features:
         calls["base or head"] = lambda model: model.infer(model.after_base(x))
-    names = INFERENCE if card.signatures == INFERENCE else tuple(calls)
+    names = INFERENCE_SIGNATURES if card.signatures == INFERENCE_SIGNATURES else tuple(calls)
     for name in names:
         # An interpreter keeps memory for every graph that it ran.
         with Model(file, card) as model:
@@ -67,9 +67,9 @@ def random_examples(card: ModelCard, count: int) -> NDArray[Any]:
     """Return ``count`` random examples within the range of the model's inputs, as `Model` takes them."""
     rng = np.random.default_rng(0)
     parts = {}
-    for each in card.inputs:
-        low, high = each.range or (0.0, 1.0)
-        parts[each.name] = rng.uniform(low, high, (count, *each.shape)).astype(each.dtype)
+    for model_input in card.inputs:
+        low, high = model_input.range or (0.0, 1.0)
+        parts[model_input.name] = rng.uniform(low, high, (count, *model_input.shape)).astype(model_input.dtype)
     return join(parts) if len(parts) > 1 else next(iter(parts.values()))
 
 

@@ -15,7 +15,7 @@ _MIN_PROBABILITY: Final = 1 / 512
 """An 8-bit output rounds smaller probabilities to 0."""
 
 
-class Compared(NamedTuple):
+class OutputComparison(NamedTuple):
     """What one output returned for n examples, and what it should have returned.
 
     Attributes:
@@ -31,7 +31,7 @@ class Compared(NamedTuple):
     counted: NDArray[np.bool_]
 
 
-def compared(card: ModelCard, outputs: Array, x: Array, y: Array) -> Iterator[Compared]:
+def compare_outputs(card: ModelCard, outputs: Array, x: Array, y: Array) -> Iterator[OutputComparison]:
     """Yield each output that has a target.
 
     Args:
@@ -42,7 +42,7 @@ def compared(card: ModelCard, outputs: Array, x: Array, y: Array) -> Iterator[Co
     for output in card.outputs:
         if output.task is not Task.NONE:
             target = target_of(output, x, y)
-            yield Compared(output, part_of(outputs, output.name), target, counted(card, output, x, target))
+            yield OutputComparison(output, part_of(outputs, output.name), target, counted_mask(card, output, x, target))
 
 
 def target_of(output: Output, x: Array, y: Array) -> Array:
@@ -57,43 +57,43 @@ def last_row(x: Array, output: Output) -> Array:
     return x[:, -1] if len(output.shape) == 1 else x[:, -1:]
 
 
-def output_moments(first: Input, output: Output) -> tuple[Array, Array] | None:
+def output_moments(first_input: Input, output: Output) -> tuple[Array, Array] | None:
     """Return the mean and the standard deviation with which a file scales an output back, or None if it does not.
 
     Both broadcast to the output. A forecaster adds the `last_row` instead of the mean.
     """
     if output.std:
         return np.reshape(output.mean, output.shape), np.reshape(output.std, output.shape)
-    if first.std and (output.forecasts or output.autoencodes or output.task is Task.RECONSTRUCTION):
-        return np.array(first.mean), np.array(first.std)
+    if first_input.std and (output.forecasts or output.autoencodes or output.task is Task.RECONSTRUCTION):
+        return np.array(first_input.mean), np.array(first_input.std)
     return None
 
 
-def counted(card: ModelCard, output: Output, x: Array, target: Array) -> NDArray[np.bool_]:
+def counted_mask(card: ModelCard, output: Output, x: Array, target: Array) -> NDArray[np.bool_]:
     """Return False for each padded step and each ignored label, and True for the rest.
 
     The shape is that of ``target`` for class indices. Otherwise it lacks the output's last axis.
     """
     steps = output.shape[:-1]
-    counts = np.ones((len(x), *steps), dtype=np.bool_)
+    mask = np.ones((len(x), *steps), dtype=np.bool_)
     if padding := output.padding:
         values = part_of(x, card.inputs[padding.input].name)
         shape = values.shape[: 1 + padding.axes]
-        real = (values != padding.value).reshape(*shape, -1).any(axis=-1)
-        counts &= real.reshape(shape + (1,) * (counts.ndim - len(shape)))
+        is_unpadded = (values != padding.value).reshape(*shape, -1).any(axis=-1)
+        mask &= is_unpadded.reshape(shape + (1,) * (mask.ndim - len(shape)))
     if output.ignore_class is not None:
-        counts &= target != output.ignore_class
-    return counts
+        mask &= target != output.ignore_class
+    return mask
 
 
 def answers_of(output: Output, predicted: Array) -> Array:
     """Return the classes that a classifier's outputs of shape (n, ...) stand for, in the form of its targets."""
     # The output at the decision boundary.
-    even = 0.5 if output.probabilities else 0.0
+    boundary = 0.5 if output.probabilities else 0.0
     if output.task is Task.MULTI_LABEL:
-        answers = predicted > even
+        answers = predicted > boundary
     elif output.shape[-1] == 1:
-        answers = predicted[..., 0] > even
+        answers = predicted[..., 0] > boundary
     else:
         answers = predicted.argmax(axis=-1)
     return answers.astype(output.target_dtype)
@@ -103,31 +103,31 @@ def score_examples(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArr
     """Return each example's correct fraction or absolute error in the main output, shape (n,).
 
     This is for inference-only files. Trainable ones have an ``evaluate`` signature. The arguments are those of
-    `compared`. The main output must not have the task `Task.CUSTOM` or `Task.NONE`.
+    `compare_outputs`. The main output must not have the task `Task.CUSTOM` or `Task.NONE`.
     See `ModelCard.has_error_in_percent` for an error's unit.
     """
-    output, predicted, target, counts = next(
-        each for each in compared(card, outputs, x, y) if each.output is card.output
+    output, predicted, target, mask = next(
+        comparison for comparison in compare_outputs(card, outputs, x, y) if comparison.output is card.output
     )
     match output.task:
         case Task.CLASSIFICATION:
-            each = answers_of(output, predicted) == target
+            scores = answers_of(output, predicted) == target
         case Task.MULTI_LABEL:
-            each = answers_of(output, predicted) == (target > 0.5)
+            scores = answers_of(output, predicted) == (target > 0.5)
         case _:
-            each = np.abs(predicted - target)
+            scores = np.abs(predicted - target)
     if card.series and card.has_error_in_percent:
-        each = 100 * each / np.ptp([channel.range for channel in card.series.channels], axis=1)
-    counts = counts.reshape(len(x), -1)
-    steps = each.reshape(*counts.shape, -1).mean(axis=2, dtype=np.float64)
-    means: NDArray[np.float64] = (steps * counts).sum(axis=1) / np.maximum(counts.sum(axis=1), 1)
+        scores = 100 * scores / np.ptp([channel.range for channel in card.series.channels], axis=1)
+    mask = mask.reshape(len(x), -1)
+    steps = scores.reshape(*mask.shape, -1).mean(axis=2, dtype=np.float64)
+    means: NDArray[np.float64] = (steps * mask).sum(axis=1) / np.maximum(mask.sum(axis=1), 1)
     return means
 
 
 def imported_losses(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArray[np.float64]:
-    """Return each example's loss as an import defines it, shape (n,). The arguments are those of `compared`."""
+    """Return each example's loss as an import defines it, shape (n,). The arguments are those of `compare_outputs`."""
     total = np.zeros(len(x))
-    for output, predicted, target, _ in compared(card, outputs, x, y):
+    for output, predicted, target, _ in compare_outputs(card, outputs, x, y):
         values = predicted.astype(np.float64)
         if output.classes:
             losses = -np.log(np.maximum(_probability_of(target, output, values), _MIN_PROBABILITY))

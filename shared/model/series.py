@@ -1,4 +1,4 @@
-"""The part of a model card that says which timed readings make up a window.
+"""The part of a model card that specifies which timed readings make up a window.
 
 It never names a topic. Otherwise, the coordinator could make a device learn from any topic of its owner.
 """
@@ -16,13 +16,13 @@ from fleetfed.shared.wire import codec
 MAX_CHANNELS: Final = 64
 MAX_ROWS: Final = 4096
 """The limit on a window, on a horizon and on a gap, in periods."""
-ANOMALY_MARGIN: Final = 1.4
+DEFAULT_ANOMALY_MARGIN_FACTOR: Final = 1.4
 """The default of ``release.anomaly_margin``."""
-ENOUGH_WINDOWS: Final = 200
-"""The normal windows that a machine needs before its statistics are used for results."""
-DAY_ROWS: Final = 6
+MIN_NORMAL_WINDOWS: Final = 200
+"""A machine needs this many before its statistics are used for results."""
+EARLIER_DAY_ROWS: Final = 6
 """The rows that `Series.earlier_days` puts before a window."""
-_HEALTHY: Final = ("normal", "ok", "good", "healthy")
+_NORMAL_CLASS_NAMES: Final = ("normal", "ok", "good", "healthy")
 Period = Annotated[float, Range(0.01, 86_400.0)]
 ValidRange = Annotated[tuple[Annotated[float, Range(-1e15, 1e15)], ...], Length(2, 2)]
 
@@ -53,7 +53,7 @@ class Series:
         horizon: the rows from a window's last row to a forecaster's target; 0 for other models.
         channels: the columns of a row, in order.
         earlier_days: whether six rows precede a forecaster's window. For its last row and then for the target, they
-            hold the value a day earlier, that a week earlier, and the median of seven days.
+            hold the value a day earlier, the value a week earlier, and the median of seven days.
     """
 
     period: Period
@@ -64,7 +64,7 @@ class Series:
     @property
     def day_rows(self) -> int:
         """The number of rows from earlier days with which the input begins."""
-        return DAY_ROWS if self.earlier_days else 0
+        return EARLIER_DAY_ROWS if self.earlier_days else 0
 
     @property
     def names(self) -> list[str]:
@@ -97,4 +97,4 @@ class Series:
 def find_normal_class(names: Sequence[str]) -> int | None:
     """Return the number of the class that means a healthy machine, or None."""
     lowered = [name.lower() for name in names]
-    return next((lowered.index(name) for name in _HEALTHY if name in lowered), None)
+    return next((lowered.index(name) for name in _NORMAL_CLASS_NAMES if name in lowered), None)

@@ -1,10 +1,10 @@
 """The distance between two versions' weights, and the policy's limit on it (`largest_step`).
 
-The bound is a root mean square over all values. The moving statistics of normalization layers count as unmoved, because
-the data alone decide their size. The bound holds for every step of a chain of patches, and for the total distance from
-the held version: over n versions at most n times the bound, which is the triangle inequality. Versions count as steps
-up to `MAX_STEPS`: the signer of manifests chooses their numbers, and one number far ahead must not permit an arbitrary
-model.
+The bound is a root mean square over all values. The moving statistics of normalization layers count as unchanged,
+because only the data determines their size. The bound holds for every step of a chain of patches. It also holds for the
+total distance from the member's current version: by the triangle inequality, n versions may move at most n times the
+bound. At most `MAX_STEPS` versions count, because the signer of manifests chooses their numbers, and one number far
+ahead must not permit an arbitrary model.
 
 A rollback skips as many version numbers as its distance needs. The bound does not apply to a file that the owners name
 (`Policy.models`), to another architecture that they allow, or on a device that has no model yet.
@@ -25,11 +25,12 @@ from fleetfed.shared.model.table import WeightTable
 from fleetfed.shared.trust.policy import Policy
 
 MAX_STEPS: Final = 256
-"""Steps that a difference of version numbers counts for at most: a device that slept through more has drifted less."""
-_SLACK: Final = 1 + 1e-9
-"""Sums of squares differ in the last digits from one machine's linear algebra to the next."""
-_AT_ONCE: Final = 1 << 16
-"""Values that are widened to float64 at a time, so that a small device needs no second model's worth of memory."""
+"""A difference of version numbers counts as at most this many steps. A device that slept through more has drifted less.
+"""
+_ROUNDING_TOLERANCE_FACTOR: Final = 1 + 1e-9
+"""Sums of squares differ in the last digits between linear algebra libraries."""
+_CHUNK_VALUES: Final = 1 << 16
+"""Values are widened to float64 in chunks, so that a small device does not need memory for a second model."""
 
 Data = bytes | bytearray | memoryview
 
@@ -39,37 +40,37 @@ class StepBound:
     """The policy's limit on the step from one version to the next.
 
     Attributes:
-        largest: root mean square of one version's step; 0 for no bound.
+        max_rms: the largest root mean square of one version's step; 0 for no bound.
         models: SHA-256 of files that are accepted from any version.
     """
 
-    largest: float = 0.0
+    max_rms: float = 0.0
     models: frozenset[bytes] = frozenset()
 
-    def versions_for(self, moved: float) -> int:
+    def versions_for(self, rms: float) -> int:
         """Return the fewest version numbers, up to `MAX_STEPS`, that a step of this root mean square must span."""
-        return next((n for n in range(1, MAX_STEPS) if not self.largest or moved <= self.largest * n), MAX_STEPS)
+        return next((n for n in range(1, MAX_STEPS) if not self.max_rms or rms <= self.max_rms * n), MAX_STEPS)
 
-    def check(self, moved: float, *, versions: int, what: str) -> None:
+    def check(self, rms: float, *, versions: int, description: str) -> None:
         """Reject a step that is too large.
 
         Args:
-            moved: root mean square; NaN if weights are not finite.
+            rms: root mean square; NaN if weights are not finite.
             versions: the difference between the two version numbers.
-            what: a description of the step, for the message.
+            description: a description of the step, for the message.
 
         Raises:
             RemoteProtocolError: `LARGE_STEP`.
         """
-        if not self.largest:
+        if not self.max_rms:
             return
         steps = min(max(versions, 1), MAX_STEPS)
         # The negation also rejects NaN.
-        if not moved <= self.largest * steps * _SLACK:
+        if not rms <= self.max_rms * steps * _ROUNDING_TOLERANCE_FACTOR:
             raise RemoteProtocolError(
                 RejectReason.LARGE_STEP,
-                f"{what}: the weights moved by {moved:.6g}, which exceeds {steps} times the per-version limit of "
-                f"{self.largest:.6g}",
+                f"{description}: the weights moved by {rms:.6g}, which exceeds {steps} times the per-version limit of "
+                f"{self.max_rms:.6g}",
             )
 
 
@@ -91,7 +92,8 @@ def step_rms(before: Data, after: Data, table: WeightTable, statistics: Collecti
 
     Raises:
         RemoteProtocolError: `LARGE_STEP` where the files are not versions of one model: the bytes around the weights
-            differ, which could change anything; `MALFORMED`, `TOO_LARGE` where the table does not fit the files.
+            differ, which could change anything; `MALFORMED`, `PACKET_TOO_LARGE_CODE` where the table does not fit the
+            files.
     """
     table.validate(len(before))
     if len(before) != len(after) or not table.same_graph(before, after):
@@ -103,20 +105,20 @@ def step_rms(before: Data, after: Data, table: WeightTable, statistics: Collecti
         for index, slot in enumerate(table.tensors):
             old = _values(before, slot.offset, slot.size)
             new = _values(after, slot.offset, slot.size)
-            for at in range(0, slot.size, _AT_ONCE):
-                change = new[at : at + _AT_ONCE].astype(np.float64)
-                change -= old[at : at + _AT_ONCE]
+            for start in range(0, slot.size, _CHUNK_VALUES):
+                change = new[start : start + _CHUNK_VALUES].astype(np.float64)
+                change -= old[start : start + _CHUNK_VALUES]
                 # Unlike a skip, the factor 0 keeps NaN and infinity.
                 total += float(np.dot(change, change)) * (index not in statistics)
     return math.sqrt(total / table.parameters) if math.isfinite(total) else math.nan
 
 
 class VersionPath:
-    """The patches between the version held and the one offered, checked against the limit one by one.
+    """Checks the patches from a member's current version to the offered one against the limit, one by one.
 
     Args:
         bound: the step bound of the current policy.
-        held: latest version that the member has; None for none, which bounds nothing.
+        current_version: the latest version that the member has. With None, no limit applies.
         files: SHA-256 of the files that it has.
         start: SHA-256 of the file at which the chain starts.
         statistics: as for `step_rms`.
@@ -126,18 +128,19 @@ class VersionPath:
         self,
         bound: StepBound,
         *,
-        held: int | None,
+        current_version: int | None,
         files: frozenset[bytes],
         start: bytes,
         statistics: Collection[int] = (),
     ) -> None:
         self._statistics = statistics
         self._bound = bound
-        self._held = held if bound.largest else None
-        self._good = files | bound.models
-        # From a file that the member accepted before, or that the owners named, bounded steps need no overall check.
-        self._anchored = start in self._good
-        self._reached = held or 0
+        self._current_version = current_version if bound.max_rms else None
+        self._trusted_hashes = files | bound.models
+        # If the chain starts at a file that the member accepted or the owners named, bounded steps need no overall
+        # check.
+        self._anchored = start in self._trusted_hashes
+        self._highest_version = current_version or 0
 
     def step(self, before: Data, after: Data, table: WeightTable, *, base: int, target: int, sha256: bytes) -> None:
         """Check one applied patch.
@@ -151,47 +154,51 @@ class VersionPath:
         Raises:
             RemoteProtocolError: as `step_rms` and `StepBound.check`.
         """
-        if self._held is None:
+        if self._current_version is None:
             return
-        if sha256 in self._good:
+        if sha256 in self._trusted_hashes:
             self._anchored = True
-        elif self._anchored or base >= self._held:
-            moved = step_rms(before, after, table, self._statistics)
-            self._bound.check(moved, versions=target - base, what=f"version {target}")
+        elif self._anchored or base >= self._current_version:
+            rms = step_rms(before, after, table, self._statistics)
+            self._bound.check(rms, versions=target - base, description=f"version {target}")
             # The signer chooses the numbers of patches too, and each version may be counted only once.
-            self._anchored &= base >= self._reached
-        self._reached = max(self._reached, target)
+            self._anchored &= base >= self._highest_version
+        self._highest_version = max(self._highest_version, target)
 
-    def needs_whole(self, version: int, sha256: bytes) -> bool:
-        """Return whether the resulting file must still be compared with the held one.
+    def needs_total_check(self, version: int, sha256: bytes) -> bool:
+        """Return whether the resulting file must still be compared with the member's current one.
 
         Args:
             version: the resulting version.
             sha256: hash of its file.
         """
-        if self._held is None or (self._anchored and self._reached <= version) or sha256 in self._good:
+        if (
+            self._current_version is None
+            or (self._anchored and self._highest_version <= version)
+            or sha256 in self._trusted_hashes
+        ):
             return False
         # Only a version from a coordinator that is no longer trusted can be higher, so there is no baseline.
-        return version >= self._held
+        return version >= self._current_version
 
-    def check_whole(self, before: Data, before_layout: bytes, after: Data, table: WeightTable, *, version: int) -> None:
-        """Compare the resulting file with the held version.
+    def check_total(self, before: Data, before_layout: bytes, after: Data, table: WeightTable, *, version: int) -> None:
+        """Compare the resulting file with the member's current version.
 
         Args:
-            before, before_layout: the file held, and its table's `WeightTable.layout_hash`.
+            before, before_layout: the current file, and its table's `WeightTable.layout_hash`.
             after, table: the resulting file and its weight table.
             version: the resulting version.
 
         Raises:
             RemoteProtocolError: as `step_rms` and `StepBound.check`.
         """
-        assert self._held is not None
+        assert self._current_version is not None
         if before_layout != table.layout_hash():
             raise RemoteProtocolError(
                 RejectReason.LARGE_STEP, "the model's tensors do not match those of the previous model"
             )
-        moved = step_rms(before, after, table, self._statistics)
-        self._bound.check(moved, versions=version - self._held, what=f"version {version}")
+        rms = step_rms(before, after, table, self._statistics)
+        self._bound.check(rms, versions=version - self._current_version, description=f"version {version}")
 
 
 def _values(data: Data, offset: int, size: int) -> NDArray[np.float32]:

@@ -11,19 +11,19 @@ from numpy.typing import NDArray
 from fleetfed.shared.model.flatbuffer import Table, view
 
 # The numbers of fields and of types in TFLite's schema.fbs, which never change.
-_MODEL_SUBGRAPHS: Final = 2
-_MODEL_BUFFERS: Final = 4
-_SUBGRAPH_TENSORS: Final = 0
-_TENSOR_SHAPE: Final = 0
-_TENSOR_TYPE: Final = 1
-_TENSOR_BUFFER: Final = 2
-_TENSOR_QUANTIZATION: Final = 4
-_QUANTIZATION_SCALE: Final = 2
-_QUANTIZATION_ZERO: Final = 3
-_QUANTIZATION_AXIS: Final = 6
-_BUFFER_DATA: Final = 0
-_BUFFER_OFFSET: Final = 1
-_BUFFER_SIZE: Final = 2
+_MODEL_SUBGRAPHS_FIELD: Final = 2
+_MODEL_BUFFERS_FIELD: Final = 4
+_SUBGRAPH_TENSORS_FIELD: Final = 0
+_TENSOR_SHAPE_FIELD: Final = 0
+_TENSOR_TYPE_FIELD: Final = 1
+_TENSOR_BUFFER_FIELD: Final = 2
+_TENSOR_QUANTIZATION_FIELD: Final = 4
+_QUANTIZATION_SCALE_FIELD: Final = 2
+_QUANTIZATION_ZERO_FIELD: Final = 3
+_QUANTIZATION_AXIS_FIELD: Final = 6
+_BUFFER_DATA_FIELD: Final = 0
+_BUFFER_OFFSET_FIELD: Final = 1
+_BUFFER_SIZE_FIELD: Final = 2
 _WEIGHT_TYPES: Final = {0: "<f4", 1: "<f2", 2: "<i4", 3: "u1", 4: "<i8", 7: "<i2", 9: "i1"}
 _MAX_AXES: Final = 8
 
@@ -37,7 +37,7 @@ class Grid:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stored:
+class StoredTensor:
     """One tensor of the file.
 
     Attributes:
@@ -46,7 +46,7 @@ class Stored:
         dtype: its type; ``object`` for one that cannot be read, such as strings, int4 or a sparse constant.
         raw: the stored values of a constant, as a view of the file; None for other tensors.
         grid: its quantization, or None.
-        is_own: whether it is a constant that shares neither its bytes nor its scales with another tensor.
+        is_unshared: whether it is a constant that shares neither its bytes nor its scales with another tensor.
         is_resizable: whether an application chooses the length of an axis other than the first.
     """
 
@@ -55,7 +55,7 @@ class Stored:
     dtype: np.dtype[Any] = field(default_factory=lambda: np.dtype(np.float32))
     raw: NDArray[Any] | None = None
     grid: Grid | None = None
-    is_own: bool = False
+    is_unshared: bool = False
     is_resizable: bool = False
 
     @property
@@ -101,35 +101,35 @@ def make_grid(scale: NDArray[np.float32], zero: NDArray[np.int64], axis: int, sh
     return Grid(scale.reshape(sizes), np.resize(zero, sizes))
 
 
-def read_weight(file: bytearray, number: int) -> Stored:
+def read_weight(file: bytearray, number: int) -> StoredTensor:
     """Return a constant of the main subgraph. Its values and scales are writable views of the file.
 
     Raises:
         ValueError: the file is corrupt, or the tensor is not a constant of real numbers.
     """
     model = Table.root(file, b"TFL3")
-    tensor = model.entry(_MODEL_SUBGRAPHS, 0).entry(_SUBGRAPH_TENSORS, number)
-    content = _content(model.entry(_MODEL_BUFFERS, tensor.integer(_TENSOR_BUFFER, "<u4")))
-    dtype = _WEIGHT_TYPES.get(tensor.integer(_TENSOR_TYPE, "i1"))
-    shape = tensor.vector(_TENSOR_SHAPE, "<i4")
+    tensor = model.entry(_MODEL_SUBGRAPHS_FIELD, 0).entry(_SUBGRAPH_TENSORS_FIELD, number)
+    content = _content(model.entry(_MODEL_BUFFERS_FIELD, tensor.integer(_TENSOR_BUFFER_FIELD, "<u4")))
+    dtype = _WEIGHT_TYPES.get(tensor.integer(_TENSOR_TYPE_FIELD, "i1"))
+    shape = tensor.vector(_TENSOR_SHAPE_FIELD, "<i4")
     if dtype is None or not content.size or len(shape) > _MAX_AXES:
         raise ValueError(f"tensor {number} is not a weight")
     raw = content.view(dtype).reshape(shape.tolist())
     grid = None
-    quantization = tensor.table(_TENSOR_QUANTIZATION)
+    quantization = tensor.table(_TENSOR_QUANTIZATION_FIELD)
     if quantization is not None and raw.dtype.kind != "f":
-        scale = quantization.vector(_QUANTIZATION_SCALE, "<f4")
-        zero = quantization.vector(_QUANTIZATION_ZERO, "<i8")
-        grid = make_grid(scale, zero, quantization.integer(_QUANTIZATION_AXIS, "<i4"), raw.shape)
-    stored = Stored(name=str(number), shape=raw.shape, dtype=raw.dtype, raw=raw, grid=grid)
+        scale = quantization.vector(_QUANTIZATION_SCALE_FIELD, "<f4")
+        zero = quantization.vector(_QUANTIZATION_ZERO_FIELD, "<i8")
+        grid = make_grid(scale, zero, quantization.integer(_QUANTIZATION_AXIS_FIELD, "<i4"), raw.shape)
+    stored = StoredTensor(name=str(number), shape=raw.shape, dtype=raw.dtype, raw=raw, grid=grid)
     if not stored.is_real:
         raise ValueError(f"tensor {number} holds indices, not weights")
     return stored
 
 
 def _content(buffer: Table) -> NDArray[Any]:
-    offset = buffer.integer(_BUFFER_OFFSET, "<u8")
+    offset = buffer.integer(_BUFFER_OFFSET_FIELD, "<u8")
     # A converter may store buffers after the FlatBuffer.
     if offset > 1:
-        return view(buffer.data, offset, "u1", buffer.integer(_BUFFER_SIZE, "<u8"))
-    return buffer.vector(_BUFFER_DATA, "u1")
+        return view(buffer.data, offset, "u1", buffer.integer(_BUFFER_SIZE_FIELD, "<u8"))
+    return buffer.vector(_BUFFER_DATA_FIELD, "u1")

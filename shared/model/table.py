@@ -28,11 +28,11 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import limits
 
-_BLOCK = 1 << 16
+_BLOCK_BYTES = 1 << 16
 FLOAT32 = "float32"
 INT32 = "int32"
-_ITEM = 4
-_LAYOUT_PREFIX = b"fleetfed weight table v1\x00"
+_FLOAT32_BYTES = 4
+_LAYOUT_HASH_PREFIX = b"fleetfed weight table v1\x00"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +49,7 @@ class TensorSlot:
     name: Annotated[str, Length(1, 200)]
     shape: Annotated[tuple[Annotated[int, Range(1, limits.MAX_PARAMETERS)], ...], Length(1, 6)]
     dtype: Annotated[str, Length(1, 16)]
-    offset: Annotated[int, Range(0, limits.MAX_BLOB)]
+    offset: Annotated[int, Range(0, limits.MAX_BLOB_BYTES)]
 
     @property
     def size(self) -> int:
@@ -59,7 +59,7 @@ class TensorSlot:
     @property
     def end(self) -> int:
         """Offset after its last byte."""
-        return self.offset + _ITEM * self.size
+        return self.offset + _FLOAT32_BYTES * self.size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,7 +92,7 @@ class WeightTable:
 
     def layout_hash(self) -> bytes:
         """BLAKE2b-256 over names, shapes, dtypes and offsets: equal for files whose weights are interchangeable."""
-        digest = hashlib.blake2b(_LAYOUT_PREFIX, digest_size=32)
+        digest = hashlib.blake2b(_LAYOUT_HASH_PREFIX, digest_size=32)
         digest.update(struct.pack("<I", len(self.tensors)))
         for slot in self.tensors:
             for text in (slot.name, slot.dtype):
@@ -105,36 +105,40 @@ class WeightTable:
     def graph_hash(self, data: bytes | bytearray | memoryview) -> bytes:
         """Return the SHA-256 of every byte of a model file that is not a weight: equal for all versions of a model."""
         digest = hashlib.sha256()
-        for part in self._around_weights(data):
+        for part in self._non_weight_blocks(data):
             digest.update(part)
         return digest.digest()
 
-    def same_graph(self, one: bytes | bytearray | memoryview, other: bytes | bytearray | memoryview) -> bool:
-        """Return whether two files of equal length differ only in weights. With a frozen base, hashes take long."""
-        pairs = zip(self._around_weights(one), self._around_weights(other), strict=True)
+    def same_graph(
+        self, first_file: bytes | bytearray | memoryview, second_file: bytes | bytearray | memoryview
+    ) -> bool:
+        """Return whether two files of equal length differ only in weights. Hashing would be slow with a frozen base."""
+        pairs = zip(self._non_weight_blocks(first_file), self._non_weight_blocks(second_file), strict=True)
         return all(first.tobytes() == second.tobytes() for first, second in pairs)
 
-    def _around_weights(self, data: bytes | bytearray | memoryview) -> Iterator[memoryview]:
+    def _non_weight_blocks(self, data: bytes | bytearray | memoryview) -> Iterator[memoryview]:
         """Yield the bytes of a file that are not weights, in blocks."""
         view = memoryview(data)
         slots = sorted(self.tensors, key=lambda slot: slot.offset)
         starts = [0, *(slot.end for slot in slots)]
         ends = [*(slot.offset for slot in slots), len(view)]
         for start, end in zip(starts, ends, strict=True):
-            yield from (view[at : min(at + _BLOCK, end)] for at in range(start, end, _BLOCK))
+            yield from (
+                view[position : min(position + _BLOCK_BYTES, end)] for position in range(start, end, _BLOCK_BYTES)
+            )
 
     def validate(self, file_bytes: int) -> None:
         """Check the table against a file's length.
 
         Raises:
-            RemoteProtocolError: `TOO_LARGE` where a bound is exceeded, `MALFORMED` where a tensor has another dtype
-                than float32, is not aligned, lies outside the file, overlaps another, or shares its name.
+            RemoteProtocolError: `PACKET_TOO_LARGE_CODE` where a bound is exceeded, `MALFORMED` where a tensor has
+                another dtype than float32, is not aligned, lies outside the file, overlaps another, or shares its name.
         """
         if not 1 <= len(self.tensors) <= limits.MAX_TENSORS:
             raise RemoteProtocolError(
                 RejectReason.TOO_LARGE, f"the number of tensors ({len(self.tensors)}) is out of range"
             )
-        if file_bytes > limits.MAX_BLOB:
+        if file_bytes > limits.MAX_BLOB_BYTES:
             raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the model file is too large ({file_bytes} bytes)")
         if self.parameters > limits.MAX_PARAMETERS:
             raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the model has too many weights ({self.parameters})")
@@ -145,7 +149,7 @@ class WeightTable:
                 raise _malformed(f"{slot.name} has an unsupported dtype ({slot.dtype})")
             if not slot.shape or min(slot.shape) < 1:
                 raise _malformed(f"{slot.name} has an invalid shape {slot.shape}")
-            if slot.offset < 0 or slot.offset % _ITEM:
+            if slot.offset < 0 or slot.offset % _FLOAT32_BYTES:
                 raise _malformed(f"the offset of {slot.name} ({slot.offset}) is negative or not aligned")
             if slot.end > file_bytes:
                 raise _malformed(f"{slot.name} ends at byte {slot.end}, but the file has only {file_bytes} bytes")

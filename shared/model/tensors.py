@@ -58,7 +58,7 @@ def iterate_weights(file: Path, card: ModelCard) -> Iterator[tuple[slice, Floats
     """Read the weights of a model file tensor by tensor, which takes less memory than all of them at once.
 
     Yields:
-        For each tensor its place in the flat vector, and its values, float32 of shape (size,).
+        For each tensor, its slice of the flat vector and its values, float32 of shape (size,).
     """
     with file.open("rb") as opened:
         for slot, part in zip(card.tensors, card.table.splits(), strict=True):
@@ -81,9 +81,9 @@ def flat_weights(tensors: Mapping[str, Any], card: ModelCard) -> Floats:
     """
     names = {slot.name for slot in card.tensors}
     if names != tensors.keys():
-        wrong = [f"{name} is missing" for name in sorted(names - tensors.keys())]
-        wrong += [f"{name} is not in the model" for name in sorted(tensors.keys() - names)]
-        raise ConfigError(f"model {card.name}: {'; '.join(wrong[:10])}")
+        problems = [f"{name} is missing" for name in sorted(names - tensors.keys())]
+        problems += [f"{name} is not in the model" for name in sorted(tensors.keys() - names)]
+        raise ConfigError(f"model {card.name}: {'; '.join(problems[:10])}")
     flat = np.empty(card.parameters, dtype=np.float32)
     for slot, part in zip(card.tensors, card.table.splits(), strict=True):
         value = np.asarray(tensors[slot.name])

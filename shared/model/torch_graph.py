@@ -18,23 +18,23 @@ from torch.nn import functional
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import optimizers
 from fleetfed.shared.model.arrays import Array, join
-from fleetfed.shared.model.card import SIGNATURES, Input, ModelCard, Task, TensorKind
-from fleetfed.shared.model.scores import counted, score_examples
+from fleetfed.shared.model.card import TRAINABLE_SIGNATURES, Input, ModelCard, Task, TensorKind
+from fleetfed.shared.model.scores import counted_mask, score_examples
 from fleetfed.shared.model.torch_outputs import main_tensor, select_example
 from fleetfed.shared.model.torch_state import check_base, copy_module, load_state
 from fleetfed.shared.system.plugins import load_function
 from fleetfed.shared.wire.metric import Metric
 
-_LOCK: Final = threading.RLock()
+_TORCH_LOCK: Final = threading.RLock()
 """PyTorch has one random generator and one thread pool in a process, so simulated devices take turns."""
-_TINY: Final = 1e-7
+_PROBABILITY_EPSILON: Final = 1e-7
 
 
 def forward(module: Any, inputs: Sequence[Input], feeds: Mapping[str, Array]) -> Any:
     """Call a module on a batch. Several inputs are passed by name, and integers are passed as int64."""
     device = next(module.parameters()).device
-    tensors = {each.name: torch.tensor(feeds[each.name], device=device) for each in inputs}
-    tensors = {name: each if each.is_floating_point() else each.long() for name, each in tensors.items()}
+    tensors = {model_input.name: torch.tensor(feeds[model_input.name], device=device) for model_input in inputs}
+    tensors = {name: tensor if tensor.is_floating_point() else tensor.long() for name, tensor in tensors.items()}
     return module(**tensors) if len(tensors) > 1 else module(*tensors.values())
 
 
@@ -47,16 +47,16 @@ def custom_loss(module: Any) -> Any:
 def normalizations(module: Any) -> dict[str, Any]:
     """Return the layers that have running statistics, by the name of their mean in the ``state_dict``."""
     return {
-        f"{name}.running_mean".lstrip("."): each
-        for name, each in module.named_modules()
-        if getattr(each, "running_mean", None) is not None
+        f"{name}.running_mean".lstrip("."): layer
+        for name, layer in module.named_modules()
+        if getattr(layer, "running_mean", None) is not None
     }
 
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
     """Make the block's random numbers reproducible, and leave those of the caller as they are."""
-    with _LOCK, torch.random.fork_rng(devices=[]):
+    with _TORCH_LOCK, torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(seed)
         yield
 
@@ -88,29 +88,29 @@ class TorchGraph:
         kinds = card.kinds or [TensorKind.TRAINED] * len(card.tensors)
         self._trained = [index for index, kind in enumerate(kinds) if kind is TensorKind.TRAINED]
         for index, slot in enumerate(card.tensors):
-            found = (parameters if index in self._trained else state).get(slot.name)
-            if found is None or found.numel() != slot.size or found.dtype != torch.float32:
+            tensor = (parameters if index in self._trained else state).get(slot.name)
+            if tensor is None or tensor.numel() != slot.size or tensor.dtype != torch.float32:
                 raise ConfigError(f"the PyTorch module has no float32 tensor {slot.name} of shape {slot.shape}")
         self._tensors = [state[slot.name] for slot in card.tensors]
-        # The card decides what is frozen, because the file has no place for a change of any other tensor.
+        # The card decides what is frozen, because the file cannot store a change to any other tensor.
         self._module.requires_grad_(False)
         for index in self._trained:
             self._tensors[index].requires_grad_()
         norms = normalizations(self._module)
         names = {slot.name for slot in card.tensors}
         self._norms = list(norms.values())
-        self._frozen_norms = [each for name, each in norms.items() if name not in names]
+        self._frozen_norms = [layer for name, layer in norms.items() if name not in names]
         for norm in self._norms:
-            norm.momentum = 1 - optimizers.MOMENTUM
+            norm.momentum = 1 - optimizers.MOVING_STATISTIC_MOMENTUM
         self._anchor: dict[int, Any] = {}
         self._slots: dict[str, Any] = {}
 
     def get_signature_list(self) -> dict[str, dict[str, list[str]]]:
         """Return the signatures, with those inputs that `Model` asks for: the optimizer's constants and its slots."""
-        listed: dict[str, list[str]] = {name: [] for name in SIGNATURES}
+        input_names: dict[str, list[str]] = {name: [] for name in TRAINABLE_SIGNATURES}
         for rule in (optimizers.Sgd(), optimizers.Adam()):
-            listed[optimizers.training_signature(rule)] = list(optimizers.step_constants(rule, 0))
-        return {name: {"inputs": inputs} for name, inputs in listed.items()}
+            input_names[optimizers.training_signature(rule)] = list(optimizers.step_constants(rule, 0))
+        return {name: {"inputs": inputs} for name, inputs in input_names.items()}
 
     def get_signature_runner(self, name: str) -> Callable[..., dict[str, Any]]:
         """Return a signature's function, which takes and returns arrays by name."""
@@ -119,12 +119,15 @@ class TorchGraph:
         def run(**feeds: Array) -> dict[str, Any]:
             with seeded(int(feeds["step"].item()) if name.startswith("train_") else 0), torch.no_grad():
                 results = method(feeds)
-            return {key: each.cpu().numpy().copy() if torch.is_tensor(each) else each for key, each in results.items()}
+            return {
+                key: result.cpu().numpy().copy() if torch.is_tensor(result) else result
+                for key, result in results.items()
+            }
 
         return run
 
     def _infer(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
-        return {"scores": self._as_in_card(forward(self._module.eval(), self._card.inputs, feeds))}
+        return {"scores": self._to_card_shape(forward(self._module.eval(), self._card.inputs, feeds))}
 
     def _evaluate(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
         feeds = self._without_padding(feeds)
@@ -133,11 +136,15 @@ class TorchGraph:
         loss = float(self._loss(raw, feeds)) * len(feeds["w"])
         if self._card.metric is Metric.LOSS:
             return {"loss": loss, "score": loss}
-        x = join({each.name: feeds[each.name] for each in inputs}) if len(inputs) > 1 else feeds[inputs[0].name]
-        scores = score_examples(self._card, self._as_in_card(raw).cpu().numpy(), x, feeds.get("y", x))
+        x = (
+            join({model_input.name: feeds[model_input.name] for model_input in inputs})
+            if len(inputs) > 1
+            else feeds[inputs[0].name]
+        )
+        scores = score_examples(self._card, self._to_card_shape(raw).cpu().numpy(), x, feeds.get("y", x))
         if self._card.output.ignore_class is None:
             return {"loss": loss, "score": scores.sum()}
-        steps = counted(self._card, self._card.output, x, feeds["y"]).reshape(len(x), -1).sum(axis=1)
+        steps = counted_mask(self._card, self._card.output, x, feeds["y"]).reshape(len(x), -1).sum(axis=1)
         return {"loss": loss, "score": len(x) * (scores @ steps) / max(steps.sum(), 1), "count": steps.sum()}
 
     def _train(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
@@ -152,23 +159,25 @@ class TorchGraph:
             loss = self._loss(forward(self._module, self._card.inputs, batch), batch)
             weights = [self._tensors[index] for index in self._trained]
             gradients = torch.autograd.grad(loss, weights, allow_unused=True)
-        constants = {name: each.item() for name, each in feeds.items() if name not in batch}
+        constants = {name: value.item() for name, value in feeds.items() if name not in batch}
         for index, gradient in zip(self._trained, gradients, strict=True):
             if gradient is not None:
                 self._descend(index, gradient.to_dense(), constants)
         return {"loss": loss.detach()}
 
-    def _descend(self, index: int, gradient: Any, c: Mapping[str, float]) -> None:
+    def _descend(self, index: int, gradient: Any, constants: Mapping[str, float]) -> None:
         weight = self._tensors[index]
-        if c["mu"]:
-            gradient = gradient + c["mu"] * (weight - self._anchor.setdefault(index, weight.clone()))
-        gradient = gradient / (gradient.norm() / c["clip"]).clamp(min=1)
-        first = self._slot("f", index).mul_(c["keep"]).add_(gradient, alpha=c["take"])
-        move = c["rate"] * first + c["fresh"] * gradient
-        if "keep2" in c:
-            second = self._slot("s", index).mul_(c["keep2"]).addcmul_(gradient, gradient, value=c["take2"])
-            move /= second.sqrt() + c["floor"]
-        weight.mul_(1 - c["decay"]).sub_(move)
+        if constants["mu"]:
+            gradient = gradient + constants["mu"] * (weight - self._anchor.setdefault(index, weight.clone()))
+        gradient = gradient / (gradient.norm() / constants["clip"]).clamp(min=1)
+        first = self._slot("f", index).mul_(constants["keep"]).add_(gradient, alpha=constants["take"])
+        move = constants["rate"] * first + constants["fresh"] * gradient
+        if "keep2" in constants:
+            second = (
+                self._slot("s", index).mul_(constants["keep2"]).addcmul_(gradient, gradient, value=constants["take2"])
+            )
+            move /= second.sqrt() + constants["floor"]
+        weight.mul_(1 - constants["decay"]).sub_(move)
 
     def _slot(self, letter: str, index: int) -> Any:
         if (name := f"{letter}{index:03}") not in self._slots:
@@ -196,10 +205,10 @@ class TorchGraph:
 
     def _without_padding(self, feeds: Mapping[str, Array]) -> dict[str, Array]:
         """Return the real examples of a batch. Padding has the weight 0, and would distort batch statistics."""
-        names = (*(each.name for each in self._card.inputs), "y", "w", "w_y")
+        names = (*(model_input.name for model_input in self._card.inputs), "y", "w", "w_y")
         return {name: feeds[name][feeds["w"] > 0] for name in names if name in feeds}
 
-    def _as_in_card(self, raw: Any) -> Any:
+    def _to_card_shape(self, raw: Any) -> Any:
         """Return a module's prediction in the card's shape. PyTorch has the classes of a segmentation on axis 1."""
         output = self._card.output
         raw = main_tensor(raw).float()
@@ -217,25 +226,28 @@ class TorchGraph:
         output = self._card.output
         main = main_tensor(raw)
         y, w = (
-            torch.tensor(each, device=main.device)
-            for each in (feeds.get("y", feeds[self._card.inputs[0].name]), feeds["w"])
+            torch.tensor(array, device=main.device)
+            for array in (feeds.get("y", feeds[self._card.inputs[0].name]), feeds["w"])
         )
         y = y.long() if output.task is Task.CLASSIFICATION and output.shape[-1] > 1 else y.float()
         if output.custom_loss:
             y = y.reshape(main.shape) if y.is_floating_point() and output.task is not Task.CUSTOM else y
             if (w == w[0]).all():
                 return self._module.loss(raw, y).mean() * w[0]
-            each = [self._module.loss(select_example(raw, at, len(w)), y[at : at + 1]).mean() for at in range(len(w))]
-            return (torch.stack(each) * w).mean()
-        scores = self._as_in_card(raw)
+            example_losses = [
+                self._module.loss(select_example(raw, index, len(w)), y[index : index + 1]).mean()
+                for index in range(len(w))
+            ]
+            return (torch.stack(example_losses) * w).mean()
+        scores = self._to_card_shape(raw)
         if not y.is_floating_point():
-            logits = scores.clamp(min=_TINY).log() if output.probabilities else scores
+            logits = scores.clamp(min=_PROBABILITY_EPSILON).log() if output.probabilities else scores
             losses = functional.cross_entropy(logits.flatten(0, -2), y.flatten(), reduction="none").reshape(y.shape)
             if output.ignore_class is not None:
                 # PyTorch's mean is over the labels that are not ignored.
                 losses = losses * (y.numel() / (y != output.ignore_class).sum().clamp(min=1))
         elif output.classes:
-            logits = scores.logit(_TINY) if output.probabilities else scores
+            logits = scores.logit(_PROBABILITY_EPSILON) if output.probabilities else scores
             losses = functional.binary_cross_entropy_with_logits(
                 logits, y.reshape(scores.shape), reduction="none"
             ).mean(-1)

@@ -20,21 +20,21 @@ def main_tensor(outputs: Any) -> Any:
         return outputs
     parts = _parts(outputs)
     first = parts.get("logits", getattr(outputs, "logits", None))
-    candidates = (first, *(each for name, each in parts.items() if name != "loss"))
-    found = (main_tensor(each) for each in candidates if each is not None)
-    return next((each for each in found if each is not None), None)
+    candidates = (first, *(part for name, part in parts.items() if name != "loss"))
+    tensors = (main_tensor(candidate) for candidate in candidates if candidate is not None)
+    return next((tensor for tensor in tensors if tensor is not None), None)
 
 
 def select_example(outputs: Any, index: int, examples: int) -> Any:
     """Return the outputs of a batch as those of one of its examples. Tensors without a batch axis stay whole."""
     if torch.is_tensor(outputs):
         return outputs[index : index + 1] if outputs.shape[:1] == (examples,) else outputs
-    parts = {name: select_example(each, index, examples) for name, each in _parts(outputs).items()}
+    parts = {name: select_example(part, index, examples) for name, part in _parts(outputs).items()}
     if isinstance(outputs, Mapping):
         selected: Any = copy.copy(outputs)
         # Hugging Face's outputs forbid `update`.
-        for name, each in parts.items():
-            selected[name] = each
+        for name, part in parts.items():
+            selected[name] = part
         return selected
     if isinstance(outputs, tuple | list):
         return type(outputs)(*parts.values()) if hasattr(outputs, "_fields") else type(outputs)(parts.values())
@@ -46,4 +46,4 @@ def _parts(outputs: Any) -> dict[Any, Any]:
         return dict(outputs)
     if isinstance(outputs, tuple | list):
         return dict(enumerate(outputs))
-    return {each.name: getattr(outputs, each.name) for each in fields(outputs)} if is_dataclass(outputs) else {}
+    return {field.name: getattr(outputs, field.name) for field in fields(outputs)} if is_dataclass(outputs) else {}

@@ -16,33 +16,35 @@ from torch import nn
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.card import ModelCard
 
-_REPLACED: Final = "original_module"
+_PEFT_ORIGINAL_MODULE_NAME: Final = "original_module"
 """Where peft keeps a layer whose copy it trains. That layer never runs, and a new head differs on every machine."""
-_HASHES: Final[WeakKeyDictionary[Any, tuple[object, bytes]]] = WeakKeyDictionary()
+_BASE_HASH_CACHE: Final[WeakKeyDictionary[Any, tuple[object, bytes]]] = WeakKeyDictionary()
 
 
 def find_base(module: Any, trained: Collection[str]) -> dict[str, Any]:
     """Return the base by name: all parameters but the trained ones, and the buffers of wholly frozen submodules."""
-    learning = {id(each) for name, each in module.named_parameters(remove_duplicate=False) if name in trained}
-    frozen = {id(each) for each in module.parameters()} - learning
+    trained_ids = {
+        id(parameter) for name, parameter in module.named_parameters(remove_duplicate=False) if name in trained
+    }
+    frozen_ids = {id(parameter) for parameter in module.parameters()} - trained_ids
     for part in module.modules():
-        if (own := {id(each) for each in part.parameters()}) and not own & learning:
-            frozen.update(map(id, part.buffers()))
-    return {name: each for name, each in module.state_dict(keep_vars=True).items() if id(each) in frozen}
+        if (parameter_ids := {id(parameter) for parameter in part.parameters()}) and not parameter_ids & trained_ids:
+            frozen_ids.update(map(id, part.buffers()))
+    return {name: tensor for name, tensor in module.state_dict(keep_vars=True).items() if id(tensor) in frozen_ids}
 
 
 def hash_base(module: Any, base: Mapping[str, Any]) -> bytes:
     """Return the SHA-256 of the names, dtypes, shapes and values of a module's base."""
-    tensors = {name: base[name].detach() for name in sorted(base) if _REPLACED not in name.split(".")}
+    tensors = {name: base[name].detach() for name in sorted(base) if _PEFT_ORIGINAL_MODULE_NAME not in name.split(".")}
     # A round opens the model several times. Sums reveal a changed base much faster than hashing it again.
-    stamp = [(name, each.data_ptr(), each.sum(dtype=torch.float32).item()) for name, each in tensors.items()]
-    if (known := _HASHES.get(module)) and known[0] == stamp:
-        return known[1]
+    stamp = [(name, tensor.data_ptr(), tensor.sum(dtype=torch.float32).item()) for name, tensor in tensors.items()]
+    if (cached := _BASE_HASH_CACHE.get(module)) and cached[0] == stamp:
+        return cached[1]
     digest = hashlib.sha256()
-    for name, each in tensors.items():
-        digest.update(json.dumps([name, str(each.dtype), list(each.shape)]).encode())
-        digest.update(each.cpu().contiguous().view(-1).view(torch.uint8).numpy())
-    _HASHES[module] = stamp, digest.digest()
+    for name, tensor in tensors.items():
+        digest.update(json.dumps([name, str(tensor.dtype), list(tensor.shape)]).encode())
+        digest.update(tensor.cpu().contiguous().view(-1).view(torch.uint8).numpy())
+    _BASE_HASH_CACHE[module] = stamp, digest.digest()
     return digest.digest()
 
 
@@ -55,11 +57,12 @@ def check_base(module: Any, card: ModelCard) -> dict[str, Any]:
     if not card.local_base:
         return {}
     base = find_base(module, {slot.name for slot in card.tensors})
-    if (found := hash_base(module, base)) != card.local_base:
+    if (actual_hash := hash_base(module, base)) != card.local_base:
         raise DataError(
             DataProblem.OTHER_BASE,
             f"the PyTorch module has another frozen base than model {card.name} (expected SHA-256 "
-            f"{card.local_base.hex()[:12]}, found {found.hex()[:12]}). Load the same pretrained weights with the same "
+            f"{card.local_base.hex()[:12]}, found {actual_hash.hex()[:12]}). "
+            "Load the same pretrained weights with the same "
             "dtype and adapters, and restart. If frozen layers are random, use from_torch(..., send_base=True)",
         )
     return base
@@ -68,11 +71,13 @@ def check_base(module: Any, card: ModelCard) -> dict[str, Any]:
 def copy_module(module: Any, base: Mapping[str, Any]) -> Any:
     """Return a copy of a module that shares the memory of the base's parameters. Training it leaves them unchanged."""
     # An embedding with `max_norm` rescales its weight in place, even if that is frozen.
-    written = {id(each) for part in module.modules() if getattr(part, "max_norm", None) for each in part.parameters()}
+    mutated_ids = {
+        id(parameter) for part in module.modules() if getattr(part, "max_norm", None) for parameter in part.parameters()
+    }
     shared = {
-        id(each): nn.Parameter(each.detach(), requires_grad=False)
-        for each in base.values()
-        if type(each) is nn.Parameter and id(each) not in written
+        id(tensor): nn.Parameter(tensor.detach(), requires_grad=False)
+        for tensor in base.values()
+        if type(tensor) is nn.Parameter and id(tensor) not in mutated_ids
     }
     return copy.deepcopy(module, shared)
 
@@ -99,9 +104,12 @@ def load_state(module: Any, file: bytes, base: Collection[str]) -> None:
     """
     state = read_state(file)
     mismatch = "the PyTorch module does not match the model"
-    if odd := state.keys() ^ (module.state_dict().keys() - set(base)):
-        found = f"The model file {'has an unexpected' if min(odd) in state else 'lacks the'} tensor {min(odd)}"
-        raise ConfigError(f"{mismatch}. {found}. Use the same module everywhere")
+    if mismatched_names := state.keys() ^ (module.state_dict().keys() - set(base)):
+        problem = (
+            f"The model file {'has an unexpected' if min(mismatched_names) in state else 'lacks the'} "
+            f"tensor {min(mismatched_names)}"
+        )
+        raise ConfigError(f"{mismatch}. {problem}. Use the same module everywhere")
     try:
         module.load_state_dict(state, strict=False)
     except RuntimeError as error:

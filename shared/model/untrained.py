@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
 
-_UNNAMED: Final = re.compile(r"\d{4,}\.\w+")
-_IMPORTED_KERNEL: Final = re.compile(r"(conv_2d|fully_connected|transpose_conv)_\d+/kernel")
-_UNIFORM_PEAK: Final = 1.8
+_UNNAMED_ARRAY_PATTERN: Final = re.compile(r"\d{4,}\.\w+")
+_IMPORTED_KERNEL_PATTERN: Final = re.compile(r"(conv_2d|fully_connected|transpose_conv)_\d+/kernel")
+_MAX_UNIFORM_PEAK_FACTOR: Final = 1.8
 """The largest of uniform random values is 1.73 times their root mean square. Training leaves larger ones."""
-_SHORTEST_FILTER: Final = 32
+_MIN_FILTER_VALUES: Final = 32
 """Fewer values do not show their distribution."""
 
 
@@ -40,7 +40,7 @@ def is_untrained(file: bytes, card: ModelCard) -> bool:
     if card.is_imported:
         return _has_uniform_filters(tensors)
     for name, values in tensors.items():
-        is_kernel = values.ndim > 1 and (name.endswith("weight") or _UNNAMED.fullmatch(name))
+        is_kernel = values.ndim > 1 and (name.endswith("weight") or _UNNAMED_ARRAY_PATTERN.fullmatch(name))
         if is_kernel and len(values) in widths and _has_pytorch_range(values):
             return True
     return False
@@ -62,14 +62,14 @@ def has_trained_layers(file: bytes, card: ModelCard) -> bool:
 
 
 def _has_constant_biases(tensors: dict[str, NDArray[np.float32]], output_widths: set[int]) -> bool:
-    """Return whether all biases are constant, or one that is as wide as an output.
+    """Return whether all biases are constant, or a bias that is as wide as an output is constant.
 
     Most initializers start a bias at zero or another constant, and one step of training makes its values differ.
     """
     biases = []
     for name, values in tensors.items():
         # A Flower client's arrays have numbers instead of names.
-        is_bias = name.endswith(("bias", "beta")) or (_UNNAMED.fullmatch(name) and values.ndim == 1)
+        is_bias = name.endswith(("bias", "beta")) or (_UNNAMED_ARRAY_PATTERN.fullmatch(name) and values.ndim == 1)
         # A single value is always constant, so it counts only if it is zero.
         if is_bias and (values.size > 1 or not values.any()):
             biases.append(values)
@@ -88,16 +88,16 @@ def _has_pytorch_range(kernel: NDArray[np.float32]) -> bool:
 def _has_uniform_filters(tensors: dict[str, NDArray[np.float32]]) -> bool:
     """Return whether all kernels of an imported model are still uniformly random.
 
-    A converter drops biases that are all zero, and the importer scales each filter. So a filter's shape must tell,
-    unless a dense layer's bias has left the range that PyTorch draws it from.
+    A converter drops biases that are all zero, and the importer scales each filter. So the distribution of a filter's
+    values decides, unless a dense layer's bias has left the range that PyTorch draws it from.
     """
     peaks = []
     for name, kernel in tensors.items():
-        if _IMPORTED_KERNEL.fullmatch(name) and kernel[0].size >= _SHORTEST_FILTER:
+        if _IMPORTED_KERNEL_PATTERN.fullmatch(name) and kernel[0].size >= _MIN_FILTER_VALUES:
             bias = tensors.get(name.replace("/kernel", "/bias"))
             if name.startswith("fully") and bias is not None and np.abs(bias).max() > 1.1 / math.sqrt(kernel[0].size):
                 return False
             filters = np.abs(kernel.reshape(len(kernel), -1), dtype=np.float64)
-            sizes = np.sqrt(np.square(filters).mean(1))
-            peaks.append(np.median(filters.max(1) / np.maximum(sizes, 1e-30)))
-    return bool(peaks) and bool(max(peaks) < _UNIFORM_PEAK)
+            rms = np.sqrt(np.square(filters).mean(1))
+            peaks.append(np.median(filters.max(1) / np.maximum(rms, 1e-30)))
+    return bool(peaks) and bool(max(peaks) < _MAX_UNIFORM_PEAK_FACTOR)

@@ -23,17 +23,16 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.attachments import OriginLayer
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.flatbuffer import address_of
-from fleetfed.shared.model.stored import Stored, read_weight
+from fleetfed.shared.model.stored import StoredTensor, read_weight
 from fleetfed.shared.model.table import read_weights, split_weights
 
-KERNEL: Final = "kernel"
-BIAS: Final = "bias"
-NORMALIZATION: Final = ("gamma", "beta", "moving_mean", "moving_variance")
-"""The roles of a batch normalization's weights."""
-EPSILON: Final = 1e-3
-"""Of batch normalization, as in Keras."""
-_MAX_GROWTH: Final = 256.0
-"""Of a kernel's largest scale. The activations keep theirs, and runtimes reject a file whose scales differ too much."""
+KERNEL_ROLE: Final = "kernel"
+BIAS_ROLE: Final = "bias"
+BATCH_NORM_ROLES: Final = ("gamma", "beta", "moving_mean", "moving_variance")
+BATCH_NORM_EPSILON: Final = 1e-3
+"""The same as in Keras."""
+_MAX_SCALE_GROWTH_FACTOR: Final = 256.0
+"""Limits a kernel's largest scale. Activations keep their scales, and runtimes reject scales that differ too much."""
 
 Floats = NDArray[np.float32]
 
@@ -72,7 +71,8 @@ def write_back(trained: bytes | memoryview, card: ModelCard) -> WrittenBack:
         card: that file's card.
 
     Raises:
-        ConfigError: the model has no original, its card does not fit that, or the original cannot hold its weights.
+        ConfigError: the model has no original, its card does not fit the original, or the original cannot hold its
+            weights.
     """
     content = bytearray(original_of(trained, card))
     assert card.origin is not None
@@ -81,7 +81,7 @@ def write_back(trained: bytes | memoryview, card: ModelCard) -> WrittenBack:
     weights = dict(zip((slot.name for slot in card.tensors), split_weights(flat, card.table), strict=True))
     clipped = []
     try:
-        places = _find_places(content, layers, weights)
+        layer_tensors = _find_layer_tensors(content, layers, weights)
         # float32 holds neither a large int32 bias nor a restored normalization exactly.
         if hash_weights(flat) == card.origin.first_weights:
             return WrittenBack(bytes(content), "")
@@ -89,7 +89,7 @@ def write_back(trained: bytes | memoryview, card: ModelCard) -> WrittenBack:
             raise ValueError("some weights are NaN or infinite")
         # An overflow is reported below, by the name of its layer.
         with np.errstate(all="ignore"):
-            for layer, tensors in zip(layers, places, strict=True):
+            for layer, tensors in zip(layers, layer_tensors, strict=True):
                 clipped += _store_layer(layer, tensors, _trained_values(layer, tensors, weights))
     except ValueError as error:
         raise ConfigError(
@@ -109,14 +109,14 @@ def hash_weights(flat: Floats) -> bytes:
 
 
 def filter_gains(kernel: Floats, *, is_depthwise: bool) -> Floats:
-    """Return the factor by which each filter of an original's kernel is divided for training: about its length.
+    """Return the divisor of each filter of an original's kernel for training, which is about the filter's norm.
 
     A converter folds batch normalization into the kernels. Their filters then differ in length by a factor of 1,000 or
     more, and no learning rate suits them all. The factors are powers of two, so dividing loses nothing, and every
     machine computes the same ones. `write_back` computes them again, so this rule must never change.
     """
     lengths = np.sqrt(np.square(kernel, dtype=np.float64).sum(_filter_axes(kernel, is_depthwise), keepdims=True))
-    # A dead filter can come back to life.
+    # A dead filter can become active again.
     lengths = np.maximum(lengths, max(np.median(lengths) / 10, 1e-6))
     gains: Floats = np.ldexp(np.ones(lengths.shape, np.float32), np.frexp(lengths / math.sqrt(2))[1])
     return gains
@@ -127,100 +127,105 @@ def _filter_axes(kernel: Floats, is_depthwise: bool) -> tuple[int, ...]:
     return (0, 1, 2) if is_depthwise else tuple(range(1, kernel.ndim))
 
 
-def _find_places(
+def _find_layer_tensors(
     content: bytearray, layers: Sequence[OriginLayer], weights: Mapping[str, Floats]
-) -> list[dict[str, Stored]]:
+) -> list[dict[str, StoredTensor]]:
     """Return each layer's tensors by role. Raise `ValueError` unless they match the weights one to one."""
-    places = []
+    layer_tensors = []
     sizes: dict[str, int] = {}
     for layer in layers:
         tensors = {role: read_weight(content, number) for role, number in layer.weights.items()}
-        places.append(tensors)
-        own = {role: math.prod(tensor.shape) for role, tensor in tensors.items()}
+        layer_tensors.append(tensors)
+        role_sizes = {role: math.prod(tensor.shape) for role, tensor in tensors.items()}
         if layer.filters:
-            own = {role: _size_of_filters(layer, tensor) for role, tensor in tensors.items()}
-        elif f"{layer.name}/beta" in weights and own.keys() == {KERNEL, BIAS}:
-            own |= dict.fromkeys(NORMALIZATION, own.pop(BIAS))
-        sizes |= {f"{layer.name}/{role}": size for role, size in own.items()}
+            role_sizes = {role: _size_of_filters(layer, tensor) for role, tensor in tensors.items()}
+        elif f"{layer.name}/beta" in weights and role_sizes.keys() == {KERNEL_ROLE, BIAS_ROLE}:
+            role_sizes |= dict.fromkeys(BATCH_NORM_ROLES, role_sizes.pop(BIAS_ROLE))
+        sizes |= {f"{layer.name}/{role}": size for role, size in role_sizes.items()}
     unmatched = sizes.items() ^ {name: values.size for name, values in weights.items()}.items()
     if unmatched:
         raise ValueError(f"it has no place for weight {max(unmatched)[0]!r}")
-    _check_disjoint(tensor for tensors in places for tensor in tensors.values())
-    return places
+    _check_disjoint(tensor for tensors in layer_tensors for tensor in tensors.values())
+    return layer_tensors
 
 
-def _size_of_filters(layer: OriginLayer, tensor: Stored) -> int:
+def _size_of_filters(layer: OriginLayer, tensor: StoredTensor) -> int:
     if layer.is_depthwise or not tensor.shape or max(layer.filters) >= tensor.shape[0]:
         raise ValueError(f"its tensor {tensor.name} does not have the trained filters")
     return len(layer.filters) * math.prod(tensor.shape[1:])
 
 
-def _check_disjoint(tensors: Iterable[Stored]) -> None:
+def _check_disjoint(tensors: Iterable[StoredTensor]) -> None:
     ranges = []
     for tensor in tensors:
         for part in (tensor.raw, tensor.grid.scale if tensor.grid else None):
             if part is not None:
                 ranges.append((address_of(part), part.nbytes, tensor.name))
-    for (start, size, name), (following, _, other) in itertools.pairwise(sorted(ranges)):
-        if start + size > following:
-            raise ValueError(f"its tensors {name} and {other} overlap")
+    for (start, size, name), (next_start, _, next_name) in itertools.pairwise(sorted(ranges)):
+        if start + size > next_start:
+            raise ValueError(f"its tensors {name} and {next_name} overlap")
 
 
 def _trained_values(
-    layer: OriginLayer, tensors: Mapping[str, Stored], weights: Mapping[str, Floats]
+    layer: OriginLayer, tensors: Mapping[str, StoredTensor], weights: Mapping[str, Floats]
 ) -> dict[str, Floats]:
     """Return the real values of a layer's trained weights, by role. A restored normalization is folded into them."""
     if layer.filters:
         return {
-            role: _with_filters(layer, role, each, weights[f"{layer.name}/{role}"]) for role, each in tensors.items()
+            role: _with_filters(layer, role, tensor, weights[f"{layer.name}/{role}"])
+            for role, tensor in tensors.items()
         }
     values = {}
     for role, tensor in tensors.items():
         if f"{layer.name}/{role}" in weights:
             values[role] = weights[f"{layer.name}/{role}"].reshape(tensor.shape)
-    if KERNEL in values:
-        values[KERNEL] = values[KERNEL] * filter_gains(tensors[KERNEL].values(), is_depthwise=layer.is_depthwise)
+    if KERNEL_ROLE in values:
+        values[KERNEL_ROLE] = values[KERNEL_ROLE] * filter_gains(
+            tensors[KERNEL_ROLE].values(), is_depthwise=layer.is_depthwise
+        )
     if values.keys() != tensors.keys():
-        gamma, beta, mean, variance = (weights[f"{layer.name}/{role}"].ravel() for role in NORMALIZATION)
-        if (variance <= -EPSILON).any():
+        gamma, beta, mean, variance = (weights[f"{layer.name}/{role}"].ravel() for role in BATCH_NORM_ROLES)
+        if (variance <= -BATCH_NORM_EPSILON).any():
             raise ValueError(f"layer {layer.name} has a negative variance")
         # On armv7, NumPy only estimates a float32 square root, which would give other bytes.
-        factor = (gamma / np.sqrt(variance.astype(np.float64) + EPSILON)).astype(np.float32)
-        values[KERNEL] *= np.expand_dims(factor, _filter_axes(values[KERNEL], layer.is_depthwise))
-        values[BIAS] = ((tensors[BIAS].values().ravel() - mean) * factor + beta).reshape(tensors[BIAS].shape)
+        factor = (gamma / np.sqrt(variance.astype(np.float64) + BATCH_NORM_EPSILON)).astype(np.float32)
+        values[KERNEL_ROLE] *= np.expand_dims(factor, _filter_axes(values[KERNEL_ROLE], layer.is_depthwise))
+        values[BIAS_ROLE] = ((tensors[BIAS_ROLE].values().ravel() - mean) * factor + beta).reshape(
+            tensors[BIAS_ROLE].shape
+        )
     return values
 
 
-def _with_filters(layer: OriginLayer, role: str, tensor: Stored, trained: Floats) -> Floats:
+def _with_filters(layer: OriginLayer, role: str, tensor: StoredTensor, trained: Floats) -> Floats:
     """Return a tensor's original values, in which the trained filters are replaced."""
     values = np.array(tensor.values(), np.float32)
     filters = list(layer.filters)
-    gains = filter_gains(values, is_depthwise=False)[filters] if role == KERNEL else np.float32(1)
+    gains = filter_gains(values, is_depthwise=False)[filters] if role == KERNEL_ROLE else np.float32(1)
     values[filters] = trained.reshape(-1, *tensor.shape[1:]) * gains
     return values
 
 
-def _store_layer(layer: OriginLayer, tensors: Mapping[str, Stored], values: Mapping[str, Floats]) -> list[str]:
+def _store_layer(layer: OriginLayer, tensors: Mapping[str, StoredTensor], values: Mapping[str, Floats]) -> list[str]:
     """Store a layer's weights, and describe those that were clipped. Only a kernel's scale can grow."""
     too_large = ValueError(f"the weights of layer {layer.name} are too large")
-    if not all(np.isfinite(each).all() for each in values.values()):
+    if not all(np.isfinite(array).all() for array in values.values()):
         raise too_large
-    grid = tensors[KERNEL].grid if KERNEL in values else None
+    grid = tensors[KERNEL_ROLE].grid if KERNEL_ROLE in values else None
     if grid is not None and not layer.keeps_scales:
-        limit = _MAX_GROWTH * float(grid.scale.max())
-        _widen_scales(tensors[KERNEL], tensors.get(BIAS), values)
+        limit = _MAX_SCALE_GROWTH_FACTOR * float(grid.scale.max())
+        _widen_scales(tensors[KERNEL_ROLE], tensors.get(BIAS_ROLE), values)
         if not grid.scale.max() <= limit:
             raise too_large
     clipped = []
-    for role, each in values.items():
+    for role, role_values in values.items():
         tensor = tensors[role]
-        if count := _count_outside(tensor, each):
-            clipped.append(f"{count:,} of {each.size:,} in {layer.name}/{role}")
-        _store(tensor, each, _filter_axes(each, layer.is_depthwise) if role == KERNEL else ())
+        if count := _count_outside(tensor, role_values):
+            clipped.append(f"{count:,} of {role_values.size:,} in {layer.name}/{role}")
+        _store(tensor, role_values, _filter_axes(role_values, layer.is_depthwise) if role == KERNEL_ROLE else ())
     return clipped
 
 
-def _count_outside(tensor: Stored, values: Floats) -> int:
+def _count_outside(tensor: StoredTensor, values: Floats) -> int:
     """Count the values that a tensor cannot hold. Rounding can also cost one step, so that much is tolerated."""
     if tensor.grid is None:
         return int(np.count_nonzero(np.abs(values) > np.finfo(tensor.dtype).max))
@@ -229,19 +234,19 @@ def _count_outside(tensor: Stored, values: Floats) -> int:
     return int(np.count_nonzero((stored < low - 1) | (stored > high + 1)))
 
 
-def _widen_scales(kernel: Stored, bias: Stored | None, values: Mapping[str, Floats]) -> None:
+def _widen_scales(kernel: StoredTensor, bias: StoredTensor | None, values: Mapping[str, Floats]) -> None:
     """Widen the scale of each filter that has outgrown it. An integer bias has the kernel's scale times the input's."""
     assert kernel.grid is not None
-    growth = _growth(kernel, values[KERNEL])
+    growth = _growth(kernel, values[KERNEL_ROLE])
     if bias is not None and bias.grid is not None:
         # Half of the accumulator's range stays free for the sum of the products.
-        bias_growth = _growth(bias, 2 * values[BIAS])
+        bias_growth = _growth(bias, 2 * values[BIAS_ROLE])
         growth = np.maximum(growth, bias_growth if bias_growth.size == growth.size else bias_growth.max())
         bias.grid.scale.reshape(-1)[:] *= growth
     kernel.grid.scale.reshape(-1)[:] *= growth
 
 
-def _growth(tensor: Stored, values: Floats) -> Floats:
+def _growth(tensor: StoredTensor, values: Floats) -> Floats:
     """Return the factor, at least 1, by which each scale of a tensor must grow to hold some values."""
     assert tensor.grid is not None
     scale = np.maximum(tensor.grid.scale.astype(np.float64), 1e-38)
@@ -249,12 +254,12 @@ def _growth(tensor: Stored, values: Floats) -> Floats:
     low, high = _integer_limits(tensor)
     # Rounding absorbs an excess of up to half a step.
     needed = np.maximum(values / (high - zero + 0.5), values / (low - zero - 0.5)) / scale
-    others = tuple(axis for axis, size in enumerate(scale.shape) if size == 1)
-    growth: Floats = np.maximum(needed.max(others), 1).astype(np.float32).reshape(-1)
+    shared_axes = tuple(axis for axis, size in enumerate(scale.shape) if size == 1)
+    growth: Floats = np.maximum(needed.max(shared_axes), 1).astype(np.float32).reshape(-1)
     return growth
 
 
-def _store(tensor: Stored, values: Floats, filter_axes: tuple[int, ...]) -> None:
+def _store(tensor: StoredTensor, values: Floats, filter_axes: tuple[int, ...]) -> None:
     assert tensor.raw is not None
     if tensor.grid is None:
         largest = np.finfo(tensor.dtype).max
@@ -270,22 +275,22 @@ def _store(tensor: Stored, values: Floats, filter_axes: tuple[int, ...]) -> None
 
 
 def _keep_sums(rounded: Array, exact: Array, axes: tuple[int, ...]) -> Array:
-    """Round the closest calls the other way, until the errors along some axes cancel (SQuant, Guo et al. 2022).
+    """Round the values nearest a tie the other way, until errors along some axes cancel (SQuant, Guo et al. 2022).
 
     Fine-tuning moves most weights by less than half a step, so plain rounding would undo it. A filter's inputs are
     correlated, so its output depends mostly on the sums of its weights.
     """
-    last = tuple(range(-len(axes), 0))
-    errors = np.moveaxis(rounded - exact, axes, last)
-    rows = errors.reshape(*errors.shape[: last[0]], -1)
+    trailing_axes = tuple(range(-len(axes), 0))
+    errors = np.moveaxis(rounded - exact, axes, trailing_axes)
+    rows = errors.reshape(*errors.shape[: trailing_axes[0]], -1)
     excess = np.rint(rows.sum(-1, keepdims=True))
     ranks = np.argsort(np.argsort(-rows * np.sign(excess), kind="stable"), kind="stable")
     flips = np.sign(excess) * (ranks < np.abs(excess))
-    corrected: Array = rounded - np.moveaxis(flips.reshape(errors.shape), last, axes)
+    corrected: Array = rounded - np.moveaxis(flips.reshape(errors.shape), trailing_axes, axes)
     return corrected
 
 
-def _integer_limits(tensor: Stored) -> tuple[float, float]:
+def _integer_limits(tensor: StoredTensor) -> tuple[float, float]:
     """Return the range of stored weights. The int8 kernels of the runtimes assume that -128 does not occur."""
     integers = np.iinfo(tensor.dtype)
     largest = min(float(integers.max), 2.0**53)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from fleetfed.shared.monitoring.failures import MODES, REJECTED, Failure, of_rejection
+from fleetfed.shared.monitoring.failures import COUNTED_MODES, MODE_BY_REJECT_REASON, Failure, of_rejection
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.statistics import SessionStatistics
@@ -55,8 +55,8 @@ def add_by_reason(samples: Samples, name: str, counts: Mapping[str, int], *, alw
     """
     modes: Counter[Failure] = Counter()
     if always:
-        for known, mode in REJECTED.items():
-            samples.add(name, 0, known, mode)
+        for known_reason, mode in MODE_BY_REJECT_REASON.items():
+            samples.add(name, 0, known_reason, mode)
     for reason, count in counts.items():
         label, mode = of_rejection(reason)
         samples.add(name, count, label, mode)
@@ -66,14 +66,14 @@ def add_by_reason(samples: Samples, name: str, counts: Mapping[str, int], *, alw
 
 def add_failures(samples: Samples, counts: Mapping[Failure, int]) -> None:
     """Add the counter of failure modes, with zeros for those that never happened: alerts need them."""
-    for mode in MODES:
+    for mode in COUNTED_MODES:
         samples.set("fleetfed_failures_total", counts.get(mode, 0), mode)
 
 
 def add_trust(samples: Samples, status: TrustFacts) -> None:
     """Add what `TrustStore.status` reports."""
-    for name, at in status["expiries"].items():
-        samples.set("fleetfed_trust_expiry_timestamp_seconds", at / 1000, name)
+    for name, expiry_ms in status["expiries"].items():
+        samples.set("fleetfed_trust_expiry_timestamp_seconds", expiry_ms / 1000, name)
     samples.set("fleetfed_trust_stale", status["stale"])
 
 
@@ -86,7 +86,7 @@ def add_files(samples: Samples, state: Path, identity: Path) -> None:
             samples.set("fleetfed_disk_free_bytes", usage.free)
             samples.set("fleetfed_disk_size_bytes", usage.total)
         with suppress(OSError, ValueError):
-            for each in x509.read(identity / TLS_DIRECTORY / "cert.pem")[:1]:
-                samples.set("fleetfed_certificate_expiry_timestamp_seconds", each.ends / 1000, "tls")
+            for certificate in x509.read(identity / TLS_DIRECTORY / "cert.pem")[:1]:
+                samples.set("fleetfed_certificate_expiry_timestamp_seconds", certificate.ends / 1000, "tls")
 
     samples.defer(read)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Final
 
-_OTHER: Final = "other"
+_OVERFLOW_LABEL: Final = "other"
 
 
 class Counters:
@@ -27,7 +27,7 @@ class Counters:
         """Count ``label``."""
         with self._lock:
             if label not in self._counts and len(self._counts) >= self._bound:
-                label = _OTHER
+                label = _OVERFLOW_LABEL
             self._counts[label] = self._counts.get(label, 0) + count
 
     def snapshot(self) -> dict[str, int]:

@@ -37,12 +37,11 @@ class Failure(StrEnum):
     """A member uses an outdated model, plan or certificate, or incompatible software."""
 
 
-MODES: Final = tuple(mode for mode in Failure if mode is not Failure.NONE)
-"""The modes that are counted."""
+COUNTED_MODES: Final = tuple(mode for mode in Failure if mode is not Failure.NONE)
 
 _F = Failure
 
-REJECTED: Final[dict[R, Failure]] = {
+MODE_BY_REJECT_REASON: Final[dict[R, Failure]] = {
     R.MALFORMED: _F.CORRUPTION,
     R.TRUNCATED: _F.CORRUPTION,
     R.INCOMPLETE: _F.COMMUNICATION,
@@ -91,7 +90,7 @@ REJECTED: Final[dict[R, Failure]] = {
     R.OVERLOADED: _F.OVERLOAD,
 }
 
-DECLINED: Final[dict[D, Failure]] = {
+MODE_BY_DECLINE_REASON: Final[dict[D, Failure]] = {
     D.LABELS: _F.NONE,
     D.TOO_FEW_EXAMPLES: _F.NONE,
     D.CANNOT_ANSWER: _F.NONE,
@@ -109,7 +108,7 @@ DECLINED: Final[dict[D, Failure]] = {
     D.OUT_OF_MEMORY: _F.OVERLOAD,
 }
 
-OUTCOMES: Final[dict[str, Failure]] = {
+MODE_BY_OUTCOME: Final[dict[str, Failure]] = {
     "accepted": _F.NONE,
     "rejected": _F.NONE,
     "declined": _F.NONE,
@@ -117,25 +116,25 @@ OUTCOMES: Final[dict[str, Failure]] = {
     "void": _F.NONE,
     "conflict": _F.POISONING,
 }
-"""Groups for the ends of a device's round; for rejected and declined the reason decides."""
+"""The outcomes of a device's round. For rejected and declined, the reason determines the mode."""
 
-ABORTS: Final[dict[str, Failure]] = {
+MODE_BY_ABORT_CAUSE: Final[dict[str, Failure]] = {
     "step": _F.DIVERGENCE,
     "operator": _F.NONE,
 }
-"""Groups for reasons of an aborted round that are no reject reasons."""
+"""The causes of an aborted round that are not reject reasons."""
 
-OTHER: Final = "other"
+OTHER_LABEL: Final = "other"
 
 
 def of_rejection(reason: str) -> tuple[str, Failure]:
-    """Return a reject reason's label and mode; ``other`` for a reason that is not ours."""
-    return _known(reason, REJECTED)
+    """Return a reject reason's label and mode; ``other`` for an unknown reason."""
+    return _look_up(reason, MODE_BY_REJECT_REASON)
 
 
 def of_decline(reason: str) -> tuple[str, Failure]:
-    """Return a decline reason's label and mode; ``other`` for a reason that is not ours."""
-    return _known(reason, DECLINED)
+    """Return a decline reason's label and mode; ``other`` for an unknown reason."""
+    return _look_up(reason, MODE_BY_DECLINE_REASON)
 
 
 def of_abort(reason: str, *, step: bool) -> tuple[str, Failure]:
@@ -146,12 +145,12 @@ def of_abort(reason: str, *, step: bool) -> tuple[str, Failure]:
         step: whether the sum could not be applied.
     """
     if step:
-        return "step", ABORTS["step"]
-    label, mode = _known(reason.partition(":")[0], REJECTED)
-    return ("operator", ABORTS["operator"]) if label == OTHER else (label, mode)
+        return "step", MODE_BY_ABORT_CAUSE["step"]
+    label, mode = _look_up(reason.partition(":")[0], MODE_BY_REJECT_REASON)
+    return ("operator", MODE_BY_ABORT_CAUSE["operator"]) if label == OTHER_LABEL else (label, mode)
 
 
-def _known(label: str, table: Mapping[R, Failure] | Mapping[D, Failure]) -> tuple[str, Failure]:
+def _look_up(label: str, table: Mapping[R, Failure] | Mapping[D, Failure]) -> tuple[str, Failure]:
     # A reason equals its label, and has its hash.
     mode = cast("Mapping[str, Failure]", table).get(label)
-    return (OTHER, Failure.NONE) if mode is None else (label, mode)
+    return (OTHER_LABEL, Failure.NONE) if mode is None else (label, mode)

@@ -1,7 +1,6 @@
 """The metrics of one scrape: values by name and labels, checked against the catalog.
 
 >>> samples = Samples(MetricSource.GATEWAY)
->>> samples.set("fleetfed_round_number", 7)
 >>> samples.add("fleetfed_failures_total", 2, "dropout")
 >>> samples.value("fleetfed_failures_total", "dropout")
 2.0
@@ -19,11 +18,11 @@ from prometheus_client.registry import Collector
 
 from fleetfed.shared.monitoring.catalog import CATALOG, MetricSource, MetricType
 
-# Prometheus knows a counter's reset without the time of its creation, which would be one more series for each.
+# Prometheus detects a counter's reset without its creation time, which would add one series per counter.
 disable_created_metrics()  # type: ignore[no-untyped-call]  # the library leaves it without types
 
-_FAMILIES: Final = {MetricType.COUNTER: CounterMetricFamily, MetricType.GAUGE: GaugeMetricFamily}
-OF_PROCESS: Final = re.compile(
+_FAMILY_CLASSES: Final = {MetricType.COUNTER: CounterMetricFamily, MetricType.GAUGE: GaugeMetricFamily}
+PER_PROCESS_METRIC_PATTERN: Final = re.compile(
     r"fleetfed_(build_info|ready|connects_|network_|queue_|quarantined_|certificate_|trust_)"
 )
 """Metrics that are the same in all tasks."""
@@ -52,11 +51,11 @@ class Samples(Collector):
         self.tasks: dict[str, Samples] = {}
         self._values: dict[str, dict[tuple[str, ...], float]] = {}
         self._histograms: dict[str, Histogram] = {}
-        self._later: list[Callable[[], None]] = []
+        self._deferred: list[Callable[[], None]] = []
 
     def defer(self, work: Callable[[], None]) -> None:
-        """Have `collect` do what does not need the event loop's thread, such as reading files."""
-        self._later.append(work)
+        """Defer work that does not need the event loop's thread, such as reading files, until `collect`."""
+        self._deferred.append(work)
 
     def set(self, name: str, value: float | None, *labels: str) -> None:
         """Set one series; None leaves it out."""
@@ -78,17 +77,22 @@ class Samples(Collector):
         return self._values.get(name, {}).get(labels)
 
     def collect(self) -> Iterator[Metric]:
-        """Do the deferred work, then yield every metric that has a value, in the catalog's order. Any thread."""
-        while self._later:
-            self._later.pop(0)()
+        """Run the deferred work, then yield every metric with a value, in the catalog's order.
+
+        Any thread may call it.
+        """
+        while self._deferred:
+            self._deferred.pop(0)()
         for name in CATALOG:
             families = list(self._family(name))
-            for task, samples in () if OF_PROCESS.match(name) else self.tasks.items():
+            for task, samples in () if PER_PROCESS_METRIC_PATTERN.match(name) else self.tasks.items():
                 for family in samples._family(name):
-                    family.samples = [each._replace(labels=each.labels | {"task": task}) for each in family.samples]
+                    family.samples = [
+                        sample._replace(labels=sample.labels | {"task": task}) for sample in family.samples
+                    ]
                     families.append(family)
             if families:
-                families[0].samples = [each for family in families for each in family.samples]
+                families[0].samples = [sample for family in families for sample in family.samples]
                 yield families[0]
 
     def _family(self, name: str) -> Iterator[Metric]:
@@ -96,7 +100,7 @@ class Samples(Collector):
         if name in self._histograms:
             yield from self._histograms[name].collect()
         elif name in self._values:
-            family = _FAMILIES[metric.kind](name, metric.help, labels=metric.labels)
+            family = _FAMILY_CLASSES[metric.kind](name, metric.help, labels=metric.labels)
             for labels, value in self._values[name].items():
                 family.add_metric(labels, value)
             yield family

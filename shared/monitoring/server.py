@@ -36,11 +36,11 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_PATIENCE: Final = 5.0
-"""Seconds within which a loop that turns answers."""
-_CONNECTIONS: Final = 64
-_REQUEST_BYTES: Final = 8192
-_REQUEST_SECONDS: Final = 5.0
+_LOOP_TIMEOUT_SECONDS: Final = 5.0
+"""A healthy event loop responds within this time."""
+_MAX_CONNECTIONS: Final = 64
+_MAX_REQUEST_BYTES: Final = 8192
+_REQUEST_TIMEOUT_SECONDS: Final = 5.0
 
 
 class _Response(NamedTuple):
@@ -64,8 +64,8 @@ class MonitoringServer:
 
     Args:
         config: where to listen.
-        watched: the role.
-        patience: seconds within which the loop has to answer.
+        role: the role.
+        timeout_seconds: seconds within which the loop has to answer.
 
     Attributes:
         port: where it listens; 0 where it does not.
@@ -74,11 +74,13 @@ class MonitoringServer:
         ConfigError: the address cannot be listened on.
     """
 
-    def __init__(self, config: MonitoringConfig, watched: MonitoredRole, *, patience: float = _PATIENCE) -> None:
+    def __init__(
+        self, config: MonitoringConfig, role: MonitoredRole, *, timeout_seconds: float = _LOOP_TIMEOUT_SECONDS
+    ) -> None:
         self.port = 0
         self._role_loop = asyncio.get_running_loop()
-        self._watched = watched
-        self._patience = patience
+        self._role = role
+        self._timeout_seconds = timeout_seconds
         self._process = ProcessCollector(registry=None)
         self._http: _Server | None = None
         if not config.listen:
@@ -104,31 +106,31 @@ class MonitoringServer:
         try:
             match path:
                 case "/healthz":
-                    self._ask(lambda: None)
+                    self._call_on_loop(lambda: None)
                     return _text("ok")
                 case "/readyz":
-                    reason = self._ask(self._watched.not_ready_reason)
+                    reason = self._call_on_loop(self._role.not_ready_reason)
                     return _text(reason, HTTPStatus.SERVICE_UNAVAILABLE) if reason else _text("ok")
                 case "/metrics":
-                    metrics = generate_latest(self._ask(self._watched.collect_all))
+                    metrics = generate_latest(self._call_on_loop(self._role.collect_all))
                     return _Response(HTTPStatus.OK, metrics + generate_latest(self._process), CONTENT_TYPE_LATEST)
         except TimeoutError:
             return _text(
-                f"the event loop has made no progress for {self._patience:g} s", HTTPStatus.SERVICE_UNAVAILABLE
+                f"the event loop has made no progress for {self._timeout_seconds:g} s", HTTPStatus.SERVICE_UNAVAILABLE
             )
         except Exception:  # noqa: BLE001 - a failed scrape must not end the service
             _log.exception("the request for %s failed", path)
             return _text("see the service's log for details", HTTPStatus.INTERNAL_SERVER_ERROR)
         return _text("the available paths are /metrics, /healthz and /readyz", HTTPStatus.NOT_FOUND)
 
-    def _ask(self, question: Callable[[], T]) -> T:
+    def _call_on_loop(self, function: Callable[[], T]) -> T:
         """Call a function on the role's event loop and return its result."""
 
-        async def ask() -> T:
-            return question()
+        async def call() -> T:
+            return function()
 
-        answer = asyncio.run_coroutine_threadsafe(ask(), self._role_loop)
-        return answer.result(self._patience)
+        future = asyncio.run_coroutine_threadsafe(call(), self._role_loop)
+        return future.result(self._timeout_seconds)
 
 
 def _text(line: str, status: HTTPStatus = HTTPStatus.OK) -> _Response:
@@ -136,19 +138,19 @@ def _text(line: str, status: HTTPStatus = HTTPStatus.OK) -> _Response:
 
 
 class _Server(socketserver.ThreadingTCPServer):
-    """A server with one thread for each of at most `_CONNECTIONS` connections."""
+    """A server with one thread for each of at most `_MAX_CONNECTIONS` connections."""
 
     allow_reuse_address = daemon_threads = True
-    request_queue_size = _CONNECTIONS
+    request_queue_size = _MAX_CONNECTIONS
 
     def __init__(self, host: str, port: int, answer: Callable[[str], _Response]) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self.answer = answer
-        self._free = threading.Semaphore(_CONNECTIONS)
+        self._free_slots = threading.Semaphore(_MAX_CONNECTIONS)
         super().__init__((host, port), _Handler)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._free.acquire(blocking=False)
+        return self._free_slots.acquire(blocking=False)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         try:
@@ -156,7 +158,7 @@ class _Server(socketserver.ThreadingTCPServer):
         except OSError as error:
             _log.debug("the connection from %s failed: %s", client_address[0], error)
         finally:
-            self._free.release()
+            self._free_slots.release()
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -165,11 +167,11 @@ class _Handler(BaseHTTPRequestHandler):
     def handle(self) -> None:
         # The standard library would accept megabytes of headers, however slowly they arrive.
         request = b""
-        deadline = time.monotonic() + _REQUEST_SECONDS
-        self.connection.settimeout(_REQUEST_SECONDS)
+        deadline = time.monotonic() + _REQUEST_TIMEOUT_SECONDS
+        self.connection.settimeout(_REQUEST_TIMEOUT_SECONDS)
         while b"\r\n\r\n" not in request:
-            request += (part := self.connection.recv(_REQUEST_BYTES))
-            if not part or len(request) > _REQUEST_BYTES or time.monotonic() > deadline:
+            request += (part := self.connection.recv(_MAX_REQUEST_BYTES))
+            if not part or len(request) > _MAX_REQUEST_BYTES or time.monotonic() > deadline:
                 return
         self.rfile = io.BytesIO(request)
         self.handle_one_request()

@@ -12,7 +12,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 
 ASSIGNMENT_FILE: Final = "broker.toml"
-_HOST: Final = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?|[0-9A-Fa-f]*:[0-9A-Fa-f:.]+", re.ASCII)
+_HOST_PATTERN: Final = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?|[0-9A-Fa-f]*:[0-9A-Fa-f:.]+", re.ASCII)
 
 
 def assign_broker(identity: Path, host: str, port: int) -> None:
@@ -22,7 +22,7 @@ def assign_broker(identity: Path, host: str, port: int) -> None:
         RemoteProtocolError: `MALFORMED`: ``host`` is not a host name or an IP address.
     """
     # With any other text, the device could neither start nor ask the hub for another address.
-    if not _HOST.fullmatch(host):
+    if not _HOST_PATTERN.fullmatch(host):
         raise RemoteProtocolError(RejectReason.MALFORMED, f"the hub assigned the invalid broker host {host!r}")
     path = identity / ASSIGNMENT_FILE
     content = f"host = {json.dumps(host)}\nport = {port}\n".encode()
@@ -37,8 +37,8 @@ def read_member_config(path: Path) -> dict[str, Any]:
         ConfigError: The file is missing or is not TOML.
     """
     table = config.read(path)
-    own = table.get("broker", {})
+    configured = table.get("broker", {})
     assigned = path.parent / str(table.get("identity", "identity")) / ASSIGNMENT_FILE
-    if isinstance(own, dict) and "host" not in own and assigned.exists():
-        table["broker"] = config.read(assigned) | own
+    if isinstance(configured, dict) and "host" not in configured and assigned.exists():
+        table["broker"] = config.read(assigned) | configured
     return table

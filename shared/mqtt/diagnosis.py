@@ -18,24 +18,24 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.errors import QUOTA_CODES, SubscribeRejectedError
 from fleetfed.shared.mqtt.network import check_files
-from fleetfed.shared.mqtt.reachability import MAYBE_REVOKED, try_each_step
+from fleetfed.shared.mqtt.reachability import MAYBE_REVOKED_MESSAGE, try_each_step
 from fleetfed.shared.mqtt.reasons import ReasonCode
 from fleetfed.shared.trust import x509
 from fleetfed.shared.trust.certificates import Certificate
-from fleetfed.shared.trust.expiry import NOTICE
+from fleetfed.shared.trust.expiry import EXPIRY_NOTICE_MS
 from fleetfed.shared.trust.x509 import ValidityPeriod
 
 _log = logging.getLogger(__name__)
 
-_DAY: Final = 86_400_000
+_DAY_MS: Final = 86_400_000
 CLUSTER_HINT: Final = "In a cluster, check that every node is running"
-_REPEAT: Final = 3600.0
-"""Seconds until the same reason is a warning again."""
-_OFTEN: Final = 4
-_SHORT: Final = 90.0
-"""So many connections in a row that end within so many seconds make another program suspect. Mosquitto 2.0.11 does not
-say that a session was taken over, nor can any MQTT 3.1.1 broker."""
-_RENEW: Final = (
+_WARNING_REPEAT_SECONDS: Final = 3600.0
+"""After this time, the same reason is logged as a warning again."""
+_SUSPICIOUS_SHORT_CONNECTIONS: Final = 4
+_SHORT_CONNECTION_SECONDS: Final = 90.0
+"""That many short connections in a row suggest that another process uses the same identity. Mosquitto 2.0.11 does not
+report that a session was taken over, and no MQTT 3.1.1 broker can."""
+_RENEW_REMEDY: Final = (
     "renew it with `fleetfed-device renew` if it was enrolled, or with `fleetfed keys renew-certificates` otherwise"
 )
 
@@ -52,24 +52,25 @@ def find_local_problem(connection: ConnectionConfig, *, now: int) -> str:
         check_files(connection)
         if files is None:
             return ""
-        own, authorities = _certificates(connection)
-        lists = x509.read(files.crl) if files.crl is not None else []
+        client_certificates, authorities = _certificates(connection)
+        revocation_lists = x509.read(files.crl) if files.crl is not None else []
     except (ConfigError, OSError, ValueError) as error:
         return str(error)
     today = f"this machine's clock reads {format_time(now)}"
-    for certificate in own:
-        what = f"the TLS certificate of {certificate.name} ({files.cert})"
+    for certificate in client_certificates:
+        subject = f"the TLS certificate of {certificate.name} ({files.cert})"
         if now > certificate.ends:
-            return f"{what} expired on {format_time(certificate.ends)} ({today}); {_RENEW}"
+            return f"{subject} expired on {format_time(certificate.ends)} ({today}); {_RENEW_REMEDY}"
         if now < certificate.begins:
-            return f"{what} is not valid until {format_time(certificate.begins)} ({today}); set the clock"
-    if authorities and all(now > each.ends for each in authorities):
-        last = max(each.ends for each in authorities)
-        return f"the fleet's TLS authority ({files.ca}) expired on {format_time(last)} ({today})"
-    for each in lists:
-        if 0 < each.ends < now:
+            return f"{subject} is not valid until {format_time(certificate.begins)} ({today}); set the clock"
+    if authorities and all(now > authority.ends for authority in authorities):
+        last_expiry = max(authority.ends for authority in authorities)
+        return f"the fleet's TLS authority ({files.ca}) expired on {format_time(last_expiry)} ({today})"
+    for revocation_list in revocation_lists:
+        if 0 < revocation_list.ends < now:
             return (
-                f"the revocation list {files.crl} expired on {format_time(each.ends)} ({today}); copy its CA's "
+                f"the revocation list {files.crl} expired on {format_time(revocation_list.ends)} ({today}); "
+                "copy its CA's "
                 "current list here"
             )
     return ""
@@ -79,24 +80,24 @@ def _certificates(connection: ConnectionConfig) -> tuple[list[ValidityPeriod], l
     """Return the client's certificate and the authorities, as far as the connection uses their files."""
     if (files := connection.tls) is None:
         return [], []
-    own = x509.read(files.cert)[:1] if connection.client_certificate else []
-    return own, [] if connection.system_ca else x509.read(files.ca)
+    client_certificates = x509.read(files.cert)[:1] if connection.client_certificate else []
+    return client_certificates, [] if connection.system_ca else x509.read(files.ca)
 
 
 def diagnose(connection: ConnectionConfig, *, timeout: float = 3.0) -> str:
     """Explain why there is no connection: from local checks, or else by trying each step separately."""
-    known = find_local_problem(connection, now=unix_ms())
-    return known or try_each_step(connection, timeout=timeout)
+    local_problem = find_local_problem(connection, now=unix_ms())
+    return local_problem or try_each_step(connection, timeout=timeout)
 
 
-def explain_rejection(connection: ConnectionConfig, code: int, words: str) -> str:
+def explain_rejection(connection: ConnectionConfig, code: int, code_name: str) -> str:
     """Return why the broker refused a connection, from the reason code of its CONNACK and that code's name."""
-    text = f"the broker refused the connection: {words}"
+    text = f"the broker refused the connection: {code_name}"
     if code in (ReasonCode.BAD_USER_NAME_OR_PASSWORD, ReasonCode.NOT_AUTHORIZED):
         advice = "check" if connection.username else "if it needs a password, set"
         text += f"; {advice} [broker] username and password_file"
         has_certificate = connection.tls is not None and connection.client_certificate
-        return f"{text}. {MAYBE_REVOKED}" if has_certificate else text
+        return f"{text}. {MAYBE_REVOKED_MESSAGE}" if has_certificate else text
     if code == ReasonCode.CLIENT_ID_NOT_VALID:
         return f"{text}; check [broker] client_id_prefix"
     return text
@@ -107,7 +108,7 @@ def not_connected(to: str, cause: str) -> str:
     return f"not connected to {to}" + (f": {cause}" if cause else "")
 
 
-class ConnectionTrouble:
+class ConnectionFailureLog:
     """Logs why there is no connection: as a warning when the reason changes, and hourly.
 
     Args:
@@ -120,15 +121,15 @@ class ConnectionTrouble:
     def __init__(self, on_change: Callable[[], None] | None = None) -> None:
         self.cause = ""
         self._on_change = on_change
-        self._told = ""
-        self._told_at = 0.0
-        self._short = 0
+        self._last_logged = ""
+        self._last_logged_at = 0.0
+        self._short_connections = 0
         self._was_local = False
 
     @property
-    def suspects(self) -> bool:
+    def suspects_duplicate(self) -> bool:
         """Return whether connections end so often that another process may be the cause."""
-        return self._short >= _OFTEN
+        return self._short_connections >= _SUSPICIOUS_SHORT_CONNECTIONS
 
     def connected(self) -> None:
         """Record that there is a connection."""
@@ -142,33 +143,33 @@ class ConnectionTrouble:
             reason: the library's error message.
             probe: whether to find the cause with another attempt, unless that was done for this reason and outage.
         """
-        known = find_local_problem(connection, now=unix_ms())
+        diagnosis = find_local_problem(connection, now=unix_ms())
         now = time.monotonic()
-        due = reason != self._told or now - self._told_at >= _REPEAT
+        is_warning_due = reason != self._last_logged or now - self._last_logged_at >= _WARNING_REPEAT_SECONDS
         # A cause that was found in the local files has gone if they no longer show it.
-        earlier = self.cause if reason == self._told and not self._was_local else ""
-        self._was_local = bool(known)
-        if not known and (due or not earlier) and probe and connection.tls is not None:
-            known = try_each_step(connection, timeout=3.0)
-        self._blame(known or earlier or reason)
-        level = logging.WARNING if due else logging.INFO
-        if due:
-            self._told = reason
-            self._told_at = now
+        earlier = self.cause if reason == self._last_logged and not self._was_local else ""
+        self._was_local = bool(diagnosis)
+        if not diagnosis and (is_warning_due or not earlier) and probe and connection.tls is not None:
+            diagnosis = try_each_step(connection, timeout=3.0)
+        self._set_cause(diagnosis or earlier or reason)
+        level = logging.WARNING if is_warning_due else logging.INFO
+        if is_warning_due:
+            self._last_logged = reason
+            self._last_logged_at = now
         where = f"{connection.host}:{connection.port}"
         _log.log(level, "%s: cannot connect to %s: %s", connection.client_id, where, self.cause)
 
-    def lost(self, connection: ConnectionConfig, *, lasted: float, code: int | None) -> bool:
+    def lost(self, connection: ConnectionConfig, *, duration_seconds: float, code: int | None) -> bool:
         """Record a lost connection. Return whether another process with the same identity certainly ended it.
 
         Args:
             connection: the broker's address and the client's identity.
-            lasted: how long the connection lasted, in seconds.
+            duration_seconds: how long the connection lasted, in seconds.
             code: the MQTT 5 reason code of the broker's DISCONNECT, or `NOT_AUTHORIZED` if the client may not even
                 publish its presence. An MQTT 3.1.1 broker just closes.
         """
         if code == ReasonCode.NOT_AUTHORIZED:
-            self._complain(
+            self._log_error(
                 f"the access list of the broker at {connection.host}:{connection.port} does not include "
                 f"{connection.client_id}. Unless that identity was revoked, run `fleetfed keys publish`. Without a "
                 "hub, regenerate the list with `fleetfed broker render` and reload the broker (SIGHUP). "
@@ -177,24 +178,27 @@ class ConnectionTrouble:
             )
             return False
         if code in QUOTA_CODES:
-            self._blame(f"the broker at {connection.host}:{connection.port} rejected a request: {QUOTA_CODES[code]}")
+            self._set_cause(
+                f"the broker at {connection.host}:{connection.port} rejected a request: {QUOTA_CODES[code]}"
+            )
             return False
         taken_over = code == ReasonCode.SESSION_TAKEN_OVER
-        self._short = self._short + 1 if lasted < _SHORT else 0
-        if not self.suspects and not taken_over:
+        self._short_connections = self._short_connections + 1 if duration_seconds < _SHORT_CONNECTION_SECONDS else 0
+        if not self.suspects_duplicate and not taken_over:
             return taken_over
-        who = connection.client_id
+        client_id = connection.client_id
         uses = "uses" if taken_over else "may be using"
-        again = "" if taken_over else f"the connection of {who} keeps dropping: "
-        self._complain(
-            f"{again}another process {uses} the identity {who} (the same certificate). Stop one of them, or give it "
+        prefix = "" if taken_over else f"the connection of {client_id} keeps dropping: "
+        self._log_error(
+            f"{prefix}another process {uses} the identity {client_id} (the same certificate). Stop one of them, "
+            "or give it "
             "a second identity with `fleetfed invite`"
         )
         return taken_over
 
     def subscription_rejected(self, connection: ConnectionConfig, error: SubscribeRejectedError) -> None:
         """Record that the client closes its connection because the broker rejected a filter."""
-        self._complain(
+        self._log_error(
             f"the broker at {connection.host}:{connection.port} rejected the subscription to {error.topic} "
             f"(reason code 0x{error.code:02x}). Check that its access list includes {connection.client_id}. "
             f"{CLUSTER_HINT}",
@@ -202,17 +206,17 @@ class ConnectionTrouble:
             key=f"subscription {error.code}",
         )
 
-    def _complain(self, cause: str, key: str = "") -> None:
+    def _log_error(self, cause: str, key: str = "") -> None:
         """Log ``cause`` as an error hourly, and when ``key`` changes. The default key is the cause."""
-        self._blame(cause)
+        self._set_cause(cause)
         key = key or cause
         now = time.monotonic()
-        if key != self._told or now - self._told_at >= _REPEAT:
-            self._told = key
-            self._told_at = now
+        if key != self._last_logged or now - self._last_logged_at >= _WARNING_REPEAT_SECONDS:
+            self._last_logged = key
+            self._last_logged_at = now
             _log.error("%s", self.cause)
 
-    def _blame(self, cause: str) -> None:
+    def _set_cause(self, cause: str) -> None:
         changed = cause != self.cause
         self.cause = cause
         if changed and self._on_change is not None:
@@ -228,35 +232,43 @@ class CertificateWatch:
 
     def __init__(self, connection: ConnectionConfig) -> None:
         self._connection = connection
-        self._due = 0.0
+        self._next_check_at = 0.0
         self._warnings: list[str] = []
 
-    def check(self, own: Certificate) -> list[str]:
+    def check(self, own_certificate: Certificate) -> list[str]:
         """Return a warning for each certificate that expires soon. They are read and logged once a day.
 
         Args:
-            own: the certificate that the client signs with.
+            own_certificate: the certificate that the client signs with.
         """
         now = time.monotonic()
-        if now >= self._due:
-            self._due = now + _DAY / 1000
-            found = [("certificate", ValidityPeriod(own.id, own.not_before, own.not_after))]
+        if now >= self._next_check_at:
+            self._next_check_at = now + _DAY_MS / 1000
+            periods = [
+                (
+                    "certificate",
+                    ValidityPeriod(own_certificate.id, own_certificate.not_before, own_certificate.not_after),
+                )
+            ]
             with contextlib.suppress(OSError, ValueError):
-                for what, certificates in zip(
+                for kind, certificates in zip(
                     ("TLS certificate", "TLS authority"), _certificates(self._connection), strict=True
                 ):
                     # The time by which a certificate is backdated is not part of its lifetime.
-                    found += [(what, replace(each, begins=max(each.begins, own.not_before))) for each in certificates]
-            self._warnings = [text for what, each in found if (text := expiry_warning(what, each, now=unix_ms()))]
+                    periods += [
+                        (kind, replace(period, begins=max(period.begins, own_certificate.not_before)))
+                        for period in certificates
+                    ]
+            self._warnings = [text for kind, period in periods if (text := expiry_warning(kind, period, now=unix_ms()))]
             for text in self._warnings:
                 _log.warning("%s", text)
         return self._warnings
 
 
-def expiry_warning(what: str, certificate: ValidityPeriod, *, now: int) -> str:
+def expiry_warning(kind: str, certificate: ValidityPeriod, *, now: int) -> str:
     """Return a warning 60 days before a certificate expires, or in the last third of a shorter lifetime."""
-    left = certificate.ends - now
-    if left > min(NOTICE, (certificate.ends - certificate.begins) // 3):
+    remaining_ms = certificate.ends - now
+    if remaining_ms > min(EXPIRY_NOTICE_MS, (certificate.ends - certificate.begins) // 3):
         return ""
-    ends = f"expires in {format_duration(left)}, on" if left > 0 else "expired on"
-    return f"the {what} of {certificate.name} {ends} {format_time(certificate.ends)}: {_RENEW}"
+    ends = f"expires in {format_duration(remaining_ms)}, on" if remaining_ms > 0 else "expired on"
+    return f"the {kind} of {certificate.name} {ends} {format_time(certificate.ends)}: {_RENEW_REMEDY}"

@@ -19,18 +19,18 @@ from fleetfed.shared.wire.blobs import check_ref, is_chunk, part_count, part_siz
 from fleetfed.shared.wire.messages import BlobRef
 from fleetfed.shared.wire.progress import Progress
 
-WINDOW: Final = 2
-"""Chunks subscribed to at a time: what a member's other subscriptions leave of `limits.MAX_SUBSCRIPTIONS`."""
-PATIENCE: Final = 5_000
-"""Milliseconds without a chunk until the link is probed. It doubles after each probe, up to a minute."""
-_SLOW: Final = 2_000
-"""Milliseconds between two chunks from which a link counts as slow."""
-_WINDOW_TIME: Final = 16_000
-"""Milliseconds that the link may need for the chunks of one window."""
-_ASK_AFTER: Final = 2
-"""Unanswered subscriptions until the site's node is asked to publish again."""
-_MAX_PATIENCE: Final = 60_000
-_MAX_ASK: Final = 64
+WINDOW_CHUNKS: Final = 2
+"""A member's other subscriptions leave this many of `limits.MAX_SUBSCRIPTIONS` for chunks."""
+INITIAL_CHUNK_TIMEOUT_MS: Final = 5_000
+"""After this long without a chunk, the link is probed. The timeout doubles after each probe, up to a minute."""
+_SLOW_LINK_CHUNK_INTERVAL_MS: Final = 2_000
+"""A link counts as slow if two chunks are further apart than this."""
+_MAX_WINDOW_TRANSFER_MS: Final = 16_000
+"""The window shrinks so that the link transfers its chunks within this time."""
+_RETRIES_BEFORE_REQUEST: Final = 2
+"""After this many unanswered subscriptions, the site's node is asked to publish again."""
+_MAX_CHUNK_TIMEOUT_MS: Final = 60_000
+_MAX_REQUESTED_CHUNKS: Final = 64
 
 
 class ChunkLink(Protocol):
@@ -67,7 +67,7 @@ class Download:
         link: ChunkLink,
         *,
         on_progress: Callable[[Progress], None],
-        window: int = WINDOW,
+        window: int = WINDOW_CHUNKS,
     ) -> None:
         self.ref = check_ref(ref)
         self._store = store
@@ -75,12 +75,12 @@ class Download:
         self._on_progress = on_progress
         self._missing = set(range(part_count(ref))) - set(store.find_chunks(ref))
         self._window = self._largest_window = window
-        self._patience = PATIENCE
-        self._open: set[int] = set()
-        self._vain = 0
+        self._chunk_timeout_ms = INITIAL_CHUNK_TIMEOUT_MS
+        self._subscribed: set[int] = set()
+        self._unanswered_retries = 0
         self._deadline: int | None = None
-        self._probed: int | None = None
-        self._last_chunk = 0
+        self._probed_at: int | None = None
+        self._last_chunk_ms = 0
         self._slow = False
         self._progress: Progress | None = None
 
@@ -99,20 +99,20 @@ class Download:
             missing = sum(part_size(self.ref, index) for index in self._missing)
             self._progress = Progress(self.ref.size, done=self.ref.size - missing, now=now)
         # A broker that kept the session resends unacknowledged chunks. A slow link must not get them twice.
-        slow = self._slow or self._probed is not None
-        self._last_chunk = now
-        self._wait(now)
+        slow = self._slow or self._probed_at is not None
+        self._last_chunk_ms = now
+        self._restart_timer(now)
         if not slow:
-            self._fill_window(again=self._open)
+            self._fill_window(resubscribe=self._subscribed)
 
-    def _wait(self, now: int) -> None:
-        self._deadline = now + self._patience
-        self._probed = None
+    def _restart_timer(self, now: int) -> None:
+        self._deadline = now + self._chunk_timeout_ms
+        self._probed_at = None
 
-    def _fill_window(self, *, again: Iterable[int] = ()) -> None:
-        new = sorted(self._missing - self._open)[: max(0, self._window - len(self._open))]
-        self._open.update(new)
-        for index in sorted({*again, *new}):
+    def _fill_window(self, *, resubscribe: Iterable[int] = ()) -> None:
+        new = sorted(self._missing - self._subscribed)[: max(0, self._window - len(self._subscribed))]
+        self._subscribed.update(new)
+        for index in sorted({*resubscribe, *new}):
             self._link.subscribe_chunk(self.ref.digest, index)
 
     def _report(self, size: int, now: int) -> None:
@@ -123,7 +123,7 @@ class Download:
         """Check and store a chunk that arrived.
 
         Raises:
-            RemoteProtocolError: `BODY_MISMATCH`; the chunk stays wanted.
+            RemoteProtocolError: `BODY_MISMATCH`; the chunk is still missing.
         """
         if index not in self._missing:
             return
@@ -131,16 +131,16 @@ class Download:
             raise RemoteProtocolError(RejectReason.BODY_MISMATCH, f"chunk {index} does not match its hash")
         self._store.write_chunk(self.ref, index * self.ref.chunk, data)
         self._missing.discard(index)
-        self._patience = PATIENCE
-        self._vain = 0
-        self._wait(now)
-        took = max(1, now - self._last_chunk)
-        self._last_chunk = now
-        self._slow = took > _SLOW
-        self._window = max(1, min(_WINDOW_TIME // took, self._largest_window))
+        self._chunk_timeout_ms = INITIAL_CHUNK_TIMEOUT_MS
+        self._unanswered_retries = 0
+        self._restart_timer(now)
+        interval_ms = max(1, now - self._last_chunk_ms)
+        self._last_chunk_ms = now
+        self._slow = interval_ms > _SLOW_LINK_CHUNK_INTERVAL_MS
+        self._window = max(1, min(_MAX_WINDOW_TRANSFER_MS // interval_ms, self._largest_window))
         self._report(len(data), now)
-        if index in self._open:
-            self._open.discard(index)
+        if index in self._subscribed:
+            self._subscribed.discard(index)
             self._link.unsubscribe_chunk(self.ref.digest, index)
         self._fill_window()
 
@@ -148,27 +148,27 @@ class Download:
         """Probe the link if no chunk came for too long."""
         if not self.complete and self._deadline is not None and now >= self._deadline:
             self._deadline = None
-            self._probed = now
+            self._probed_at = now
             self._link.probe(now)
             self._report(0, now)
 
     def probed(self, sent: int, now: int) -> None:
         """Handle a probe's answer. On an idle link, resubscribe, and the second time also request the chunks."""
-        if sent != self._probed:
+        if sent != self._probed_at:
             return
-        idle = now - sent <= self._patience // 2
-        self._patience = min(2 * self._patience, _MAX_PATIENCE)
-        self._wait(now)
+        idle = now - sent <= self._chunk_timeout_ms // 2
+        self._chunk_timeout_ms = min(2 * self._chunk_timeout_ms, _MAX_CHUNK_TIMEOUT_MS)
+        self._restart_timer(now)
         if not idle:
             return
-        self._vain += 1
-        self._last_chunk = now
-        if self._vain >= _ASK_AFTER:
-            self._link.request_chunks(self.ref.digest, tuple(sorted(self._missing)[:_MAX_ASK]))
-        self._fill_window(again=self._open)
+        self._unanswered_retries += 1
+        self._last_chunk_ms = now
+        if self._unanswered_retries >= _RETRIES_BEFORE_REQUEST:
+            self._link.request_chunks(self.ref.digest, tuple(sorted(self._missing)[:_MAX_REQUESTED_CHUNKS]))
+        self._fill_window(resubscribe=self._subscribed)
 
     def cancel(self) -> None:
         """End all subscriptions, until `begin` is called again."""
         self._deadline = None
-        for index in sorted(self._open):
+        for index in sorted(self._subscribed):
             self._link.unsubscribe_chunk(self.ref.digest, index)

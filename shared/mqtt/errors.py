@@ -16,8 +16,8 @@ from typing import Final
 
 from fleetfed.shared.errors import FleetFedError
 
-TOO_LARGE: Final = 0x95
-QUOTA_CODES: Final = {TOO_LARGE: "packet too large", 0x96: "message rate too high", 0x97: "quota exceeded"}
+PACKET_TOO_LARGE_CODE: Final = 0x95
+QUOTA_CODES: Final = {PACKET_TOO_LARGE_CODE: "packet too large", 0x96: "message rate too high", 0x97: "quota exceeded"}
 """Reason codes with which a broker names one of its limits."""
 
 
@@ -57,13 +57,13 @@ class MessageTooLargeError(PublishRejectedError):
 
     Args:
         topic: the topic of the message.
-        size, largest: bytes of its payload, and of the largest one that is allowed.
-        by: the source of the limit.
+        size, max_size: bytes of its payload, and of the largest one that is allowed.
+        limit_source: the source of the limit.
     """
 
-    def __init__(self, topic: str, size: int, largest: int, by: str) -> None:
-        super().__init__(topic, TOO_LARGE)
-        self._detail = f"the message is {size} bytes, but {by} allows {largest}"
+    def __init__(self, topic: str, size: int, max_size: int, limit_source: str) -> None:
+        super().__init__(topic, PACKET_TOO_LARGE_CODE)
+        self._detail = f"the message is {size} bytes, but {limit_source} allows {max_size}"
 
     def __str__(self) -> str:
         return f"{self.topic}: not sent: {self._detail}"

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Protocol
 
 from fleetfed.shared.clock import steady_ms
-from fleetfed.shared.mqtt.download import WINDOW, Download
+from fleetfed.shared.mqtt.download import WINDOW_CHUNKS, Download
 from fleetfed.shared.mqtt.errors import BrokerRejectedError, SessionLostError
 from fleetfed.shared.mqtt.probe import probe
 from fleetfed.shared.system.blobstore import BlobStore
@@ -47,7 +47,7 @@ class Fetcher:
         *,
         on_progress: Callable[[Progress], None],
         request: Callable[[Need], Awaitable[None]] | None = None,
-        window: int = WINDOW,
+        window: int = WINDOW_CHUNKS,
     ) -> None:
         self._connection = connection
         self._topics = topics
@@ -56,7 +56,7 @@ class Fetcher:
         self._request = request
         self._window = window
         self._downloads: dict[bytes, Download] = {}
-        """By the part of the digest that topics have."""
+        """Keyed by the prefix of the digest that appears in topics."""
         self._active = b""
         """Key of the only download that may subscribe."""
         self._changed = asyncio.Event()
@@ -92,7 +92,7 @@ class Fetcher:
         """Handle a chunk that arrived.
 
         Raises:
-            RemoteProtocolError: `BODY_MISMATCH`; the chunk stays wanted.
+            RemoteProtocolError: `BODY_MISMATCH`; the chunk is still missing.
         """
         download = self._downloads.get(topic.digest)
         if download is None:
@@ -132,12 +132,12 @@ class Fetcher:
             self._spawn(self._request(Need(digest=digest, missing=missing)))
 
     def probe(self, sent: int) -> None:  # noqa: D102
-        async def answered() -> None:
+        async def await_answer() -> None:
             await probe(self._connection)
             for download in self._downloads.values():
                 download.probed(sent, steady_ms())
 
-        self._spawn(answered())
+        self._spawn(await_answer())
 
     def _spawn(self, work: Awaitable[None]) -> None:
         """Start a request without waiting: the broker's answer queues behind the chunks that are on the link."""

@@ -12,8 +12,9 @@ from fleetfed.shared.mqtt.connection import BrokerConnection
 from fleetfed.shared.mqtt.message import Message
 from fleetfed.shared.mqtt.statistics import SessionStatistics
 
-_STUCK: Final = 0.5
-"""Seconds without a handled message, after which the handler may be waiting for a confirmation that is not read."""
+_STUCK_HANDLER_SECONDS: Final = 0.5
+"""After this long without a handled message, the handler may be waiting for an acknowledgment that is not being read.
+"""
 
 
 class Inbox:
@@ -30,7 +31,7 @@ class Inbox:
         self._queue: asyncio.Queue[Message | None] = asyncio.Queue()
         self._connection: BrokerConnection | None = None
         self._paused = False
-        self._calls = 0
+        self._pending_calls = 0
         self._stuck = False
         self._stuck_timer: asyncio.TimerHandle | None = None
 
@@ -61,29 +62,29 @@ class Inbox:
         counts.queue_messages_high = max(counts.queue_messages_high, counts.queue_messages)
         counts.queue_bytes_high = max(counts.queue_bytes_high, counts.queue_bytes)
         self._queue.put_nowait(message)
-        self._regulate()
+        self._apply_backpressure()
 
     async def get(self) -> Message | None:
-        """Return the next message, which keeps its room until `done`; None after the connection's last one."""
+        """Return the next message, which counts as queued until `done`; None after the connection's last one."""
         return await self._queue.get()
 
     def done(self, message: Message) -> None:
-        """Free the room of a handled message."""
+        """Remove a handled message from the queue's counts."""
         self._counts.queue_messages -= 1
         self._counts.queue_bytes -= len(message.payload)
         self._counts.received += 1
-        self._regulate()
+        self._apply_backpressure()
 
     @contextmanager
     def awaiting_acknowledgment(self) -> Iterator[None]:
-        """Count a call that waits for the broker. With reading paused, a handler that made it would deadlock."""
-        self._calls += 1
-        self._regulate()
+        """Count a call that waits for the broker. A handler that made such a call would deadlock if reading paused."""
+        self._pending_calls += 1
+        self._apply_backpressure()
         try:
             yield
         finally:
-            self._calls -= 1
-            self._regulate()
+            self._pending_calls -= 1
+            self._apply_backpressure()
 
     def _is_full(self) -> bool:
         counts = self._counts
@@ -95,14 +96,14 @@ class Inbox:
         limits = self._config
         return 2 * counts.queue_messages <= limits.queue_messages and 2 * counts.queue_bytes <= limits.queue_bytes
 
-    def _regulate(self) -> None:
+    def _apply_backpressure(self) -> None:
         """Stop reading when the queue is full, and read again when half of it is handled or the handler is stuck."""
         if self._connection is None:
             return
         has_room = self._is_half_empty()
         if has_room:
             self._stuck = False
-        must_read = self._stuck and self._calls
+        must_read = self._stuck and self._pending_calls
         if not self._paused and self._is_full() and not must_read:
             self._paused = True
             self._counts.pauses += 1
@@ -110,10 +111,12 @@ class Inbox:
         elif self._paused and (has_room or must_read):
             self._paused = False
             self._connection.resume_reading()
-        if self._paused and self._calls and self._stuck_timer is None:
-            self._stuck_timer = asyncio.get_running_loop().call_later(_STUCK, self._check_stuck, self._counts.received)
+        if self._paused and self._pending_calls and self._stuck_timer is None:
+            self._stuck_timer = asyncio.get_running_loop().call_later(
+                _STUCK_HANDLER_SECONDS, self._check_stuck, self._counts.received
+            )
 
     def _check_stuck(self, received: int) -> None:
         self._stuck_timer = None
         self._stuck = self._counts.received == received
-        self._regulate()
+        self._apply_backpressure()

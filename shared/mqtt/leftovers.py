@@ -17,16 +17,16 @@ from fleetfed.shared.system.files import overwrite
 from fleetfed.shared.wire import limits
 
 _log = logging.getLogger(__name__)
-FILE: Final = "subscriptions.txt"
-_TOPIC: Final = re.compile(rb"^[a-z0-9_/-]{1,256}$", re.MULTILINE)
+FILE_NAME: Final = "subscriptions.txt"
+_TOPIC_PATTERN: Final = re.compile(rb"^[a-z0-9_/-]{1,256}$", re.MULTILINE)
 
 
 def read(directory: Path | None) -> set[str]:
     """Return the topics that the last process left in this state directory; corrupt lines are skipped."""
     if directory is not None:
         with contextlib.suppress(OSError):
-            found = _TOPIC.findall((directory / FILE).read_bytes())
-            return {each.decode() for each in found[: 2 * limits.MAX_SUBSCRIPTIONS]}
+            lines = _TOPIC_PATTERN.findall((directory / FILE_NAME).read_bytes())
+            return {line.decode() for line in lines[: 2 * limits.MAX_SUBSCRIPTIONS]}
     return set()
 
 
@@ -36,8 +36,8 @@ def write(directory: Path | None, topics: set[str]) -> None:
         return
     try:
         if topics:
-            overwrite(directory / FILE, "\n".join(topics).encode())
+            overwrite(directory / FILE_NAME, "\n".join(topics).encode())
         else:
-            (directory / FILE).unlink(missing_ok=True)
+            (directory / FILE_NAME).unlink(missing_ok=True)
     except OSError as error:
-        _log.debug("cannot write %s, so the next process may need a clean start: %s", directory / FILE, error)
+        _log.debug("cannot write %s, so the next process may need a clean start: %s", directory / FILE_NAME, error)

@@ -8,7 +8,7 @@ from typing import Final
 
 _log = logging.getLogger(__name__)
 
-_HARMLESS: Final = (
+_HARMLESS_MESSAGE_PATTERNS: Final = (
     # The broker has answered a call that was canceled.
     r"Unexpected message ID",
     # An upload sends its chunks concurrently.
@@ -18,16 +18,16 @@ _HARMLESS: Final = (
     # paho also raises the exception.
     r"Caught exception in",
 )
-_SOCKET_FAILURE: Final = r"(failed to receive|timeout) on socket"
+_SOCKET_FAILURE_PATTERN: Final = r"(failed to receive|timeout) on socket"
 
 
 class _Forwarder(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         message = record.getMessage()
-        if re.match(_SOCKET_FAILURE, message):
+        if re.match(_SOCKET_FAILURE_PATTERN, message):
             # The session reports the lost connection, and reconnects. This adds the cause.
             _log.info("%s", message)
-        elif not any(re.match(pattern, message) for pattern in _HARMLESS):
+        elif not any(re.match(pattern, message) for pattern in _HARMLESS_MESSAGE_PATTERNS):
             _log.warning("%s", message)
 
 

@@ -51,5 +51,5 @@ def check_topic(topic: str) -> None:
         size = len(topic.encode())
     except UnicodeEncodeError:
         size = 0
-    if not 0 < size < 1 << 16 or any(each in topic for each in "+#\0"):
+    if not 0 < size < 1 << 16 or any(character in topic for character in "+#\0"):
         raise LocalProtocolError(f"{topic[:100]!r} is not a valid topic for publishing")

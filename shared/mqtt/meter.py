@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from typing import Final
 
 # linux/tcp.h, struct tcp_info. Offsets never move: fields are only added at its end.
-_BYTES_ACKED: Final = 120
-_BYTES_RECEIVED: Final = 128
-_NOT_SENT: Final = 144
-_BYTES_SENT: Final = 200
-_WANTED: Final = 216
+_BYTES_ACKED_OFFSET: Final = 120
+_BYTES_RECEIVED_OFFSET: Final = 128
+_NOT_SENT_OFFSET: Final = 144
+_BYTES_SENT_OFFSET: Final = 200
+_FULL_TCP_INFO_BYTES: Final = 216
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,15 +44,15 @@ def kernel_count(sock: socket.socket) -> ByteCount | None:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
     except OSError:
         return None
-    if len(info) < _BYTES_RECEIVED + 8:
+    if len(info) < _BYTES_RECEIVED_OFFSET + 8:
         return None
-    (received,) = struct.unpack_from("=Q", info, _BYTES_RECEIVED)
-    if len(info) >= _WANTED:
+    (received,) = struct.unpack_from("=Q", info, _BYTES_RECEIVED_OFFSET)
+    if len(info) >= _FULL_TCP_INFO_BYTES:
         # Bytes that the kernel still buffers count as sent, so that the last packet before a close is included.
-        (waiting,) = struct.unpack_from("=I", info, _NOT_SENT)
-        sent, again = struct.unpack_from("=QQ", info, _BYTES_SENT)
-        return ByteCount(sent - again + waiting, received)
-    (acked,) = struct.unpack_from("=Q", info, _BYTES_ACKED)
+        (waiting,) = struct.unpack_from("=I", info, _NOT_SENT_OFFSET)
+        sent, retransmitted = struct.unpack_from("=QQ", info, _BYTES_SENT_OFFSET)
+        return ByteCount(sent - retransmitted + waiting, received)
+    (acked,) = struct.unpack_from("=Q", info, _BYTES_ACKED_OFFSET)
     return ByteCount(acked, received)
 
 

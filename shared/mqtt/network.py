@@ -21,7 +21,7 @@ from fleetfed.shared.mqtt.tls import client_context
 
 
 class ProxyConfig(Protocol):
-    """The two settings of a proxy, as `Endpoint` describes them."""
+    """The two proxy settings. See `Endpoint`."""
 
     @property
     def proxy(self) -> str: ...  # noqa: D102
@@ -70,10 +70,10 @@ def proxy_options(config: ProxyConfig) -> dict[str, Any]:
     """
     if not config.proxy:
         # paho would use this proxy silently, and the diagnosis of a failed connection would not.
-        named = [name for name, value in os.environ.items() if name.lower() == "mqtt_proxy" and value]
-        if named and importlib.util.find_spec("socks"):
+        variables = [name for name, value in os.environ.items() if name.lower() == "mqtt_proxy" and value]
+        if variables and importlib.util.find_spec("socks"):
             raise ConfigError(
-                f"the environment variable {named[0]} is not supported; unset it and use [broker] proxy instead"
+                f"the environment variable {variables[0]} is not supported; unset it and use [broker] proxy instead"
             )
         return {}
     try:
@@ -106,7 +106,7 @@ def connect(host: str, port: int, *, via: ProxyConfig, timeout: float) -> socket
     import socks
 
     name = f"the proxy {proxy['proxy_addr']}:{proxy['proxy_port']}"
-    where = f"{host}:{port}"
+    address = f"{host}:{port}"
     try:
         tunnel: socket.socket = socks.create_connection((host, port), timeout=timeout, **proxy)
     except (socks.ProxyConnectionError, socket.gaierror) as error:
@@ -124,14 +124,15 @@ def connect(host: str, port: int, *, via: ProxyConfig, timeout: float) -> socket
             problem = "rejected the username or password; check [broker] proxy and proxy_password_file"
         elif answer.startswith(("403", "405", "0x02")):
             problem = (
-                f"forbids connections to {where} ({answer}); ask its administrator to allow them"
+                f"forbids connections to {address} ({answer}); ask its administrator to allow them"
                 + ", or use port 443" * (port != 443)
             )
         elif isinstance(cause, socks.HTTPError | socks.SOCKS5Error):
-            problem = f"cannot reach {where} ({answer}): check host and port, and that the server is running"
+            problem = f"cannot reach {address} ({answer}): check host and port, and that the server is running"
         else:
             problem = (
-                f"did not connect to {where} ({answer}); check [broker] host and the scheme (http:// or socks5://) of "
+                f"did not connect to {address} ({answer}); "
+                "check [broker] host and the scheme (http:// or socks5://) of "
                 "[broker] proxy"
             )
         raise ConfigError(f"{name} {problem}") from error

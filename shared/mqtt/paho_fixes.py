@@ -22,7 +22,7 @@ from paho.mqtt.properties import Properties, VariableByteIntegers
 from paho.mqtt.reasoncodes import ReasonCode
 
 from fleetfed.shared.mqtt.errors import QUOTA_CODES
-from fleetfed.shared.mqtt.properties import CORRELATION_DATA, RESPONSE_TOPIC, request_properties
+from fleetfed.shared.mqtt.properties import CORRELATION_DATA_ID, RESPONSE_TOPIC_ID, request_properties
 from fleetfed.shared.system import extras
 
 PAHO_VERSION: Final = "2.2"
@@ -30,16 +30,16 @@ extras.require_version(
     "paho-mqtt", paho.mqtt.__version__, [PAHO_VERSION], remedy=f"pip install 'paho-mqtt=={PAHO_VERSION}.*'"
 )
 
-_HANDSHAKE: Final = 3
-"""The TLS handshake gets so many times the socket's timeout: it carries 5 kB in two round trips."""
-_CONTROL_FRAMES: Final = (0x88, 0x8A)
-"""First byte of a WebSocket's close and pong frames."""
-_MASKED: Final = 0x80
+_HANDSHAKE_TIMEOUT_FACTOR: Final = 3
+"""The TLS handshake gets this multiple of the socket's timeout, because it carries 5 kB in two round trips."""
+_CONTROL_FRAME_FIRST_BYTES: Final = (0x88, 0x8A)
+"""WebSocket close and pong frames."""
+_WEBSOCKET_MASK_FLAG: Final = 0x80
 
 _skip_properties: Final = contextvars.ContextVar("skip_properties", default=False)
-_init: Final[Callable[[Properties, int], None]] = Properties.__init__
-_TABLES: Final = vars(Properties(PacketTypes.PUBLISH))  # type: ignore[no-untyped-call]
-_unpack: Final[Callable[[Properties, bytes], tuple[Properties, int]]] = Properties.unpack
+_original_init: Final[Callable[[Properties, int], None]] = Properties.__init__
+_PROPERTY_TABLES: Final = vars(Properties(PacketTypes.PUBLISH))  # type: ignore[no-untyped-call]
+_original_unpack: Final[Callable[[Properties, bytes], tuple[Properties, int]]] = Properties.unpack
 
 
 def read(client: Client) -> None:
@@ -59,18 +59,18 @@ def read(client: Client) -> None:
 def _init_or_share(self: Properties, packetType: int) -> None:  # noqa: N803 - paho's name
     # paho would build its constant tables of property names and types again for every packet.
     if _skip_properties.get():
-        vars(self).update(_TABLES, packetType=packetType)
+        vars(self).update(_PROPERTY_TABLES, packetType=packetType)
     else:
-        _init(self, packetType)
+        _original_init(self, packetType)
 
 
 def _unpack_or_skip(self: Properties, buffer: bytes) -> tuple[Properties, int]:
     if not _skip_properties.get() or (self.packetType != PacketTypes.PUBLISH and buffer[:1] != b"\0"):
-        return _unpack(self, buffer)
+        return _original_unpack(self, buffer)
     size, prefix = VariableByteIntegers.decode(buffer[:4])  # type: ignore[no-untyped-call]
-    if size and (found := request_properties(buffer[prefix : prefix + size])):
-        topic = found.get(RESPONSE_TOPIC, b"").decode(errors="replace")
-        vars(self).update(ResponseTopic=topic, CorrelationData=found.get(CORRELATION_DATA, b""))
+    if size and (properties := request_properties(buffer[prefix : prefix + size])):
+        topic = properties.get(RESPONSE_TOPIC_ID, b"").decode(errors="replace")
+        vars(self).update(ResponseTopic=topic, CorrelationData=properties.get(CORRELATION_DATA_ID, b""))
     return self, prefix + size
 
 
@@ -107,7 +107,7 @@ class _Stream(ssl.SSLSocket):
         try:
             if self.on_socket is not None:
                 self.on_socket(self)
-            self.settimeout(timeout and _HANDSHAKE * timeout)
+            self.settimeout(timeout and _HANDSHAKE_TIMEOUT_FACTOR * timeout)
             super().do_handshake(block)
         except BaseException:
             self.close()
@@ -122,13 +122,13 @@ class _WebSocketStream(_Stream):
     """
 
     _data_unsent = False
-    _control = b""
+    _pending_control_frame = b""
 
     def send(self, data: Any, flags: int = 0) -> int:
-        if data[0] in _CONTROL_FRAMES and not data[1] & _MASKED:
+        if data[0] in _CONTROL_FRAME_FIRST_BYTES and not data[1] & _WEBSOCKET_MASK_FLAG:
             # RFC 6455 section 5.5.3 lets an endpoint skip a pong while it cannot send.
             if not self._data_unsent:
-                self._control = self._control or _mask(data)
+                self._pending_control_frame = self._pending_control_frame or _mask(data)
                 self._send_control()
             return len(data)
         self._send_control()
@@ -138,12 +138,14 @@ class _WebSocketStream(_Stream):
         return sent
 
     def _send_control(self) -> None:
-        if self._control:
-            super().send(self._control)
-            self._control = b""
+        if self._pending_control_frame:
+            super().send(self._pending_control_frame)
+            self._pending_control_frame = b""
 
 
 def _mask(frame: bytes) -> bytes:
     """Return a control frame with a mask. Its payload has at most 125 bytes, so its header has two."""
     key = os.urandom(4)
-    return bytes([frame[0], frame[1] | _MASKED, *key, *(a ^ b for a, b in zip(frame[2:], itertools.cycle(key)))])
+    return bytes(
+        [frame[0], frame[1] | _WEBSOCKET_MASK_FLAG, *key, *(a ^ b for a, b in zip(frame[2:], itertools.cycle(key)))]
+    )

@@ -15,9 +15,9 @@ from typing import Any, Final, Protocol
 
 from fleetfed.shared.mqtt.errors import SessionLostError
 
-UNUSED_FILTER: Final = "ff1/probe"
-_PROMPT: Final = 2.5
-"""Seconds within which an idle link answers."""
+UNUSED_TOPIC_FILTER: Final = "ff1/probe"
+_IDLE_RESPONSE_SECONDS: Final = 2.5
+"""A link that answers a probe within this time is idle."""
 
 
 class Link(Protocol):
@@ -32,19 +32,19 @@ async def probe(link: Link) -> None:
     Raises:
         SessionLostError: there is no connection, or it ended first.
     """
-    await link.unsubscribe([UNUSED_FILTER])
+    await link.unsubscribe([UNUSED_TOPIC_FILTER])
 
 
 async def wait_while_busy(link: Link, futures: Collection[asyncio.Future[Any]], seconds: float) -> bool:
     """Wait until one of the futures is done; return False if none is after ``seconds`` and the link is idle or lost."""
-    prompt = _PROMPT
+    idle_response_seconds = _IDLE_RESPONSE_SECONDS
     while not (await asyncio.wait(futures, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]:
         began = time.monotonic()
         with contextlib.suppress(SessionLostError):
             await probe(link)
-            if time.monotonic() - began > prompt:
+            if time.monotonic() - began > idle_response_seconds:
                 # A link that never answers promptly must not block the caller forever.
-                prompt *= 2
+                idle_response_seconds *= 2
                 continue
-        return any(each.done() for each in futures)
+        return any(future.done() for future in futures)
     return True

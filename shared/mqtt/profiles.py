@@ -43,7 +43,7 @@ class Quotas:
         max_session_expiry: seconds; a longer session expiry is lowered to it.
     """
 
-    chunk: int = limits.CHUNK_DATA
+    chunk: int = limits.CHUNK_DATA_BYTES
     message: float = math.inf
     retained: float = math.inf
     publishes: float = math.inf
@@ -56,8 +56,8 @@ class Quotas:
     min_keepalive: int = 0
     max_session_expiry: int = (1 << 32) - 1
 
-    def largest(self, *, retain: bool) -> float:
-        """Return the bytes of the largest payload."""
+    def max_payload_bytes(self, *, retain: bool) -> float:
+        """Return the size limit of a payload."""
         return min(self.message, self.retained) if retain else self.message
 
 

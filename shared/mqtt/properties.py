@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from typing import Final
 
-RESPONSE_TOPIC: Final = 0x08
-CORRELATION_DATA: Final = 0x09
-# The properties of PUBLISH (MQTT 5 §3.3.2.3): the bytes of a number, or the count of values that follow their length.
-_NUMBERS: Final = {0x01: 1, 0x02: 4, 0x23: 2}
-_STRINGS: Final = {0x03: 1, RESPONSE_TOPIC: 1, CORRELATION_DATA: 1, 0x26: 2}
+RESPONSE_TOPIC_ID: Final = 0x08
+CORRELATION_DATA_ID: Final = 0x09
+# The properties of PUBLISH by identifier (MQTT 5 §3.3.2.3): integers, and length-prefixed strings.
+_INTEGER_PROPERTY_BYTES: Final = {0x01: 1, 0x02: 4, 0x23: 2}
+_STRINGS_PER_PROPERTY: Final = {0x03: 1, RESPONSE_TOPIC_ID: 1, CORRELATION_DATA_ID: 1, 0x26: 2}
 _MAX_PROPERTIES: Final = 64
 
 
 def request_properties(data: bytes) -> dict[int, bytes]:
-    r"""Return `RESPONSE_TOPIC` and `CORRELATION_DATA`, if they are among the first 64 properties of a PUBLISH packet.
+    r"""Return the response topic and the correlation data, if they are among a PUBLISH's first 64 properties.
 
     Reading ends at a property that is truncated or unknown.
 
     >>> request_properties(b"\x01\x01" b"\x26\0\1k\0\1v" b"\x09\0\2id" b"\x08\0\7cut")
     {9: b'id'}
     """
-    found = {}
-    at = 0
+    properties = {}
+    offset = 0
     for _ in range(_MAX_PROPERTIES):
-        name = data[at] if at < len(data) else 0
-        if name not in _NUMBERS and name not in _STRINGS:
+        property_id = data[offset] if offset < len(data) else 0
+        if property_id not in _INTEGER_PROPERTY_BYTES and property_id not in _STRINGS_PER_PROPERTY:
             break
-        start = at = at + 1 + _NUMBERS.get(name, 0)
-        for _ in range(_STRINGS.get(name, 0)):
-            at += 2 + int.from_bytes(data[at : at + 2])
-        if name in (RESPONSE_TOPIC, CORRELATION_DATA) and at <= len(data):
-            found[name] = bytes(data[start + 2 : at])
-    return found
+        start = offset = offset + 1 + _INTEGER_PROPERTY_BYTES.get(property_id, 0)
+        for _ in range(_STRINGS_PER_PROPERTY.get(property_id, 0)):
+            offset += 2 + int.from_bytes(data[offset : offset + 2])
+        if property_id in (RESPONSE_TOPIC_ID, CORRELATION_DATA_ID) and offset <= len(data):
+            properties[property_id] = bytes(data[start + 2 : offset])
+    return properties

@@ -13,33 +13,33 @@ from typing import Final
 
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.errors import QUOTA_CODES, TOO_LARGE, BrokerRejectedError, MessageTooLargeError
+from fleetfed.shared.mqtt.errors import PACKET_TOO_LARGE_CODE, QUOTA_CODES, BrokerRejectedError, MessageTooLargeError
 
 _log = logging.getLogger(__name__)
 
-_SHARE: Final = 0.75
-"""Share of a rate that is used. The rest is for packets that the network bunches, and for the client's own probes."""
-ATTEMPTS: Final = 5
-"""Attempts of a request, within 15 seconds. After them the sender's own timer repeats it."""
-LONGEST_PAUSE: Final = 8.0
-"""Most seconds between two attempts that are rejected for a rate or a count."""
-_LONGEST_PAUSE_TOO_LARGE: Final = 60.0
-_MAX_PAUSING: Final = 32
-"""Requests that wait for another attempt at a time. A broker may also reject a message because its receiver's queue is
-full, and the messages to one stalled member must not fill their sender's window."""
-_REPEAT: Final = 60.0
-"""Seconds until a rejection with the same reason code is logged again."""
+_USED_QUOTA_FRACTION: Final = 0.75
+"""The rest of a rate quota is for packets that the network delivers in bursts, and for the client's probes."""
+MAX_REQUEST_ATTEMPTS: Final = 5
+"""These attempts take 15 seconds. After them, the sender's own timer repeats the request."""
+MAX_RETRY_PAUSE_SECONDS: Final = 8.0
+"""Applies to requests that are rejected because of a rate or a count."""
+_MAX_TOO_LARGE_PAUSE_SECONDS: Final = 60.0
+_MAX_REQUESTS_AWAITING_RETRY: Final = 32
+"""A broker may also reject a message because its receiver's queue is full. The messages to one stalled member must not
+fill their sender's window."""
+_LOG_REPEAT_SECONDS: Final = 60.0
+"""A rejection with the same reason code is logged at most this often."""
 
 
-def spacing(rate: float) -> float:
+def interval_for_rate(rate: float) -> float:
     """Return the seconds between two events that keep well within ``rate`` per second."""
-    return 1 / rate / _SHARE
+    return 1 / rate / _USED_QUOTA_FRACTION
 
 
 def reconnect_pause(config: ConnectionConfig) -> float:
     """Return the minimum seconds between two connections. A broker's rates span the connections of a session."""
     quotas = config.quotas
-    return spacing(min(quotas.connects, quotas.subscribes, quotas.publishes))
+    return interval_for_rate(min(quotas.connects, quotas.subscribes, quotas.publishes))
 
 
 def retry_pause(code: int, rejections: int) -> float:
@@ -48,13 +48,18 @@ def retry_pause(code: int, rejections: int) -> float:
     >>> [retry_pause(0x97, count) for count in (1, 2, 9)], retry_pause(0x95, 9)
     ([1.0, 2.0, 8.0], 60.0)
     """
-    return min(2.0 ** min(rejections - 1, 6), _LONGEST_PAUSE_TOO_LARGE if code == TOO_LARGE else LONGEST_PAUSE)
+    return min(
+        2.0 ** min(rejections - 1, 6),
+        _MAX_TOO_LARGE_PAUSE_SECONDS if code == PACKET_TOO_LARGE_CODE else MAX_RETRY_PAUSE_SECONDS,
+    )
 
 
 def remedy(config: ConnectionConfig, code: int) -> str:
     """Return the remedy for a rejection with one of the `QUOTA_CODES`."""
     text = f"Raise the broker's limit, or set [broker] profile (currently {config.profile})"
-    return f"{text}, or lower chunk_kib (at the coordinator, for model chunks)" if code == TOO_LARGE else text
+    return (
+        f"{text}, or lower chunk_kib (at the coordinator, for model chunks)" if code == PACKET_TOO_LARGE_CODE else text
+    )
 
 
 class Pacer:
@@ -79,24 +84,28 @@ class Pacer:
 
     @contextlib.asynccontextmanager
     async def publishing(self, topic: str, size: int, *, retain: bool = False) -> AsyncIterator[None]:
-        """Wait until a payload of ``size`` bytes may be sent. Publish it and await the acknowledgment inside.
+        """Wait until a payload of ``size`` bytes may be sent. Publish and await the acknowledgment in the block.
 
         Raises:
             MessageTooLargeError: the profile does not allow it.
         """
         quotas = self._quotas
-        if size > (largest := quotas.largest(retain=retain)):
-            raise MessageTooLargeError(topic, size, int(largest), f"profile {self._profile}")
+        if size > (max_bytes := quotas.max_payload_bytes(retain=retain)):
+            raise MessageTooLargeError(topic, size, int(max_bytes), f"profile {self._profile}")
         async with self._publishing:
             while self._unconfirmed and self._unconfirmed + size > quotas.unconfirmed:
                 self._confirmed.clear()
                 await self._confirmed.wait()
             await self._sleep_until(max(self._publish_at, self._retain_at.get(topic, 0.0) if retain else 0.0))
             now = time.monotonic()
-            self._publish_at = now + max(spacing(quotas.publishes), size * spacing(quotas.bandwidth))
+            self._publish_at = now + max(
+                interval_for_rate(quotas.publishes), size * interval_for_rate(quotas.bandwidth)
+            )
             if retain and math.isfinite(quotas.retained_per_topic):
-                self._retain_at = {each: at for each, at in self._retain_at.items() if at > now}
-                self._retain_at[topic] = now + spacing(quotas.retained_per_topic)
+                self._retain_at = {
+                    other_topic: allowed_at for other_topic, allowed_at in self._retain_at.items() if allowed_at > now
+                }
+                self._retain_at[topic] = now + interval_for_rate(quotas.retained_per_topic)
             self._unconfirmed += size
         try:
             yield
@@ -108,7 +117,7 @@ class Pacer:
         """Wait until a SUBSCRIBE or UNSUBSCRIBE may be sent."""
         async with self._subscribing:
             await self._sleep_until(self._subscribe_at)
-            self._subscribe_at = time.monotonic() + spacing(self._quotas.subscribes)
+            self._subscribe_at = time.monotonic() + interval_for_rate(self._quotas.subscribes)
 
     async def _sleep_until(self, moment: float) -> None:
         await _sleep(moment - time.monotonic(), self._lost)
@@ -130,20 +139,20 @@ class QuotaRejections:
     def __init__(self, config: ConnectionConfig, on_change: Callable[[], None] | None = None) -> None:
         self._config = config
         self._on_change = on_change
-        self._count = self._pausing = 0
-        self._last = ""
-        self._logged: dict[int, float] = {}
+        self._count = self._awaiting_retry = 0
+        self._last_rejection = ""
+        self._logged_at: dict[int, float] = {}
 
-    def rejected(self, code: int | None, what: object) -> bool:
-        """Record a rejection, which ``what`` describes, if its reason code is a quota's; return whether it is."""
+    def rejected(self, code: int | None, description: object) -> bool:
+        """Record a rejection if its reason code is for a quota, and return whether it is."""
         if code not in QUOTA_CODES:
             return False
-        text = f"{what}. {remedy(self._config, code)}"
+        text = f"{description}. {remedy(self._config, code)}"
         now = time.monotonic()
         self._count += 1
-        self._last = f"{format_time(unix_ms())}: {text}"
-        if now - self._logged.get(code, -math.inf) >= _REPEAT:
-            self._logged[code] = now
+        self._last_rejection = f"{format_time(unix_ms())}: {text}"
+        if now - self._logged_at.get(code, -math.inf) >= _LOG_REPEAT_SECONDS:
+            self._logged_at[code] = now
             _log.warning("%s: %s", self._config.client_id, text)
             if self._on_change is not None:
                 self._on_change()
@@ -154,7 +163,7 @@ class QuotaRejections:
         request: Callable[[], Awaitable[None]],
         lost: asyncio.Future[str] | None = None,
         *,
-        attempts: float = ATTEMPTS,
+        attempts: float = MAX_REQUEST_ATTEMPTS,
     ) -> None:
         """Make a request, and retry after a pause while a quota rejects it. ``lost`` ends a pause.
 
@@ -166,15 +175,15 @@ class QuotaRejections:
                 await request()
                 return
             except BrokerRejectedError as error:
-                again = self.rejected(error.code, error) and not isinstance(error, MessageTooLargeError)
-                if not again or rejections >= attempts or self._pausing >= _MAX_PAUSING:
+                is_retryable = self.rejected(error.code, error) and not isinstance(error, MessageTooLargeError)
+                if not is_retryable or rejections >= attempts or self._awaiting_retry >= _MAX_REQUESTS_AWAITING_RETRY:
                     raise
-                self._pausing += 1
+                self._awaiting_retry += 1
                 try:
                     await _sleep(retry_pause(error.code, rejections), lost)
                 finally:
-                    self._pausing -= 1
+                    self._awaiting_retry -= 1
 
     def status(self) -> str:
         """Return the number of rejections and the last one, for a status; empty if there was none."""
-        return f"{self._count} rejected, most recently at {self._last}" if self._count else ""
+        return f"{self._count} rejected, most recently at {self._last_rejection}" if self._count else ""

@@ -11,21 +11,21 @@ from typing import Final
 from fleetfed.shared.mqtt.config import ConnectionConfig, Protocol, split_address
 from fleetfed.shared.mqtt.reasons import ReasonCode
 
-FIRST: Final = 0.2
-"""Seconds: the longest wait before the first retry, so that a blip costs nothing."""
+FIRST_RETRY_MAX_SECONDS: Final = 0.2
+"""It is short, so that the client recovers from a brief interruption almost at once."""
 
-STABLE: Final = 10.0
-"""Seconds that a connection must last before the next loss counts as a first one."""
+STABLE_CONNECTION_SECONDS: Final = 10.0
+"""A connection that lasts this long resets the backoff."""
 
-_DOUBLINGS: Final = 16
-"""Doublings that reach every cap. An exponent that kept growing would overflow after a month offline."""
-_YIELD: Final = 10.0
-_MAX_YIELD: Final = 900.0
-"""Seconds to leave the connection to another program with the same identity: the first time, and at most."""
+_MAX_BACKOFF_DOUBLINGS: Final = 16
+"""This is enough to reach every cap. An unbounded exponent would overflow after a month offline."""
+_FIRST_TAKEOVER_PAUSE_SECONDS: Final = 10.0
+_MAX_TAKEOVER_PAUSE_SECONDS: Final = 900.0
+"""After a takeover, the client pauses and leaves the connection to the other process with its identity."""
 _BRIEF_REFUSAL_SECONDS: Final = 60.0
 _MAX_REFUSED_PAUSE_SECONDS: Final = 900.0
-_PEACE: Final = 3600.0
-"""Seconds that a connection must last until such a fight is over."""
+_TAKEOVER_RESET_SECONDS: Final = 3600.0
+"""A connection that lasts this long resets the count of takeovers."""
 
 
 class Backoff:
@@ -43,23 +43,29 @@ class Backoff:
         self._rng = rng
         self._cap = cap
         self._attempt = 0
-        self._taken_over = 0
-        self._yields = False
+        self._takeovers = 0
+        self._was_taken_over = False
         self._refused_seconds = 0.0
 
     @property
     def bound(self) -> float:
         """The longest that the next delay can be, in seconds."""
-        wide = FIRST if self._attempt == 0 else float(2 ** min(self._attempt - 1, _DOUBLINGS))
-        return min(wide, self._cap)
+        uncapped = (
+            FIRST_RETRY_MAX_SECONDS
+            if self._attempt == 0
+            else float(2 ** min(self._attempt - 1, _MAX_BACKOFF_DOUBLINGS))
+        )
+        return min(uncapped, self._cap)
 
-    def delay(self, most: float = math.inf) -> float:
-        """Return the seconds to wait before the next attempt; ``most`` lowers the bound for this one."""
-        if self._yields:
-            self._yields = False
-            longest = min(_MAX_YIELD, _YIELD * 2.0 ** min(self._taken_over - 1, 16))
+    def delay(self, max_seconds: float = math.inf) -> float:
+        """Return the seconds to wait before the next attempt. ``max_seconds`` lowers the bound for this one."""
+        if self._was_taken_over:
+            self._was_taken_over = False
+            longest = min(
+                _MAX_TAKEOVER_PAUSE_SECONDS, _FIRST_TAKEOVER_PAUSE_SECONDS * 2.0 ** min(self._takeovers - 1, 16)
+            )
             return self._rng.uniform(longest / 2, longest)
-        delay = self._rng.uniform(0.0, min(self.bound, most))
+        delay = self._rng.uniform(0.0, min(self.bound, max_seconds))
         self._attempt += 1
         return delay
 
@@ -77,7 +83,7 @@ class Backoff:
 
     def timed_out(self) -> None:
         """Record an attempt that timed out. The broker may be overloaded, so the bound rises to the cap at once."""
-        self._attempt = _DOUBLINGS + 1
+        self._attempt = _MAX_BACKOFF_DOUBLINGS + 1
 
     def connected_for(self, seconds: float, *, taken_over: bool = False) -> None:
         """Record the end of a connection.
@@ -86,14 +92,14 @@ class Backoff:
             seconds: how long it lasted.
             taken_over: whether another process with the same identity ended it. Reconnecting would evict that one.
         """
-        if seconds >= _PEACE:
-            self._taken_over = 0
-        if seconds >= STABLE:
+        if seconds >= _TAKEOVER_RESET_SECONDS:
+            self._takeovers = 0
+        if seconds >= STABLE_CONNECTION_SECONDS:
             self._attempt = 0
             self._refused_seconds = 0.0
         if taken_over:
-            self._taken_over += 1
-            self._yields = True
+            self._takeovers += 1
+            self._was_taken_over = True
 
 
 class Addresses:
@@ -116,26 +122,26 @@ class Addresses:
     """
 
     def __init__(self, config: ConnectionConfig) -> None:
-        places = [(config.host, config.port), *(split_address(each, config.port) for each in config.others)]
-        self._nodes = [dataclasses.replace(config, host=host, port=port) for host, port in places]
-        self._at = zlib.crc32(config.client_id.encode()) % len(self._nodes)
-        self._failed = 0
-        self.config = self._nodes[self._at]
+        addresses = [(config.host, config.port), *(split_address(address, config.port) for address in config.others)]
+        self._nodes = [dataclasses.replace(config, host=host, port=port) for host, port in addresses]
+        self._node_index = zlib.crc32(config.client_id.encode()) % len(self._nodes)
+        self._failed_nodes = 0
+        self.config = self._nodes[self._node_index]
 
     def failed(self) -> bool:
         """Record a failed attempt at this node. Return whether to try the next one without a pause."""
-        self._at = (self._at + 1) % len(self._nodes)
-        self.config = self._nodes[self._at]
-        self._failed += 1
-        if self._failed < len(self._nodes):
+        self._node_index = (self._node_index + 1) % len(self._nodes)
+        self.config = self._nodes[self._node_index]
+        self._failed_nodes += 1
+        if self._failed_nodes < len(self._nodes):
             return True
-        self._failed = 0
+        self._failed_nodes = 0
         return False
 
     def lost(self, seconds: float) -> bool:
         """Record a lost connection that lasted ``seconds``. Return whether to try the next node without a pause."""
-        if seconds >= STABLE:
-            self._failed = 0
+        if seconds >= STABLE_CONNECTION_SECONDS:
+            self._failed_nodes = 0
             return False
         return self.failed()
 

@@ -5,11 +5,13 @@ Rules:
 - `RetainedMessages.put` sets a topic's retained message, with or without a connection. While connected, every message
   that the broker is not known to hold is published, in the order of the calls.
 - An acknowledged message counts as held until the broker may have lost it: a connection begins without the session that
-  the broker had kept, or the connection breaks within `UNSAVED` seconds after the acknowledgment. MQTT 5 section 4.3.2
-  makes the broker a message's owner with its PUBACK, but Mosquitto writes to its disk only periodically. After a kill,
+  the broker had kept, or the connection breaks within `BROKER_SAVE_SECONDS` seconds after the acknowledgment. MQTT 5
+  section 4.3.2 makes the broker a message's owner with its PUBACK, but Mosquitto writes to its disk only periodically.
+  After a kill,
   it restarts with its state and sessions from some seconds earlier.
 - A new process does not know what the broker holds, and publishes everything once.
-- A message that the broker rejects is retried every `REJECTED_WAIT` seconds, since its access list may change. One that
+- A message that the broker rejects is retried every `REJECTED_RETRY_SECONDS` seconds, since its access list may change.
+One that
   exceeds a quota is retried within seconds.
 """
 
@@ -30,12 +32,11 @@ from fleetfed.shared.mqtt.quota import retry_pause
 
 _log = logging.getLogger(__name__)
 
-UNSAVED: Final = 10.0
-"""Seconds until a broker has written what it confirmed: its interval, and a slow disk's time on top."""
-REJECTED_WAIT: Final = 60.0
-"""Seconds until a rejected message is tried again."""
-_IN_FLIGHT: Final = 8
-"""Messages published at a time: more would hold chunks of models in memory, and messages that nobody retains back."""
+BROKER_SAVE_SECONDS: Final = 10.0
+"""The time that a broker needs to persist an acknowledged message: its save interval, plus time for a slow disk."""
+REJECTED_RETRY_SECONDS: Final = 60.0
+_MAX_MESSAGES_IN_FLIGHT: Final = 8
+"""More would keep model chunks in memory, and delay the messages that are not retained."""
 
 Payload = bytes | Callable[[], bytes]
 """A retained message, or a function that reads it when it is sent; empty bytes clear the topic."""
@@ -55,7 +56,7 @@ class _Message:
         payload: see `Payload`.
         later: whether to publish it after all others.
         done: called when the broker has acknowledged it for the first time.
-        held: when the broker acknowledged it, or None if the broker is not known to hold it.
+        acknowledged_at: when the broker acknowledged it, or None if the broker is not known to hold it.
         retry: the time of the next attempt, after a rejection.
         rejections: attempts in a row that were rejected for a quota.
         due: earliest time to publish it, after the topic's last message.
@@ -64,7 +65,7 @@ class _Message:
     payload: Payload
     later: bool
     done: Callable[[], None] | None
-    held: float | None = None
+    acknowledged_at: float | None = None
     retry: asyncio.TimerHandle | None = None
     rejections: int = 0
     due: float = 0.0
@@ -87,16 +88,16 @@ class RetainedMessages:
         self._clock = clock
         # In the order in which they were put.
         self._messages: dict[str, _Message] = {}
-        self._first: dict[str, None] = {}
-        self._later: dict[str, None] = {}
+        self._queue: dict[str, None] = {}
+        self._low_priority_queue: dict[str, None] = {}
         self._cleared: deque[tuple[str, _Message]] = deque()
-        self._rejections: set[str] = set()
+        self._rejected_topics: set[str] = set()
         self._online = self._closed = False
-        self._flying = 0
+        self._in_flight = 0
         self._changed = asyncio.Event()
 
     def put(self, topic: str, payload: Payload, *, later: bool = False, done: Callable[[], None] | None = None) -> None:
-        """Have the broker retain a message, and publish it again if it is the same as before.
+        """Have the broker retain a message. It is published even if it is the same as before.
 
         Args:
             topic: the topic to publish on.
@@ -107,25 +108,25 @@ class RetainedMessages:
         old = self._messages.get(topic)
         self._forget(topic)
         self._messages[topic] = _Message(payload, later, done, due=old.due if old else 0.0)
-        (self._later if later else self._first)[topic] = None
+        (self._low_priority_queue if later else self._queue)[topic] = None
         self._changed.set()
 
-    def doubt(self) -> None:
+    def assume_all_lost(self) -> None:
         """Record that the broker did not keep the client's session, and may have lost all retained messages."""
         for message in self._messages.values():
-            message.held = None
+            message.acknowledged_at = None
 
     def connected(self) -> None:
         """Handle a new connection: publish everything that the broker is not known to hold."""
         if self._closed:
             return
-        self._first.clear()
-        self._later.clear()
+        self._queue.clear()
+        self._low_priority_queue.clear()
         for topic, message in self._messages.items():
-            if message.held is None:
+            if message.acknowledged_at is None:
                 # After a loss, the few small messages take priority over the many large ones between them.
-                last = message.later or callable(message.payload)
-                (self._later if last else self._first)[topic] = None
+                is_low_priority = message.later or callable(message.payload)
+                (self._low_priority_queue if is_low_priority else self._queue)[topic] = None
         self._online = True
         self._changed.set()
 
@@ -139,17 +140,17 @@ class RetainedMessages:
         self._online = False
         now = self._clock()
         for message in self._messages.values():
-            if message.held is not None and now - message.held <= UNSAVED:
-                message.held = None
+            if message.acknowledged_at is not None and now - message.acknowledged_at <= BROKER_SAVE_SECONDS:
+                message.acknowledged_at = None
         if will is not None:
             self._forget(will)
 
     @property
     def is_publishing(self) -> bool:
         """Whether the broker has yet to acknowledge or reject a message."""
-        return bool(self._first or self._later or self._flying)
+        return bool(self._queue or self._low_priority_queue or self._in_flight)
 
-    async def settled(self) -> None:
+    async def wait_published(self) -> None:
         """Return when the broker holds everything, or has rejected it."""
         while self.is_publishing:
             self._changed.clear()
@@ -162,29 +163,31 @@ class RetainedMessages:
 
     async def run(self) -> None:
         """Publish until cancelled."""
-        room = asyncio.Semaphore(_IN_FLIGHT)
+        free_slots = asyncio.Semaphore(_MAX_MESSAGES_IN_FLIGHT)
 
-        def landed(_: asyncio.Task[None]) -> None:
-            self._flying -= 1
-            room.release()
+        def on_publish_done(_: asyncio.Task[None]) -> None:
+            self._in_flight -= 1
+            free_slots.release()
             self._changed.set()
 
         try:
             async with asyncio.TaskGroup() as group:
                 while True:
-                    await room.acquire()
-                    topic = await self._next()
-                    self._flying += 1
-                    group.create_task(self._say(topic, self._messages[topic])).add_done_callback(landed)
+                    await free_slots.acquire()
+                    topic = await self._next_topic()
+                    self._in_flight += 1
+                    group.create_task(self._publish_message(topic, self._messages[topic])).add_done_callback(
+                        on_publish_done
+                    )
         finally:
             for message in self._messages.values():
                 if message.retry is not None:
                     message.retry.cancel()
 
-    async def _next(self) -> str:
+    async def _next_topic(self) -> str:
         """Take the next topic whose message the broker lacks, as soon as there is one and a connection."""
         while True:
-            queue = self._first or self._later
+            queue = self._queue or self._low_priority_queue
             wait = None
             if self._online and queue:
                 topic = next(iter(queue))
@@ -198,7 +201,7 @@ class RetainedMessages:
                 async with asyncio.timeout(wait):
                     await self._changed.wait()
 
-    async def _say(self, topic: str, message: _Message) -> None:
+    async def _publish_message(self, topic: str, message: _Message) -> None:
         try:
             payload = message.payload if isinstance(message.payload, bytes) else message.payload()
         except StorageError as error:
@@ -212,49 +215,51 @@ class RetainedMessages:
             return
         except PublishRejectedError as error:
             if self._messages.get(topic) is message:
-                self._rejected(topic, message, error)
+                self._on_rejected(topic, message, error)
             return
         if self._messages.get(topic) is message:
-            self._confirmed(topic, message, empty=not payload)
+            self._on_acknowledged(topic, message, empty=not payload)
 
-    def _rejected(self, topic: str, message: _Message, error: PublishRejectedError) -> None:
-        wait = REJECTED_WAIT
+    def _on_rejected(self, topic: str, message: _Message, error: PublishRejectedError) -> None:
+        wait = REJECTED_RETRY_SECONDS
         if error.code in QUOTA_CODES:
             # The session has already logged the quota.
             message.rejections += 1
             wait = retry_pause(error.code, message.rejections)
-        elif topic not in self._rejections:
+        elif topic not in self._rejected_topics:
             # Once per topic: a connection may end with the rejection, and the next one begins with the same message.
-            self._rejections.add(topic)
+            self._rejected_topics.add(topic)
             _log.error("%s; is this member in the broker's access list? Trying again every minute", error)
         if message.retry is not None:
             message.retry.cancel()
-        message.retry = asyncio.get_running_loop().call_later(wait, self._again, topic, message)
+        message.retry = asyncio.get_running_loop().call_later(wait, self._requeue, topic, message)
 
-    def _again(self, topic: str, message: _Message) -> None:
-        if self._messages.get(topic) is message and message.held is None:
-            self._first[topic] = None
+    def _requeue(self, topic: str, message: _Message) -> None:
+        if self._messages.get(topic) is message and message.acknowledged_at is None:
+            self._queue[topic] = None
             self._changed.set()
 
-    def _confirmed(self, topic: str, message: _Message, *, empty: bool) -> None:
-        message.held = self._clock()
+    def _on_acknowledged(self, topic: str, message: _Message, *, empty: bool) -> None:
+        message.acknowledged_at = self._clock()
         message.rejections = 0
         if message.retry is not None:
             message.retry.cancel()
             message.retry = None
-        if topic in self._rejections:
-            self._rejections.discard(topic)
+        if topic in self._rejected_topics:
+            self._rejected_topics.discard(topic)
             _log.info("the broker now accepts %s", topic)
         if empty:
             self._cleared.append((topic, message))
         # A cleared topic needs no more tracking once the broker cannot lose the clearing.
-        while self._cleared and (self._cleared[0][1].held or 0) < message.held - UNSAVED:
+        while (
+            self._cleared and (self._cleared[0][1].acknowledged_at or 0) < message.acknowledged_at - BROKER_SAVE_SECONDS
+        ):
             self._drop(*self._cleared.popleft())
-        # Once: the same message is published again after a connection is lost.
-        done = message.done
+        # Call it only once, although the message is published again after a connection is lost.
+        callback = message.done
         message.done = None
-        if done is not None:
-            done()
+        if callback is not None:
+            callback()
 
     def _drop(self, topic: str, message: _Message) -> None:
         if self._messages.get(topic) is message:
@@ -262,7 +267,7 @@ class RetainedMessages:
 
     def _forget(self, topic: str) -> None:
         old = self._messages.pop(topic, None)
-        self._first.pop(topic, None)
-        self._later.pop(topic, None)
+        self._queue.pop(topic, None)
+        self._low_priority_queue.pop(topic, None)
         if old is not None and old.retry is not None:
             old.retry.cancel()

@@ -9,14 +9,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-SLOTS: Final = 16
-SEPARATOR: Final = "@"
+SLOTS_PER_OPERATOR: Final = 16
+SLOT_SEPARATOR: Final = "@"
 """No id and no ``client_id_prefix`` contains it, so a slot never has the name of a member."""
 
 
 def slot_names(operator: str) -> list[str]:
-    """Return the names of an operator's slots: common names, and so user names and client ids at the broker."""
-    return [f"{operator}{SEPARATOR}{number}" for number in range(1, SLOTS + 1)]
+    """Return the common names of an operator's slots. They are also user names and client ids at the broker."""
+    return [f"{operator}{SLOT_SEPARATOR}{number}" for number in range(1, SLOTS_PER_OPERATOR + 1)]
 
 
 def member_of(name: str) -> str:
@@ -25,7 +25,7 @@ def member_of(name: str) -> str:
     >>> member_of("alice@3"), member_of("d-07")
     ('alice', 'd-07')
     """
-    return name.partition(SEPARATOR)[0]
+    return name.partition(SLOT_SEPARATOR)[0]
 
 
 def slot_certificate(cert: Path, name: str) -> Path:

@@ -18,11 +18,10 @@ from fleetfed.shared.mqtt.reasons import ReasonCode
 
 _log = logging.getLogger(__name__)
 
-SLOW_FAILURE: Final = 2.0
-"""Seconds after which a failure without a reason counts as a timeout. They also space the attempts. On a slow link,
-a denial can take as long, and is retried too."""
-ATTEMPTS: Final = 8
-"""Attempts per filter in one call."""
+SLOW_FAILURE_SECONDS: Final = 2.0
+"""A failure without a reason that takes this long counts as a timeout. This also spaces the attempts. On a slow link, a
+denial can take as long, and is retried too."""
+MAX_ATTEMPTS_PER_FILTER: Final = 8
 
 
 async def subscribe_with_retries(
@@ -30,7 +29,7 @@ async def subscribe_with_retries(
     filters: Sequence[str],
     pacer: Pacer,
     is_wanted: Callable[[str], bool],
-    attempts: int = ATTEMPTS,
+    attempts: int = MAX_ATTEMPTS_PER_FILTER,
 ) -> None:
     """Return when the broker has granted every filter that is still wanted.
 
@@ -45,19 +44,19 @@ async def subscribe_with_retries(
         SubscribeRejectedError: the broker denied a filter, or the last attempt failed.
     """
     for attempt in range(1, attempts + 1):
-        filters = [each for each in filters if is_wanted(each)]
+        filters = [topic_filter for topic_filter in filters if is_wanted(topic_filter)]
         if not filters:
             return
         await pacer.subscribing()
         began = time.monotonic()
         codes = dict(zip(filters, await send(filters), strict=False))
-        may_retry = attempt < attempts and time.monotonic() - began >= SLOW_FAILURE
+        may_retry = attempt < attempts and time.monotonic() - began >= SLOW_FAILURE_SECONDS
         failed = []
-        for each in filters:
-            code = codes.get(each, ReasonCode.UNSPECIFIED)
+        for topic_filter in filters:
+            code = codes.get(topic_filter, ReasonCode.UNSPECIFIED)
             if code == ReasonCode.UNSPECIFIED and may_retry:
-                _log.info("the subscription to %s failed (attempt %d of %d)", each, attempt, attempts)
-                failed.append(each)
+                _log.info("the subscription to %s failed (attempt %d of %d)", topic_filter, attempt, attempts)
+                failed.append(topic_filter)
             elif code >= ReasonCode.UNSPECIFIED:
-                raise SubscribeRejectedError(each, code)
+                raise SubscribeRejectedError(topic_filter, code)
         filters = failed

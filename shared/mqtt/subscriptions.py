@@ -44,7 +44,7 @@ class Subscriptions:
 
     def forget(self, filters: Sequence[str]) -> None:
         """Remove filters that the broker has rejected."""
-        self.wanted = [each for each in self.wanted if each not in filters]
+        self.wanted = [topic_filter for topic_filter in self.wanted if topic_filter not in filters]
 
     def drop(self, filters: Sequence[str]) -> None:
         """Remove filters. They stay unwanted until `confirm_dropped`."""
@@ -57,7 +57,7 @@ class Subscriptions:
         self._save()
 
     def _add(self, filters: Sequence[str]) -> list[str]:
-        new = [each for each in dict.fromkeys(filters) if each not in self.wanted]
+        new = [topic_filter for topic_filter in dict.fromkeys(filters) if topic_filter not in self.wanted]
         self.wanted += new
         self.unwanted.difference_update(filters)
         return new

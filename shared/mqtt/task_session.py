@@ -4,7 +4,7 @@ Rules, in addition to those of `fleetfed.shared.mqtt.session`:
 
 - With several tasks, each has its own queue, so a slow handler delays the others only once its queue is full. A message
   is then acknowledged when it is queued.
-- A member's message for no task of this process goes to the first task unchanged, which counts it as rejected.
+- A member's message for a task that this process does not run goes to the first task, which rejects it.
 - A broadcast of such a task ends its subscription, which the broker has kept since the process left the task.
 - The connection closes gracefully after the last task's goodbye.
 """
@@ -30,8 +30,7 @@ from fleetfed.shared.wire import tasks
 
 _log = logging.getLogger(__name__)
 
-_QUEUE: Final = 256
-"""Events that may wait for one task."""
+_MAX_QUEUED_EVENTS_PER_TASK: Final = 256
 
 
 class TaskSession:
@@ -41,12 +40,12 @@ class TaskSession:
         config, subscriptions, on_connect, on_message, on_disconnect, on_trouble, will, state: as for `Session`. The
             connection has the ``config`` and ``state`` of the first task.
         task: the task's name; empty for the default task.
-        connection: the connection that this task shares with others; None for one of its own.
+        connection: the connection that this task shares with others; None for a separate one.
 
     Attributes:
         filters: the task's subscriptions, as the broker knows them.
-        route, publish_verbatim: `Session.route` and `Session.publish`, for clients that know no translation.
-        left: whether the task has said goodbye. It gets no more events if others share the connection.
+        route, publish_verbatim: `Session.route` and `Session.publish`, for clients that do not translate topics.
+        has_left: whether the task has said goodbye. It gets no more events if others share the connection.
 
     Raises:
         ConfigError: as `Session`.
@@ -68,14 +67,14 @@ class TaskSession:
     ) -> None:
         self.task = task
         self.will = will
-        self.left = False
+        self.has_left = False
         self.on_connect = on_connect
         self.on_message = on_message
         self.on_disconnect = on_disconnect
         self.on_trouble = on_trouble
-        filters = self._at_broker(subscriptions)
+        filters = self._wire_filters(subscriptions)
         self.filters = set(filters)
-        self._events: asyncio.Queue[Callable[[], Awaitable[None]]] = asyncio.Queue(_QUEUE)
+        self._events: asyncio.Queue[Callable[[], Awaitable[None]]] = asyncio.Queue(_MAX_QUEUED_EVENTS_PER_TASK)
         self.connection = connection or SharedConnection()
         self._session = session = self.connection.join(self, config, state)
         session.add_subscriptions(filters)
@@ -121,7 +120,7 @@ class TaskSession:
         """Call one of this task's handlers after the earlier ones."""
         if len(self.connection.tasks) == 1:
             await handle()
-        elif not self.left:
+        elif not self.has_left:
             await self._events.put(handle)
 
     async def publish(self, topic: str, payload: bytes, *, qos: int = 1, retain: bool = False) -> None:
@@ -142,23 +141,23 @@ class TaskSession:
             payload = self.connection.bundle(self.task, topic, payload)
         self._session.retain(tasks.wire_topic(self.task, topic), payload, later=later, done=done)
 
-    async def say_goodbye(self, payload: bytes, *, patience: float = 1.0) -> None:
+    async def say_goodbye(self, payload: bytes, *, timeout: float = 1.0) -> None:
         """Replace this task's will as `Session.say_goodbye` does."""
         connection = self.connection
         will = self.will
-        self.left = True
+        self.has_left = True
         if will is not None and tasks.is_bundled(will.topic):
             connection.goodbye = connection.bundle(self.task, will.topic, payload)()
         elif not self.task:
             connection.goodbye = payload
-        if all(each.left for each in connection.tasks.values()):
-            await self._session.say_goodbye(connection.goodbye, patience=patience)
+        if all(task.has_left for task in connection.tasks.values()):
+            await self._session.say_goodbye(connection.goodbye, timeout=timeout)
         elif will is not None and tasks.is_bundled(will.topic):
             self.retain(will.topic, payload)
 
     async def subscribe(self, filters: Sequence[str]) -> None:
         """Add subscriptions as `Session.subscribe` does."""
-        self.filters.update(names := self._at_broker(filters))
+        self.filters.update(names := self._wire_filters(filters))
         await self._session.subscribe(names)
 
     async def refetch(self, topics: Sequence[str]) -> None:
@@ -170,12 +169,12 @@ class TaskSession:
 
     async def unsubscribe(self, filters: Sequence[str]) -> None:
         """End subscriptions as `Session.unsubscribe` does, except those that another task has too."""
-        self.filters.difference_update(names := self._at_broker(filters))
+        self.filters.difference_update(names := self._wire_filters(filters))
         others = self.connection.tasks.values()
-        await self._session.unsubscribe([name for name in names if all(name not in each.filters for each in others)])
+        await self._session.unsubscribe([name for name in names if all(name not in task.filters for task in others)])
 
-    def _at_broker(self, filters: Sequence[str]) -> list[str]:
-        return [tasks.wire_topic(self.task, each) for each in filters]
+    def _wire_filters(self, filters: Sequence[str]) -> list[str]:
+        return [tasks.wire_topic(self.task, topic_filter) for topic_filter in filters]
 
 
 class SharedConnection:
@@ -209,7 +208,7 @@ class SharedConnection:
                 on_message=self._on_message,
                 on_disconnect=self._on_disconnect,
                 on_trouble=self._on_trouble,
-                will=replace(will, payload=self._will) if will and tasks.is_bundled(will.topic) else will,
+                will=replace(will, payload=self._build_will) if will and tasks.is_bundled(will.topic) else will,
                 state=state,
             )
         self.tasks[task.task] = task
@@ -227,43 +226,45 @@ class SharedConnection:
         parts[task] = cache(payload) if callable(payload) else payload
         return lambda: tasks.bundle({name: _read(parts.get(name)) for name in self.tasks})
 
-    def _will(self) -> bytes:
+    def _build_will(self) -> bytes:
         """Return the will of a new connection. Each running task announces itself again on it."""
-        wills = {name: each.will for name, each in self.tasks.items() if each.will and not each.left}
+        wills = {name: task.will for name, task in self.tasks.items() if task.will and not task.has_left}
         parts: dict[str, Payload] = {}
         for name, will in wills.items():
             parts = self._sent.setdefault(will.topic, {})
             parts.pop(name, None)
-        left = {name: _read(part) for name, part in parts.items()}
-        return tasks.bundle(left | {name: will.next_payload() for name, will in wills.items()})
+        departed_parts = {name: _read(part) for name, part in parts.items()}
+        return tasks.bundle(departed_parts | {name: will.next_payload() for name, will in wills.items()})
 
     def _on_trouble(self) -> None:
-        for each in self.tasks.values():
-            each.on_trouble()
+        for task in self.tasks.values():
+            task.on_trouble()
 
     async def _on_connect(self, session_present: bool) -> None:
-        for each in self.tasks.values():
-            await each.deliver(partial(each.on_connect, session_present))
+        for task in self.tasks.values():
+            await task.deliver(partial(task.on_connect, session_present))
 
     async def _on_disconnect(self, reason: str) -> None:
-        for each in self.tasks.values():
-            await each.deliver(partial(each.on_disconnect, reason))
+        for task in self.tasks.values():
+            await task.deliver(partial(task.on_disconnect, reason))
 
     async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:
         if tasks.is_broadcast(topic) and tasks.from_wire(topic, b"")[0] not in self.tasks:
             await self._session.unsubscribe([topic])
             return
-        for each, own_topic, own_payload in self._route(topic, payload, retained):
-            await each.deliver(partial(each.on_message, own_topic, own_payload, retained))
+        for task, task_topic, task_payload in self._route(topic, payload, retained):
+            await task.deliver(partial(task.on_message, task_topic, task_payload, retained))
 
     def _route(self, topic: str, payload: bytes, retained: bool) -> list[tuple[TaskSession, str, bytes]]:
         if tasks.is_fleet_wide(topic):
             # A site's node gets its members' topics through a wildcard.
-            readers = [each for each in self.tasks.values() if topic in each.filters] or self.tasks.values()
-            return [(each, topic, payload) for each in readers]
+            readers = [reader for reader in self.tasks.values() if topic in reader.filters] or self.tasks.values()
+            return [(reader, topic, payload) for reader in readers]
         if not tasks.is_bundled(topic):
-            task, own_topic, own_payload = tasks.from_wire(topic, payload)
-            return [(self.tasks[task], own_topic, own_payload) if task in self.tasks else (self.first, topic, payload)]
+            task, task_topic, task_payload = tasks.from_wire(topic, payload)
+            return [
+                (self.tasks[task], task_topic, task_payload) if task in self.tasks else (self.first, topic, payload)
+            ]
         try:
             parts = self._new_parts(topic, tasks.unbundle(payload), retained)
         except RemoteProtocolError:
@@ -274,15 +275,17 @@ class SharedConnection:
         """Return the parts that changed. A task that the member has left gets an empty one, as if it was cleared."""
         before = self._received.pop(topic, {})
         new = dict.fromkeys(before.keys() - parts.keys(), b"")
-        own = {name: part for name, part in parts.items() if name in self.tasks}
+        served_parts = {name: part for name, part in parts.items() if name in self.tasks}
         if parts.keys() == {""}:
-            return new | {name: part or b"" for name, part in own.items()}
-        self._received[topic] = {name: hash(part) if part else before.get(name, 0) for name, part in own.items()}
+            return new | {name: part or b"" for name, part in served_parts.items()}
+        self._received[topic] = {
+            name: hash(part) if part else before.get(name, 0) for name, part in served_parts.items()
+        }
         if "" in self.tasks and "" not in parts and (retained or not before):
             new[""] = b""
         return new | {
             name: part
-            for name, part in own.items()
+            for name, part in served_parts.items()
             if part is not None and (retained or hash(part) != before.get(name))
         }
 

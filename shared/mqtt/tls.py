@@ -17,7 +17,7 @@ from fleetfed.shared.trust.identity import CERTIFICATE_FILE
 
 _log = logging.getLogger(__name__)
 
-NO_CHECK_TIME: Final = ssl.VerifyFlags(0x200000)
+NO_CHECK_TIME_FLAG: Final = ssl.VerifyFlags(0x200000)
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which Python has no name."""
 
 
@@ -70,13 +70,13 @@ def allow_unset_clock(context: ssl.SSLContext, cert: Path) -> None:
 
     Otherwise a device without a battery-backed clock could never connect, and never learn the time.
     """
-    issued = [0]
+    issue_times = [0]
     with contextlib.suppress(OSError, ValueError):
-        issued += [each.begins for each in x509.read(cert)[:1]]
+        issue_times += [certificate.begins for certificate in x509.read(cert)[:1]]
         # The fleet's TLS certificates are backdated. The certificate of the same identity has the true date.
-        issued.append(claimed_start((cert.parent.parent / CERTIFICATE_FILE).read_bytes()))
-    if unix_ms() < max(issued):
-        context.verify_flags |= NO_CHECK_TIME
+        issue_times.append(claimed_start((cert.parent.parent / CERTIFICATE_FILE).read_bytes()))
+    if unix_ms() < max(issue_times):
+        context.verify_flags |= NO_CHECK_TIME_FLAG
 
 
 def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:
@@ -85,7 +85,7 @@ def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:
     Raises:
         ConfigError: the file is missing, unreadable or holds none.
     """
-    _readable(ca, "the CA bundle (ca)")
+    _check_readable(ca, "the CA bundle (ca)")
     try:
         context.load_verify_locations(cafile=ca)
     except ssl.SSLError as error:
@@ -98,8 +98,8 @@ def _load_identity(context: ssl.SSLContext, cert: Path, key: Path) -> None:
     Raises:
         ConfigError: a file is missing or unreadable, or they do not match.
     """
-    _readable(cert, "the certificate (cert)")
-    _readable(key, "the private key (key)")
+    _check_readable(cert, "the certificate (cert)")
+    _check_readable(key, "the private key (key)")
     mode = key.stat().st_mode & 0o077
     if mode:
         _log.warning("%s: the private key is accessible to other users (mode %03o); run: chmod 600 %s", key, mode, key)
@@ -119,7 +119,7 @@ def _load_revocations(context: ssl.SSLContext, crl: Path) -> None:
     Raises:
         ConfigError: the file is missing, unreadable or holds no list.
     """
-    _readable(crl, "the revocation list (crl)")
+    _check_readable(crl, "the revocation list (crl)")
     try:
         context.load_verify_locations(cafile=crl)
     except ssl.SSLError as error:
@@ -127,12 +127,16 @@ def _load_revocations(context: ssl.SSLContext, crl: Path) -> None:
     context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
 
 
-def _readable(path: Path, what: str) -> None:
+def _check_readable(path: Path, description: str) -> None:
     try:
         with path.open("rb") as file:
             if not file.read(1):
-                raise ConfigError(f"{path}: {what} is empty; recreate it")
+                raise ConfigError(f"{path}: {description} is empty; recreate it")
     except FileNotFoundError as error:
-        raise ConfigError(f"{path}: {what} is missing; create it, or correct the path in the [tls] table") from error
+        raise ConfigError(
+            f"{path}: {description} is missing; create it, or correct the path in the [tls] table"
+        ) from error
     except OSError as error:
-        raise ConfigError(f"{path}: cannot read {what}: {error.strerror}; check its owner and permissions") from error
+        raise ConfigError(
+            f"{path}: cannot read {description}: {error.strerror}; check its owner and permissions"
+        ) from error

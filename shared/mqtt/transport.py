@@ -151,9 +151,9 @@ class Transport:
         if self._socket is not None:
             self._meter.closing(self.traffic)
         # After a failed WebSocket handshake, paho no longer knows the TLS socket.
-        for each in (self._socket, self._tls, self.client.socket()):
-            if each is not None:
-                each.close()
+        for stream in (self._socket, self._tls, self.client.socket()):
+            if stream is not None:
+                stream.close()
 
     def count(self, *, sent: int = 0, received: int = 0) -> None:
         """Add bytes to the estimate that `traffic` returns where the kernel has no count."""

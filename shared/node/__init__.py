@@ -1,1 +1,1 @@
-"""Components that every node needs: its lifecycle, presence, attendance, rate limits and reassembly."""
+"""Components that every node needs: its lifecycle, presence, absence tracking, rate limits and reassembly."""

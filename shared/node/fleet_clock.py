@@ -9,8 +9,8 @@ tier follows the one above.
    an old one.
 2. The next answer replaces the one before, in either direction. So a coordinator whose clock was wrong for a moment has
    no lasting effect.
-3. Certificates and trust metadata are still judged by the member's own clock, if that was ever set, so no node can undo
-   an expiry.
+3. Certificates and trust metadata are still checked against the member's own clock, if that was ever set, so no node
+can undo an expiry.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.wire.envelope import Digest, MessageId, digest
 from fleetfed.shared.wire.messages import MemberState, Presence
 
-TOLERANCE: Final = 5_000
-"""Milliseconds by which two clocks may differ before anybody mentions it."""
+CLOCK_TOLERANCE_MS: Final = 5_000
+"""Smaller differences between two clocks are ignored."""
 
-_COMPARE_EVERY: Final = 86_400_000
+_COMPARE_INTERVAL_MS: Final = 86_400_000
 
 
 def clock_answer(payload: bytes, presence: Presence, *, now: int) -> tuple[MessageId, Digest] | None:
     """Return the hash for a receipt that tells a member the time; None if its clock agrees or it is not ready.
 
     Args:
-        payload: the presence, as it came in live.
-        presence: the same, decoded.
+        payload: the presence as it was received, not a retained copy.
+        presence: the decoded payload.
         now: the node's time in unix milliseconds.
     """
-    if presence.state is not MemberState.READY or abs(presence.since - now) <= TOLERANCE:
+    if presence.state is not MemberState.READY or abs(presence.since - now) <= CLOCK_TOLERANCE_MS:
         return None
     header = digest(payload)
     return MessageId(header[:16]), header
@@ -48,8 +48,8 @@ class FleetClock:
 
     Args:
         certificate: the member's certificate. A clock that is earlier than its start was never set.
-        own: the wall clock, in unix milliseconds.
-        steady: milliseconds of a clock that is never set.
+        wall_clock: the wall clock, in unix milliseconds.
+        steady: a monotonic clock, in milliseconds.
         last: a time that has certainly passed, used as the start if this machine's clock was never set.
 
     Attributes:
@@ -60,37 +60,39 @@ class FleetClock:
         self,
         certificate: Certificate,
         *,
-        own: Callable[[], int] = unix_ms,
+        wall_clock: Callable[[], int] = unix_ms,
         steady: Callable[[], int] = steady_ms,
         last: int = 0,
     ) -> None:
         self.certificate = certificate
-        self._own = own
+        self._wall_clock = wall_clock
         self._steady = steady
-        self._gap = own() - steady()
+        self._wall_minus_steady_ms = wall_clock() - steady()
         self._presence = Digest(b"")
         self._asked_at = steady()
-        self._guess = not self.is_set
-        self._shift = max(certificate.not_before, last) - steady() if self._guess else None
+        self._is_guessed = not self.is_set
+        self._fleet_minus_steady_ms = max(certificate.not_before, last) - steady() if self._is_guessed else None
 
     def __call__(self) -> int:
         """Return the fleet's time."""
-        return self._own() if self._shift is None else self._shift + self._steady()
+        return (
+            self._wall_clock() if self._fleet_minus_steady_ms is None else self._fleet_minus_steady_ms + self._steady()
+        )
 
     @property
     def is_set(self) -> bool:
         """Return whether this machine's clock was ever set."""
-        return self._own() >= self.certificate.not_before
+        return self._wall_clock() >= self.certificate.not_before
 
     @property
     def offset(self) -> int:
         """Milliseconds by which this machine's clock is ahead of the fleet's; 0 where they agree."""
-        offset = 0 if self._shift is None else self._own() - self()
-        return offset if abs(offset) > TOLERANCE else 0
+        offset = 0 if self._fleet_minus_steady_ms is None else self._wall_clock() - self()
+        return offset if abs(offset) > CLOCK_TOLERANCE_MS else 0
 
     @property
     def expiry_lead(self) -> int:
-        """Milliseconds to add to this time before certificates and trust metadata are judged by it (rule 3)."""
+        """Milliseconds to add to this time before checking the expiry of certificates and metadata (rule 3)."""
         return self.offset if self.is_set else 0
 
     def presence_sent(self, presence: bytes) -> None:
@@ -100,27 +102,27 @@ class FleetClock:
     @property
     def due(self) -> bool:
         """Return whether to publish the presence again to compare the clocks: once a day, and after `detect_jump`."""
-        return self._steady() - self._asked_at >= _COMPARE_EVERY
+        return self._steady() - self._asked_at >= _COMPARE_INTERVAL_MS
 
     def detect_jump(self) -> bool:
         """Detect that the wall clock was set; return whether the fleet's time changed with it."""
         steady = self._steady()
-        gap = self._own() - steady
-        jumped = abs(gap - self._gap) > TOLERANCE
-        self._gap = gap
+        gap = self._wall_clock() - steady
+        jumped = abs(gap - self._wall_minus_steady_ms) > CLOCK_TOLERANCE_MS
+        self._wall_minus_steady_ms = gap
         if not jumped:
             return False
-        self._asked_at = steady - _COMPARE_EVERY
-        if self._guess and self.is_set:
-            self._guess = False
-            self._shift = None
-        return self._shift is None
+        self._asked_at = steady - _COMPARE_INTERVAL_MS
+        if self._is_guessed and self.is_set:
+            self._is_guessed = False
+            self._fleet_minus_steady_ms = None
+        return self._fleet_minus_steady_ms is None
 
     def apply_receipt(self, header: bytes, issued_at: int) -> bool:
-        """Set the clock by a verified receipt; return whether it gives another time now.
+        """Set the clock from a verified receipt, and return whether the time changed.
 
         Args:
-            header: what the receipt names.
+            header: the hash that the receipt refers to.
             issued_at: when its sender signed it.
         """
         if header != self._presence:
@@ -131,24 +133,28 @@ class FleetClock:
             return False
         steady = self._steady()
         before = self()
-        took = steady - self._asked_at
-        time = issued_at + took // 2
-        if abs(time - before) <= max(TOLERANCE, took):
+        round_trip_ms = steady - self._asked_at
+        time = issued_at + round_trip_ms // 2
+        if abs(time - before) <= max(CLOCK_TOLERANCE_MS, round_trip_ms):
             return False
-        self._guess = False
-        self._shift = None if abs(self._own() - time) <= TOLERANCE else time - steady
+        self._is_guessed = False
+        self._fleet_minus_steady_ms = None if abs(self._wall_clock() - time) <= CLOCK_TOLERANCE_MS else time - steady
         return True
 
     def describe(self) -> str:
         """Return both times and what to do; empty where the clocks agree."""
         if not self.offset:
             return ""
-        own = self._own()
-        fleet = self()
-        if self._guess:
-            return f"this machine's clock was never set (it reads {format_time(own)}); set it, for example with NTP"
-        side = "ahead of" if own > fleet else "behind"
+        wall_time = self._wall_clock()
+        fleet_time = self()
+        if self._is_guessed:
+            return (
+                f"this machine's clock was never set (it reads {format_time(wall_time)}); set it, for example with NTP"
+            )
+        side = "ahead of" if wall_time > fleet_time else "behind"
         return (
-            f"this machine's clock reads {format_time(own)}, {format_duration(own - fleet)} {side} the fleet's "
-            f"({format_time(fleet)}): correct the clock that is wrong, for example with NTP (timedatectl set-ntp true)"
+            f"this machine's clock reads {format_time(wall_time)}, "
+            f"{format_duration(wall_time - fleet_time)} {side} the fleet's "
+            f"({format_time(fleet_time)}): correct the clock that is wrong, "
+            "for example with NTP (timedatectl set-ntp true)"
         )

@@ -13,17 +13,17 @@ from urllib.parse import urlsplit
 from fleetfed.shared.control.errors import NoAnswerError
 from fleetfed.shared.errors import ConfigError, FleetFedError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt import network
-from fleetfed.shared.trust.enrollment import COMMAND
+from fleetfed.shared.trust.enrollment import COMMAND_SEAL
 from fleetfed.shared.trust.invitation import pin
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.enrollment import MAX_ANSWER
+from fleetfed.shared.wire.enrollment import MAX_ANSWER_BYTES
 from fleetfed.shared.wire.envelope import digest
-from fleetfed.shared.wire.hub import MAX_COMMAND, HubCommand, HubOperation, HubReply
+from fleetfed.shared.wire.hub import MAX_COMMAND_BYTES, HubCommand, HubOperation, HubReply
 
-PORT: Final = 8443
-TIMEOUT: Final = 30.0
-INVALID: Final = "invalid"
+DEFAULT_PORT: Final = 8443
+TIMEOUT_SECONDS: Final = 30.0
+INVALID_ARGUMENT_ERROR: Final = "invalid"
 """The error label of a command whose arguments the service rejects."""
 
 
@@ -45,7 +45,7 @@ def hub_address(url: str) -> tuple[str, int]:
     try:
         parts = urlsplit(url)
         if parts.scheme == "https" and parts.hostname and not parts.query and not parts.username:
-            return parts.hostname, parts.port or PORT
+            return parts.hostname, parts.port or DEFAULT_PORT
     except ValueError:
         pass
     raise ConfigError(f"{url!r} is not a valid enrollment URL. Expected https://HOST:PORT")
@@ -65,10 +65,10 @@ class HubClient:
     url: str
     context: ssl.SSLContext
     via: network.ProxyConfig | None = None
-    timeout: float = TIMEOUT
+    timeout: float = TIMEOUT_SECONDS
 
     def request(
-        self, path: str, body: bytes | Callable[[bytes], bytes] | None = None, *, limit: int = MAX_ANSWER
+        self, path: str, body: bytes | Callable[[bytes], bytes] | None = None, *, limit: int = MAX_ANSWER_BYTES
     ) -> bytes:
         """POST ``body``, or GET if there is none. Return at most ``limit`` + 1 bytes of the response.
 
@@ -116,17 +116,19 @@ class HubClient:
         key.unlock()
 
         def seal(server: bytes) -> bytes:
-            return COMMAND.close(
+            return COMMAND_SEAL.close(
                 HubCommand(operation=operation, addressee=digest(server), certificate=certificate), key
             )
 
-        return codec.decode(HubReply, self.request("/v1/command", seal, limit=MAX_COMMAND), limit=MAX_COMMAND)
+        return codec.decode(
+            HubReply, self.request("/v1/command", seal, limit=MAX_COMMAND_BYTES), limit=MAX_COMMAND_BYTES
+        )
 
     def _rejection(self, status: int, body: bytes) -> FleetFedError:
         try:
             table = json.loads(body)
             detail = str(table["detail"])[:500]
-            if table["error"] == INVALID:
+            if table["error"] == INVALID_ARGUMENT_ERROR:
                 return ConfigError(detail)
             reason = RejectReason(table["error"])
         except (ValueError, KeyError, TypeError):
@@ -136,7 +138,7 @@ class HubClient:
         return RemoteProtocolError(reason, detail)
 
 
-def fetch_ca(url: str, pinned: bytes, *, via: network.ProxyConfig | None = None) -> bytes:
+def fetch_ca(url: str, expected_pin: bytes, *, via: network.ProxyConfig | None = None) -> bytes:
     """Download the fleet's CA certificate, in PEM. The pin authenticates it, so the connection need not.
 
     Raises:
@@ -147,9 +149,10 @@ def fetch_ca(url: str, pinned: bytes, *, via: network.ProxyConfig | None = None)
     unverified.check_hostname = False
     unverified.verify_mode = ssl.CERT_NONE
     ca = HubClient(url, unverified, via).request("/v1/ca")
-    if pin(ca) != pinned:
+    if pin(ca) != expected_pin:
         raise ConfigError(
-            f"the hub at {url} belongs to another fleet than the invitation (expected CA {pinned.hex()[:8]}, found "
+            f"the hub at {url} belongs to another fleet than the invitation (expected CA "
+            f"{expected_pin.hex()[:8]}, found "
             f"{pin(ca).hex()[:8]}). Ask the operator for a new invitation"
         )
     return ca

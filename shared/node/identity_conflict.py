@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-_RETURNS: Final = 3
-"""Times that a replaced process must come back until two programs certainly share an identity.
+_MIN_RETURNS_FOR_CONFLICT: Final = 3
+"""A replaced process must come back this often to prove that two processes share an identity.
 
-A broker that repeats what was not confirmed shows each of two processes once more, not three times."""
+A broker that redelivers unacknowledged messages shows each of two processes once more, not three times.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,9 +17,9 @@ class IdentityConflict:
     """The record of which processes connected with one identity.
 
     Attributes:
-        session: the last one, as its presence names it.
-        replaced: the one before.
-        returns: how often a process came back that another one had replaced.
+        session: the latest process's session, from its presence.
+        replaced: the previous process's session.
+        returns: how often a process came back after another one had replaced it.
         at: when two processes were last seen to use the identity at once, in unix milliseconds; 0 for never.
     """
 
@@ -28,9 +29,9 @@ class IdentityConflict:
     at: int = 0
 
     def record(self, session: int, now: int) -> IdentityConflict:
-        """Return the record with the process that a presence names."""
+        """Return a copy that includes the session of a new presence."""
         if session == self.session:
             return self
         returns = self.returns + (session == self.replaced)
-        certain = returns >= _RETURNS and returns > self.returns
+        certain = returns >= _MIN_RETURNS_FOR_CONFLICT and returns > self.returns
         return IdentityConflict(session, self.session, returns, now if certain else self.at)

@@ -9,25 +9,24 @@ from fleetfed.shared.node.rate_limit import RateLimiter
 from fleetfed.shared.wire.chunks import continues_message
 from fleetfed.shared.wire.topics import MemberTopic, Verb
 
-RATE: Final = 10
-"""Messages per second that a member may send in the long run; a busy one sends a handful per round."""
-BURST: Final = 200
-"""Messages that it may send at once, as after a lost connection."""
-_ANSWER_SECONDS: Final = 10.0
-_QUIET: Final = 10_000
-"""Milliseconds without a rejected presence until the last one is taken after all."""
-_MAX_REJECTED: Final = 1000
-"""Members whose rejected presence is kept."""
-_LARGEST: Final = 4096
-"""Bytes of a presence that is kept; an honest one has some hundred."""
+MAX_MESSAGES_PER_SECOND: Final = 10
+"""The sustained rate per member. A busy member sends a handful of messages per round."""
+MAX_BURST_MESSAGES: Final = 200
+"""A member may send this many at once, for example after a lost connection."""
+_OVERLOAD_RECEIPT_INTERVAL_SECONDS: Final = 10.0
+_QUIET_PERIOD_MS: Final = 10_000
+"""A member's last rejected presence is accepted once no other has followed for this long."""
+_MAX_KEPT_PRESENCES: Final = 1000
+_MAX_KEPT_PRESENCE_BYTES: Final = 4096
+"""An honest presence has a few hundred bytes."""
 
 
 class MemberLimits:
     """Counts the messages of each member; the chunks of one message count as one."""
 
     def __init__(self) -> None:
-        self._messages = RateLimiter(rate=RATE, burst=BURST)
-        self._answers = RateLimiter(rate=1 / _ANSWER_SECONDS, burst=0)
+        self._messages = RateLimiter(rate=MAX_MESSAGES_PER_SECOND, burst=MAX_BURST_MESSAGES)
+        self._answers = RateLimiter(rate=1 / _OVERLOAD_RECEIPT_INTERVAL_SECONDS, burst=0)
         self._rejected: dict[MemberTopic, tuple[bytes, int]] = {}
 
     def check(self, topic: MemberTopic, payload: bytes, now: int) -> None:
@@ -43,7 +42,11 @@ class MemberLimits:
             self.spend(topic, 1, now)
         except RemoteProtocolError:
             # A presence is sent once and holds until the next one. Without it, the member would stay unknown.
-            if topic.verb is Verb.STATE and len(payload) <= _LARGEST and len(self._rejected) < _MAX_REJECTED:
+            if (
+                topic.verb is Verb.STATE
+                and len(payload) <= _MAX_KEPT_PRESENCE_BYTES
+                and len(self._rejected) < _MAX_KEPT_PRESENCES
+            ):
                 self._rejected[topic] = payload, now
             raise
 
@@ -52,10 +55,14 @@ class MemberLimits:
         if not self._rejected:
             return []
         # A rejection lies in the future if the clock was set back.
-        found = [(topic, payload) for topic, (payload, at) in self._rejected.items() if not at <= now < at + _QUIET]
-        for topic, _ in found:
+        presences = [
+            (topic, payload)
+            for topic, (payload, rejected_at) in self._rejected.items()
+            if not rejected_at <= now < rejected_at + _QUIET_PERIOD_MS
+        ]
+        for topic, _ in presences:
             del self._rejected[topic]
-        return found
+        return presences
 
     def spend(self, topic: MemberTopic, cost: int, now: int) -> None:
         """Count something that takes as much work as ``cost`` messages.
@@ -65,7 +72,7 @@ class MemberLimits:
         """
         member = f"{topic.kind}/{topic.member}"
         if not self._messages.allows(member, now=now / 1000, cost=cost):
-            detail = f"{topic.member} is sending more than {RATE} messages per second"
+            detail = f"{topic.member} is sending more than {MAX_MESSAGES_PER_SECOND} messages per second"
             raise RemoteProtocolError(RejectReason.OVERLOADED, detail)
 
     def answer_due(self, topic: MemberTopic, now: int) -> bool:

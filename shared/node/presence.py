@@ -9,7 +9,7 @@ from dataclasses import replace
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.unknown_fields import UnknownFields
 from fleetfed.shared.trust.certificates import Certificate
-from fleetfed.shared.version import TOO_OLD
+from fleetfed.shared.version import TOO_OLD_PROBLEM
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import MemberState, Presence
 
@@ -41,7 +41,7 @@ class OwnPresence:
         *,
         software: str,
         labels: Mapping[str, str] | None = None,
-        redact: Callable[[Presence], Presence] = lambda each: each,
+        redact: Callable[[Presence], Presence] = lambda presence: presence,
         unknown: UnknownFields | None = None,
     ) -> None:
         self.certificate = certificate
@@ -79,22 +79,22 @@ class OwnPresence:
         self._clock.presence_sent(payload)
         return payload
 
-    def say(self, state: MemberState) -> bytes:
+    def for_state(self, state: MemberState) -> bytes:
         """Return the presence for another state; no node answers it."""
         return self._encode(state, since=self._clock())
 
     def content(self) -> Presence:
         """Return a value that changes only with what others can read in the presence."""
-        return self._make(MemberState.READY, since=0, problem=self._problem or self.resting)
+        return self._build(MemberState.READY, since=0, problem=self._problem or self.resting)
 
     @property
     def _problem(self) -> str:
-        return TOO_OLD if self._unknown and self._unknown.blocking else self.problem
+        return TOO_OLD_PROBLEM if self._unknown and self._unknown.blocking else self.problem
 
     def _encode(self, state: MemberState, *, since: int, problem: str = "") -> bytes:
-        return codec.encode(self._make(state, since=since, problem=problem))
+        return codec.encode(self._build(state, since=since, problem=problem))
 
-    def _make(self, state: MemberState, *, since: int, problem: str) -> Presence:
+    def _build(self, state: MemberState, *, since: int, problem: str) -> Presence:
         connected = state in (MemberState.READY, MemberState.RESTING, MemberState.NOT_READY)
         presence = Presence(
             state=state,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 _MAX_SENDERS: Final = 10_000
-"""Senders that are remembered; beyond them the one that was quiet for longest is forgotten."""
+"""Beyond this number, the sender that has been quiet for longest is forgotten."""
 
 
 class RateLimiter:
@@ -46,5 +46,5 @@ class RateLimiter:
         return True
 
     def _level(self, sender: str, now: float) -> float:
-        level, then = self._levels.get(sender, (0.0, now))
-        return max(0.0, level - max(0.0, now - then) * self._rate)
+        level, updated_at = self._levels.get(sender, (0.0, now))
+        return max(0.0, level - max(0.0, now - updated_at) * self._rate)

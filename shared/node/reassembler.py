@@ -19,8 +19,8 @@ from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.chunks import Assembler, parse_inquiry
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader
 
-STALE: Final = 60_000 + round(1000 * limits.transfer_seconds(limits.CHUNK_DATA))
-"""Milliseconds without a chunk after which an incomplete message may be dropped to make room."""
+STALE_MESSAGE_MS: Final = 60_000 + round(1000 * limits.transfer_seconds(limits.CHUNK_DATA_BYTES))
+"""An incomplete message that gets no chunk for this long may be dropped to make room."""
 
 Admit = Callable[[SignedHeader, Certificate, int], bool]
 """Takes header, certificate and time. Returns False if this same message was accepted before; raises
@@ -45,10 +45,10 @@ class RepeatedMessage:
 
 @dataclass(frozen=True, slots=True)
 class IncompleteMessage:
-    """An inquiry about a message that would be admitted; its first ``held`` bytes are here."""
+    """An inquiry about a message that would be admitted. Its first ``received_bytes`` have arrived."""
 
     header: SignedHeader
-    held: int
+    received_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,13 +75,13 @@ class _Sender:
 
     Attributes:
         assembler: holds the message's chunks.
-        touched: time of the last chunk.
+        last_chunk_at: time of the last chunk.
         certificate: the member's certificate, once the message is admitted.
         rejected: the header, while it may still be rejected and its sender is authenticated.
     """
 
     assembler: Assembler
-    touched: int
+    last_chunk_at: int
     certificate: Certificate | None = None
     rejected: SignedHeader | None = None
 
@@ -93,7 +93,7 @@ class MessageReassembler:
         kind: the kind of the messages.
         verifier: checks signatures and certificates.
         admit: accepts or rejects a verified header.
-        budget: maximum bytes that all incomplete messages may reserve together.
+        budget_bytes: maximum bytes that all incomplete messages may reserve together.
         recall: returns whether an expired message of a member was accepted before; None if that is unknown.
     """
 
@@ -103,13 +103,13 @@ class MessageReassembler:
         verifier: Verifier,
         *,
         admit: Admit,
-        budget: int,
+        budget_bytes: int,
         recall: Callable[[str, SignedHeader], bool | None] = lambda _member, _header: None,
     ) -> None:
         self._kind = kind
         self._verifier = verifier
         self._admit = admit
-        self._budget = budget
+        self._budget_bytes = budget_bytes
         self._recall = recall
         self._senders: dict[str, _Sender] = {}
         self._busy: set[str] = set()
@@ -134,13 +134,13 @@ class MessageReassembler:
         sender = self._senders.get(member)
         if sender is None:
             sender = self._senders[member] = _Sender(Assembler(partial(self._check, member)), now)
-        sender.touched = now
+        sender.last_chunk_at = now
         sender.rejected = None
         try:
             if (header := parse_inquiry(frame)) is not None:
-                held = sender.assembler.held(header)
-                self._check(member, header, reserved=held > 0)
-                return IncompleteMessage(header, held)
+                received_bytes = sender.assembler.contiguous_bytes(header)
+                self._check(member, header, reserved=received_bytes > 0)
+                return IncompleteMessage(header, received_bytes)
             complete = sender.assembler.feed(frame)
         except _RepeatedError as error:
             return RepeatedMessage(error.header)
@@ -157,41 +157,41 @@ class MessageReassembler:
         return CompleteMessage(*complete, sender.certificate)
 
     def _check(self, member: str, header: SignedHeader, *, reserved: bool = False) -> None:
-        """Verify and admit a header; ``reserved``: whether its message has its memory already.
+        """Verify and admit a header. ``reserved`` is whether memory is already reserved for its message.
 
         Raises:
             RemoteProtocolError: the message is rejected, or was accepted before (`_RepeatedError`).
         """
         sender = self._senders[member]
         try:
-            certificate = self._verifier.header(header, kind=self._kind, now=sender.touched, sender=member)
+            certificate = self._verifier.header(header, kind=self._kind, now=sender.last_chunk_at, sender=member)
         except RemoteProtocolError as error:
             if error.reason is not RejectReason.EXPIRED:
                 raise
             # Expiry is checked after the signature, so the sender is authenticated.
             sender.rejected = header
-            known = self._recall(member, header)
-            if known is None:
+            was_accepted = self._recall(member, header)
+            if was_accepted is None:
                 raise
-            if known:
+            if was_accepted:
                 raise _RepeatedError(header) from error
             raise RemoteProtocolError(RejectReason.LATE, "the message is for a round that has ended") from error
         sender.rejected = header
-        if not self._admit(header, certificate, sender.touched):
+        if not self._admit(header, certificate, sender.last_chunk_at):
             raise _RepeatedError(header)
         if not reserved:
             # The new message replaces the sender's incomplete one.
-            self._make_room(header.message_size - sender.assembler.reserved, sender.touched)
+            self._make_room(header.message_size - sender.assembler.reserved, sender.last_chunk_at)
         sender.certificate = certificate
         sender.rejected = None
 
     def _make_room(self, size: int, now: int) -> None:
-        if self.reserved + size <= self._budget:
+        if self.reserved + size <= self._budget_bytes:
             return
         for member, sender in list(self._senders.items()):
             # The last chunk lies in the future if the clock was set back.
-            if not 0 <= now - sender.touched <= STALE:
+            if not 0 <= now - sender.last_chunk_at <= STALE_MESSAGE_MS:
                 del self._senders[member]
-        if self.reserved + size > self._budget:
-            detail = f"the reassembly buffer is full ({self.reserved} of {self._budget} bytes are in use)"
+        if self.reserved + size > self._budget_bytes:
+            detail = f"the reassembly buffer is full ({self.reserved} of {self._budget_bytes} bytes are in use)"
             raise RemoteProtocolError(RejectReason.OVERLOADED, detail)

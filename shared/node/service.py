@@ -33,7 +33,7 @@ from fleetfed.shared.system.fatal import single_error
 from fleetfed.shared.system.files import lock_directory, write_unsynced
 from fleetfed.shared.system.logs import in_task, set_log_identity
 from fleetfed.shared.system.memory import peak_mb
-from fleetfed.shared.system.on_demand import POLL, IdleWatch, Workload
+from fleetfed.shared.system.on_demand import POLL_SECONDS, IdleWatch, Workload
 from fleetfed.shared.system.state_directory import check_format, task_directory
 from fleetfed.shared.system.systemd import Notifier, run_watchdog
 from fleetfed.shared.trust.certificates import Certificate
@@ -68,28 +68,28 @@ def run_program(
         state: its directory, which no second process may use meanwhile.
         make: creates the service, on its event loop.
         replaceable: as for `check_format`. Such a file is also deleted if it is corrupt, and the service starts again.
-        make_waiting: creates what runs instead of a service that cannot read its state; None to raise that error.
+        make_waiting: creates a substitute for a service that cannot read its state; None to raise that error.
 
     Raises:
         ConfigError: a setting is wrong, or another process uses the directory.
         StorageError: the directory is corrupt or cannot be written.
     """
 
-    async def serve(program: Runnable) -> bool | None:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, program.stop)
+    async def serve(service: Runnable) -> bool | None:
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(signal_number, service.stop)
         with single_error(state):
-            return await program.run()
+            return await service.run()
 
     async def run() -> None:
-        again: bool | None = True
-        while again:
+        should_run: bool | None = True
+        while should_run:
             try:
-                again = await serve(make())
+                should_run = await serve(make())
             except UnreadableStateError as error:
                 if make_waiting is None:
                     raise
-                again = await serve(make_waiting(error))
+                should_run = await serve(make_waiting(error))
 
     with single_error(state), lock_directory(state):
         for directory in (state, *state.glob("tasks/*/")):
@@ -138,7 +138,7 @@ class Service(ABC):
         self._restarting = False
         self._stop = asyncio.Event()
         self._status_due = asyncio.Event()
-        self._written = ""
+        self._written_status = ""
         # A cancelled write continues in its thread. With a single thread, the last write cannot overtake it.
         self._status_thread = ThreadPoolExecutor(1, thread_name_prefix="status")
 
@@ -179,14 +179,14 @@ class Service(ABC):
     # --- What all do --------------------------------------------------------------------------------------------------
 
     def once(self, wait: float | None) -> Self:
-        """Let `run` return when nothing is due; ``wait`` is that of `IdleWatch`, and None changes nothing."""
+        """Make `run` return when no work is due. ``wait`` is passed to `IdleWatch`; None changes nothing."""
         if wait is not None:
             self.idle_watch = IdleWatch(wait, now=steady_ms())
         return self
 
     @property
     def last_state(self) -> MemberState:
-        """The state to name in the goodbye: rounds wait for a member that its timer will start again."""
+        """The state to report in the goodbye. Rounds wait for a member that its timer will start again."""
         return MemberState.SLEEPING if self.asleep else MemberState.DISCONNECTED
 
     def stop(self) -> None:
@@ -220,25 +220,27 @@ class Service(ABC):
                 # Starting may take long, and systemd wants signs of life meanwhile.
                 running = [group.create_task(run_watchdog(self.systemd))]
                 work = {
-                    name: [*await group.create_task(each.start(), context=in_task(name)), each._keep_status()]
-                    for name, each in self.every_task.items()
+                    name: [*await group.create_task(service.start(), context=in_task(name)), service._keep_status()]
+                    for name, service in self.every_task.items()
                 }
-                running += [group.create_task(each, context=in_task(name)) for name in work for each in work[name]]
+                running += [
+                    group.create_task(coroutine, context=in_task(name)) for name in work for coroutine in work[name]
+                ]
                 if self.idle_watch is not None:
                     running.append(group.create_task(self._stop_when_idle(self.idle_watch)))
                 await self._stop.wait()
                 if not self._restarting:
                     self.systemd.stopping()
-                await asyncio.gather(*(each.say_goodbye() for each in self.every_task.values()))
+                await asyncio.gather(*(service.say_goodbye() for service in self.every_task.values()))
                 for future in running:
                     future.cancel()
         finally:
             if monitoring is not None:
                 monitoring.close()
-            for each in reversed(self.every_task.values()):
-                await each.close()
-                await each._write_status()
-                each._status_thread.shutdown()
+            for service in reversed(self.every_task.values()):
+                await service.close()
+                await service._write_status()
+                service._status_thread.shutdown()
         return self._restarting
 
     @property
@@ -249,7 +251,7 @@ class Service(ABC):
     def collect_all(self) -> Samples:
         """Return the metrics of all tasks."""
         samples = self.collect()
-        samples.tasks = {name: each.collect() for name, each in self.tasks.items()}
+        samples.tasks = {name: service.collect() for name, service in self.tasks.items()}
         return samples
 
     def set_connected(self, connected: bool) -> None:
@@ -271,17 +273,17 @@ class Service(ABC):
 
     async def _stop_when_idle(self, watch: IdleWatch) -> None:
         while not self._stop.is_set():
-            workload = max(each.workload(watch) for each in self.every_task.values())
+            workload = max(service.workload(watch) for service in self.every_task.values())
             if watch.is_over(workload, not_ready_reason=self.not_ready_reason(), now=steady_ms()):
-                why = "no work arrived within --wait" if workload is Workload.EXPECTED else "no more work is due"
-                _log.info("the %s is exiting: %s", self._role, why)
+                reason = "no work arrived within --wait" if workload is Workload.EXPECTED else "no more work is due"
+                _log.info("the %s is exiting: %s", self._role, reason)
                 self._fall_asleep()
                 self.stop()
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(POLL_SECONDS)
 
     def _fall_asleep(self) -> None:
-        for each in self.every_task.values():
-            each.asleep = True
+        for service in self.every_task.values():
+            service.asleep = True
 
     async def _keep_status(self) -> None:
         """Write the status when it changed, and touch the file regularly as a sign of life."""
@@ -289,9 +291,9 @@ class Service(ABC):
             idle = not self._status_due.is_set()
             self._status_due.clear()
             await self._write_status(idle=idle)
-            await asyncio.sleep(health.PAUSE)
+            await asyncio.sleep(health.MIN_WRITE_INTERVAL_SECONDS)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(health.EVERY):
+                async with asyncio.timeout(health.HEARTBEAT_SECONDS):
                     await self._status_due.wait()
 
     async def _write_status(self, *, idle: bool = False) -> None:
@@ -299,13 +301,13 @@ class Service(ABC):
         status = self._status()
         # Keepalive packets change the traffic counts, which is not worth a write to flash.
         content = repr([value for name, value in status.items() if not name.startswith(("updated", "wire"))])
-        if idle and content == self._written and path.exists():
+        if idle and content == self._written_status and path.exists():
             write = partial(health.touch, path)
         else:
             write = partial(write_unsynced, path, (json.dumps(status, indent=2, sort_keys=True) + "\n").encode())
         try:
             await asyncio.get_running_loop().run_in_executor(self._status_thread, write)
-            self._written = content
+            self._written_status = content
         except OSError as error:
             # A full disk also stops the database, whose error ends the process. This file alone must not.
             _log.warning("cannot write %s: %s", path, error)

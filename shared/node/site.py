@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.node.fleet_clock import TOLERANCE, clock_answer
+from fleetfed.shared.node.fleet_clock import CLOCK_TOLERANCE_MS, clock_answer
 from fleetfed.shared.node.member_limits import MemberLimits
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.verifier import Verifier
@@ -92,7 +92,7 @@ class SiteServer:
 
     def need(self, topic: MemberTopic, payload: bytes) -> Need:
         """Return a request for missing chunks. Each chunk counts against the member's rate limit."""
-        need = codec.decode(Need, payload, limit=limits.MAX_SMALL_MESSAGE)
+        need = codec.decode(Need, payload, limit=limits.MAX_SMALL_MESSAGE_BYTES)
         self.limits.spend(topic, len(need.missing), self._clock())
         return need
 
@@ -106,7 +106,7 @@ class SiteServer:
         # Neither field suffices alone: a clock can be set back, and a gateway that lost its state counts from 1.
         is_older = report.sequence < latest.sequence and report.issued_at <= latest.issued_at
         # A report from a clock that was ahead must not block those that follow the clock's correction.
-        is_comparable = report.sender == latest.sender and latest.issued_at <= self._clock() + TOLERANCE
+        is_comparable = report.sender == latest.sender and latest.issued_at <= self._clock() + CLOCK_TOLERANCE_MS
         if is_older and is_comparable:
             raise RemoteProtocolError(RejectReason.REPLAYED, f"a later report from {topic.member} has already arrived")
         self._latest[topic] = report

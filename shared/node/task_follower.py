@@ -13,12 +13,12 @@ from fleetfed.shared.wire.messages import MemberState, Presence
 
 _log = logging.getLogger(__name__)
 
-_FILE: Final = "tasks.txt"
+_TASKS_FILE: Final = "tasks.txt"
 
 
 def stored_tasks(state: Path) -> tuple[str, ...]:
     """Return the tasks that `follow_tasks` stored last. A corrupt line is skipped, and the next presence repairs it."""
-    lines = (state / _FILE).read_text(errors="replace").split() if (state / _FILE).exists() else []
+    lines = (state / _TASKS_FILE).read_text(errors="replace").split() if (state / _TASKS_FILE).exists() else []
     return tuple(dict.fromkeys(filter(tasks.is_name, lines)))[: limits.MAX_TASKS]
 
 
@@ -28,6 +28,6 @@ def follow_tasks(service: Service, state: Path, node: Presence | None) -> None:
         return
     names = tuple(dict.fromkeys(filter(tasks.is_name, node.tasks)))
     if names != service.task_names and not service.asleep:
-        _log.info("restarting, because the fleet's tasks are now: %s", ", ".join((tasks.DEFAULT, *names)))
-        write_atomic(state / _FILE, "\n".join(names).encode())
+        _log.info("restarting, because the fleet's tasks are now: %s", ", ".join((tasks.DEFAULT_TASK_NAME, *names)))
+        write_atomic(state / _TASKS_FILE, "\n".join(names).encode())
         service.restart()

@@ -10,7 +10,7 @@ from fleetfed.shared.errors import RemoteProtocolError, TooOldError
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.topics import Broadcast
 
-CARD: Final = "card"
+CARD_SOURCE: Final = "card"
 """The source of fields in the latest model's card. All other sources are broadcasts."""
 
 
@@ -26,12 +26,12 @@ class UnknownFields:
     def __init__(self, verifier: Verifier) -> None:
         self.in_plan = self.in_release = ""
         self._verifier = verifier
-        self._found: dict[str, str] = {}
+        self._fields_by_source: dict[str, str] = {}
 
     @contextmanager
     def reading(self, source: str) -> Iterator[None]:
-        """Read a source's latest message inside, and record a `TooOldError` before it propagates."""
-        before = self._found.pop(source, None)
+        """Wrap the reading of a source's latest message, and record a `TooOldError` before it propagates."""
+        before = self._fields_by_source.pop(source, None)
         try:
             yield
         except TooOldError as error:
@@ -42,29 +42,29 @@ class UnknownFields:
         except RemoteProtocolError:
             # A rejected message does not replace the one that was not understood.
             if before is not None:
-                self._found[source] = before
+                self._fields_by_source[source] = before
             raise
 
     def record(self, source: str, unknown: str) -> None:
         """Record an unknown field in a source's latest message."""
-        self._found[source] = unknown
+        self._fields_by_source[source] = unknown
         if source == Broadcast.PLAN:
             self.in_plan = unknown
 
     def forget(self, source: str) -> None:
         """Record that a source's message has been replaced."""
-        self._found.pop(source, None)
+        self._fields_by_source.pop(source, None)
 
     def require(self, *sources: str) -> None:
         """Raise `TooOldError` if the latest message of one of these sources was not understood."""
         for source in sources:
-            if source in self._found:
-                raise TooOldError(self._found[source])
+            if source in self._fields_by_source:
+                raise TooOldError(self._fields_by_source[source])
 
     @property
     def blocking(self) -> str:
-        """A field because of which the member is not ready, or empty."""
-        return self._verifier.too_old or next(iter(self._found.values()), "")
+        """An unknown field that keeps the member from being ready, or empty."""
+        return self._verifier.too_old or next(iter(self._fields_by_source.values()), "")
 
     @property
     def reported(self) -> str:

@@ -36,12 +36,11 @@ from fleetfed.shared.trust.identity import Identity
 _log = logging.getLogger(__name__)
 
 STATE_UNREADABLE: Final = "state_unreadable"
-"""The problem in the presence of a member whose file is corrupt, missing or closed to it."""
-_POLL: Final = 0.5
-"""Seconds between two checks of the files."""
-_RETRY: Final = 600_000
-"""Milliseconds after which the service tries again in any case. A database has no file to watch."""
-_COMMON_KEYS: Final = ("role", "id", "software", "pid", "updated", "not_ready_reason", "rss_mb_max")
+"""The problem that a member's presence reports if a state file is corrupt, missing or not accessible."""
+_FILE_POLL_SECONDS: Final = 0.5
+_RETRY_INTERVAL_MS: Final = 600_000
+"""The service tries again after this time even if no file changed. A database has no file to watch."""
+_COMMON_STATUS_KEYS: Final = ("role", "id", "software", "pid", "updated", "not_ready_reason", "rss_mb_max")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +78,7 @@ class WaitingService(Service):
         self._is_task = False
         unknown = UnknownFields(identity.verifier())
         unknown.record("state", error.unknown)
-        clock = FleetClock(self.certificate, own=unix_ms, steady=steady_ms)
+        clock = FleetClock(self.certificate, wall_clock=unix_ms, steady=steady_ms)
         self._presence = OwnPresence(self.certificate, clock, software=self.software, unknown=unknown)
         self._presence.problem = STATE_UNREADABLE
         self._sessions: dict[str, TaskSession] = {}
@@ -118,19 +117,19 @@ class WaitingService(Service):
             return []
         _log.error("%s", self.not_ready_reason())
         self.systemd.ready(self.not_ready_reason())
-        return [self._watch(), *(each.run() for each in self._sessions.values())]
+        return [self._watch(), *(session.run() for session in self._sessions.values())]
 
     async def _watch(self) -> None:
-        until = steady_ms() + _RETRY
+        until = steady_ms() + _RETRY_INTERVAL_MS
         while steady_ms() < until:
-            await asyncio.sleep(_POLL)
+            await asyncio.sleep(_FILE_POLL_SECONDS)
             if _stamps(self._error.paths) != self._stamps:
                 break
         self.restart()
 
     async def say_goodbye(self) -> None:
         """Replace the will. The member stays not ready during a new try, so that no round waits for it."""
-        last = self._presence.ready() if self.asleep else self._presence.say(self.last_state)
+        last = self._presence.ready() if self.asleep else self._presence.for_state(self.last_state)
         for session in self._sessions.values():
             with contextlib.suppress(TimeoutError, SessionLostError, PublishRejectedError):
                 await session.say_goodbye(last)
@@ -140,7 +139,7 @@ class WaitingService(Service):
 
     def not_ready_reason(self) -> str:
         """Return what cannot be read, and the remedy."""
-        return f"the {self._role} {health.WAITS} {self._error}"
+        return f"the {self._role} {health.WAITING_MESSAGE} {self._error}"
 
     def status(self) -> dict[str, object]:
         """Return the entries of the last run, because a device continues its history and its counts from them."""
@@ -162,8 +161,8 @@ def _stamps(paths: Iterable[Path]) -> dict[Path, tuple[int, int]]:
     stamps = {}
     for path in paths:
         with contextlib.suppress(OSError):
-            found = path.stat()
-            stamps[path] = found.st_ino, found.st_ctime_ns
+            stat = path.stat()
+            stamps[path] = stat.st_ino, stat.st_ctime_ns
     return stamps
 
 
@@ -172,4 +171,4 @@ def _last_status(path: Path) -> dict[str, object]:
         status = health.read(path)
     except (ConfigError, StorageError):
         return {}
-    return {key: value for key, value in status.items() if key not in _COMMON_KEYS}
+    return {key: value for key, value in status.items() if key not in _COMMON_STATUS_KEYS}

@@ -35,7 +35,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.aggregate.lanes import MAX_BITS, levels
+from fleetfed.shared.aggregate.lanes import MAX_QUANTIZATION_BITS, levels
 from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.card import TensorKind
@@ -44,22 +44,22 @@ from fleetfed.shared.patch import file_patch, rice
 from fleetfed.shared.patch.rounding import round_balanced
 from fleetfed.shared.wire.compression import compress, decompress_within
 
-_FIXED_CLIP: Final = 14.0
+_FIXED_BITS_CLIP_RMS_FACTOR: Final = 14.0
 """The largest difference in a patch with a fixed bit width below 16, in units of the step's rms."""
-_MIN_VARIANCE: Final = 0.001
-_MIN_BUDGET: Final = 40_000
-_BITS_PER_WEIGHT: Final = 3.0
-_COARSENESS: Final = tuple(2 ** (step / 8) for step in range(57))
+_MIN_KEPT_VARIANCE_FRACTION: Final = 0.001
+_MIN_DEFAULT_BUDGET_BYTES: Final = 40_000
+_DEFAULT_BITS_PER_WEIGHT: Final = 3.0
+_COARSENESS_FACTORS: Final = tuple(2 ** (step / 8) for step in range(57))
 """The factors by which all levels may grow to meet the budget."""
-_LEVEL: Final = 0.25
+_FINEST_LEVEL_RMS_FRACTION: Final = 0.25
 """The finest level of the largest layer, in units of its step's rms."""
-_LARGE_LAYER: Final = 4096
+_LARGE_LAYER_WEIGHTS: Final = 4096
 """A layer with fewer weights has finer levels even if it is the largest, because its errors do not average out."""
-_SKETCH_LEVEL: Final = 0.5
+_SKETCH_LEVEL_RMS_FRACTION: Final = 0.5
 """The finest level of a sketch, in units of its rms. Rounding then adds 4 % to the sketch's own noise."""
 
-_HEADER: Final = struct.Struct("<4sH4s32s")
-_TENSOR: Final = struct.Struct("<fI")
+_HEADER_STRUCT: Final = struct.Struct("<4sH4s32s")
+_TENSOR_ENTRY_STRUCT: Final = struct.Struct("<fI")
 _MAGIC: Final = b"FFP1"
 
 Weights = NDArray[np.float32]
@@ -86,17 +86,17 @@ class PatchResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class _Change:
-    """The wanted change of one tensor.
+    """The target change of one tensor.
 
     Attributes:
-        wanted: the step with the residual, in the tensor's shape; or the sketch whose lift is the step, (slots,).
+        target: the step with the residual, in the tensor's shape; or the sketch whose lift is the step, (slots,).
         rms: the size of the step, which sets the levels.
         level: the finest level, in units of ``rms``.
         kind: how the tensor changes.
         dither: for a sketch, uniform numbers in [0, 1) that make the rounding error independent of the step.
     """
 
-    wanted: Vector
+    target: Vector
     rms: float
     level: float
     kind: TensorKind
@@ -104,20 +104,20 @@ class _Change:
 
     def quantize(self, coarseness: float, *, bits: int) -> tuple[np.float32, Values]:
         """Return the scale and the integers; `make_patch` describes ``bits``."""
-        rounded: Callable[[Vector], Vector] = np.ceil if self.kind is TensorKind.VARIANCE else np.rint
-        most = levels(MAX_BITS)
-        scale = np.float32(float(np.abs(self.wanted).max()) / most)
-        if self.kind is TensorKind.TRAINED and 0 < bits < MAX_BITS:
-            most = levels(bits)
-            scale = np.float32(_FIXED_CLIP * self.rms / most)
+        round_values: Callable[[Vector], Vector] = np.ceil if self.kind is TensorKind.VARIANCE else np.rint
+        max_level = levels(MAX_QUANTIZATION_BITS)
+        scale = np.float32(float(np.abs(self.target).max()) / max_level)
+        if self.kind is TensorKind.TRAINED and 0 < bits < MAX_QUANTIZATION_BITS:
+            max_level = levels(bits)
+            scale = np.float32(_FIXED_BITS_CLIP_RMS_FACTOR * self.rms / max_level)
         elif self.kind is TensorKind.TRAINED and not bits:
             scale = max(scale, np.float32(coarseness * self.level * self.rms))
             dither = self.dither
-            rounded = round_balanced if dither is None else lambda values: np.floor(values + dither)
+            round_values = round_balanced if dither is None else lambda values: np.floor(values + dither)
         # A subnormal scale would lose its precision on processors that flush subnormals to zero.
         if not scale >= np.finfo(np.float32).tiny:
-            return np.float32(0), np.zeros(self.wanted.size, dtype=np.int16)
-        return scale, np.clip(rounded(self.wanted / float(scale)), -most, most).astype(np.int16).ravel()
+            return np.float32(0), np.zeros(self.target.size, dtype=np.int16)
+        return scale, np.clip(round_values(self.target / float(scale)), -max_level, max_level).astype(np.int16).ravel()
 
 
 def make_patch(
@@ -134,8 +134,9 @@ def make_patch(
 ) -> PatchResult:
     """Return the patch that moves the base by about ``step``, and the file that it makes.
 
-    One level is a multiple of the step's rms, which one outlier does not set. It is as fine as the budget allows, down
-    to a quarter. Without ``bits``, three rules keep the rounding from harming the model:
+    The quantization level is a multiple of the step's rms, so a single outlier does not determine it. It is as fine as
+    the budget allows, down to a quarter of the rms. Without ``bits``, three rules keep the rounding from harming the
+    model:
 
     - A tensor whose step is the lift of a sketch is sent as that sketch, so it is not compressed a second time.
     - Small layers get finer levels, because they cost few bytes and affect the output most.
@@ -170,50 +171,56 @@ def make_patch(
         )
     if residual is None:
         residual = np.zeros(dimension, dtype=np.float32)
-    wanted = step.astype(np.float64) + residual
-    if not np.isfinite(wanted).all():
+    target_step = step.astype(np.float64) + residual
+    if not np.isfinite(target_step).all():
         raise ValueError("the step contains NaN or infinity")
     layers = table.layer_sizes()
     changes = list[_Change]()
     for i, (slot, span) in enumerate(zip(table.tensors, table.splits(), strict=True)):
         kind = kinds[i] if kinds else TensorKind.TRAINED
-        part = wanted[span].reshape(slot.shape)
-        # The rms of the step without what was carried: carried errors are as large as the scale makes them, and a
-        # scale that follows them in full would grow without end once a level exceeds 3.5 rms.
+        part = target_step[span].reshape(slot.shape)
+        # The rms mostly ignores the residual. The residual grows with the scale, so a scale that followed it in full
+        # would grow without bound once a level exceeds 3.5 rms.
         dither = None
-        size = max(rms(step[span]), rms(residual[span]) / 4)
+        step_rms = max(rms(step[span]), rms(residual[span]) / 4)
         finest = _finest_level(layers[i], layers)
         if kind is TensorKind.TRAINED:
             if sketches and sketches[i].slots < slot.size and (sketch := sketches[i].unlift(step[span])) is not None:
                 part = sketch.astype(np.float64)
-                size = rms(sketch)
-                finest = _SKETCH_LEVEL
+                step_rms = rms(sketch)
+                finest = _SKETCH_LEVEL_RMS_FRACTION
                 # A sketch cannot carry the last error, because the last sketch had another seed.
-                wanted[span] = step[span]
+                target_step[span] = step[span]
                 dither = np.random.default_rng([i, *sketches[i].seed]).random(part.size)
         elif frozen:
             part[:] = 0
         elif kind is TensorKind.VARIANCE:
-            lowest = (_MIN_VARIANCE - 1) * _weights(base, slot).astype(np.float64)
+            lowest = (_MIN_KEPT_VARIANCE_FRACTION - 1) * _weights(base, slot).astype(np.float64)
             np.maximum(part, lowest.reshape(slot.shape), out=part)
-        changes.append(_Change(wanted=part, rms=size, level=finest, kind=kind, dither=dither))
+        changes.append(_Change(target=part, rms=step_rms, level=finest, kind=kind, dither=dither))
 
     @cache
     def encode(coarseness: float) -> bytes:
         return _encode([change.quantize(coarseness, bits=bits) for change in changes])
 
-    room = (budget or max(_MIN_BUDGET, _BITS_PER_WEIGHT * dimension / 8)) - _HEADER.size
+    max_body_bytes = (
+        budget or max(_MIN_DEFAULT_BUDGET_BYTES, _DEFAULT_BITS_PER_WEIGHT * dimension / 8)
+    ) - _HEADER_STRUCT.size
     chosen = 0
-    if not bits and len(encode(_COARSENESS[0])) > room:
-        chosen = bisect.bisect_left(_COARSENESS[:-1], True, key=lambda each: len(encode(each)) <= room)
-    body = encode(_COARSENESS[chosen])
+    if not bits and len(encode(_COARSENESS_FACTORS[0])) > max_body_bytes:
+        chosen = bisect.bisect_left(
+            _COARSENESS_FACTORS[:-1], True, key=lambda coarseness: len(encode(coarseness)) <= max_body_bytes
+        )
+    body = encode(_COARSENESS_FACTORS[chosen])
     seed = hashlib.sha256(base).digest()
-    new = _patched(base, table, memoryview(body), seed)
+    new = _apply_body(base, table, memoryview(body), seed)
     for slot, span in zip(table.tensors, table.splits(), strict=True):
-        wanted[span] -= _weights(new, slot) - _weights(base, slot).astype(np.float64)
+        target_step[span] -= _weights(new, slot) - _weights(base, slot).astype(np.float64)
     target = hashlib.sha256(new).digest()
-    head = _HEADER.pack(_MAGIC, len(changes), seed, target)
-    return PatchResult(patch=head + body, file=bytes(new), residual=wanted.astype(np.float32), target_sha256=target)
+    header = _HEADER_STRUCT.pack(_MAGIC, len(changes), seed, target)
+    return PatchResult(
+        patch=header + body, file=bytes(new), residual=target_step.astype(np.float32), target_sha256=target
+    )
 
 
 def assemble_patch(
@@ -225,8 +232,8 @@ def assemble_patch(
     """
     body = _encode(tensors)
     seed = hashlib.sha256(base).digest()
-    new = _patched(base, table, memoryview(body), seed)
-    return _HEADER.pack(_MAGIC, len(tensors), seed, hashlib.sha256(new).digest()) + body, new
+    new = _apply_body(base, table, memoryview(body), seed)
+    return _HEADER_STRUCT.pack(_MAGIC, len(tensors), seed, hashlib.sha256(new).digest()) + body, new
 
 
 def apply_patch(
@@ -254,9 +261,9 @@ def apply_patch(
     """
     if is_file_patch(patch):
         return file_patch.apply_file_patch(base, patch)
-    if len(patch) < _HEADER.size:
+    if len(patch) < _HEADER_STRUCT.size:
         raise RemoteProtocolError(RejectReason.TRUNCATED, f"the patch is too short ({len(patch)} bytes)")
-    magic, tensors, prefix, target_sha256 = _HEADER.unpack_from(patch)
+    magic, tensors, prefix, target_sha256 = _HEADER_STRUCT.unpack_from(patch)
     if magic != _MAGIC:
         raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"the patch has an invalid magic number ({magic!r})")
     base_sha256 = base_sha256 or hashlib.sha256(base).digest()
@@ -266,7 +273,7 @@ def apply_patch(
     if tensors != len(table.tensors):
         detail = f"the patch has {tensors} tensors, but the model has {len(table.tensors)}"
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
-    new = _patched(base, table, memoryview(patch)[_HEADER.size :], base_sha256)
+    new = _apply_body(base, table, memoryview(patch)[_HEADER_STRUCT.size :], base_sha256)
     if hashlib.sha256(new).digest() != target_sha256:
         raise RemoteProtocolError(RejectReason.BODY_MISMATCH, "the patched file does not have the expected hash")
     return new
@@ -279,30 +286,30 @@ def is_file_patch(patch: bytes | bytearray | memoryview) -> bool:
 
 def target_of(patch: bytes | bytearray | memoryview) -> bytes:
     """Return the SHA-256 of the file that `apply_patch` has returned for this patch, without hashing it again."""
-    return file_patch.target_of(patch) if is_file_patch(patch) else bytes(_HEADER.unpack_from(patch)[-1])
+    return file_patch.target_of(patch) if is_file_patch(patch) else bytes(_HEADER_STRUCT.unpack_from(patch)[-1])
 
 
 def _finest_level(layer: int, layers: Sequence[int]) -> float:
     """Return the finest level of a layer with this many weights, in units of its step's rms."""
-    return _LEVEL * math.pow(layer / max(*layers, _LARGE_LAYER), 0.75)
+    return _FINEST_LEVEL_RMS_FRACTION * math.pow(layer / max(*layers, _LARGE_LAYER_WEIGHTS), 0.75)
 
 
 def _encode(tensors: Sequence[tuple[np.float32, Values]]) -> bytes:
     """Return what follows the header, from each tensor's scale and integers."""
-    entries = b"".join(_TENSOR.pack(scale, values.size) for scale, values in tensors)
+    entries = b"".join(_TENSOR_ENTRY_STRUCT.pack(scale, values.size) for scale, values in tensors)
     return entries + compress(b"".join(rice.encode(values) for scale, values in tensors if scale))
 
 
-def _patched(base: bytes | bytearray | memoryview, table: WeightTable, body: memoryview, seed: bytes) -> bytearray:
+def _apply_body(base: bytes | bytearray | memoryview, table: WeightTable, body: memoryview, seed: bytes) -> bytearray:
     """Return a copy of the file with the changes that `_encode` wrote.
 
     Raises:
         RemoteProtocolError: the body is invalid, or does not fit the table.
     """
-    frame = _TENSOR.size * len(table.tensors)
+    frame = _TENSOR_ENTRY_STRUCT.size * len(table.tensors)
     if len(body) < frame:
         raise RemoteProtocolError(RejectReason.TRUNCATED, "the patch ends in its list of tensors")
-    entries = list(_TENSOR.iter_unpack(body[:frame]))
+    entries = list(_TENSOR_ENTRY_STRUCT.iter_unpack(body[:frame]))
     for slot, (scale, slots) in zip(table.tensors, entries, strict=True):
         if not 1 <= slots <= slot.size:
             detail = f"the patch has {slots} values for {slot.name}, which has {slot.size} weights"

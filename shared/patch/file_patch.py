@@ -27,10 +27,10 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.compression import compress, decompress
 
 MAGIC: Final = b"FFP2"
-_HEADER: Final = struct.Struct("<4s32s32s")
-_WORD: Final = 4
-_AT_ONCE: Final = 1 << 16
-"""Words that are computed at a time, so that a small device needs no more copies of the file than two."""
+_HEADER_STRUCT: Final = struct.Struct("<4s32s32s")
+_WORD_BYTES: Final = 4
+_WORDS_PER_BLOCK: Final = 1 << 16
+"""Patching in blocks lets a small device hold no more than two copies of the file."""
 
 
 def make_file_patch(base: bytes, target: bytes) -> bytes:
@@ -44,12 +44,12 @@ def make_file_patch(base: bytes, target: bytes) -> bytes:
             f"a patch needs files of the same size, but the base is {len(base)} bytes and the target is {len(target)} "
             "bytes"
         )
-    words = len(base) // _WORD
-    moved = np.frombuffer(target, dtype="<i4", count=words) - np.frombuffer(base, dtype="<i4", count=words)
-    zigzag = ((moved << 1) ^ (moved >> 31)).astype("<i4")
-    planes = zigzag.view(np.uint8).reshape(words, _WORD).T
-    head = _HEADER.pack(MAGIC, hashlib.sha256(base).digest(), hashlib.sha256(target).digest())
-    return head + compress(planes.tobytes() + target[_WORD * words :])
+    words = len(base) // _WORD_BYTES
+    differences = np.frombuffer(target, dtype="<i4", count=words) - np.frombuffer(base, dtype="<i4", count=words)
+    zigzag = ((differences << 1) ^ (differences >> 31)).astype("<i4")
+    planes = zigzag.view(np.uint8).reshape(words, _WORD_BYTES).T
+    header = _HEADER_STRUCT.pack(MAGIC, hashlib.sha256(base).digest(), hashlib.sha256(target).digest())
+    return header + compress(planes.tobytes() + target[_WORD_BYTES * words :])
 
 
 def apply_file_patch(base: bytes | bytearray | memoryview, patch: bytes | bytearray | memoryview) -> bytearray:
@@ -60,31 +60,31 @@ def apply_file_patch(base: bytes | bytearray | memoryview, patch: bytes | bytear
         patch: what `make_file_patch` made.
 
     Raises:
-        RemoteProtocolError: UNKNOWN_VERSION or TRUNCATED (no such patch); WRONG_MODEL (it starts from another file);
+        RemoteProtocolError: UNKNOWN_VERSION or TRUNCATED (not a file patch); WRONG_MODEL (it starts from another file);
             DECOMPRESSION, TRUNCATED, TOO_LARGE or MALFORMED (the content); BODY_MISMATCH (the result is not the
             promised file).
     """
-    if len(patch) < _HEADER.size:
+    if len(patch) < _HEADER_STRUCT.size:
         raise RemoteProtocolError(RejectReason.TRUNCATED, f"the patch is too short ({len(patch)} bytes)")
-    magic, start, target = _HEADER.unpack_from(patch)
+    magic, base_sha256, target_sha256 = _HEADER_STRUCT.unpack_from(patch)
     if magic != MAGIC:
         raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"the patch has an invalid magic number ({magic!r})")
-    if hashlib.sha256(base).digest() != start:
+    if hashlib.sha256(base).digest() != base_sha256:
         raise RemoteProtocolError(RejectReason.WRONG_MODEL, "the patch was made for a different base file")
-    content = decompress(memoryview(patch)[_HEADER.size :], size=len(base))
+    content = decompress(memoryview(patch)[_HEADER_STRUCT.size :], size=len(base))
     new = bytearray(base)
-    words = len(base) // _WORD
-    planes = np.frombuffer(content, dtype=np.uint8, count=_WORD * words).reshape(_WORD, words)
+    words = len(base) // _WORD_BYTES
+    planes = np.frombuffer(content, dtype=np.uint8, count=_WORD_BYTES * words).reshape(_WORD_BYTES, words)
     values = np.frombuffer(new, dtype="<u4", count=words)
-    for at in range(0, words, _AT_ONCE):
-        zigzag = np.ascontiguousarray(planes[:, at : at + _AT_ONCE].T).view("<u4")[:, 0]
-        values[at : at + _AT_ONCE] += (zigzag >> 1) ^ -(zigzag & 1)
-    new[_WORD * words :] = content[_WORD * words :]
-    if hashlib.sha256(new).digest() != target:
+    for start in range(0, words, _WORDS_PER_BLOCK):
+        zigzag = np.ascontiguousarray(planes[:, start : start + _WORDS_PER_BLOCK].T).view("<u4")[:, 0]
+        values[start : start + _WORDS_PER_BLOCK] += (zigzag >> 1) ^ -(zigzag & 1)
+    new[_WORD_BYTES * words :] = content[_WORD_BYTES * words :]
+    if hashlib.sha256(new).digest() != target_sha256:
         raise RemoteProtocolError(RejectReason.BODY_MISMATCH, "the patched file does not have the expected hash")
     return new
 
 
 def target_of(patch: bytes | bytearray | memoryview) -> bytes:
     """Return the SHA-256 of the file that `apply_file_patch` has returned for this patch."""
-    return bytes(_HEADER.unpack_from(patch)[-1])
+    return bytes(_HEADER_STRUCT.unpack_from(patch)[-1])

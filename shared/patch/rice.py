@@ -22,23 +22,23 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 
-_PARTITION: Final = 1 << 16
-"""Values per partition, which bounds the scratch memory on a device."""
-_WIDTH: Final = 16
-_MAX_UNARY: Final = 3
-"""Bits per value of the unary part at most. With more, the next shift would be shorter."""
+_VALUES_PER_PARTITION: Final = 1 << 16
+"""This bounds the scratch memory on a device."""
+_VALUE_BITS: Final = 16
+_MAX_UNARY_BITS_PER_VALUE: Final = 3
+"""If the unary part were longer, the next larger shift would give a shorter code."""
 
 
 def max_size(count: int) -> int:
     """Return the most bytes that ``count`` values can take."""
-    return (_WIDTH + 1) * count // 8 + 2 * -(-count // _PARTITION)
+    return (_VALUE_BITS + 1) * count // 8 + 2 * -(-count // _VALUES_PER_PARTITION)
 
 
 def encode(values: NDArray[np.int16]) -> bytes:
     """Return the code of integers of shape (count,)."""
     parts = []
-    for start in range(0, values.size, _PARTITION):
-        wide = values[start : start + _PARTITION].astype(np.int32)
+    for start in range(0, values.size, _VALUES_PER_PARTITION):
+        wide = values[start : start + _VALUES_PER_PARTITION].astype(np.int32)
         zigzag = (wide << 1) ^ (wide >> 31)
         shift = 0
         while (zigzag >> shift).sum() - (zigzag >> shift + 1).sum() > zigzag.size:
@@ -58,10 +58,10 @@ def decode(data: memoryview, count: int) -> tuple[NDArray[np.int16], memoryview]
         RemoteProtocolError: `TRUNCATED`, or `OUT_OF_RANGE` for a value that is not an int16.
     """
     values = np.empty(count, np.int16)
-    for start in range(0, count, _PARTITION):
-        size = min(_PARTITION, count - start)
-        shift = min(data[0], _WIDTH) if data else 0
-        code = np.frombuffer(data[1 : 2 + (shift + _MAX_UNARY) * size // 8], np.uint8)
+    for start in range(0, count, _VALUES_PER_PARTITION):
+        size = min(_VALUES_PER_PARTITION, count - start)
+        shift = min(data[0], _VALUE_BITS) if data else 0
+        code = np.frombuffer(data[1 : 2 + (shift + _MAX_UNARY_BITS_PER_VALUE) * size // 8], np.uint8)
         bits = np.unpackbits(code, bitorder="little").view(np.bool_)
         ends = np.flatnonzero(bits[shift * size :])[:size]
         if ends.size < size:
@@ -69,8 +69,10 @@ def decode(data: memoryview, count: int) -> tuple[NDArray[np.int16], memoryview]
         # Narrow types make this several times faster.
         high = ends.astype(np.int32)
         high[1:] -= high[:-1] + 1
-        if shift == _WIDTH or int(high.max()) << shift >> _WIDTH:
-            raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"the code has a value of more than {_WIDTH} bits")
+        if shift == _VALUE_BITS or int(high.max()) << shift >> _VALUE_BITS:
+            raise RemoteProtocolError(
+                RejectReason.OUT_OF_RANGE, f"the code has a value of more than {_VALUE_BITS} bits"
+            )
         zigzag = high.astype(np.uint16) << shift
         for plane in range(shift):
             zigzag |= bits[plane * size :][:size].astype(np.uint16) << plane

@@ -26,22 +26,22 @@ def round_balanced(values: Floats) -> Floats:
     PyTorch, most of their errors cancel.
     """
     low = np.floor(values)
-    rest = values - low
-    by_first = rest.reshape(len(values), -1).T if values.ndim > 1 else rest[:, None]
-    up = _largest(by_first, np.rint(by_first.sum(axis=0))).T.reshape(values.shape)
+    remainders = values - low
+    by_first = remainders.reshape(len(values), -1).T if values.ndim > 1 else remainders[:, None]
+    up = _mark_largest(by_first, np.rint(by_first.sum(axis=0))).T.reshape(values.shape)
     if values.ndim > 1:
-        priority = rest + up
-        sums = rest.reshape(-1, *values.shape[-2:]).sum(axis=0)
+        priority = remainders + up
+        sums = remainders.reshape(-1, *values.shape[-2:]).sum(axis=0)
         if values.ndim == 2:
-            up = _largest(priority, np.rint(sums.sum(axis=0)))
+            up = _mark_largest(priority, np.rint(sums.sum(axis=0)))
         else:
-            whole = np.floor(sums)
-            counts = whole + _largest(sums - whole, np.rint((sums - whole).sum(axis=0)))
-            up = _largest(priority.reshape(-1, counts.size), counts.ravel()).reshape(values.shape)
+            floored_sums = np.floor(sums)
+            counts = floored_sums + _mark_largest(sums - floored_sums, np.rint((sums - floored_sums).sum(axis=0)))
+            up = _mark_largest(priority.reshape(-1, counts.size), counts.ravel()).reshape(values.shape)
     return low + up
 
 
-def _largest(scores: Floats, counts: Floats) -> NDArray[np.bool_]:
+def _mark_largest(scores: Floats, counts: Floats) -> NDArray[np.bool_]:
     """Mark the ``counts[j]`` largest scores of each column ``j``. Scores are within 0..2, of shape (rows, columns)."""
     rows = len(scores)
     # No two keys of a column are equal, so a threshold selects an exact number.

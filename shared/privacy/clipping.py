@@ -21,8 +21,8 @@ from fleetfed.shared.aggregate.lanes import Values
 from fleetfed.shared.aggregate.quantize import Floats, Grid, NonFiniteDeltaError
 from fleetfed.shared.errors import LocalProtocolError
 
-_CHUNK: Final = 1 << 15
-_RETRIES: Final = 64
+_VALUES_PER_BLOCK: Final = 1 << 15
+_MAX_ROUNDING_ATTEMPTS: Final = 64
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -31,11 +31,11 @@ class Clipped:
 
     Attributes:
         values: int16, shape (dimension,), within ``±grid.limit`` and the norm's bound.
-        beyond: whether the delta exceeded the bound and was scaled down.
+        was_clipped: whether the delta exceeded the bound and was scaled down.
     """
 
     values: NDArray[np.int16]
-    beyond: bool
+    was_clipped: bool
 
 
 def rounded_norm(norm: float, dimension: int) -> float:
@@ -81,35 +81,35 @@ def clip_and_round(delta: Floats, grid: Grid, *, clip: float, rng: np.random.Gen
         raise ValueError(
             f"`delta` has dtype {delta.dtype} and shape {delta.shape}; expected floats with shape ({grid.dimension},)"
         )
-    allowed = unrounded_norm(clip, grid.dimension)
+    max_norm = unrounded_norm(clip, grid.dimension)
     square = 0.0
     for start, stop, v_max in grid.spans():
-        for at in range(start, stop, _CHUNK):
-            part = delta[at : min(at + _CHUNK, stop)].astype(np.float64) * (grid.limit / v_max)
+        for offset in range(start, stop, _VALUES_PER_BLOCK):
+            part = delta[offset : min(offset + _VALUES_PER_BLOCK, stop)].astype(np.float64) * (grid.limit / v_max)
             square += float(np.dot(part, part))
     if not math.isfinite(square):
         raise NonFiniteDeltaError("the delta contains NaN or infinity")
     norm = math.sqrt(square)
-    scale = min(1.0, allowed / norm) if norm else 1.0
+    scale = min(1.0, max_norm / norm) if norm else 1.0
     values = np.empty(grid.dimension, dtype=np.int16)
-    most = math.floor(Fraction(clip) ** 2)
-    for _ in range(_RETRIES):
-        if _round(delta, grid, scale, values, rng) <= most:
-            return Clipped(values=values, beyond=norm > allowed)
+    max_squared_norm = math.floor(Fraction(clip) ** 2)
+    for _ in range(_MAX_ROUNDING_ATTEMPTS):
+        if _round(delta, grid, scale, values, rng) <= max_squared_norm:
+            return Clipped(values=values, was_clipped=norm > max_norm)
     # Rounding toward zero never increases the norm. It is biased, but only one device in 10**14 gets here. This is not
     # an assertion, because `python -O` would remove the call.
-    if _round(delta, grid, scale, values, None) > most:
+    if _round(delta, grid, scale, values, None) > max_squared_norm:
         raise LocalProtocolError(
-            f"the rounded delta exceeds the clipping norm ({clip:g}) even when scaled to norm {allowed:g}"
+            f"the rounded delta exceeds the clipping norm ({clip:g}) even when scaled to norm {max_norm:g}"
         )
-    return Clipped(values=values, beyond=norm > allowed)
+    return Clipped(values=values, was_clipped=norm > max_norm)
 
 
 def squared_norm(values: Values) -> int:
     """Return the squared L2 norm of integers of up to 16 bits, exactly."""
     total = 0
-    for at in range(0, values.size, _CHUNK):
-        part = values[at : at + _CHUNK].astype(np.int64)
+    for offset in range(0, values.size, _VALUES_PER_BLOCK):
+        part = values[offset : offset + _VALUES_PER_BLOCK].astype(np.int64)
         total += int(np.dot(part, part))
     return total
 
@@ -119,16 +119,16 @@ def _round(delta: Floats, grid: Grid, scale: float, values: NDArray[np.int16], r
     limit = grid.limit
     for start, stop, v_max in grid.spans():
         factor = limit / v_max * scale
-        for at in range(start, stop, _CHUNK):
-            to = min(at + _CHUNK, stop)
-            x = delta[at:to].astype(np.float64) * factor
+        for offset in range(start, stop, _VALUES_PER_BLOCK):
+            end = min(offset + _VALUES_PER_BLOCK, stop)
+            x = delta[offset:end].astype(np.float64) * factor
             np.clip(x, -limit, limit, out=x)
             if rng is None:
                 np.trunc(x, out=x)
             else:
-                x += rng.random(to - at)
+                x += rng.random(end - offset)
                 np.floor(x, out=x)
                 # limit + U may round up to limit + 1.
                 np.minimum(x, limit, out=x)
-            values[at:to] = x
+            values[offset:end] = x
     return squared_norm(values)

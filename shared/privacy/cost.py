@@ -13,14 +13,14 @@ from typing import Final, Protocol
 
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
-ORDERS: Final = (*range(2, 513), 1024, 2048, 4096)
-"""Orders of the Renyi divergence: whole ones, since the theorem on Skellam noise is stated for no others."""
-_ROUNDING: Final = 2.5
-"""Deviation of the rounding that makes a discrete Gaussian of a continuous one, in levels."""
-_SLACK: Final = 1e-4
-"""Part by which a promise may be off: accountants stop their root finding somewhere."""
-_FAR: Final = 30.0
-"""Deviations from which on the tail of a Gaussian is taken from its series."""
+RENYI_ORDERS: Final = (*range(2, 513), 1024, 2048, 4096)
+"""Only integers, because the theorem on Skellam noise is stated only for integer orders."""
+_DISCRETIZATION_SIGMA_LEVELS: Final = 2.5
+"""The standard deviation of the rounding that turns a continuous Gaussian into a discrete one."""
+_EPSILON_TOLERANCE_FRACTION: Final = 1e-4
+"""A promised epsilon may be this much too small, because an accountant's root finding is not exact."""
+_TAIL_SERIES_MIN_SIGMAS: Final = 30.0
+"""From this many standard deviations on, the tail of a Gaussian is computed from its asymptotic series."""
 
 
 class Parameters(Protocol):
@@ -34,17 +34,17 @@ class Parameters(Protocol):
     def noise_multiplier(self) -> float: ...  # noqa: D102
 
 
-def continuous(sigma: float) -> float:
+def continuous_variance(sigma: float) -> float:
     """Return the variance of the continuous Gaussian equivalent to a discrete one of parameter ``sigma``."""
-    # Below that there is no such Gaussian, and the plan is rejected anyway (`mechanism.MIN_SIGMA`).
-    return max(sigma * sigma - _ROUNDING * _ROUNDING, 1e-9)
+    # For a smaller sigma there is no such Gaussian, and the plan is rejected anyway (`mechanism.MIN_SIGMA_LEVELS`).
+    return max(sigma * sigma - _DISCRETIZATION_SIGMA_LEVELS * _DISCRETIZATION_SIGMA_LEVELS, 1e-9)
 
 
-def gaussian_precision(given: Parameters) -> float:
+def gaussian_precision(parameters: Parameters) -> float:
     """Squared sensitivity over variance of all Gaussian noise in one participation; 0 for none."""
-    if given.mechanism is Mechanism.DEVICES:
+    if parameters.mechanism is Mechanism.DEVICES:
         return 0.0
-    return given.clip**2 / continuous(given.noise_multiplier * given.clip)
+    return parameters.clip**2 / continuous_variance(parameters.noise_multiplier * parameters.clip)
 
 
 def skellam_bounds(l2: float, dimension: int, variance: float) -> tuple[tuple[float, float], tuple[float, float]]:
@@ -70,9 +70,9 @@ def skellam_bounds(l2: float, dimension: int, variance: float) -> tuple[tuple[fl
 
 
 Cost = tuple[float, ...]
-"""Cost of participations, in numbers that add up; empty for no cost.
+"""The additive privacy cost of participations; empty for no cost.
 
-The precision of all Gaussian noise, then ``rho`` and ``xi`` of either bound of all Skellam noise.
+It holds the precision of all Gaussian noise, then ``rho`` and ``xi`` of each of the two bounds on all Skellam noise.
 """
 
 
@@ -91,23 +91,26 @@ def participation_cost(privacy: Privacy, dimension: int) -> Cost:
 
 def add_costs(*costs: Cost) -> Cost:
     """Return the composed cost of all of these."""
-    return tuple(math.fsum(each) for each in zip(*(cost for cost in costs if cost), strict=True))
+    return tuple(math.fsum(terms) for terms in zip(*(cost for cost in costs if cost), strict=True))
 
 
 def is_within_budget(cost: Cost, epsilon: float, delta: float) -> bool:
     """Return whether a cost is within a budget, according to the known bounds."""
     if not cost:
         return True
-    epsilon = epsilon * (1 + _SLACK) + 1e-6
+    epsilon = epsilon * (1 + _EPSILON_TOLERANCE_FRACTION) + 1e-6
     precision, *bounds = cost
     if not any(bounds):
         return gaussian_delta(math.sqrt(precision), epsilon) <= delta
-    return min(_renyi(precision / 2 + bounds[i], bounds[i + 1], delta) for i in (0, 2)) <= epsilon
+    return min(_epsilon_from_renyi(precision / 2 + bounds[i], bounds[i + 1], delta) for i in (0, 2)) <= epsilon
 
 
 def spent_epsilon(cost: Cost, delta: float) -> float:
     """Return the smallest epsilon for which a cost `is_within_budget` at ``delta``, rounded up to 0.001."""
-    return bisect.bisect(range(1 << 24), False, key=lambda each: is_within_budget(cost, each / 1000, delta)) / 1000
+    return (
+        bisect.bisect(range(1 << 24), False, key=lambda thousandths: is_within_budget(cost, thousandths / 1000, delta))
+        / 1000
+    )
 
 
 def check_promise(privacy: Privacy, dimension: int) -> None:
@@ -120,7 +123,7 @@ def check_promise(privacy: Privacy, dimension: int) -> None:
     Raises:
         ValueError: none of the implemented bounds supports the claim.
     """
-    cost = tuple(privacy.max_participations * each for each in participation_cost(privacy, dimension))
+    cost = tuple(privacy.max_participations * term for term in participation_cost(privacy, dimension))
     if not is_within_budget(cost, privacy.epsilon, privacy.delta):
         raise ValueError(
             f"a noise multiplier of {privacy.noise_multiplier:g} over {privacy.max_participations} participations "
@@ -137,20 +140,20 @@ def gaussian_delta(ratio: float, epsilon: float) -> float:
 
 def _log_tail(x: float) -> float:
     """Logarithm of the probability that a standard Gaussian exceeds ``x``."""
-    if x < _FAR:
+    if x < _TAIL_SERIES_MIN_SIGMAS:
         return math.log(math.erfc(x / math.sqrt(2)) / 2)
     square = x * x
     return -square / 2 - math.log(x * math.sqrt(2 * math.pi)) + math.log1p(-1 / square + 3 / square**2)
 
 
-def _renyi(rho: float, xi: float, delta: float) -> float:
+def _epsilon_from_renyi(rho: float, xi: float, delta: float) -> float:
     """Return the smallest epsilon of a divergence of ``rho * a + xi`` (Canonne et al. 2020, proposition 12)."""
     if not delta:
         return math.inf
-    found = math.inf
-    for order in ORDERS:
+    epsilon = math.inf
+    for order in RENYI_ORDERS:
         divergence = rho * order + xi
         if delta**2 + math.expm1(-divergence) > 0:
             return 0.0
-        found = min(found, divergence + math.log1p(-1 / order) - (math.log(delta) + math.log(order)) / (order - 1))
-    return max(found, 0.0)
+        epsilon = min(epsilon, divergence + math.log1p(-1 / order) - (math.log(delta) + math.log(order)) / (order - 1))
+    return max(epsilon, 0.0)

@@ -15,7 +15,7 @@ import numpy as np
 from fleetfed.shared.aggregate.quantize import Floats
 from fleetfed.shared.wire.analytics import CountQuery
 
-COUNTS_NORM: Final = 0.3
+COUNTS_NORM_FRACTION: Final = 0.3
 """The L2 norm of a device's counts, as a fraction of the clipping norm. It leaves 0.95 for the delta."""
 
 
@@ -33,8 +33,10 @@ def append_counts(delta: Floats, query: CountQuery, values: Sequence[float], *, 
     counts = np.array(values or np.zeros(query.size), dtype=np.float64)
     # Only perplexity needs the number of targets, which would take most of the norm.
     counts[0] *= query.log_loss
-    counts *= COUNTS_NORM * norm / max(float(np.linalg.norm(counts)), 1.0)
-    length = float(np.linalg.norm(delta.astype(np.float64)))
-    room = norm * math.sqrt(1 - COUNTS_NORM**2)
-    beyond = room < length < math.inf
-    return np.concatenate([delta * (room / length) if beyond else delta, counts], dtype=delta.dtype), beyond
+    counts *= COUNTS_NORM_FRACTION * norm / max(float(np.linalg.norm(counts)), 1.0)
+    delta_norm = float(np.linalg.norm(delta.astype(np.float64)))
+    max_delta_norm = norm * math.sqrt(1 - COUNTS_NORM_FRACTION**2)
+    was_clipped = max_delta_norm < delta_norm < math.inf
+    return np.concatenate(
+        [delta * (max_delta_norm / delta_norm) if was_clipped else delta, counts], dtype=delta.dtype
+    ), was_clipped

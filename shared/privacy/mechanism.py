@@ -29,12 +29,12 @@ from fleetfed.shared.privacy import noise
 from fleetfed.shared.privacy.clipping import unrounded_norm
 from fleetfed.shared.privacy.cost import check_promise
 from fleetfed.shared.privacy.noise import Integers
-from fleetfed.shared.secure.kdf import KEY_SIZE, Label, derive
+from fleetfed.shared.secure.kdf import KEY_BYTES, Label, derive
 from fleetfed.shared.wire.messages import Mode, Plan, Robust
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
-MIN_SIGMA: Final = 4.0
-"""In levels: below it a discrete Gaussian, or a Skellam share, is not close enough to what the accounting assumes."""
+MIN_SIGMA_LEVELS: Final = 4.0
+"""With less noise, a discrete Gaussian or a Skellam share is not close enough to what the accounting assumes."""
 
 
 def device_sigma(privacy: Privacy) -> float:
@@ -65,7 +65,7 @@ def ring_noise(privacy: Privacy | None) -> RingNoise | None:
     """Return the noise that a plan's lanes have room for; None without differential privacy."""
     if privacy is None:
         return None
-    return RingNoise(each=device_sigma(privacy), released=gateway_sigma(privacy), sums=privacy.sums)
+    return RingNoise(contribution_std=device_sigma(privacy), reveal_std=gateway_sigma(privacy), sums=privacy.sums)
 
 
 def check_privacy(plan: Plan) -> None:
@@ -99,12 +99,12 @@ def check_privacy(plan: Plan) -> None:
         raise ValueError(
             f"`honest` must be between 2 and minimum_cohort ({secure.minimum_cohort}), not {privacy.honest}"
         )
-    least = device_sigma(privacy) or coordinator_sigma(privacy)
-    most = noise.MAX_SKELLAM if privacy.mechanism is Mechanism.DEVICES else noise.MAX_SIGMA
-    if not MIN_SIGMA <= least <= most:
+    sigma = device_sigma(privacy) or coordinator_sigma(privacy)
+    max_sigma = noise.MAX_SKELLAM_SIGMA if privacy.mechanism is Mechanism.DEVICES else noise.MAX_SIGMA
+    if not MIN_SIGMA_LEVELS <= sigma <= max_sigma:
         raise ValueError(
-            f"the noise scale ({least:g} quantization levels) is outside the supported range of "
-            f"{MIN_SIGMA:g} to {most:g}"
+            f"the noise scale ({sigma:g} quantization levels) is outside the supported range of "
+            f"{MIN_SIGMA_LEVELS:g} to {max_sigma:g}"
         )
     check_promise(privacy, plan.train.noised_coordinates)
 
@@ -119,10 +119,10 @@ def key_for(secret: bytes, *content: bytes | memoryview) -> bytes:
         secret: the stored round secret. Only the party that adds the noise knows it, until the round ends.
         content: all relevant bytes of the sum that the noise is added to.
     """
-    hashed = hashlib.sha256()
+    hasher = hashlib.sha256()
     for part in content:
-        hashed.update(len(part).to_bytes(8, "little") + part)
-    return derive(secret, Label.NOISE, b"sum" + hashed.digest())
+        hasher.update(len(part).to_bytes(8, "little") + part)
+    return derive(secret, Label.NOISE, b"sum" + hasher.digest())
 
 
 def add_gateway_noise(partial: PartialSum, secret: bytes) -> PartialSum:
@@ -136,12 +136,12 @@ def add_gateway_noise(partial: PartialSum, secret: bytes) -> PartialSum:
         LocalProtocolError: noise is due and there is no secret.
     """
     ring = partial.ring
-    if ring.noise is None or not ring.noise.released:
+    if ring.noise is None or not ring.noise.reveal_std:
         return partial
-    if len(secret) < KEY_SIZE:
+    if len(secret) < KEY_BYTES:
         raise LocalProtocolError("cannot add noise to the sum, because the noise key is missing")
     key = key_for(secret, partial.count.to_bytes(8, "little"), partial.words.data.cast("B"))
-    values = gaussian(ring.layout.dimension, ring.noise.released, key)
+    values = gaussian(ring.layout.dimension, ring.noise.reveal_std, key)
     # Add the noise as drawn. Truncating it to its lane first would lose the carry into the next lane. The output would
     # then depend on sum and noise separately, not only on their sum.
     words = ring.layout.pack(values, private_meta(0), wrap=True)

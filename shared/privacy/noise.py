@@ -24,14 +24,14 @@ from fleetfed.shared.secure.prg import add_mask
 
 MIN_SIGMA: Final = tables.MIN_SIGMA
 MAX_SIGMA: Final = float(1 << 40)
-MAX_SKELLAM: Final = 4 * tables.MAX_SIGMA
-"""Widest Skellam noise: sixteen draws, whose variances add."""
+MAX_SKELLAM_SIGMA: Final = 4 * tables.MAX_SIGMA
+"""This is the sum of sixteen draws from the widest table, since their variances add."""
 
-_BASE: Final = 4096.0
-_STEP: Final = 1024
-_CHUNK: Final = 1 << 15
-_STEPS: Final = 3
-_UNIFORM_SHIFT: Final = np.uint64(64 - GUIDE_BITS)
+_NARROW_DRAW_SIGMA: Final = 4096.0
+_WIDE_DRAW_FACTOR: Final = 1024
+_SAMPLES_PER_BLOCK: Final = 1 << 15
+_MAX_LINEAR_SEARCH_STEPS: Final = 3
+_GUIDE_SHIFT_BITS: Final = np.uint64(64 - GUIDE_BITS)
 
 Integers = NDArray[np.int64]
 
@@ -41,7 +41,7 @@ def discrete_gaussian(count: int, sigma: float, key: bytes) -> Integers:
 
     Args:
         count: the number of samples.
-        sigma: their parameter, 0.05 to 2**40; from 2 on it is their standard deviation to many digits.
+        sigma: their parameter, 0.05 to 2**40. From 2 upward, it equals their standard deviation to many digits.
         key: 32 bytes, secret, used for nothing else.
 
     Raises:
@@ -53,11 +53,11 @@ def discrete_gaussian(count: int, sigma: float, key: bytes) -> Integers:
     factor = 1
     draw = 0
     while sigma > tables.MAX_SIGMA:
-        _add(total, tables.discrete_gaussian(_BASE), _key(key, draw), factor)
-        sigma = math.sqrt(sigma * sigma - _BASE * _BASE) / _STEP
-        factor = factor * _STEP
+        _add_samples(total, tables.discrete_gaussian(_NARROW_DRAW_SIGMA), _draw_key(key, draw), factor)
+        sigma = math.sqrt(sigma * sigma - _NARROW_DRAW_SIGMA * _NARROW_DRAW_SIGMA) / _WIDE_DRAW_FACTOR
+        factor = factor * _WIDE_DRAW_FACTOR
         draw = draw + 1
-    _add(total, tables.discrete_gaussian(sigma), _key(key, draw), factor)
+    _add_samples(total, tables.discrete_gaussian(sigma), _draw_key(key, draw), factor)
     return total
 
 
@@ -66,27 +66,27 @@ def skellam(count: int, sigma: float, key: bytes) -> Integers:
 
     Args:
         count: the number of samples.
-        sigma: 0.05 to `MAX_SKELLAM`.
+        sigma: 0.05 to `MAX_SKELLAM_SIGMA`.
         key: 32 bytes, secret, used for nothing else.
 
     Raises:
         ValueError: sigma is out of range.
     """
-    if not sigma <= MAX_SKELLAM:
-        raise ValueError(f"sigma must be at most {MAX_SKELLAM:g}, not {sigma}")
+    if not sigma <= MAX_SKELLAM_SIGMA:
+        raise ValueError(f"sigma must be at most {MAX_SKELLAM_SIGMA:g}, not {sigma}")
     draws = max(1, math.ceil((sigma / tables.MAX_SIGMA) ** 2))
     table = tables.skellam(sigma / math.sqrt(draws))
     total: Integers = np.zeros(count, dtype=np.int64)
     for draw in range(draws):
-        _add(total, table, _key(key, draw), 1)
+        _add_samples(total, table, _draw_key(key, draw), 1)
     return total
 
 
-def _key(key: bytes, draw: int) -> bytes:
+def _draw_key(key: bytes, draw: int) -> bytes:
     return derive(key, Label.NOISE, b"draw" + draw.to_bytes(4, "little"))
 
 
-def _add(total: Integers, table: ThresholdTable, key: bytes, factor: int) -> None:
+def _add_samples(total: Integers, table: ThresholdTable, key: bytes, factor: int) -> None:
     """Add ``factor`` times fresh samples of the table to ``total``."""
     uniform = np.zeros(total.size, dtype=np.uint64)
     add_mask(uniform, derive(key, Label.NOISE, b"high"))
@@ -94,14 +94,14 @@ def _add(total: Integers, table: ThresholdTable, key: bytes, factor: int) -> Non
     add_mask(signs, derive(key, Label.NOISE, b"sign"))
     bits = np.unpackbits(signs.astype("<u8", copy=False).view(np.uint8), bitorder="little")
     tied: list[int] = []
-    for start in range(0, total.size, _CHUNK):
-        part = uniform[start : start + _CHUNK]
-        found, ties = magnitudes(table, part)
+    for start in range(0, total.size, _SAMPLES_PER_BLOCK):
+        part = uniform[start : start + _SAMPLES_PER_BLOCK]
+        samples, ties = magnitudes(table, part)
         tied.extend(int(i) + start for i in ties)
-        found *= factor * (1 - 2 * bits[start : start + part.size].astype(np.int64))
-        total[start : start + part.size] += found
+        samples *= factor * (1 - 2 * bits[start : start + part.size].astype(np.int64))
+        total[start : start + part.size] += samples
     if tied:
-        _settle(total, table, uniform, bits, tied, key, factor)
+        _break_ties(total, table, uniform, bits, tied, key, factor)
 
 
 def magnitudes(table: ThresholdTable, uniform: NDArray[np.uint64]) -> tuple[Integers, NDArray[np.int64]]:
@@ -116,22 +116,22 @@ def magnitudes(table: ThresholdTable, uniform: NDArray[np.uint64]) -> tuple[Inte
         decides. About one in 2**40 is such a tie.
     """
     high = table.high
-    found = table.guide[uniform >> _UNIFORM_SHIFT]
-    pending = np.flatnonzero(high[found] <= uniform)
-    for _ in range(_STEPS):
+    counts = table.guide[uniform >> _GUIDE_SHIFT_BITS]
+    pending = np.flatnonzero(high[counts] <= uniform)
+    for _ in range(_MAX_LINEAR_SEARCH_STEPS):
         # Most stop after a step or two.
-        found[pending] += found[pending] < table.length
-        pending = pending[high[found[pending]] <= uniform[pending]]
+        counts[pending] += counts[pending] < table.length
+        pending = pending[high[counts[pending]] <= uniform[pending]]
         if not pending.size:
             break
     else:
         # The tails crowd into the last bins.
-        found[pending] = np.searchsorted(high[:-1], uniform[pending], side="right")
-    ties = np.flatnonzero(high[np.maximum(found - 1, 0)] == uniform)
-    return found.astype(np.int64), ties
+        counts[pending] = np.searchsorted(high[:-1], uniform[pending], side="right")
+    ties = np.flatnonzero(high[np.maximum(counts - 1, 0)] == uniform)
+    return counts.astype(np.int64), ties
 
 
-def _settle(
+def _break_ties(
     total: Integers,
     table: ThresholdTable,
     uniform: NDArray[np.uint64],

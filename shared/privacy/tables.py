@@ -24,12 +24,12 @@ UNIFORM_BITS: Final = 128
 GUIDE_BITS: Final = 16
 MIN_SIGMA: Final = 0.05
 MAX_SIGMA: Final = 8192.0
-"""Widest distribution that gets a table: 1.2e5 thresholds, 2 MB."""
-_SCALE: Final = 256
-_TAIL: Final = 140
-"""Bits below the largest probability at which a tail is cut: beneath what 128 bits can say."""
-_CONTEXT: Final = Context(prec=110)
-_LOW: Final = (1 << 64) - 1
+"""The table of this widest distribution has 1.2e5 thresholds and takes 2 MB."""
+_FIXED_POINT_BITS: Final = 256
+_TAIL_CUTOFF_BITS: Final = 140
+"""A tail is cut this many bits below the largest probability, where 128 bits can no longer represent it."""
+_DECIMAL_CONTEXT: Final = Context(prec=110)
+_LOW_64_BITS_MASK: Final = (1 << 64) - 1
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -56,28 +56,28 @@ class ThresholdTable:
         high = np.uint64(uniform >> 64)
         first = int(np.searchsorted(self.high[:-1], high, side="left"))
         last = int(np.searchsorted(self.high[:-1], high, side="right"))
-        return first + int(np.searchsorted(self.low[first:last], np.uint64(uniform & _LOW), side="right"))
+        return first + int(np.searchsorted(self.low[first:last], np.uint64(uniform & _LOW_64_BITS_MASK), side="right"))
 
 
 def _table(weights: list[int]) -> ThresholdTable:
     """Return the table of magnitudes with these weights."""
     total = sum(weights)
-    reached = 0
+    cumulative = 0
     thresholds = []
     for weight in weights:
-        reached += weight
-        threshold = ((reached << UNIFORM_BITS) + total // 2) // total
+        cumulative += weight
+        threshold = ((cumulative << UNIFORM_BITS) + total // 2) // total
         if threshold >> UNIFORM_BITS:
             break
         thresholds.append(threshold)
-    high = np.array([threshold >> 64 for threshold in thresholds] + [_LOW], dtype=np.uint64)
-    low = np.array([threshold & _LOW for threshold in thresholds] + [_LOW], dtype=np.uint64)
+    high = np.array([threshold >> 64 for threshold in thresholds] + [_LOW_64_BITS_MASK], dtype=np.uint64)
+    low = np.array([threshold & _LOW_64_BITS_MASK for threshold in thresholds] + [_LOW_64_BITS_MASK], dtype=np.uint64)
     bins = np.arange(1 << GUIDE_BITS, dtype=np.uint64) << np.uint64(64 - GUIDE_BITS)
     guide: Any = np.searchsorted(high[:-1], bins, side="left").astype(np.int32)
     return ThresholdTable(high=high, low=low, guide=guide)
 
 
-def _check(sigma: float) -> None:
+def _check_sigma(sigma: float) -> None:
     if not MIN_SIGMA <= sigma <= MAX_SIGMA:
         raise ValueError(f"sigma must be between {MIN_SIGMA:g} and {MAX_SIGMA:g}, not {sigma}")
 
@@ -89,19 +89,22 @@ def discrete_gaussian(sigma: float) -> ThresholdTable:
     Raises:
         ValueError: sigma is outside the range that tables support.
     """
-    _check(sigma)
-    exact = Fraction(sigma) ** 2 * 2
-    with_scale = _CONTEXT.multiply(
-        _CONTEXT.exp(_CONTEXT.divide(Decimal(-exact.denominator), Decimal(exact.numerator))), Decimal(1 << _SCALE)
+    _check_sigma(sigma)
+    twice_variance = Fraction(sigma) ** 2 * 2
+    with_scale = _DECIMAL_CONTEXT.multiply(
+        _DECIMAL_CONTEXT.exp(
+            _DECIMAL_CONTEXT.divide(Decimal(-twice_variance.denominator), Decimal(twice_variance.numerator))
+        ),
+        Decimal(1 << _FIXED_POINT_BITS),
     )
     # p(k + 1) / p(k) = q**(2k + 1): the ratio itself falls by q**2 each time.
     ratio = int(with_scale)
-    fall = ratio * ratio >> _SCALE
-    weight = 1 << _SCALE
-    weights = [1 << (_SCALE - 1)]
-    while weight >> (_SCALE - _TAIL):
-        weight = weight * ratio >> _SCALE
-        ratio = ratio * fall >> _SCALE
+    ratio_decay = ratio * ratio >> _FIXED_POINT_BITS
+    weight = 1 << _FIXED_POINT_BITS
+    weights = [1 << (_FIXED_POINT_BITS - 1)]
+    while weight >> (_FIXED_POINT_BITS - _TAIL_CUTOFF_BITS):
+        weight = weight * ratio >> _FIXED_POINT_BITS
+        ratio = ratio * ratio_decay >> _FIXED_POINT_BITS
         weights.append(weight)
     return _table(weights)
 
@@ -113,20 +116,20 @@ def skellam(sigma: float) -> ThresholdTable:
     Raises:
         ValueError: sigma is outside the range that tables support.
     """
-    _check(sigma)
+    _check_sigma(sigma)
     variance = Fraction(sigma) ** 2
     # P(k) ~ I_k(variance), by Miller's backward recurrence I_{k-1} = I_{k+1} + (2k / variance) I_k, normalized at the
     # end. It starts far enough out that the initial values do not matter.
-    at = int(16 * sigma) + 64
-    above = 0
-    here = 1 << _SCALE
+    start = int(16 * sigma) + 64
+    previous = 0
+    current = 1 << _FIXED_POINT_BITS
     weights = []
     numerator = variance.numerator
     denominator = variance.denominator
-    for k in range(at, 0, -1):
-        weights.append(here)
-        above, here = here, above + 2 * k * denominator * here // numerator
-    weights.append(here // 2)
+    for k in range(start, 0, -1):
+        weights.append(current)
+        previous, current = current, previous + 2 * k * denominator * current // numerator
+    weights.append(current // 2)
     weights.reverse()
-    least = weights[0] >> _TAIL
-    return _table([weight for weight in weights if weight > least])
+    min_weight = weights[0] >> _TAIL_CUTOFF_BITS
+    return _table([weight for weight in weights if weight > min_weight])

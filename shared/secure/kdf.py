@@ -6,17 +6,17 @@ import hmac
 from enum import StrEnum
 from typing import Final
 
-KEY_SIZE: Final = 32
-PROTOCOL: Final = b"ff-sa/1"
-_BLOCK: Final = 32
+KEY_BYTES: Final = 32
+PROTOCOL_NAME: Final = b"ff-sa/1"
+_HASH_BYTES: Final = 32
 
 
 class Label(StrEnum):
     """The purpose of a derived key. A label is never reused for another purpose."""
 
     SEED = "S/seed"
-    """A mask's seed, from fresh randomness and the device's hedge secret: a cloned card whose generator is frozen still
-    gives every header another seed."""
+    """A mask's seed, derived from fresh randomness and the device's hedge secret. A cloned card with a stuck random
+    generator still gets a different seed for every header."""
     BODY_KEY = "S/body-key"
     """The key of an update's body."""
     MASK = "S/mask"
@@ -32,14 +32,14 @@ def length_prefixed(*parts: bytes) -> bytes:
 
 def hkdf(secret: bytes, *, salt: bytes, info: bytes, size: int) -> bytes:
     """HKDF-SHA256 (RFC 5869): ``size`` bytes, at most 255 blocks of 32."""
-    assert 0 < size <= 255 * _BLOCK
-    extracted = hmac.digest(salt or bytes(_BLOCK), secret, "sha256")
-    found = b""
+    assert 0 < size <= 255 * _HASH_BYTES
+    extracted = hmac.digest(salt or bytes(_HASH_BYTES), secret, "sha256")
+    output = b""
     block = b""
-    for counter in range(1, -(-size // _BLOCK) + 1):
+    for counter in range(1, -(-size // _HASH_BYTES) + 1):
         block = hmac.digest(extracted, block + info + bytes([counter]), "sha256")
-        found += block
-    return found[:size]
+        output += block
+    return output[:size]
 
 
 def derive(secret: bytes, label: Label, context: bytes) -> bytes:
@@ -47,4 +47,6 @@ def derive(secret: bytes, label: Label, context: bytes) -> bytes:
 
     HKDF-SHA256 with the protocol's name as salt and ``length_prefixed(protocol, label, context)`` as info.
     """
-    return hkdf(secret, salt=PROTOCOL, info=length_prefixed(PROTOCOL, label.value.encode(), context), size=KEY_SIZE)
+    return hkdf(
+        secret, salt=PROTOCOL_NAME, info=length_prefixed(PROTOCOL_NAME, label.value.encode(), context), size=KEY_BYTES
+    )

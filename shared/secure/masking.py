@@ -20,34 +20,34 @@ import numpy as np
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure import prg
-from fleetfed.shared.secure.box import TAG_SIZE, Recipient, SealSecret, decrypt, encrypt, seal
-from fleetfed.shared.secure.kdf import KEY_SIZE, Label, derive
+from fleetfed.shared.secure.box import TAG_BYTES, Recipient, SealSecret, decrypt, encrypt, seal
+from fleetfed.shared.secure.kdf import KEY_BYTES, Label, derive
 from fleetfed.shared.wire.envelope import Digest, HeaderFields, SignedHeader, check_body, digest
-from fleetfed.shared.wire.update import EXTENSION_SIZE, UpdateExtension
+from fleetfed.shared.wire.update import EXTENSION_BYTES, UpdateExtension
 
-_NO_HASH: Final = Digest(bytes(32))
+_ZERO_HASH: Final = Digest(bytes(32))
 
 
 def body_size(n_words: int) -> int:
     """Return the bytes of an encrypted body of this many words: the same for every update of a round."""
-    return 8 * n_words + TAG_SIZE
+    return 8 * n_words + TAG_BYTES
 
 
 def binding(fields: HeaderFields, fixed: bytes) -> Digest:
     """Return the binding of an update's keys and masks: its header without the body's hash, and its fixed extension."""
     # The body's hash is the last field. Copying the dataclass without it would take longer than the digest.
-    without_hash = fields.encode()[: -len(_NO_HASH)] + _NO_HASH
+    without_hash = fields.encode()[: -len(_ZERO_HASH)] + _ZERO_HASH
     return digest(b"ff-binding" + without_hash + fixed)
 
 
 def binding_of(header: SignedHeader) -> Digest:
     """Return the binding of a received update."""
-    return binding(header.fields, header.extension[:EXTENSION_SIZE])
+    return binding(header.fields, header.extension[:EXTENSION_BYTES])
 
 
 def mask(
     words: Words,
-    bound: Digest,
+    header_binding: Digest,
     *,
     gateway_key: bytes,
     coordinator_key: bytes,
@@ -58,7 +58,7 @@ def mask(
 
     Args:
         words: the packed contribution, uint64 of shape (n_words,); masked in place.
-        bound: `binding` of the header that the update will have.
+        header_binding: `binding` of the header that the update will have.
         gateway_key: the leaf gateway's key of the round, from its cosignature.
         coordinator_key: the coordinator's key of the round, from the plan.
         randomness: returns the given number of unpredictable bytes.
@@ -70,13 +70,13 @@ def mask(
     Raises:
         RemoteProtocolError: `BAD_BOX`: one of the public keys is unusable.
     """
-    seed = derive(randomness(KEY_SIZE) + hedge, Label.SEED, bound)
-    prg.add_mask(words, mask_key(seed, bound))
-    key = derive(randomness(KEY_SIZE) + hedge, Label.BODY_KEY, bound)
-    body = encrypt(words.astype("<u8", copy=False).data.cast("B"), key, bound)
+    seed = derive(randomness(KEY_BYTES) + hedge, Label.SEED, header_binding)
+    prg.add_mask(words, mask_key(seed, header_binding))
+    key = derive(randomness(KEY_BYTES) + hedge, Label.BODY_KEY, header_binding)
+    body = encrypt(words.astype("<u8", copy=False).data.cast("B"), key, header_binding)
     return body, (
-        seal(key, Recipient.GATEWAY, bound, gateway_key),
-        seal(seed, Recipient.COORDINATOR, bound, coordinator_key),
+        seal(key, Recipient.GATEWAY, header_binding, gateway_key),
+        seal(seed, Recipient.COORDINATOR, header_binding, coordinator_key),
     )
 
 
@@ -97,9 +97,9 @@ def open_words(header: SignedHeader, body: bytes | memoryview, *, secret: SealSe
         raise RemoteProtocolError(
             RejectReason.WRONG_SHAPE, f"the body is {len(body)} bytes, but should be {body_size(n_words)}"
         )
-    bound = binding_of(header)
-    key = secret.open(_box(header, Recipient.GATEWAY), Recipient.GATEWAY, bound)
-    return np.frombuffer(decrypt(body, key, bound), dtype="<u8").astype(np.uint64, copy=False)
+    header_binding = binding_of(header)
+    key = secret.open(_box(header, Recipient.GATEWAY), Recipient.GATEWAY, header_binding)
+    return np.frombuffer(decrypt(body, key, header_binding), dtype="<u8").astype(np.uint64, copy=False)
 
 
 def open_seed(header: SignedHeader, secret: SealSecret) -> bytes:
@@ -111,13 +111,13 @@ def open_seed(header: SignedHeader, secret: SealSecret) -> bytes:
     return secret.open(_box(header, Recipient.COORDINATOR), Recipient.COORDINATOR, binding_of(header))
 
 
-def mask_key(seed: bytes, bound: Digest) -> bytes:
+def mask_key(seed: bytes, header_binding: Digest) -> bytes:
     """Return the key of the mask's stream."""
-    return derive(seed, Label.MASK, bound)
+    return derive(seed, Label.MASK, header_binding)
 
 
 def _box(header: SignedHeader, reader: Recipient) -> bytes:
     boxes = UpdateExtension.decode(header).boxes
-    if reader.place >= len(boxes):
+    if reader.box_index >= len(boxes):
         raise RemoteProtocolError(RejectReason.MALFORMED, f"the update has no sealed box for the {reader.name.lower()}")
-    return boxes[reader.place]
+    return boxes[reader.box_index]

@@ -16,16 +16,15 @@ import numpy as np
 from nacl.utils import randombytes_deterministic
 
 from fleetfed.shared.aggregate.lanes import Words
-from fleetfed.shared.secure.kdf import KEY_SIZE
+from fleetfed.shared.secure.kdf import KEY_BYTES
 from fleetfed.shared.system import extras
 
 _NONCE: Final = b"\0\0\0\0LibsodiumDRG"
-_MAX_STREAM: Final = 1 << 38
-_CHUNK: Final = 1 << 14
-"""Words at a time: input, stream and target (128 KiB each) stay in the second-level cache."""
-_BATCH: Final = 64
-"""Streams that are open at once."""
-_ZEROS: Final = memoryview(bytes(8 * _CHUNK))
+_MAX_STREAM_BYTES: Final = 1 << 38
+_WORDS_PER_BLOCK: Final = 1 << 14
+"""The input, the stream and the target (128 KiB each) then stay in the L2 cache."""
+_MAX_OPEN_STREAMS: Final = 64
+_ZERO_BLOCK: Final = memoryview(bytes(8 * _WORDS_PER_BLOCK))
 
 
 def add_masks(words: Words, keys: Iterable[bytes], *, negate: bool = False) -> None:
@@ -37,15 +36,15 @@ def add_masks(words: Words, keys: Iterable[bytes], *, negate: bool = False) -> N
         negate: subtract.
 
     Raises:
-        ValueError: a key of another length (nothing is ever folded to fewer bits), or a vector beyond the stream.
+        ValueError: a key has another length (it is never shortened), or the vector is longer than the stream.
     """
     combine = np.subtract if negate else np.add
-    rest = iter(keys)
-    while batch := list(itertools.islice(rest, _BATCH)):
+    remaining_keys = iter(keys)
+    while batch := list(itertools.islice(remaining_keys, _MAX_OPEN_STREAMS)):
         for key in batch:
-            if len(key) != KEY_SIZE or 8 * words.size > _MAX_STREAM:
+            if len(key) != KEY_BYTES or 8 * words.size > _MAX_STREAM_BYTES:
                 raise ValueError(f"cannot derive a mask of {words.size} words from a key of {len(key)} bytes")
-        if _library() is None:
+        if _fast_ciphers() is None:
             for key in batch:
                 stream = np.frombuffer(randombytes_deterministic(8 * words.size, key), dtype="<u8")
                 combine(words, stream, out=words)
@@ -67,11 +66,11 @@ def add_mask(words: Words, key: bytes, *, negate: bool = False) -> None:
 
 def _add_batch(words: Words, encryptors: list[Any], combine: np.ufunc) -> None:
     # Apply all streams to one piece of the vector before the next, so that it stays in the cache.
-    buffer = bytearray(8 * min(_CHUNK, words.size))
+    buffer = bytearray(8 * min(_WORDS_PER_BLOCK, words.size))
     stream = np.frombuffer(buffer, dtype="<u8")
-    for start in range(0, words.size, _CHUNK):
-        part = words[start : start + _CHUNK]
-        zeros = _ZEROS[: 8 * part.size]
+    for start in range(0, words.size, _WORDS_PER_BLOCK):
+        part = words[start : start + _WORDS_PER_BLOCK]
+        zeros = _ZERO_BLOCK[: 8 * part.size]
         masks = stream[: part.size]
         for encryptor in encryptors:
             size = encryptor.update_into(zeros, buffer)
@@ -80,13 +79,13 @@ def _add_batch(words: Words, encryptors: list[Any], combine: np.ufunc) -> None:
 
 
 def _encryptor(key: bytes) -> Any:
-    """Return a stream of `cryptography`'s."""
-    ciphers = _library()
+    """Return a ChaCha20 stream from the `cryptography` package."""
+    ciphers = _fast_ciphers()
     return ciphers.Cipher(ciphers.algorithms.ChaCha20(key, _NONCE), mode=None).encryptor()
 
 
 @cache
-def _library() -> Any:
+def _fast_ciphers() -> Any:
     # Imported late, so that a process that never masks does not hold OpenSSL in memory.
     try:
         from cryptography.hazmat.primitives import ciphers

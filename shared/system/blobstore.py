@@ -29,10 +29,10 @@ from fleetfed.shared.wire.messages import BlobRef
 
 _log = logging.getLogger(__name__)
 
-OBJECT_NAME = re.compile("[0-9a-f]{64}")
+OBJECT_NAME_PATTERN = re.compile("[0-9a-f]{64}")
 """The file name of an object. A store never deletes files with other names, except its temporary ones."""
-_PARALLEL = 4
-_RESTART = "restart the service, which will rebuild the file or report how to recover"
+_WRITER_THREADS = 4
+_RESTART_REMEDY = "restart the service, which will rebuild the file or report how to recover"
 
 
 class BlobStore:
@@ -67,7 +67,7 @@ class BlobStore:
             StorageError: the disk is full, or cannot be written.
         """
         try:
-            with ThreadPoolExecutor(_PARALLEL, thread_name_prefix="blobs") as pool:
+            with ThreadPoolExecutor(_WRITER_THREADS, thread_name_prefix="blobs") as pool:
                 staged = list((pool.map if len(objects) > 1 else map)(self._stage, objects))
             written = [(temporary, name) for temporary, name in staged if temporary is not None]
             for temporary, name in written:
@@ -90,12 +90,12 @@ class BlobStore:
         return temporary, name
 
     def has(self, name: bytes) -> bool:
-        """Return whether an object exists that was put; that of a download may be incomplete."""
+        """Return whether an object's file exists. The file of a download may be incomplete."""
         return self.path(name).exists()
 
     def names(self) -> set[bytes]:
         """Return the names of the objects on this disk."""
-        return {bytes.fromhex(path.name) for path in self.root.iterdir() if OBJECT_NAME.fullmatch(path.name)}
+        return {bytes.fromhex(path.name) for path in self.root.iterdir() if OBJECT_NAME_PATTERN.fullmatch(path.name)}
 
     def get(self, name: bytes) -> bytes:
         """Read an object.
@@ -107,9 +107,9 @@ class BlobStore:
         try:
             data = path.read_bytes()
         except OSError as error:
-            raise StorageError(f"cannot read {path}: {error.strerror}; {_RESTART}") from error
+            raise StorageError(f"cannot read {path}: {error.strerror}; {_RESTART_REMEDY}") from error
         if digest(data) != name:
-            raise StorageError(f"{path} is corrupt; {_RESTART}")
+            raise StorageError(f"{path} is corrupt; {_RESTART_REMEDY}")
         return data
 
     def chunk(self, ref: BlobRef, index: int) -> bytes:
@@ -124,7 +124,7 @@ class BlobStore:
                 file.seek(index * ref.chunk)
                 return file.read(part_size(ref, index))
         except OSError as error:
-            raise StorageError(f"cannot read {path}: {error.strerror}; {_RESTART}") from error
+            raise StorageError(f"cannot read {path}: {error.strerror}; {_RESTART_REMEDY}") from error
 
     def remove(self, name: bytes) -> None:
         """Delete an unreferenced object now, without waiting for `collect`."""
@@ -135,10 +135,10 @@ class BlobStore:
 
         Do not call it while another thread stores an object that ``keep`` does not have.
         """
-        gone = [*map(self.path, self.names().difference(keep)), *self.root.glob(".new-*")]
-        for path in gone:
+        garbage = [*map(self.path, self.names().difference(keep)), *self.root.glob(".new-*")]
+        for path in garbage:
             self._disk.remove(path)
-        return len(gone)
+        return len(garbage)
 
     def discard_corrupt(self) -> list[bytes]:
         """Delete the objects on this disk whose content does not match their hash; return their names."""

@@ -17,14 +17,16 @@ from typing import Any, Final, ParamSpec, TextIO
 
 P = ParamSpec("P")
 
-INTERRUPTED: Final = 128 + signal.SIGINT
-"""Exit code after Ctrl-C, as shells give it."""
-CLOSED_OUTPUT: Final = 128 + signal.SIGPIPE
-"""Exit code of a program whose reader has gone, as a shell shows it for any other tool."""
+EXIT_INTERRUPTED: Final = 128 + signal.SIGINT
+"""The exit code that shells report after Ctrl-C."""
+EXIT_BROKEN_PIPE: Final = 128 + signal.SIGPIPE
+"""The exit code that shells report for a command whose output was closed by its reader."""
 
 # C0 and C1 controls, line separators, half surrogates, and every character with the property Bidi_Control. All other
 # Unicode stays, joiners included: emoji and several scripts need them.
-_UNSAFE: Final = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_UNSAFE_CHARACTER_PATTERN: Final = re.compile(
+    "[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
+)
 
 
 def printable(text: object) -> str:
@@ -33,7 +35,7 @@ def printable(text: object) -> str:
     >>> printable("zone 4\x1b[2J")
     'zone 4\\x1b[2J'
     """
-    return _UNSAFE.sub(lambda found: found[0].encode("unicode_escape").decode(), str(text))
+    return _UNSAFE_CHARACTER_PATTERN.sub(lambda match: match[0].encode("unicode_escape").decode(), str(text))
 
 
 def printable_block(text: object) -> str:
@@ -60,7 +62,7 @@ def to_json(value: Any, **options: Any) -> str:
 def exit_quietly(main: Callable[P, int]) -> Callable[P, int]:
     """Decorate a command's main function: end quietly on Ctrl-C, or if its output is closed (``| head``).
 
-    The function must let `BrokenPipeError` pass. The exit code is then `INTERRUPTED` or `CLOSED_OUTPUT`.
+    The function must let `BrokenPipeError` pass. The exit code is then `EXIT_INTERRUPTED` or `EXIT_BROKEN_PIPE`.
     """
 
     @functools.wraps(main)
@@ -72,12 +74,12 @@ def exit_quietly(main: Callable[P, int]) -> Callable[P, int]:
                 # Flushes stdout where there is one; also after `SystemExit`, with which argparse ends `--help`.
                 print(end="", flush=True)
         except KeyboardInterrupt:
-            return INTERRUPTED
+            return EXIT_INTERRUPTED
         except BrokenPipeError:
             # The interpreter flushes both streams again at exit, and would complain.
-            nowhere = os.open(os.devnull, os.O_WRONLY)
+            devnull = os.open(os.devnull, os.O_WRONLY)
             for descriptor in (1, 2):
-                os.dup2(nowhere, descriptor)
-            return CLOSED_OUTPUT
+                os.dup2(devnull, descriptor)
+            return EXIT_BROKEN_PIPE
 
     return run

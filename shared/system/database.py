@@ -22,9 +22,9 @@ _STORAGE_CLASSES: Final = {
 class WrongSchemaError(CorruptStateError):
     """Raised if a database has a different schema version than this release of FleetFed uses."""
 
-    def __init__(self, path: Path, *, found: int, expected: int) -> None:
-        super().__init__(f"found schema {found}, expected schema {expected}", path)
-        self.found = found
+    def __init__(self, path: Path, *, actual: int, expected: int) -> None:
+        super().__init__(f"found schema {actual}, expected schema {expected}", path)
+        self.actual = actual
 
 
 def open_database(
@@ -43,7 +43,7 @@ def open_database(
 
     Args:
         path: The database file.
-        schema: The script that creates the tables. Whatever the file lacks of them is added, as in `add_missing`.
+        schema: The script that creates the tables. Missing parts are added, as in `add_missing`.
         version: The version of that schema. Additions keep it, so that older releases can still use the file.
         pragmas: Further settings, such as ``"secure_delete = ON"``.
         timeout: Seconds to wait for another process that is writing.
@@ -52,26 +52,26 @@ def open_database(
     Raises:
         StorageError: The file cannot be used. This is a `CorruptStateError` if its content is invalid.
     """
-    with ExitStack() as opened:
+    with ExitStack() as cleanup:
         try:
             _create_private(path)
             connection = sqlite3.connect(path, timeout=timeout, isolation_level=None, check_same_thread=False)
-            opened.callback(connection.close)
+            cleanup.callback(connection.close)
             # WAL mode comes last, because it fixes the page size of a new file.
             for pragma in ("synchronous = FULL", *pragmas, "journal_mode = WAL"):
                 connection.execute(f"PRAGMA {pragma}")
             check_integrity(connection, path)
             with transaction(connection):
-                (found,) = connection.execute("PRAGMA user_version").fetchone()
-                if found not in (0, version):
-                    raise WrongSchemaError(path, found=found, expected=version)
+                (stored_version,) = connection.execute("PRAGMA user_version").fetchone()
+                if stored_version not in (0, version):
+                    raise WrongSchemaError(path, actual=stored_version, expected=version)
                 add_missing(connection, schema)
                 # This is written every time, so that a file that cannot be written fails now and not during a round.
                 connection.execute(f"PRAGMA user_version = {version}")
             prepare(connection)
         except (sqlite3.Error, OSError, TypeError, ValueError) as error:
             raise database_error(error, path) from error
-        opened.pop_all()
+        cleanup.pop_all()
     return connection
 
 
@@ -82,9 +82,9 @@ def check_integrity(connection: sqlite3.Connection, path: Path) -> None:
         StorageError: The file cannot be read. This is a `CorruptStateError` if a check fails.
     """
     with storage_errors(path):
-        (found,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
-        if found != "ok":
-            raise CorruptStateError(f"the database failed its integrity check: {found}", path)
+        (result,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
+        if result != "ok":
+            raise CorruptStateError(f"the database failed its integrity check: {result}", path)
         # One flipped bit turns a blob into a string. SQLite's check finds that only in STRICT tables.
         for (table,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall():
             query = f'SELECT 1 FROM "{table}" WHERE {wrong_type_condition(connection, table)} LIMIT 1'  # noqa: S608
@@ -113,15 +113,15 @@ def add_missing(connection: sqlite3.Connection, schema: str) -> None:
         sqlite3.Error: The database cannot be written, or an added column is ``NOT NULL`` and has no default.
     """
     existing = {name for (name,) in connection.execute("SELECT name FROM sqlite_master")}
-    with closing(sqlite3.connect(":memory:")) as wanted:
-        wanted.executescript(schema)
+    with closing(sqlite3.connect(":memory:")) as reference:
+        reference.executescript(schema)
         # SQLite creates its own tables and indexes. A table comes before its indexes, which may need a new column.
         query = "SELECT name, sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*' ORDER BY rowid"
-        for name, statement in wanted.execute(query).fetchall():
+        for name, statement in reference.execute(query).fetchall():
             if name not in existing:
                 connection.execute(statement)
             present = _columns(connection, name)
-            for column, definition in _columns(wanted, name).items():
+            for column, definition in _columns(reference, name).items():
                 if column not in present:
                     connection.execute(f'ALTER TABLE "{name}" ADD COLUMN "{column}" {definition}')
 

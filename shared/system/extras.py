@@ -14,7 +14,7 @@ from fleetfed.shared.system import layout
 
 _log = logging.getLogger(__name__)
 
-_PACKAGED: Final = ("audio", "dask", "images", "mlflow", "parquet", "pkcs11", "postgres", "privacy", "s3")
+_PACKAGED_EXTRAS: Final = ("audio", "dask", "images", "mlflow", "parquet", "pkcs11", "postgres", "privacy", "s3")
 
 
 def how_to_install(extra: str) -> str:
@@ -23,9 +23,12 @@ def how_to_install(extra: str) -> str:
         return f"pip install 'fleetfed[{extra}]'"
     if extra == "coordinator":
         return "install the package fleetfed-server, which exists for 64-bit systems"
-    if extra in _PACKAGED:
+    if extra in _PACKAGED_EXTRAS:
         return f"install the package fleetfed-{extra}, which exists for 64-bit systems"
-    return f"put the libraries of the extra {extra} into {layout.LIBRARIES}, as docs/how-to/packages.md describes"
+    return (
+        f"put the libraries of the extra {extra} into {layout.LIBRARIES_DIRECTORY}, "
+        "as docs/how-to/packages.md describes"
+    )
 
 
 def require(extra: str, *modules: str, purpose: str) -> None:
@@ -44,21 +47,21 @@ def require(extra: str, *modules: str, purpose: str) -> None:
         raise ConfigError(f"{purpose} needs {', '.join(missing)}: {how_to_install(extra)}")
 
 
-def require_version(library: str, found: str, tested: Sequence[str], *, remedy: str) -> None:
+def require_version(library: str, installed: str, tested: Sequence[str], *, remedy: str) -> None:
     """Check the version of a library whose internals FleetFed uses.
 
     Args:
         library: its name, for the message.
-        found: the version that was imported, such as "3.16.1".
+        installed: the version that was imported, such as "3.16.1".
         tested: the minor versions that work, such as "3.16".
         remedy: how to install one of them.
 
     Raises:
         ConfigError: it is another version. The message names both.
     """
-    minor = ".".join(found.split(".")[:2])
+    minor = ".".join(installed.split(".")[:2])
     if minor not in tested:
-        raise ConfigError(f"FleetFed needs {library} {' or '.join(tested)}, but {found} is installed: {remedy}")
+        raise ConfigError(f"FleetFed needs {library} {' or '.join(tested)}, but {installed} is installed: {remedy}")
 
 
 def warn_if_broken(library: str, error: ImportError, *, fallback: str) -> None:

@@ -13,28 +13,30 @@ from typing import Final
 
 from fleetfed.shared.errors import CorruptStateError, FleetFedError, StorageError
 
-_FULL: Final = "the disk is full; free some space and restart"
-_READ_ONLY: Final = (
+_DISK_FULL_MESSAGE: Final = "the disk is full; free some space and restart"
+_READ_ONLY_MESSAGE: Final = (
     "the file system is read-only, which often means that the disk has failed. Check the kernel log, make the file "
     "system writable and restart"
 )
-_BROKEN: Final = "the disk reports I/O errors. Check the kernel log, replace the disk and restore the directory"
+_IO_ERROR_MESSAGE: Final = (
+    "the disk reports I/O errors. Check the kernel log, replace the disk and restore the directory"
+)
 
-_BY_ERRNO: Final = {
-    errno.ENOSPC: _FULL,
+_MESSAGE_BY_ERRNO: Final = {
+    errno.ENOSPC: _DISK_FULL_MESSAGE,
     errno.EDQUOT: "the disk quota is exceeded; free some space or raise the quota, then restart",
-    errno.EROFS: _READ_ONLY,
-    errno.EIO: _BROKEN,
+    errno.EROFS: _READ_ONLY_MESSAGE,
+    errno.EIO: _IO_ERROR_MESSAGE,
 }
-_BY_SQLITE: Final = {
-    sqlite3.SQLITE_FULL: _FULL,
+_MESSAGE_BY_SQLITE_CODE: Final = {
+    sqlite3.SQLITE_FULL: _DISK_FULL_MESSAGE,
     sqlite3.SQLITE_READONLY: "the database is not writable; fix its owner and permissions, then restart",
-    sqlite3.SQLITE_IOERR: _BROKEN,
+    sqlite3.SQLITE_IOERR: _IO_ERROR_MESSAGE,
 }
-_CORRUPT: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-"""The last one is a missing table or column: the statements are constant, so the stored schema has changed."""
-_ALMOST_FULL: Final = 1 << 20
-"""Free bytes below which an input/output error of SQLite, which maps files into memory, means a full disk."""
+_CORRUPTION_SQLITE_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+"""SQLITE_ERROR means a missing table or column. The statements are constant, so the stored schema has changed."""
+_MIN_FREE_BYTES: Final = 1 << 20
+"""With less free space, an SQLite I/O error means that the disk is full. SQLite maps files into memory."""
 
 
 @contextmanager
@@ -51,7 +53,7 @@ def single_error(state: Path) -> Iterator[None]:
         yield
     except Exception as error:
         leaves = list(_leaves(error))
-        remedy = next((found for leaf in leaves if (found := disk_remedy(leaf, state))), "")
+        remedy = next((leaf_remedy for leaf in leaves if (leaf_remedy := disk_remedy(leaf, state))), "")
         if remedy:
             raise StorageError(f"{state}: {remedy}") from error
         if leaves == [error]:
@@ -64,27 +66,31 @@ def disk_remedy(error: BaseException, directory: Path) -> str:
     """Return what to do about the disk under ``directory`` if it caused ``error``; else empty."""
     cause: BaseException | None = error
     while cause is not None and not isinstance(cause, CorruptStateError):
-        if isinstance(cause, OSError) and cause.errno in _BY_ERRNO:
-            return _BY_ERRNO[cause.errno]
+        if isinstance(cause, OSError) and cause.errno in _MESSAGE_BY_ERRNO:
+            return _MESSAGE_BY_ERRNO[cause.errno]
         if isinstance(cause, sqlite3.Error):
             # The low byte is the primary code (SQLite's documentation, "Result and Error Codes").
-            remedy = _BY_SQLITE.get(getattr(cause, "sqlite_errorcode", 0) & 0xFF, "")
-            return _FULL if remedy == _BROKEN and shutil.disk_usage(directory).free < _ALMOST_FULL else remedy
+            remedy = _MESSAGE_BY_SQLITE_CODE.get(getattr(cause, "sqlite_errorcode", 0) & 0xFF, "")
+            return (
+                _DISK_FULL_MESSAGE
+                if remedy == _IO_ERROR_MESSAGE and shutil.disk_usage(directory).free < _MIN_FREE_BYTES
+                else remedy
+            )
         cause = cause.__cause__
     return ""
 
 
 def find_disk_problem(directory: Path) -> str:
-    """Return whether a directory's disk is full or read-only, as a message. A status file cannot report that."""
+    """Return a message if a directory's disk is full or read-only. A status file cannot report that."""
     try:
         disk = os.statvfs(directory)
     except OSError:
         return ""
     if disk.f_flag & os.ST_RDONLY:
-        return f"{directory}: {_READ_ONLY}"
+        return f"{directory}: {_READ_ONLY_MESSAGE}"
     free_blocks = disk.f_bavail if os.geteuid() else disk.f_bfree
     # Some file systems report no size.
-    if disk.f_blocks and free_blocks * disk.f_frsize < _ALMOST_FULL:
+    if disk.f_blocks and free_blocks * disk.f_frsize < _MIN_FREE_BYTES:
         return f"{directory}: the disk is full; free some space"
     return ""
 
@@ -97,13 +103,13 @@ def database_error(error: BaseException, path: Path) -> StorageError:
         with path.open("rb") as file:
             if file.read(19)[18:] > b"\x02":
                 return CorruptStateError("its header is invalid", path)
-    outside = isinstance(error, OSError) or (code is not None and code & 0xFF not in _CORRUPT)
-    return StorageError(f"{path}: {error}") if outside else CorruptStateError(str(error), path)
+    is_external = isinstance(error, OSError) or (code is not None and code & 0xFF not in _CORRUPTION_SQLITE_CODES)
+    return StorageError(f"{path}: {error}") if is_external else CorruptStateError(str(error), path)
 
 
 def _leaves(error: BaseException) -> Iterator[BaseException]:
     if isinstance(error, BaseExceptionGroup):
-        for each in error.exceptions:
-            yield from _leaves(each)
+        for inner in error.exceptions:
+            yield from _leaves(inner)
     else:
         yield error

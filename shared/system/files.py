@@ -13,8 +13,7 @@ from typing import Final
 
 from fleetfed.shared.errors import ConfigError, DirectoryInUseError
 
-CHECKSUM: Final = 32
-"""Bytes that `add_checksum` adds."""
+CHECKSUM_BYTES: Final = 32
 _sync_data: Final = getattr(os, "fdatasync", os.fsync)
 
 
@@ -116,12 +115,12 @@ def overwrite(path: Path, data: bytes) -> None:
 
 def add_checksum(content: bytes) -> bytes:
     """Return ``content`` followed by its BLAKE2b-256, for `strip_checksum`."""
-    return content + hashlib.blake2b(content, digest_size=CHECKSUM).digest()
+    return content + hashlib.blake2b(content, digest_size=CHECKSUM_BYTES).digest()
 
 
 def strip_checksum(stored: bytes) -> bytes | None:
     """Return the content that `add_checksum` was given; None if any byte has changed."""
-    content = stored[:-CHECKSUM]
+    content = stored[:-CHECKSUM_BYTES]
     return content if add_checksum(content) == stored else None
 
 
@@ -182,14 +181,14 @@ def reject_root(directory: Path, action: str) -> None:
 
 
 def other_owner(directory: Path) -> os.stat_result | None:
-    """If this process is root, return the status of the directory or its parent, if another account owns that."""
+    """If this process is root, return the status of the directory or its parent that another account owns."""
     if os.geteuid():
         return None
     # The parent's owner can replace the directory.
-    for each in (directory, directory.parent):
+    for path in (directory, directory.parent):
         for follow in (False, True):
             with suppress(FileNotFoundError):
-                found = each.stat(follow_symlinks=follow)
-                if found.st_uid:
-                    return found
+                stat = path.stat(follow_symlinks=follow)
+                if stat.st_uid:
+                    return stat
     return None

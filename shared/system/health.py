@@ -1,7 +1,7 @@
 """Health checks for containers, systemd and operators, based on each service's status file.
 
-A running service touches its file every `EVERY` seconds from its event loop. So a stale file means that the loop hangs
-or the service is down. Its ``not_ready_reason`` explains why a running service cannot work.
+A running service touches its file every `HEARTBEAT_SECONDS` seconds from its event loop. So a stale file means that the
+loop hangs or the service is down. Its ``not_ready_reason`` explains why a running service cannot work.
 """
 
 from __future__ import annotations
@@ -16,25 +16,25 @@ from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system import console
 
-EVERY: Final = 20.0
-"""Seconds between two signs of life of an idle service."""
-PAUSE: Final = 0.25
-"""Least seconds between two writes of a status file, so that a burst of changes shares one."""
-OLD: Final = 60.0
-"""Seconds after which a status file counts as left by a dead or hanging program."""
+HEARTBEAT_SECONDS: Final = 20.0
+"""An idle service touches its status file this often."""
+MIN_WRITE_INTERVAL_SECONDS: Final = 0.25
+"""A burst of changes then causes only one write of the status file."""
+STALE_STATUS_SECONDS: Final = 60.0
+"""An older status file means that the process is dead or hangs."""
 _MAX_TOUCH_SECONDS: Final = 90.0
 """A running device touches its file every minute."""
-WAITS: Final = "takes part in no round:"
+WAITING_MESSAGE: Final = "takes part in no round:"
 """Marks the problem of a service that runs only to report that it cannot read its state."""
 
 
-def find_problem(status: Mapping[str, Any], *, now: int, old: float = OLD) -> str:
+def find_problem(status: Mapping[str, Any], *, now: int, max_age_seconds: float = STALE_STATUS_SECONDS) -> str:
     """Return one line that describes the problem, or an empty string for a healthy service.
 
     Args:
         status: as read from the file.
         now: unix milliseconds.
-        old: the age in seconds above which a status is stale.
+        max_age_seconds: an older status is stale.
     """
     updated = status.get("updated")
     not_ready_reason = status.get("not_ready_reason", "")
@@ -42,9 +42,12 @@ def find_problem(status: Mapping[str, Any], *, now: int, old: float = OLD) -> st
         return "the status file has no timestamp"
     age = (now - updated) / 1000
     # A clock that was set back does not make a service unhealthy.
-    if age > old:
-        return f"the status is {age:.0f} s old, but the limit is {old:.0f} s: the service is not running or is stuck"
-    return str(not_ready_reason) or find_death(status)
+    if age > max_age_seconds:
+        return (
+            f"the status is {age:.0f} s old, but the limit is {max_age_seconds:.0f} s: "
+            "the service is not running or is stuck"
+        )
+    return str(not_ready_reason) or find_dead_process(status)
 
 
 def pid_namespace() -> str:
@@ -55,8 +58,8 @@ def pid_namespace() -> str:
         return ""
 
 
-def find_death(status: Mapping[str, Any]) -> str:
-    """Return a line if the status's process has ended without saying so. A device's status stays fresh for long."""
+def find_dead_process(status: Mapping[str, Any]) -> str:
+    """Return a line if the process has ended without reporting it. A device's status stays fresh for long."""
     if status.get("state") == "stopped":
         return ""
     pid = status.get("pid")
@@ -107,7 +110,7 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def with_disk_problem(status: dict[str, Any], path: Path) -> dict[str, Any]:
-    """Add that the disk of a status file is full or read-only, which a running service cannot write there."""
+    """Add a full or read-only disk to a status. A running service cannot write that problem to its file."""
     # Imported late, because it loads SQLite.
     from fleetfed.shared.system.fatal import find_disk_problem
 
@@ -115,7 +118,7 @@ def with_disk_problem(status: dict[str, Any], path: Path) -> dict[str, Any]:
     if not problem:
         return status
     is_fresh = unix_ms() / 1000 - path.stat().st_mtime < _MAX_TOUCH_SECONDS
-    is_running = is_fresh and status.get("state") != "stopped" and not find_death(status)
+    is_running = is_fresh and status.get("state") != "stopped" and not find_dead_process(status)
     if is_running and os.statvfs(path).f_flag & os.ST_RDONLY:
         # Only this reader's mount is read-only.
         return status
@@ -126,17 +129,17 @@ def with_disk_problem(status: dict[str, Any], path: Path) -> dict[str, Any]:
 def lines(status: Mapping[str, Any]) -> list[str]:
     """Format a status for people, one line per entry."""
     width = max(map(len, status), default=0)
-    return [f"{name:<{width}}  {_text(name, status[name]) or 'none'}" for name in sorted(status)]
+    return [f"{name:<{width}}  {_format_value(name, status[name]) or 'none'}" for name in sorted(status)]
 
 
-def _text(name: str, value: Any) -> str:
+def _format_value(name: str, value: Any) -> str:
     if name == "updated" and isinstance(value, int):
         return format_time(value)
     if name == "trust" and value:
-        current = "EXPIRED since" if value.get("stale") else "valid until"
+        validity = "EXPIRED since" if value.get("stale") else "valid until"
         return "; ".join(
             [
-                f"policy {value.get('policy')}, {current} {format_time(value.get('expires', 0))}",
+                f"policy {value.get('policy')}, {validity} {format_time(value.get('expires', 0))}",
                 *value.get("warnings", ()),
             ]
         )
@@ -145,18 +148,18 @@ def _text(name: str, value: Any) -> str:
     return "; ".join(map(str, value)) if isinstance(value, list) else str(value)
 
 
-def report(read: Callable[[], Mapping[str, Any]], *, now: int, old: float = OLD) -> int:
+def report(read: Callable[[], Mapping[str, Any]], *, now: int, max_age_seconds: float = STALE_STATUS_SECONDS) -> int:
     """Print the problem in one line, for ``status --healthy``. Return the exit code, 0 for a healthy service.
 
     Args:
         read: reads the status file.
         now: unix milliseconds.
-        old: the age in seconds above which a status is stale.
+        max_age_seconds: an older status is stale.
     """
     try:
-        found = find_problem(read(), now=now, old=old)
+        problem = find_problem(read(), now=now, max_age_seconds=max_age_seconds)
     except (ConfigError, StorageError) as error:
-        found = str(error)
-    if found:
-        console.print_lines(f"not healthy: {found}")
-    return 1 if found else 0
+        problem = str(error)
+    if problem:
+        console.print_lines(f"not healthy: {problem}")
+    return 1 if problem else 0

@@ -1,4 +1,4 @@
-"""The jobs of a device. It is healthy only while it does each one that it has, and an upgrade checks each of those."""
+"""The jobs of a device. It is healthy only while it does all of its jobs, and an upgrade checks each one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where a machine keeps FleetFed's files. Everything that must persist is below `STATE`."""
+"""Where a machine keeps FleetFed's files. Everything that must persist is below `STATE_DIRECTORY`."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from typing import Final
 
 from fleetfed.shared.errors import ConfigError
 
-STATE: Final = Path("/var/lib/fleetfed")
-"""Has a directory for each service, with its identity and its state."""
-CONFIG: Final = STATE / "config"
-"""Under systemd, has a directory of root's for each service, with its settings and its record."""
-FIRST_BOOT: Final = CONFIG / "first-boot.toml"
+STATE_DIRECTORY: Final = Path("/var/lib/fleetfed")
+"""It has a directory for each service, with the service's identity and state."""
+CONFIG_DIRECTORY: Final = STATE_DIRECTORY / "config"
+"""Under systemd, it has a root-owned directory for each service, with the service's settings and record."""
+FIRST_BOOT_FILE: Final = CONFIG_DIRECTORY / "first-boot.toml"
 """The settings of a prepared disk image. The file exists until the copy has joined."""
-LIBRARIES: Final = STATE / "libraries"
+LIBRARIES_DIRECTORY: Final = STATE_DIRECTORY / "libraries"
 """The packages' Python finds the owner's own libraries here."""
-DEVICE_SETTINGS: Final = STATE / "device" / "device.toml"
+DEVICE_SETTINGS_FILE: Final = STATE_DIRECTORY / "device" / "device.toml"
 """Where a device that has joined reads its settings, under systemd and in the image."""
-CURRENT: Final = Path("/opt/fleetfed/current")
+CURRENT_RELEASE_LINK: Final = Path("/opt/fleetfed/current")
 """The link to the packages' release that last passed its trial."""
 
 
 def reject_prepared_image() -> None:
     """Raise `ConfigError` if this system joins at its boot. Advice to join by hand would enroll the image itself."""
-    if os.path.exists(FIRST_BOOT):
+    if os.path.exists(FIRST_BOOT_FILE):
         raise ConfigError("this system will join when it boots. After that, see `journalctl -u fleetfed-join`")
 
 

@@ -20,15 +20,15 @@ from typing import Any, Final
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
-_OWN_PAGES_FROM: Final = 128 * 1024
-_REUSED_BELOW: Final = 1 << 20
+_MMAP_THRESHOLD_BYTES: Final = 128 * 1024
+_REUSE_MMAP_THRESHOLD_BYTES: Final = 1 << 20
 _MADV_DONTNEED: Final = 4
 
-_WORTH_TRIMMING: Final = 250_000
-"""Parameters of a model from which on `trim`, which takes 20 ms, frees enough memory to be worth it."""
-_TRIM_EVERY: Final = 50
-"""Calls of `trim` per collection for a smaller model. Without any, Python's free lists grow by 2 kB per round."""
-_calls = itertools.count(1)
+_MIN_PARAMETERS_TO_TRIM: Final = 250_000
+"""For a model of at least this size, `trim` frees enough memory to be worth its 20 ms."""
+_SMALL_MODEL_CALLS_PER_TRIM: Final = 50
+"""Without any garbage collection, Python's free lists grow by 2 kB per round."""
+_trim_calls = itertools.count(1)
 
 
 def peak_mb() -> float:
@@ -36,9 +36,9 @@ def peak_mb() -> float:
 
     ``ru_maxrss`` is the fallback only: it begins with the size of the parent process.
     """
-    found = _status_bytes(b"VmHWM:")
-    if found is not None:
-        return found / 1e6
+    peak_bytes = _status_bytes(b"VmHWM:")
+    if peak_bytes is not None:
+        return peak_bytes / 1e6
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak * (1 if sys.platform == "darwin" else 1024) / 1e6
 
@@ -50,8 +50,8 @@ def resident_bytes() -> int:
 
 def _status_bytes(field: bytes) -> int | None:
     with contextlib.suppress(OSError), open("/proc/self/status", "rb", buffering=0) as status:
-        if rest := status.read().partition(b"\n" + field)[2]:
-            return int(rest.split(maxsplit=1)[0]) * 1024
+        if after_field := status.read().partition(b"\n" + field)[2]:
+            return int(after_field.split(maxsplit=1)[0]) * 1024
     return None
 
 
@@ -62,7 +62,7 @@ def _libc(function: str) -> Any:
         return None
 
 
-_saving = threading.Event()
+_is_saving_memory = threading.Event()
 """Set in a process that is short of memory. Elsewhere, as in a simulation, trimming costs more than training."""
 
 
@@ -76,17 +76,17 @@ def configure_allocator(*, reuse: bool = False) -> None:
         reuse: whether to keep freed blocks below 1 MiB, and up to 2 MiB of free heap. A round copies a small model many
             times, and fresh pages for each copy cost more than the work on it.
     """
-    _saving.set()
+    _is_saving_memory.set()
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     mallopt = _libc("mallopt")
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
-        mallopt(_M_MMAP_THRESHOLD, _REUSED_BELOW if reuse else _OWN_PAGES_FROM)
-        mallopt(_M_TRIM_THRESHOLD, 2 * _REUSED_BELOW if reuse else _OWN_PAGES_FROM)
+        mallopt(_M_MMAP_THRESHOLD, _REUSE_MMAP_THRESHOLD_BYTES if reuse else _MMAP_THRESHOLD_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, 2 * _REUSE_MMAP_THRESHOLD_BYTES if reuse else _MMAP_THRESHOLD_BYTES)
 
 
-def trim(parameters: int = _WORTH_TRIMMING) -> None:
+def trim(parameters: int = _MIN_PARAMETERS_TO_TRIM) -> None:
     """Return freed memory to the system, together with pages of program code.
 
     Most imported code runs only at the start. Its pages are clean copies of files, so they can be dropped: the kernel
@@ -95,7 +95,9 @@ def trim(parameters: int = _WORTH_TRIMMING) -> None:
     Args:
         parameters: the size of the model that was in memory. For a small one, most calls do nothing.
     """
-    if (parameters < _WORTH_TRIMMING and next(_calls) % _TRIM_EVERY) or not _saving.is_set():
+    if (
+        parameters < _MIN_PARAMETERS_TO_TRIM and next(_trim_calls) % _SMALL_MODEL_CALLS_PER_TRIM
+    ) or not _is_saving_memory.is_set():
         return
     gc.collect()
     malloc_trim = _libc("malloc_trim")
@@ -104,7 +106,7 @@ def trim(parameters: int = _WORTH_TRIMMING) -> None:
     release_clean_pages(parameters)
 
 
-_clean: set[str] = set()
+_clean_mappings: set[str] = set()
 """Lines of ``/proc/self/maps`` whose pages are unchanged and read-only."""
 
 
@@ -115,17 +117,22 @@ def release_clean_pages(parameters: int) -> None:
         parameters: as for `trim`.
     """
     madvise = _libc("madvise")
-    if parameters < _WORTH_TRIMMING or not _saving.is_set() or madvise is None or not sys.platform.startswith("linux"):
+    if (
+        parameters < _MIN_PARAMETERS_TO_TRIM
+        or not _is_saving_memory.is_set()
+        or madvise is None
+        or not sys.platform.startswith("linux")
+    ):
         return
     try:
         candidates = [line for line in Path("/proc/self/maps").read_text().splitlines() if _is_code_or_file(line)]
-        if not _clean.issuperset(candidates):
-            _clean.clear()
-            _clean.update(_without_own_pages(Path("/proc/self/smaps").read_text()))
+        if not _clean_mappings.issuperset(candidates):
+            _clean_mappings.clear()
+            _clean_mappings.update(_unmodified_mappings(Path("/proc/self/smaps").read_text()))
     except OSError:
         return
     for line in candidates:
-        if line in _clean:
+        if line in _clean_mappings:
             start, end = (int(bound, 16) for bound in line.split(" ", 1)[0].split("-"))
             madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MADV_DONTNEED)
 
@@ -135,7 +142,7 @@ def _is_code_or_file(line: str) -> bool:
     return line.partition(" ")[2].startswith(("r-xp", "r--s")) and "/" in line
 
 
-def _without_own_pages(smaps: str) -> Iterator[str]:
+def _unmodified_mappings(smaps: str) -> Iterator[str]:
     """Yield the mappings without changed pages, which would be lost if they were dropped."""
     mapping = ""
     for line in smaps.splitlines():

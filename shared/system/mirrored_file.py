@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.shared.errors import CorruptStateError
-from fleetfed.shared.system.files import CHECKSUM, DISK, Disk, add_checksum, strip_checksum, write_atomic
+from fleetfed.shared.system.files import CHECKSUM_BYTES, DISK, Disk, add_checksum, strip_checksum, write_atomic
 
 _log = logging.getLogger(__name__)
 
-_PREFIX: Final = struct.Struct("<QI")
+_PREFIX_STRUCT: Final = struct.Struct("<QI")
 
 
 class MirroredFile:
@@ -39,13 +39,13 @@ class MirroredFile:
         Raises:
             CorruptStateError: no copy is intact.
         """
-        found = {path: _parse(path.read_bytes()) for path in self.paths if path.exists()}
-        if not found:
+        copies = {path: _parse(path.read_bytes()) for path in self.paths if path.exists()}
+        if not copies:
             return None
-        if not any(found.values()):
+        if not any(copies.values()):
             raise CorruptStateError("no copy is intact", self.paths[0])
-        self._sequence, content = max(filter(None, found.values()))
-        corrupt = [path for path, copy in found.items() if copy is None]
+        self._sequence, content = max(filter(None, copies.values()))
+        corrupt = [path for path, copy in copies.items() if copy is None]
         if corrupt and repair:
             _log.warning("%s is corrupt, and is restored from its copy", corrupt[0])
             self.write(content)
@@ -54,7 +54,7 @@ class MirroredFile:
     def write(self, content: bytes) -> None:
         """Make ``content`` durable. After a power cut, `read` returns it or the content before it."""
         self._sequence += 1
-        data = add_checksum(_PREFIX.pack(self._sequence, len(content)) + content)
+        data = add_checksum(_PREFIX_STRUCT.pack(self._sequence, len(content)) + content)
         first = self.paths[self._sequence % 2]
         second = self.paths[1 - self._sequence % 2]
         # After a start or an error, it is unknown which copy is durable. So neither may be torn.
@@ -70,8 +70,8 @@ class MirroredFile:
 
 
 def _parse(raw: bytes) -> tuple[int, bytes] | None:
-    if len(raw) < _PREFIX.size:
+    if len(raw) < _PREFIX_STRUCT.size:
         return None
-    sequence, size = _PREFIX.unpack_from(raw)
-    checked = strip_checksum(raw[: _PREFIX.size + size + CHECKSUM])
-    return None if checked is None else (sequence, checked[_PREFIX.size :])
+    sequence, size = _PREFIX_STRUCT.unpack_from(raw)
+    checked = strip_checksum(raw[: _PREFIX_STRUCT.size + size + CHECKSUM_BYTES])
+    return None if checked is None else (sequence, checked[_PREFIX_STRUCT.size :])

@@ -14,12 +14,12 @@ from fleetfed.shared.errors import NotReadyError
 if TYPE_CHECKING:
     from fleetfed.shared.wire.messages import Presence
 
-QUIET = 3.0
-"""Seconds without work after which a program exits: after a connection, retained messages arrive one by one."""
-POLL: Final = 0.1
-"""Seconds between two calls of `IdleWatch.is_over`."""
-WAIT: Final = 60.0
-"""Default of ``--wait``, in seconds."""
+IDLE_EXIT_SECONDS = 3.0
+"""A process exits after this time without work. After a connect, retained messages arrive one by one."""
+POLL_SECONDS: Final = 0.1
+"""The interval between two calls of `IdleWatch.is_over`."""
+DEFAULT_WAIT_SECONDS: Final = 60.0
+"""The default of ``--wait``."""
 WAIT_HELP: Final = "how long to wait for the broker and for services that start later"
 
 
@@ -40,12 +40,12 @@ class IdleWatch:
         now: milliseconds of a monotonic clock.
 
     Attributes:
-        wait: the same in milliseconds.
+        wait_ms: ``wait_ms`` in milliseconds.
     """
 
     def __init__(self, wait: float, *, now: int) -> None:
-        self.wait = round(1000 * wait)
-        self._started = self._ready = self._active = now
+        self.wait_ms = round(1000 * wait)
+        self._started_at = self._ready_at = self._active_at = now
 
     def expected_from(self, node: Presence | None, *, now: int, fleet_time: int) -> Workload:
         """Return whether a member can expect work from its node, given the node's last presence."""
@@ -55,14 +55,14 @@ class IdleWatch:
         if node is None:
             return Workload.EXPECTED
         # A node that runs all the time has published its plan, if it has one.
-        resident = node.state is MemberState.READY and not node.on_demand
+        is_always_on = node.state is MemberState.READY and not node.on_demand
         # A goodbye from before this process's start belongs to the timer's last run.
-        finished = node.state is MemberState.SLEEPING and fleet_time - node.since <= now - self._started
-        return Workload.NONE if resident or finished else Workload.EXPECTED
+        finished = node.state is MemberState.SLEEPING and fleet_time - node.since <= now - self._started_at
+        return Workload.NONE if is_always_on or finished else Workload.EXPECTED
 
     def record_activity(self, now: int) -> None:
         """Record work that may be over before the next call of `is_over`."""
-        self._active = now
+        self._active_at = now
 
     def is_over(self, workload: Workload, *, not_ready_reason: str, now: int) -> bool:
         """Return whether the process should exit now.
@@ -76,9 +76,11 @@ class IdleWatch:
             NotReadyError: the not ready reason has lasted for the whole wait, and no work is unfinished.
         """
         if not not_ready_reason:
-            self._ready = now
-        elif workload is not Workload.BUSY and now - self._ready >= max(self.wait, 1000 * QUIET):
-            raise NotReadyError(f"{not_ready_reason} (gave up after {(now - self._ready) / 1000:.0f} s; see --wait)")
+            self._ready_at = now
+        elif workload is not Workload.BUSY and now - self._ready_at >= max(self.wait_ms, 1000 * IDLE_EXIT_SECONDS):
+            raise NotReadyError(f"{not_ready_reason} (gave up after {(now - self._ready_at) / 1000:.0f} s; see --wait)")
         if not_ready_reason or workload is Workload.BUSY:
-            self._active = now
-        return now - self._active >= max(self.wait if workload is Workload.EXPECTED else 0, 1000 * QUIET)
+            self._active_at = now
+        return now - self._active_at >= max(
+            self.wait_ms if workload is Workload.EXPECTED else 0, 1000 * IDLE_EXIT_SECONDS
+        )

@@ -22,5 +22,5 @@ def format_size(count: float) -> str:
 
 def command_name() -> str:
     """Return how ``fleetfed`` is called here: by its path if it is not on PATH, as before `.venv` is activated."""
-    called = sys.argv[0]
-    return called if Path(called).name == "fleetfed" and shutil.which("fleetfed") is None else "fleetfed"
+    command = sys.argv[0]
+    return command if Path(command).name == "fleetfed" and shutil.which("fleetfed") is None else "fleetfed"

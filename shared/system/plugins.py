@@ -12,7 +12,7 @@ from fleetfed.shared.errors import ConfigError
 
 
 def search_in(directory: Path) -> None:
-    """Find the user's modules in a directory as well: the current one, or that of the settings that name them.
+    """Also search a directory for the user's modules: the current one, or the one with the settings.
 
     Installed modules come first, so that no file in the directory replaces a library.
     """

@@ -1,4 +1,4 @@
-"""Let a helper process give way to its service. A sandbox may forbid that, which is logged as a warning."""
+"""Give a helper process a lower priority than its service. If a sandbox forbids that, a warning is logged."""
 
 from __future__ import annotations
 

@@ -27,12 +27,12 @@ def open_read_only(path: Path) -> sqlite3.Connection:
     log = Path(f"{path}-wal")
     options = "mode=ro&vfs=unix-none" if log.exists() and log.stat().st_size else "mode=ro&immutable=1"
     uri = f"{path.absolute().as_uri()}?{options}"
-    with ExitStack() as opened:
+    with ExitStack() as cleanup:
         connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
-        opened.callback(connection.close)
+        cleanup.callback(connection.close)
         # Reading the log then needs no -shm file.
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
-        opened.pop_all()
+        cleanup.pop_all()
     return connection
 
 

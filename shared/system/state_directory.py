@@ -12,11 +12,11 @@ from typing import Final
 
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
-from fleetfed.shared.version import FIRST_RELEASED_FORMAT, FORMAT, VERSION, other_format
+from fleetfed.shared.version import FIRST_RELEASED_FORMAT_VERSION, FORMAT_VERSION, VERSION, format_mismatch_message
 
 _log = logging.getLogger(__name__)
 
-MARKER: Final = "format"
+FORMAT_MARKER_FILE: Final = "format"
 """Name of the file with the format's number and the version that wrote it. Its own layout never changes."""
 
 
@@ -31,32 +31,34 @@ def check_format(directory: Path, *, replaceable: Collection[str] | None) -> Non
     Raises:
         StorageError: the format was never released, or it differs and ``replaceable`` is None.
     """
-    marked = _read_marker(directory / MARKER)
-    found, version = marked or (FORMAT, VERSION)
-    _reject_unreleased(directory, marked)
-    if found != FORMAT:
-        problem = other_format(f"the state directory {directory}, written by FleetFed {version},", found)
+    marker = _read_marker(directory / FORMAT_MARKER_FILE)
+    stored_format, version = marker or (FORMAT_VERSION, VERSION)
+    _reject_unreleased(directory, marker)
+    if stored_format != FORMAT_VERSION:
+        problem = format_mismatch_message(
+            f"the state directory {directory}, written by FleetFed {version},", stored_format
+        )
         if replaceable is None:
             raise StorageError(f"{problem}. Run FleetFed {version}, or follow docs/how-to/upgrade.md")
         paths = [path for pattern in replaceable for path in directory.glob(pattern)]
         _log.warning("%s. Discarded: %s", problem, ", ".join(path.name for path in paths) or "nothing")
         for path in paths:
             shutil.rmtree(path) if path.is_dir() else path.unlink()
-    if marked != (FORMAT, VERSION):
-        write_atomic(directory / MARKER, add_checksum(f"{FORMAT} {VERSION}\n".encode()), mode=0o600)
+    if marker != (FORMAT_VERSION, VERSION):
+        write_atomic(directory / FORMAT_MARKER_FILE, add_checksum(f"{FORMAT_VERSION} {VERSION}\n".encode()), mode=0o600)
 
 
 def check_released(directory: Path) -> None:
     """Raise `StorageError` if a state directory has a format that was never released. Change nothing."""
-    _reject_unreleased(directory, _read_marker(directory / MARKER))
+    _reject_unreleased(directory, _read_marker(directory / FORMAT_MARKER_FILE))
 
 
-def _reject_unreleased(directory: Path, marked: tuple[int, str] | None) -> None:
-    is_unreleased = marked[0] < FIRST_RELEASED_FORMAT if marked else _predates_marker(directory)
+def _reject_unreleased(directory: Path, marker: tuple[int, str] | None) -> None:
+    is_unreleased = marker[0] < FIRST_RELEASED_FORMAT_VERSION if marker else _predates_marker(directory)
     if is_unreleased:
         raise StorageError(
             f"cannot use the state directory {directory}: a build from before the first release wrote it, and FleetFed "
-            f"{VERSION} uses format {FORMAT}. Nothing was changed. Move it away, and set up the fleet again"
+            f"{VERSION} uses format {FORMAT_VERSION}. Nothing was changed. Move it away, and set up the fleet again"
         )
 
 
@@ -83,7 +85,7 @@ def _predates_marker(directory: Path) -> bool:
 
 
 def task_directory(state: Path, task: str) -> Path:
-    """Return the state directory of a task; that of the default task is ``state`` itself."""
+    """Return the state directory of a task. The default task uses ``state`` itself."""
     return state / "tasks" / task if task else state
 
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import IO, Final
 
-_STDERR: Final = 2
-_REDIRECTING: Final = threading.RLock()
-"""Without it, a second thread would take the first one's buffer for stderr, and put that back last."""
+_STDERR_DESCRIPTOR: Final = 2
+_REDIRECT_LOCK: Final = threading.RLock()
+"""Without it, a second thread would mistake the first one's buffer for stderr, and restore that last."""
 
 
 @contextmanager
@@ -24,18 +24,18 @@ def filtered_stderr(harmless: re.Pattern[str]) -> Iterator[list[str]]:
     Yields:
         A list that receives the lines that are passed on, when the block ends.
     """
-    kept: list[str] = []
-    with _REDIRECTING, ExitStack() as stack:
+    forwarded_lines: list[str] = []
+    with _REDIRECT_LOCK, ExitStack() as stack:
         if not os.environ.get("FLEETFED_RUNTIME_LOG"):
             # Without a buffer, all lines are shown. A daemon may also run without stderr.
             with suppress(OSError):
-                original = os.dup(_STDERR)
+                original = os.dup(_STDERR_DESCRIPTOR)
                 stack.callback(os.close, original)
                 buffer = stack.enter_context(_open_buffer())
-                os.dup2(buffer.fileno(), _STDERR)
-                stack.callback(_pass_on, buffer, harmless, kept)
-                stack.callback(os.dup2, original, _STDERR)
-        yield kept
+                os.dup2(buffer.fileno(), _STDERR_DESCRIPTOR)
+                stack.callback(_forward_lines, buffer, harmless, forwarded_lines)
+                stack.callback(os.dup2, original, _STDERR_DESCRIPTOR)
+        yield forwarded_lines
 
 
 def _open_buffer() -> IO[bytes]:
@@ -45,10 +45,10 @@ def _open_buffer() -> IO[bytes]:
     return tempfile.TemporaryFile()
 
 
-def _pass_on(buffer: IO[bytes], harmless: re.Pattern[str], kept: list[str]) -> None:
+def _forward_lines(buffer: IO[bytes], harmless: re.Pattern[str], forwarded_lines: list[str]) -> None:
     buffer.seek(0)
     lines = buffer.read().decode(errors="replace").splitlines()
-    kept.extend(line for line in lines if not harmless.search(line))
+    forwarded_lines.extend(line for line in lines if not harmless.search(line))
     # A reader of stderr that has gone must not fail the work.
-    with suppress(OSError), open(_STDERR, "w", encoding="utf-8", closefd=False) as stderr:
-        stderr.writelines(f"{line}\n" for line in kept)
+    with suppress(OSError), open(_STDERR_DESCRIPTOR, "w", encoding="utf-8", closefd=False) as stderr:
+        stderr.writelines(f"{line}\n" for line in forwarded_lines)

@@ -26,9 +26,9 @@ from typing import Final
 
 _log = logging.getLogger(__name__)
 
-_PARTS: Final = 3
-"""Signs of life per watchdog interval: one may be late, and one may be lost."""
-_MAX_TEXT: Final = 200
+_HEARTBEATS_PER_WATCHDOG_TIMEOUT: Final = 3
+"""One may be late, and one may be lost."""
+_MAX_STATUS_CHARACTERS: Final = 200
 
 
 class Notifier:
@@ -43,8 +43,8 @@ class Notifier:
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._address = _address(environ.get("NOTIFY_SOCKET", ""))
-        self._usec = _watchdog(environ) if self._address else 0
-        self.interval: float | None = self._usec / _PARTS / 1e6 if self._usec else None
+        self._usec = _watchdog_usec(environ) if self._address else 0
+        self.interval: float | None = self._usec / _HEARTBEATS_PER_WATCHDOG_TIMEOUT / 1e6 if self._usec else None
         self._ready = False
 
     def ready(self, text: str = "") -> None:
@@ -95,7 +95,7 @@ def _address(text: str) -> str:
     return text if text.startswith("/") else ""
 
 
-def _watchdog(environ: Mapping[str, str]) -> int:
+def _watchdog_usec(environ: Mapping[str, str]) -> int:
     """Return systemd's watchdog timeout in microseconds, or 0 if there is none."""
     text = environ.get("WATCHDOG_USEC", "")
     pid = environ.get("WATCHDOG_PID", "")
@@ -106,4 +106,4 @@ def _watchdog(environ: Mapping[str, str]) -> int:
 
 
 def _status(text: str) -> tuple[str, ...]:
-    return (f"STATUS={' '.join(text.split())[:_MAX_TEXT]}",) if text else ()
+    return (f"STATUS={' '.join(text.split())[:_MAX_STATUS_CHARACTERS]}",) if text else ()

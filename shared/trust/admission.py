@@ -17,16 +17,16 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
-from fleetfed.shared.trust.certificates import SERIALS, Certificate
-from fleetfed.shared.trust.keys import SigningKey, signature_is_good
-from fleetfed.shared.wire.admission import ADMISSION_SIZE, MAX_INVITATION, AdmittedDevice, Grant
-from fleetfed.shared.wire.envelope import SIGNATURE_SIZE, key_id
+from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION, Certificate
+from fleetfed.shared.trust.keys import SigningKey, is_valid_signature
+from fleetfed.shared.wire.admission import ADMISSION_BYTES, MAX_INVITATION_NUMBER, AdmittedDevice, Grant
+from fleetfed.shared.wire.envelope import SIGNATURE_BYTES, key_id
 
-DEVICE_PREFIX: Final = "d-"
+DEVICE_ID_PREFIX: Final = "d-"
 """Prefix of the IDs of enrolled devices, so that no invitation can name a gateway's ID."""
-_KEY_SIZE: Final = 32
-_ENDORSEMENT: Final = b"fleetfed/1 admitted key\0"
-_LABEL: Final = re.compile(r"i-([0-9a-f]{8})[0-9a-f]{2}")
+_KEY_BYTES: Final = 32
+_ENDORSEMENT_CONTEXT: Final = b"fleetfed/1 admitted key\0"
+_LABEL_PATTERN: Final = re.compile(r"i-([0-9a-f]{8})[0-9a-f]{2}")
 
 
 def invitation_key(secret: bytes) -> SigningKey:
@@ -36,7 +36,7 @@ def invitation_key(secret: bytes) -> SigningKey:
 
 def new_number() -> int:
     """Return a number for an invitation. It is random, so that a restored key directory repeats none."""
-    return secrets.randbelow(MAX_INVITATION) + 1
+    return secrets.randbelow(MAX_INVITATION_NUMBER) + 1
 
 
 def label_of(number: int) -> str:
@@ -47,11 +47,11 @@ def label_of(number: int) -> str:
 
 def number_of(label: str) -> int | None:
     """Return the number in an invitation's label; None for a mistyped label and for any other text."""
-    found = _LABEL.fullmatch(label)
-    if found is None:
+    match = _LABEL_PATTERN.fullmatch(label)
+    if match is None:
         return None
-    number = int(found[1], 16)
-    if not 1 <= number <= MAX_INVITATION or label_of(number) != label:
+    number = int(match[1], 16)
+    if not 1 <= number <= MAX_INVITATION_NUMBER or label_of(number) != label:
         return None
     return number
 
@@ -65,12 +65,12 @@ def sign_grant(grant: Grant, fleet: str, authority: SigningKey) -> Grant:
 @lru_cache(maxsize=1024)
 def is_granted(grant: Grant, fleet: str, authority: bytes) -> bool:
     """Return whether the authority with this public key signed ``grant`` for the fleet."""
-    return signature_is_good(authority, _signed_part(grant, fleet), grant.signature)
+    return is_valid_signature(authority, _signed_part(grant, fleet), grant.signature)
 
 
 def endorse(invitation: SigningKey, public_key: bytes) -> bytes:
     """Return the signature with which an invitation admits a device's key."""
-    return invitation.sign(_ENDORSEMENT + public_key)
+    return invitation.sign(_ENDORSEMENT_CONTEXT + public_key)
 
 
 def admit(grant: Grant, public_key: bytes, endorsement: bytes) -> AdmittedDevice:
@@ -78,12 +78,12 @@ def admit(grant: Grant, public_key: bytes, endorsement: bytes) -> AdmittedDevice
     name = grant.device or derived_id(public_key)
     digest = hashlib.blake2b(grant.key + name.encode(), digest_size=8, person=b"ff-serial").digest()
     # The remainder 0 stands for the whole invitation in a revocation list.
-    remainder = int.from_bytes(digest) % (SERIALS - 1) + 1
+    remainder = int.from_bytes(digest) % (SERIALS_PER_INVITATION - 1) + 1
     return AdmittedDevice(
         id=name,
         site=grant.site,
         owner=grant.owner,
-        serial=grant.number * SERIALS + remainder,
+        serial=grant.number * SERIALS_PER_INVITATION + remainder,
         public_key=public_key,
         admission=grant.key + grant.signature + endorsement,
     )
@@ -91,23 +91,23 @@ def admit(grant: Grant, public_key: bytes, endorsement: bytes) -> AdmittedDevice
 
 def is_admitted(device: AdmittedDevice, fleet: str, authority: bytes) -> bool:
     """Return whether every field of ``device`` follows from a grant of the authority with this public key."""
-    if len(device.admission) != ADMISSION_SIZE:
+    if len(device.admission) != ADMISSION_BYTES:
         return False
-    key = device.admission[:_KEY_SIZE]
-    endorsement = device.admission[-SIGNATURE_SIZE:]
+    key = device.admission[:_KEY_BYTES]
+    endorsement = device.admission[-SIGNATURE_BYTES:]
     grant = Grant(
-        number=device.serial // SERIALS,
+        number=device.serial // SERIALS_PER_INVITATION,
         key=key,
         site=device.site,
         owner=device.owner,
         device=granted_id(device),
-        signature=device.admission[_KEY_SIZE:-SIGNATURE_SIZE],
+        signature=device.admission[_KEY_BYTES:-SIGNATURE_BYTES],
     )
     if admit(grant, device.public_key, endorsement) != device:
         return False
     if not is_granted(grant, fleet, authority):
         return False
-    return signature_is_good(key, _ENDORSEMENT + device.public_key, endorsement)
+    return is_valid_signature(key, _ENDORSEMENT_CONTEXT + device.public_key, endorsement)
 
 
 def claimed_by(certificate: Certificate) -> AdmittedDevice:
@@ -124,7 +124,7 @@ def claimed_by(certificate: Certificate) -> AdmittedDevice:
 
 def derived_id(public_key: bytes) -> str:
     """Return the ID of a device whose invitation names none."""
-    return DEVICE_PREFIX + key_id(public_key).hex()[:20]
+    return DEVICE_ID_PREFIX + key_id(public_key).hex()[:20]
 
 
 def granted_id(device: AdmittedDevice) -> str:

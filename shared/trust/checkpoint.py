@@ -8,7 +8,7 @@ from typing import Annotated
 
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire.fields import Bytes32
-from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT, MAX_ROOTS
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_BYTES, MAX_ROOTS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,10 +49,10 @@ class TrustCheckpoint:
         bundle: The last accepted bundle; empty for none. A later root may have replaced its keys.
     """
 
-    root: Annotated[bytes, Length(1, MAX_ROOT)]
+    root: Annotated[bytes, Length(1, MAX_ROOT_BYTES)]
     known_roots: Annotated[tuple[Bytes32, ...], Length(1, MAX_ROOTS)]
     floor: TargetsFloor
-    bundle: Annotated[bytes, Length(0, MAX_BUNDLE)] = b""
+    bundle: Annotated[bytes, Length(0, MAX_BUNDLE_BYTES)] = b""
 
     def is_same_fleet(self, other: TrustCheckpoint) -> bool:
         """Return whether the root of one checkpoint is the other's root, or a predecessor of it."""

@@ -7,16 +7,16 @@ from collections import Counter
 from collections.abc import Container, Mapping
 from typing import Final
 
-from fleetfed.shared.trust.admission import DEVICE_PREFIX, number_of
-from fleetfed.shared.wire.enrollment import MAX_NAME
+from fleetfed.shared.trust.admission import DEVICE_ID_PREFIX, number_of
+from fleetfed.shared.wire.enrollment import MAX_DEVICE_NAME_CHARACTERS
 
-_UNSAFE: Final = re.compile(r"[^A-Za-z0-9._: -]")
-_PREFIX: Final = "name:"
+_UNSAFE_CHARACTER_PATTERN: Final = re.compile(r"[^A-Za-z0-9._: -]")
+_NAME_PREFIX: Final = "name:"
 
 
 def looks_like_id(text: str) -> bool:
     """Return whether a text has the form of a device's ID, an invitation's label or a certificate's serial number."""
-    return text.startswith(DEVICE_PREFIX) or text.isdecimal() or number_of(text) is not None
+    return text.startswith(DEVICE_ID_PREFIX) or text.isdecimal() or number_of(text) is not None
 
 
 def safe_name(text: str, ids: Container[str] = ()) -> str:
@@ -29,10 +29,10 @@ def safe_name(text: str, ids: Container[str] = ()) -> str:
         text: The name that a device claims.
         ids: The IDs of other members, which have no fixed form.
     """
-    name = _UNSAFE.sub("_", " ".join(text.split()))[:MAX_NAME].rstrip()
+    name = _UNSAFE_CHARACTER_PATTERN.sub("_", " ".join(text.split()))[:MAX_DEVICE_NAME_CHARACTERS].rstrip()
     if looks_like_id(name.lower()) or name.lower() in ids or name.startswith("-"):
-        name = _PREFIX + name
-    return name[:MAX_NAME].rstrip()
+        name = _NAME_PREFIX + name
+    return name[:MAX_DEVICE_NAME_CHARACTERS].rstrip()
 
 
 def with_name(device: str, names: Mapping[str, str]) -> str:
@@ -52,4 +52,4 @@ def display_names(names: Mapping[str, str]) -> dict[str, str]:
 
 def name_order(name: str) -> str:
     """Return a sort key that ignores case, and puts ``pi-2`` before ``pi-10``."""
-    return re.sub(r"\d+", lambda number: number[0].zfill(MAX_NAME), name.lower())
+    return re.sub(r"\d+", lambda number: number[0].zfill(MAX_DEVICE_NAME_CHARACTERS), name.lower())

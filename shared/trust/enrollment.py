@@ -15,22 +15,22 @@ from typing import Final, Generic, TypeVar
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.keys import SigningKey, signature_is_good
+from fleetfed.shared.trust.keys import SigningKey, is_valid_signature
 from fleetfed.shared.trust.verifier import Authority
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.enrollment import (
-    MAX_ANSWER,
-    MAX_REQUEST,
+    MAX_ANSWER_BYTES,
+    MAX_REQUEST_BYTES,
     EnrollAnswer,
     EnrollRequest,
 )
-from fleetfed.shared.wire.envelope import SIGNATURE_SIZE, Digest, digest
-from fleetfed.shared.wire.hub import MAX_COMMAND, HubCommand
+from fleetfed.shared.wire.envelope import SIGNATURE_BYTES, Digest, digest
+from fleetfed.shared.wire.hub import MAX_COMMAND_BYTES, HubCommand
 
 T = TypeVar("T")
 
-_KEY_SIZE: Final = 32
-_OVERHEAD: Final = 4 + _KEY_SIZE + SIGNATURE_SIZE
+_KEY_BYTES: Final = 32
+_OVERHEAD_BYTES: Final = 4 + _KEY_BYTES + SIGNATURE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,47 +59,48 @@ class Seal(Generic[T]):
     def close(self, body: T, key: SigningKey) -> bytes:
         """Sign a body."""
         encoded = codec.encode(body)
-        return self.magic + key.public + key.sign(self._signed(key.public, encoded)) + encoded
+        return self.magic + key.public + key.sign(self._signed_bytes(key.public, encoded)) + encoded
 
     def open(self, data: bytes, *, key: bytes | None = None) -> OpenedMessage[T]:
         """Verify a message, then parse it.
 
         Args:
             data: the message.
-            key: public key that must have signed it; None for the key that it names, which the caller has to judge.
+            key: the public key that must have signed it. None accepts the key in the message, which the caller must
+                check.
 
         Raises:
-            RemoteProtocolError: `TOO_LARGE`, `TRUNCATED`, `UNKNOWN_VERSION`, `BAD_CERTIFICATE` (signed by another key),
-                `BAD_SIGNATURE`, or as `codec.decode`.
+            RemoteProtocolError: `PACKET_TOO_LARGE_CODE`, `TRUNCATED`, `UNKNOWN_VERSION`, `BAD_CERTIFICATE` (signed by
+                another key), `BAD_SIGNATURE`, or as `codec.decode`.
         """
         if len(data) > self.limit:
             raise RemoteProtocolError(
                 RejectReason.TOO_LARGE, f"the message is {len(data)} bytes, but the limit is {self.limit}"
             )
-        if len(data) < _OVERHEAD:
+        if len(data) < _OVERHEAD_BYTES:
             raise RemoteProtocolError(RejectReason.TRUNCATED, f"the message is too short ({len(data)} bytes)")
         if data[:4] != self.magic:
             raise RemoteProtocolError(
                 RejectReason.UNKNOWN_VERSION, f"the message starts with {data[:4]!r} instead of {self.magic!r}"
             )
-        named = data[4 : 4 + _KEY_SIZE]
-        if key is not None and named != key:
+        signer_key = data[4 : 4 + _KEY_BYTES]
+        if key is not None and signer_key != key:
             raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the message was signed by an unexpected key")
-        signature = data[4 + _KEY_SIZE : _OVERHEAD]
-        encoded = data[_OVERHEAD:]
-        if not signature_is_good(named, self._signed(named, encoded), signature):
+        signature = data[4 + _KEY_BYTES : _OVERHEAD_BYTES]
+        encoded = data[_OVERHEAD_BYTES:]
+        if not is_valid_signature(signer_key, self._signed_bytes(signer_key, encoded), signature):
             raise RemoteProtocolError(
                 RejectReason.BAD_SIGNATURE, "the message was not signed by the key specified in it"
             )
-        return OpenedMessage(codec.decode(self.cls, encoded, limit=self.limit), named, digest(data))
+        return OpenedMessage(codec.decode(self.cls, encoded, limit=self.limit), signer_key, digest(data))
 
-    def _signed(self, key: bytes, encoded: bytes) -> bytes:
+    def _signed_bytes(self, key: bytes, encoded: bytes) -> bytes:
         return b"fleetfed/1 enrollment\0" + self.magic + key + encoded
 
 
-REQUEST: Final[Seal[EnrollRequest]] = Seal(b"FFQ1", EnrollRequest, MAX_REQUEST)
-ANSWER: Final[Seal[EnrollAnswer]] = Seal(b"FFA1", EnrollAnswer, MAX_ANSWER)
-COMMAND: Final[Seal[HubCommand]] = Seal(b"FFH1", HubCommand, MAX_COMMAND)
+REQUEST_SEAL: Final[Seal[EnrollRequest]] = Seal(b"FFQ1", EnrollRequest, MAX_REQUEST_BYTES)
+ANSWER_SEAL: Final[Seal[EnrollAnswer]] = Seal(b"FFA1", EnrollAnswer, MAX_ANSWER_BYTES)
+COMMAND_SEAL: Final[Seal[HubCommand]] = Seal(b"FFH1", HubCommand, MAX_COMMAND_BYTES)
 
 
 def enrollment_authority(public_key: bytes) -> Authority:

@@ -1,27 +1,27 @@
-"""Default lifetimes, and the dates that operators are warned of. Revocation ends a membership, not the calendar."""
+"""Default lifetimes, and expiry warnings for operators. By default, only revocation ends a membership."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Annotated, Final
 
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire.fields import Count, Id, Millis
 
-LIFELONG_DAYS: Final = 36_500
+UNLIMITED_LIFETIME_DAYS: Final = 36_500
 """The lifetime of authorities, and of certificates that their owners do not limit."""
-METADATA_DAYS: Final = 425
-"""The lifetime of the trust metadata that people sign: a year without a warning, and then the `NOTICE`."""
-NOTICE: Final = 60 * DAY
-"""Milliseconds before an expiry at which warnings begin."""
+METADATA_LIFETIME_DAYS: Final = 425
+"""Trust metadata that people sign lasts a year without a warning, and then for `EXPIRY_NOTICE_MS`."""
+EXPIRY_NOTICE_MS: Final = 60 * DAY_MS
+"""Warnings begin this long before an expiry."""
 MAX_EXPIRIES: Final = 100
 """The coordinator is told this many of the earliest dates."""
 
 
 def is_limited(not_before: int, not_after: int) -> bool:
     """Return whether a certificate with these dates has less than the default lifetime."""
-    return not_after - not_before < LIFELONG_DAYS * DAY
+    return not_after - not_before < UNLIMITED_LIFETIME_DAYS * DAY_MS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +49,7 @@ class Expiry:
 
     def warning(self, now: int) -> str:
         """Return what expires, when, and what to do."""
-        what = "certificate or revocation list of the CA" if self.listener else "certificate of"
-        days = (self.at - now) / DAY
+        subject = "certificate or revocation list of the CA" if self.listener else "certificate of"
+        days = (self.at - now) / DAY_MS
         when = f"expires in {days:.1f} days" if days > 0 else f"expired {-days:.1f} days ago"
-        return f"the {what} {self.name} {when}; run `{self.command}`, and follow its instructions"
+        return f"the {subject} {self.name} {when}; run `{self.command}`, and follow its instructions"

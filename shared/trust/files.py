@@ -19,8 +19,8 @@ from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import OtherCards, Policy
 from fleetfed.shared.trust.verifier import Authority
 
-POLICY: Final = "policy.toml"
-AUTHORITIES: Final = "authorities.toml"
+POLICY_FILE: Final = "policy.toml"
+AUTHORITIES_FILE: Final = "authorities.toml"
 
 _MAX_HASHES: Final = 1000
 
@@ -40,7 +40,7 @@ class _Authorities:
     authority: Annotated[tuple[_Entry, ...], Length(1, 64)]
 
 
-def parse_policy(text: str, *, where: str = POLICY) -> Policy:
+def parse_policy(text: str, *, where: str = POLICY_FILE) -> Policy:
     """Read a policy; hashes of cards and models are in hex.
 
     Raises:
@@ -99,27 +99,27 @@ def build_authorities(table: dict[str, Any], *, where: str) -> tuple[Authority, 
     Raises:
         ConfigError: the file is invalid. The message names the file, the key and the fix.
     """
-    listed = config.build(_Authorities, table, where=where).authority
+    entries = config.build(_Authorities, table, where=where).authority
     try:
         return tuple(
-            Authority(bytes.fromhex(each.key), frozenset(role for role in Role if role.name.lower() in each.roles))
-            for each in listed
+            Authority(bytes.fromhex(entry.key), frozenset(role for role in Role if role.name.lower() in entry.roles))
+            for entry in entries
         )
     except ValueError as error:
         raise ConfigError(f"{where}: {error}") from error
 
 
-def _hashes(found: Any, where: str) -> tuple[bytes, ...]:
-    if not isinstance(found, list) or not all(isinstance(each, str) and len(each) == 64 for each in found):
+def _hashes(hex_hashes: Any, where: str) -> tuple[bytes, ...]:
+    if not isinstance(hex_hashes, list) or not all(isinstance(text, str) and len(text) == 64 for text in hex_hashes):
         raise ConfigError(
             f"{where}: expected hashes (64 hex digits each); add one with `fleetfed keys policy allow-model`"
         )
-    if len(found) > _MAX_HASHES:
+    if len(hex_hashes) > _MAX_HASHES:
         raise ConfigError(
             f"{where}: at most {_MAX_HASHES} hashes are allowed; remove those that no device needs anymore"
         )
     try:
-        return tuple(bytes.fromhex(each) for each in found)
+        return tuple(bytes.fromhex(text) for text in hex_hashes)
     except ValueError as error:
         raise ConfigError(f"{where}: {error}") from error
 

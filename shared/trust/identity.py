@@ -27,8 +27,8 @@ from fleetfed.shared import toml_text
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import certificates
-from fleetfed.shared.trust.certificates import OPERATORS, Certificate, Role
-from fleetfed.shared.trust.keys import REPAIR, SigningKey, unreadable
+from fleetfed.shared.trust.certificates import OPERATOR_ROLES, Certificate, Role
+from fleetfed.shared.trust.keys import CORRUPT_IDENTITY_REMEDY, SigningKey, unreadable_file_error
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import key_id
@@ -55,7 +55,7 @@ class Identity:
         spent: participations with which this member's privacy ledger begins (docs/how-to/enrollment.md).
         root: the pinned root of the fleet's trust metadata; empty only while the identity is being issued.
         bundle: what the owners had signed when the identity was issued.
-        revocations: the signed revocation list at that time, for a device in its short form; empty for none.
+        revocations: the signed revocation list at that time (in its short form for a device); empty for none.
         task: the task for which it signs and verifies; empty for the default task. It is not on disk.
     """
 
@@ -72,10 +72,10 @@ class Identity:
 
     @classmethod
     def load(cls, directory: Path, *, role: Role | None = None) -> Identity:
-        """Read an identity directory and check that its parts fit each other. `OPERATORS` count as operators.
+        """Read an identity directory and check that its parts fit each other. `OPERATOR_ROLES` count as operators.
 
         Raises:
-            ConfigError: a file is missing, corrupt, of another key, or not of the wanted ``role``.
+            ConfigError: a file is missing or corrupt, belongs to another key, or does not have the given ``role``.
         """
         try:
             fleet = tomllib.loads((directory / FLEET_FILE).read_text("utf-8-sig"))
@@ -84,25 +84,27 @@ class Identity:
             issuer = issuer_of(encoded, fleet)
             spent = int(fleet.get("spent", 0))
         except OSError as error:
-            raise unreadable(Path(error.filename), error) from error
+            raise unreadable_file_error(Path(error.filename), error) from error
         except KeyError as error:
-            raise ConfigError(f"{directory / FLEET_FILE}: {error.args[0]} is missing; {REPAIR}") from error
+            raise ConfigError(
+                f"{directory / FLEET_FILE}: {error.args[0]} is missing; {CORRUPT_IDENTITY_REMEDY}"
+            ) from error
         except (tomllib.TOMLDecodeError, TypeError, ValueError) as error:
-            raise ConfigError(f"{directory / FLEET_FILE}: {error}; {REPAIR}") from error
+            raise ConfigError(f"{directory / FLEET_FILE}: {error}; {CORRUPT_IDENTITY_REMEDY}") from error
         key = SigningKey.load(directory / KEY_FILE)
         try:
             certificate = certificates.verify(encoded, issuer or authority)
         except RemoteProtocolError as error:
-            raise ConfigError(f"{directory / CERTIFICATE_FILE}: {error}; {REPAIR}") from error
+            raise ConfigError(f"{directory / CERTIFICATE_FILE}: {error}; {CORRUPT_IDENTITY_REMEDY}") from error
         if certificate.public_key != key.public:
-            raise ConfigError(f"{directory}: the certificate does not match the key; {REPAIR}")
-        if role is not None and certificate.role not in (OPERATORS if role is Role.OPERATOR else {role}):
+            raise ConfigError(f"{directory}: the certificate does not match the key; {CORRUPT_IDENTITY_REMEDY}")
+        if role is not None and certificate.role not in (OPERATOR_ROLES if role is Role.OPERATOR else {role}):
             raise ConfigError(
                 f"{directory}: {certificate.id} has the {certificate.role.name.lower()} role, but this command needs "
                 f"{role.name.lower()} credentials"
             )
         if issuer and certificate.role is not Role.DEVICE:
-            raise ConfigError(f"{directory}: an enrollment service can only certify devices; {REPAIR}")
+            raise ConfigError(f"{directory}: an enrollment service can only certify devices; {CORRUPT_IDENTITY_REMEDY}")
         return cls(
             key=key,
             certificate=certificate,
@@ -186,14 +188,14 @@ def _read_optional(path: Path) -> bytes:
     except FileNotFoundError:
         return b""
     except OSError as error:
-        raise unreadable(path, error) from error
+        raise unreadable_file_error(path, error) from error
 
 
 def _read_trust(path: Path) -> bytes:
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise unreadable(path, error) from error
+        raise unreadable_file_error(path, error) from error
     if not data:
-        raise ConfigError(f"{path}: the file is empty; {REPAIR}")
+        raise ConfigError(f"{path}: the file is empty; {CORRUPT_IDENTITY_REMEDY}")
     return data

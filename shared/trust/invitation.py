@@ -16,13 +16,13 @@ from typing import Final
 
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.trust import invitation_content as content
-from fleetfed.shared.trust.keys import SigningKey, signature_is_good
+from fleetfed.shared.trust.keys import SigningKey, is_valid_signature
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.fields import Bytes16, Id, Millis
 
-PREFIX: Final = "ff1."
+INVITATION_PREFIX: Final = "ff1."
 _SIGNING_CONTEXT: Final = b"fleetfed/1 invitation\0"
-_BLANK: Final = bytes(64)
+_ZERO_SIGNATURE: Final = bytes(64)
 
 
 def pin(*parts: bytes) -> bytes:
@@ -83,13 +83,13 @@ class Invitation:
 
     def signed(self, key: SigningKey) -> Invitation:
         """Return the invitation with the authority's signature."""
-        blank = replace(self, signer=key.public, signature=_BLANK)
+        blank = replace(self, signer=key.public, signature=_ZERO_SIGNATURE)
         return replace(blank, signature=key.sign(_SIGNING_CONTEXT + codec.encode(blank)))
 
     def to_text(self) -> str:
         """Return the invitation as a word that needs no quotes in a shell."""
         body = codec.encode(self)
-        return PREFIX + base64.urlsafe_b64encode(body + zlib.crc32(body).to_bytes(4)).decode().rstrip("=")
+        return INVITATION_PREFIX + base64.urlsafe_b64encode(body + zlib.crc32(body).to_bytes(4)).decode().rstrip("=")
 
 
 def parse_invitation(text: str) -> Invitation:
@@ -98,11 +98,13 @@ def parse_invitation(text: str) -> Invitation:
     Raises:
         ConfigError: The text is not an invitation, is truncated or changed, or contains more than it may.
     """
-    _, found, rest = text.partition(PREFIX)
-    if not found:
-        raise ConfigError(f"expected an invitation, which starts with {PREFIX!r}. Create one with `fleetfed invite`")
+    _, prefix, encoded = text.partition(INVITATION_PREFIX)
+    if not prefix:
+        raise ConfigError(
+            f"expected an invitation, which starts with {INVITATION_PREFIX!r}. Create one with `fleetfed invite`"
+        )
     try:
-        data = base64.urlsafe_b64decode("".join(rest.split()) + "==")
+        data = base64.urlsafe_b64decode("".join(encoded.split()) + "==")
     except ValueError:
         data = b""
     body = data[:-4]
@@ -121,25 +123,25 @@ def parse_invitation(text: str) -> Invitation:
 
 def _check_signature(invitation: Invitation, body: bytes) -> None:
     # The received bytes are verified, so that the signature also covers fields that this version does not know.
-    signed = _SIGNING_CONTEXT + body.replace(invitation.signature, _BLANK, 1)
-    if len(invitation.signature) != len(_BLANK) or not signature_is_good(
+    signed = _SIGNING_CONTEXT + body.replace(invitation.signature, _ZERO_SIGNATURE, 1)
+    if len(invitation.signature) != len(_ZERO_SIGNATURE) or not is_valid_signature(
         invitation.signer, signed, invitation.signature
     ):
-        raise content.rejected("has no valid signature, so it was changed after it was written")
+        raise content.invalid_invitation("has no valid signature, so it was changed after it was written")
 
 
 def _check_services(invitation: Invitation) -> None:
-    names = [each.service for each in invitation.services]
+    names = [service.service for service in invitation.services]
     if len(set(names)) < len(names) or ("operator" in names and len(names) > 1):
-        raise content.rejected(f"has services that cannot share a machine: {', '.join(names)}")
-    for each in invitation.services:
-        content.check_files(each.service, each.files)
-        content.check_settings(each.service, each.settings)
-        for name in (invitation.fleet, each.id, each.site):
-            if not re.fullmatch(content.NAME, name):
-                raise content.rejected(f"contains the invalid name {name!r}")
-        if pin(each.files["identity/tls/ca.pem"]) != invitation.ca:
-            raise content.rejected(f"gives {each.id} another CA than the one that it names")
+        raise content.invalid_invitation(f"has services that cannot share a machine: {', '.join(names)}")
+    for service in invitation.services:
+        content.check_files(service.service, service.files)
+        content.check_settings(service.service, service.settings)
+        for name in (invitation.fleet, service.id, service.site):
+            if not re.fullmatch(content.NAME_PATTERN, name):
+                raise content.invalid_invitation(f"contains the invalid name {name!r}")
+        if pin(service.files["identity/tls/ca.pem"]) != invitation.ca:
+            raise content.invalid_invitation(f"gives {service.id} another CA than the one that it names")
         content.check_identity(
-            each.service, each.files, fleet=invitation.fleet, member=each.id, authority=invitation.signer
+            service.service, service.files, fleet=invitation.fleet, member=service.id, authority=invitation.signer
         )

@@ -26,21 +26,22 @@ from fleetfed.shared.wire.envelope import KeyId, key_id
 
 _Sign = Callable[[bytes], bytes]
 
-_SEED_SIZE = 32
-_PROTECTED: Final = re.compile(rb"fleetfed-key (passphrase|pkcs11|tpm) ([0-9a-f]{64})\n([ -~]+)\n?")
-_PROBE: Final = b"fleetfed/1 key check"
-REPAIR: Final = "run `fleetfed join` with the invitation again, or restore the identity directory from a backup"
-"""The remedy for a corrupt identity."""
+_SEED_BYTES = 32
+_PROTECTED_KEY_PATTERN: Final = re.compile(rb"fleetfed-key (passphrase|pkcs11|tpm) ([0-9a-f]{64})\n([ -~]+)\n?")
+_KEY_CHECK_MESSAGE: Final = b"fleetfed/1 key check"
+CORRUPT_IDENTITY_REMEDY: Final = (
+    "run `fleetfed join` with the invitation again, or restore the identity directory from a backup"
+)
 
 
 def is_key_file(data: bytes) -> bool:
     """Return whether data has the form in which `SigningKey.save` writes a key."""
-    return len(data) == _SEED_SIZE or _PROTECTED.fullmatch(data) is not None
+    return len(data) == _SEED_BYTES or _PROTECTED_KEY_PATTERN.fullmatch(data) is not None
 
 
-def unreadable(path: Path, error: OSError) -> ConfigError:
+def unreadable_file_error(path: Path, error: OSError) -> ConfigError:
     """Return the error for a file of an identity that cannot be read."""
-    remedy = REPAIR
+    remedy = CORRUPT_IDENTITY_REMEDY
     if isinstance(error, PermissionError):
         remedy = "make the user that runs this process the owner of the identity directory (`chown -R`)"
     return ConfigError(f"{path}: {error.strerror}; {remedy}")
@@ -65,13 +66,13 @@ class SigningKey:
     @classmethod
     def generate(cls) -> SigningKey:
         """Return a new key from the operating system's randomness."""
-        return cls.from_seed(os.urandom(_SEED_SIZE))
+        return cls.from_seed(os.urandom(_SEED_BYTES))
 
     @classmethod
     def from_seed(cls, seed: bytes) -> SigningKey:
         """Return the key derived from a 32-byte seed."""
         key = _SodiumSigningKey(seed)
-        return cls(bytes(key.verify_key), seed, partial(_InMemory, key), _InMemory(key))
+        return cls(bytes(key.verify_key), seed, partial(_InMemorySigner, key), _InMemorySigner(key))
 
     @classmethod
     def open(cls, name: str) -> SigningKey:
@@ -99,14 +100,16 @@ class SigningKey:
             stored = path.read_bytes()
             mode = path.stat().st_mode
         except OSError as error:
-            raise unreadable(path, error) from error
-        if len(stored) == _SEED_SIZE:
+            raise unreadable_file_error(path, error) from error
+        if len(stored) == _SEED_BYTES:
             key = cls.from_seed(stored)
-        elif found := _PROTECTED.fullmatch(stored):
-            kind, public, data = (each.decode() for each in found.groups())
+        elif match := _PROTECTED_KEY_PATTERN.fullmatch(stored):
+            kind, public, data = (group.decode() for group in match.groups())
             key = cls(bytes.fromhex(public), stored, partial(_open_protected, kind, data, path))
         else:
-            raise ConfigError(f"{path}: expected a key of {_SEED_SIZE} bytes, found {len(stored)}; {REPAIR}")
+            raise ConfigError(
+                f"{path}: expected a key of {_SEED_BYTES} bytes, found {len(stored)}; {CORRUPT_IDENTITY_REMEDY}"
+            )
         if mode & 0o077:
             raise ConfigError(f"{path}: other users can read this key; run `chmod 600 {path}`")
         return key
@@ -136,22 +139,24 @@ class SigningKey:
         """
         if self._sign is None:
             sign = self._open()
-            if not signature_is_good(self.public, _PROBE, sign(_PROBE)):
-                raise ConfigError(f"the private key does not match the public key {self.id.hex()}; {REPAIR}")
+            if not is_valid_signature(self.public, _KEY_CHECK_MESSAGE, sign(_KEY_CHECK_MESSAGE)):
+                raise ConfigError(
+                    f"the private key does not match the public key {self.id.hex()}; {CORRUPT_IDENTITY_REMEDY}"
+                )
             self._sign = sign
         return self._sign
 
     @property
     def is_encrypted(self) -> bool:
         """Whether the key's file has a passphrase."""
-        found = _PROTECTED.fullmatch(self._stored)
-        return found is not None and found[1] == b"passphrase"
+        match = _PROTECTED_KEY_PATTERN.fullmatch(self._stored)
+        return match is not None and match[1] == b"passphrase"
 
     @property
     def needs_library(self) -> bool:
         """Whether signing loads a PKCS#11 library that the key's file names."""
-        found = _PROTECTED.fullmatch(self._stored)
-        return found is not None and found[1] == b"pkcs11"
+        match = _PROTECTED_KEY_PATTERN.fullmatch(self._stored)
+        return match is not None and match[1] == b"pkcs11"
 
     @property
     def id(self) -> KeyId:
@@ -164,13 +169,13 @@ class SigningKey:
 
     def _seed(self) -> bytes:
         sign = self.unlock()
-        if not isinstance(sign, _InMemory):
+        if not isinstance(sign, _InMemorySigner):
             raise ConfigError(f"key {self.id.hex()} is in a PKCS#11 token, which protects it; change its PIN instead")
         return bytes(sign.key)
 
 
 @dataclass(frozen=True, slots=True, repr=False)
-class _InMemory:
+class _InMemorySigner:
     key: _SodiumSigningKey
 
     def __call__(self, data: bytes) -> bytes:
@@ -193,10 +198,10 @@ def _open_protected(kind: str, data: str, path: Path) -> _Sign:
         encrypted = bytes.fromhex(data)
     except ValueError as error:
         raise ConfigError(f"{path} is corrupt; restore it from a backup") from error
-    return _InMemory(_SodiumSigningKey((tpm.unseal if kind == "tpm" else passphrase.decrypt)(encrypted, path)))
+    return _InMemorySigner(_SodiumSigningKey((tpm.unseal if kind == "tpm" else passphrase.decrypt)(encrypted, path)))
 
 
-def signature_is_good(public_key: bytes, data: bytes, signature: bytes) -> bool:
+def is_valid_signature(public_key: bytes, data: bytes, signature: bytes) -> bool:
     """Return whether ``signature`` (64 bytes) over ``data`` was made with the key whose public half is given."""
     try:
         _SodiumVerifyKey(public_key).verify(data, signature)

@@ -28,12 +28,12 @@ from fleetfed.shared.schema import MUST_UNDERSTAND_KEY
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.checkpoint import TargetsFloor, TrustCheckpoint
 from fleetfed.shared.trust.policy import Policy
-from fleetfed.shared.trust.tuf import Metadata, Root, Snapshot, Targets, Timestamp, bad
+from fleetfed.shared.trust.tuf import Metadata, Root, Snapshot, Targets, Timestamp, metadata_error
 from fleetfed.shared.trust.verifier import Authority, Trust
-from fleetfed.shared.version import FORMAT
+from fleetfed.shared.version import FORMAT_VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
-from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT, TrustBundle
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_BYTES, TrustBundle
 
 _Part = Metadata[Root] | Metadata[Targets] | Metadata[Snapshot] | Metadata[Timestamp]
 
@@ -84,7 +84,7 @@ class TrustSet:
         )
         resumed._known_roots[:0] = sorted(earlier_roots)
         for checkpoint in checkpoints:
-            if resumed._holds(checkpoint.floor) and checkpoint.floor.version > resumed._floor.version:
+            if resumed._floor_applies(checkpoint.floor) and checkpoint.floor.version > resumed._floor.version:
                 resumed._floor = checkpoint.floor
         for checkpoint in checkpoints:
             with suppress(RemoteProtocolError):
@@ -113,8 +113,8 @@ class TrustSet:
             RemoteProtocolError: it is not for the trusted root, or is below the floor.
         """
         bundle, unknown = decode_stored(data)
-        self._follow(bundle.roots)
-        self._take_up(data, bundle)
+        self._follow_root_chain(bundle.roots)
+        self._adopt_stored(data, bundle)
         if unknown and self.trust is not None:
             self.trust = replace(self.trust, too_old=unknown)
 
@@ -126,14 +126,14 @@ class TrustSet:
             now: unix milliseconds.
 
         Raises:
-            RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, `UNKNOWN_VERSION`, `BAD_METADATA` or `STALE_TRUST`; only the
-                root may have changed.
+            RemoteProtocolError: `PACKET_TOO_LARGE_CODE`, `MALFORMED`, `UNKNOWN_VERSION`, `BAD_METADATA` or
+                `STALE_TRUST`; only the root may have changed.
         """
-        codec.check_format(data, what="the trust metadata", expected=FORMAT, limit=MAX_BUNDLE)
+        codec.check_format(data, description="the trust metadata", expected=FORMAT_VERSION, limit=MAX_BUNDLE_BYTES)
         bundle = _decode(data)
         before = self._root.signed.version
         try:
-            self._follow(bundle.roots)
+            self._follow_root_chain(bundle.roots)
             _check_expiry(self._root, "root", now)
             timestamp = self._timestamp(bundle)
             old = self._current
@@ -143,22 +143,22 @@ class TrustSet:
             current, trust = self._verify(timestamp, bundle, now)
         except RemoteProtocolError:
             if self._root.signed.version != before:
-                self._reconsider()
+                self._revalidate()
             raise
         self._current = current
         self.trust = trust
-        self._keep(data, bundle)
+        self._keep_bundle(data, bundle)
         return True
 
     # --- Root ---------------------------------------------------------------------------------------------------------
 
-    def _follow(self, roots: tuple[bytes, ...]) -> None:
-        """Follow the chain of roots as far as it goes; each step that holds counts."""
+    def _follow_root_chain(self, roots: tuple[bytes, ...]) -> None:
+        """Follow the chain of roots to its end. Each valid step takes effect, even if a later one fails."""
         for data in roots[self._root.signed.version :]:
             old = self._root
             new = tuf.parse(Root, data)
             if new.signed.version != old.signed.version + 1:
-                raise bad(
+                raise metadata_error(
                     f"expected version {old.signed.version + 1} of the root metadata, found version "
                     f"{new.signed.version}"
                 )
@@ -170,15 +170,15 @@ class TrustSet:
             self._root = new
             self.root = data
             self._known_roots.append(_digest_of(new))
-            if not self._holds(self._floor):
+            if not self._floor_applies(self._floor):
                 # The snapshot lists the same version of the targets.
                 self._current = None
                 self._floor = TargetsFloor()
 
-    def _holds(self, floor: TargetsFloor) -> bool:
+    def _floor_applies(self, floor: TargetsFloor) -> bool:
         return floor.holds_under(self._root.signed.roles[Targets.type].keyids)
 
-    def _reconsider(self) -> None:
+    def _revalidate(self) -> None:
         """Keep only the current metadata that is still valid under a newer root."""
         if self.bundle:
             try:
@@ -190,16 +190,16 @@ class TrustSet:
         if self.trust is not None:
             self.trust = self.trust.outdated()
 
-    def _take_up(self, data: bytes, bundle: TrustBundle) -> None:
+    def _adopt_stored(self, data: bytes, bundle: TrustBundle) -> None:
         try:
             self._current, self.trust = self._verify(self._timestamp(bundle), bundle, None)
         except RemoteProtocolError:
             # The coordinator has not signed yet, or its keys were rotated since. The owners' metadata is still valid.
             targets = self._signed_targets(bundle.targets)
             self._current, self.trust = None, self._trust(bundle, targets, None)
-        self._keep(data, bundle)
+        self._keep_bundle(data, bundle)
 
-    def _keep(self, data: bytes, bundle: TrustBundle) -> None:
+    def _keep_bundle(self, data: bytes, bundle: TrustBundle) -> None:
         """Keep a verified bundle, and raise the floor to its targets."""
         self.bundle = data
         targets = tuf.parse(Targets, bundle.targets)
@@ -220,9 +220,11 @@ class TrustSet:
         timestamp = tuf.parse(Timestamp, bundle.timestamp)
         tuf.verify(timestamp, self._root.signed, Timestamp.type)
         if old is not None:
-            _not_older("timestamp", timestamp.signed.version, old.timestamp.signed.version)
-            named = timestamp.signed.snapshot_meta.version
-            _not_older("snapshot listed in the timestamp", named, old.timestamp.signed.snapshot_meta.version)
+            _check_not_older("timestamp", timestamp.signed.version, old.timestamp.signed.version)
+            snapshot_version = timestamp.signed.snapshot_meta.version
+            _check_not_older(
+                "snapshot listed in the timestamp", snapshot_version, old.timestamp.signed.snapshot_meta.version
+            )
         return timestamp
 
     def _verify(self, timestamp: Metadata[Timestamp], bundle: TrustBundle, now: int | None) -> tuple[_Current, Trust]:
@@ -233,13 +235,15 @@ class TrustSet:
         tuf.check_file(timestamp.signed.snapshot_meta, bundle.snapshot, "snapshot")
         snapshot = tuf.parse(Snapshot, bundle.snapshot)
         tuf.verify(snapshot, root, Snapshot.type)
-        _same("snapshot", snapshot.signed.version, timestamp.signed.snapshot_meta.version)
+        _check_version("snapshot", snapshot.signed.version, timestamp.signed.snapshot_meta.version)
         listed = snapshot.signed.meta
         if old is not None:
             for name, meta in old.snapshot.signed.meta.items():
                 if name not in listed:
-                    raise bad(f"the snapshot metadata (version {snapshot.signed.version}) no longer lists {name}")
-                _not_older(f"{name} listed in the snapshot", listed[name].version, meta.version)
+                    raise metadata_error(
+                        f"the snapshot metadata (version {snapshot.signed.version}) no longer lists {name}"
+                    )
+                _check_not_older(f"{name} listed in the snapshot", listed[name].version, meta.version)
         _check_expiry(snapshot, "snapshot", now)
 
         targets = self._targets(snapshot, bundle.targets, now)
@@ -248,13 +252,13 @@ class TrustSet:
 
     def _targets(self, snapshot: Metadata[Snapshot], data: bytes, now: int | None) -> Metadata[Targets]:
         """Return the targets, if they are the ones that the snapshot lists."""
-        name = tuf.TARGETS_META
+        name = tuf.TARGETS_METADATA_FILE
         meta = snapshot.signed.meta.get(name)
         if meta is None:
-            raise bad(f"the snapshot does not list {name}")
+            raise metadata_error(f"the snapshot does not list {name}")
         tuf.check_file(meta, data, name)
         targets = self._signed_targets(data)
-        _same(name, targets.signed.version, meta.version)
+        _check_version(name, targets.signed.version, meta.version)
         _check_expiry(targets, Targets.type, now)
         return targets
 
@@ -263,7 +267,7 @@ class TrustSet:
         targets = tuf.parse(Targets, data)
         tuf.verify(targets, self._root.signed, Targets.type)
         if targets.signed.version < self._floor.version:
-            raise bad(
+            raise metadata_error(
                 f"the targets metadata (version {targets.signed.version}) is older than the active version "
                 f"({self._floor.version}). Run `fleetfed keys publish` with the latest copy of the key directory"
             )
@@ -272,7 +276,7 @@ class TrustSet:
     def _trust(self, bundle: TrustBundle, targets: Metadata[Targets], current: _Current | None) -> Trust:
         for path, target in targets.signed.targets.items():
             if path not in bundle.files:
-                raise bad(f"{path} is missing")
+                raise metadata_error(f"{path} is missing")
             tuf.check_file(target, bundle.files[path], path)
         policy, authorities, too_old = parse_files({path: bundle.files[path] for path in targets.signed.targets})
         parts: dict[str, _Part] = {
@@ -280,16 +284,16 @@ class TrustSet:
             Targets.type: targets,
         }
         issued = revocations = 0
-        owners_end = min(tuf.millis(part.signed.expires) for part in parts.values())
+        owners_expiry = min(tuf.to_unix_ms(part.signed.expires) for part in parts.values())
         if current is not None:
             parts |= {Snapshot.type: current.snapshot, Timestamp.type: current.timestamp}
-            issued = _issued(current.timestamp, owners_end)
-            revocations = _revocations(current.timestamp)
-        expiries = {name: tuf.millis(part.signed.expires) for name, part in parts.items()}
+            issued = _issued_at(current.timestamp, owners_expiry)
+            revocations = _revocation_list_version(current.timestamp)
+        expiries = {name: tuf.to_unix_ms(part.signed.expires) for name, part in parts.items()}
         return Trust(
             policy=policy,
             authorities=authorities,
-            coordinators=frozenset(tuf.keys_of(targets.signed, tuf.ROUNDS)),
+            coordinators=frozenset(tuf.keys_of(targets.signed, tuf.ROUNDS_ROLE)),
             revocations=revocations,
             versions={name: part.signed.version for name, part in parts.items()},
             expiries=expiries,
@@ -309,7 +313,7 @@ def roots_of(bundle: bytes) -> tuple[bytes, ...]:
 
 
 def _decode(data: bytes) -> TrustBundle:
-    return codec.decode(TrustBundle, data, limit=MAX_BUNDLE)
+    return codec.decode(TrustBundle, data, limit=MAX_BUNDLE_BYTES)
 
 
 def decode_stored(data: bytes) -> tuple[TrustBundle, str]:
@@ -321,15 +325,15 @@ def decode_stored(data: bytes) -> tuple[TrustBundle, str]:
     try:
         return _decode(data), ""
     except TooOldError as error:
-        table = codec.unpack(data, limit=MAX_BUNDLE)
+        table = codec.unpack(data, limit=MAX_BUNDLE_BYTES)
         table.pop(MUST_UNDERSTAND_KEY, None)
         return _decode(codec.encode(table)), error.unknown
 
 
 def _first_root(data: bytes) -> Metadata[Root]:
-    if len(data) > MAX_ROOT:
+    if len(data) > MAX_ROOT_BYTES:
         raise RemoteProtocolError(
-            RejectReason.TOO_LARGE, f"the root metadata is {len(data)} bytes, but the limit is {MAX_ROOT}"
+            RejectReason.TOO_LARGE, f"the root metadata is {len(data)} bytes, but the limit is {MAX_ROOT_BYTES}"
         )
     root = tuf.parse(Root, data)
     tuf.verify(root, root.signed, Root.type)
@@ -342,42 +346,43 @@ def _digest_of(root: Metadata[Root]) -> bytes:
 
 
 def _check_expiry(part: _Part, name: str, now: int | None) -> None:
-    if now is not None and now >= tuf.millis(part.signed.expires):
+    if now is not None and now >= tuf.to_unix_ms(part.signed.expires):
         raise RemoteProtocolError(
             RejectReason.STALE_TRUST,
             f"the {name} metadata (version {part.signed.version}) expired on "
-            f"{format_time(tuf.millis(part.signed.expires))} (this machine's clock reads {format_time(now)})",
+            f"{format_time(tuf.to_unix_ms(part.signed.expires))} (this machine's clock reads {format_time(now)})",
         )
 
 
-def _not_older(what: str, version: int, before: int) -> None:
-    if version < before:
-        raise bad(f"{what}: version {version} is older than the active version ({before})")
+def _check_not_older(description: str, version: int, active_version: int) -> None:
+    if version < active_version:
+        raise metadata_error(f"{description}: version {version} is older than the active version ({active_version})")
 
 
-def _same(what: str, version: int, named: int) -> None:
-    if version != named:
-        raise bad(f"{what}: expected version {named}, found version {version}")
+def _check_version(description: str, version: int, expected_version: int) -> None:
+    if version != expected_version:
+        raise metadata_error(f"{description}: expected version {expected_version}, found version {version}")
 
 
-def _issued(timestamp: Metadata[Timestamp], owners_end: int) -> int:
+def _issued_at(timestamp: Metadata[Timestamp], owners_expiry: int) -> int:
     """Return when the timestamp was signed; 0 if it does not state a valid time.
 
-    A member without a clock starts from this time. A thief of the timestamp key must not move it past ``owners_end``,
-    the expiry of the owners' metadata, to where every certificate has expired and no gateway can set it back.
+    A member without a clock starts from this time. A thief of the timestamp key must not move it past
+    ``owners_expiry``, the expiry of the owners' metadata. Every certificate could have expired then, and no gateway
+    could set the time back.
     """
-    at = timestamp.signed.unrecognized_fields.get(tuf.ISSUED, 0)
-    latest = min(owners_end, tuf.millis(timestamp.signed.expires))
-    return at if type(at) is int and 0 <= at <= latest else 0
+    issued_at = timestamp.signed.unrecognized_fields.get(tuf.ISSUED_AT_FIELD, 0)
+    latest = min(owners_expiry, tuf.to_unix_ms(timestamp.signed.expires))
+    return issued_at if type(issued_at) is int and 0 <= issued_at <= latest else 0
 
 
-def _revocations(timestamp: Metadata[Timestamp]) -> int:
+def _revocation_list_version(timestamp: Metadata[Timestamp]) -> int:
     """Return the version of the revocation list that the timestamp names; 0 if it names no valid one."""
-    version = timestamp.signed.unrecognized_fields.get(tuf.REVOCATIONS, 0)
+    version = timestamp.signed.unrecognized_fields.get(tuf.REVOCATIONS_VERSION_FIELD, 0)
     return version if type(version) is int else 0
 
 
-def parse_files(named: dict[str, bytes]) -> tuple[Policy, tuple[Authority, ...], str]:
+def parse_files(contents: dict[str, bytes]) -> tuple[Policy, tuple[Authority, ...], str]:
     """Return the `Trust` fields ``policy``, ``authorities`` and ``too_old`` from a bundle's files.
 
     Raises:
@@ -385,12 +390,12 @@ def parse_files(named: dict[str, bytes]) -> tuple[Policy, tuple[Authority, ...],
     """
     authorities: tuple[Authority, ...] = ()
     try:
-        text = named.get(files.POLICY, b"").decode()
-        policy, too_old = files.parse_signed(files.build_policy, text, where=files.POLICY)
-        if files.AUTHORITIES in named:
-            text = named[files.AUTHORITIES].decode()
-            authorities, unknown = files.parse_signed(files.build_authorities, text, where=files.AUTHORITIES)
+        text = contents.get(files.POLICY_FILE, b"").decode()
+        policy, too_old = files.parse_signed(files.build_policy, text, where=files.POLICY_FILE)
+        if files.AUTHORITIES_FILE in contents:
+            text = contents[files.AUTHORITIES_FILE].decode()
+            authorities, unknown = files.parse_signed(files.build_authorities, text, where=files.AUTHORITIES_FILE)
             too_old = too_old or unknown
     except (ConfigError, UnicodeDecodeError) as error:
-        raise bad(str(error)) from error
+        raise metadata_error(str(error)) from error
     return policy, authorities, too_old

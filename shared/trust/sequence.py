@@ -11,9 +11,9 @@ from fleetfed.shared.system.files import write_atomic
 
 _log = logging.getLogger(__name__)
 
-_BLOCK: Final = 1024
-_DIGITS: Final = 18
-"""Most digits of a number that fits into a header."""
+_NUMBERS_PER_BLOCK: Final = 1024
+_MAX_DIGITS: Final = 18
+"""A longer number may not fit into a header."""
 
 
 class SequenceFile:
@@ -31,18 +31,18 @@ class SequenceFile:
             stored = path.read_bytes()
         except FileNotFoundError:
             stored = b"1"
-        if stored.strip().isdigit() and len(stored) <= _DIGITS:
+        if stored.strip().isdigit() and len(stored) <= _MAX_DIGITS:
             self._next = int(stored)
         else:
             _log.warning("%s is corrupt; continuing with sequence numbers derived from the clock", path)
-            self._next = unix_ms() * _BLOCK
+            self._next = unix_ms() * _NUMBERS_PER_BLOCK
             write_atomic(path, str(self._next).encode())
         self._reserved = self._next
 
     def __call__(self) -> int:
         """Return the next number."""
         if self._next >= self._reserved:
-            self._reserved = self._next + _BLOCK
+            self._reserved = self._next + _NUMBERS_PER_BLOCK
             write_atomic(self._path, str(self._reserved).encode())
         number = self._next
         self._next += 1

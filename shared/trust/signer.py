@@ -20,17 +20,17 @@ from fleetfed.shared.wire.envelope import (
     signed_bytes,
 )
 
-_LEVEL = 3
-"""Level of zstd; a low one, since signed bodies are small or compressed already."""
-_COMPRESS_FROM = 512
-"""Bytes from which a body is worth compressing."""
-_IN_BULLETIN = frozenset(
+_ZSTD_LEVEL = 3
+"""It is low, because signed bodies are small or already compressed."""
+_MIN_COMPRESSED_BODY_BYTES = 512
+"""A smaller body is not worth compressing."""
+_BULLETIN_KINDS = frozenset(
     {MessageKind.MANIFEST, MessageKind.PLAN, MessageKind.ROUND_END, MessageKind.RESULTS, MessageKind.COSIGN}
 )
 """Kinds that reach devices as deltas. Compression would hide what two of them have in common."""
-_UNANSWERED = _IN_BULLETIN | {MessageKind.RECEIPT}
+_KINDS_WITHOUT_ID = _BULLETIN_KINDS | {MessageKind.RECEIPT}
 """Kinds that no other message names by its id. Their id is all zeros, which a delta omits."""
-_NO_HASH = Digest(bytes(32))
+_ZERO_HASH = Digest(bytes(32))
 """Hash in a header whose body does not exist yet."""
 
 
@@ -102,8 +102,10 @@ class Signer:
             extension: kind-specific signed bytes.
         """
         raw = bytes(body) if isinstance(body, bytes | memoryview) else codec.encode(body)
-        as_delta = kind in _IN_BULLETIN and len(raw) <= limits.SHORT_MESSAGE
-        compressed = compress(raw, level=_LEVEL) if len(raw) >= _COMPRESS_FROM and not as_delta else raw
+        as_delta = kind in _BULLETIN_KINDS and len(raw) <= limits.MAX_SHORT_MESSAGE_BYTES
+        compressed = (
+            compress(raw, level=_ZSTD_LEVEL) if len(raw) >= _MIN_COMPRESSED_BODY_BYTES and not as_delta else raw
+        )
         sent = compressed if len(compressed) < len(raw) else raw
         return self.sign_raw(
             kind,
@@ -143,10 +145,10 @@ class Signer:
             now,
             round,
             lifetime,
-            body=len(body),
-            raw=raw_size,
+            body_size=len(body),
+            raw_size=raw_size,
             compressed=compressed,
-            extension=len(extension),
+            extension_size=len(extension),
             body_hash=digest(body) if body_hash is None else body_hash,
         )
         return self._message(fields, body, extension)
@@ -170,7 +172,14 @@ class Signer:
             body_size, extension_size: their sizes in bytes, which must be known in advance.
         """
         fields = self._header(
-            kind, now, round, lifetime, body=body_size, raw=body_size, compressed=False, extension=extension_size
+            kind,
+            now,
+            round,
+            lifetime,
+            body_size=body_size,
+            raw_size=body_size,
+            compressed=False,
+            extension_size=extension_size,
         )
         body, extension = fill(fields)
         assert (len(body), len(extension)) == (body_size, extension_size)
@@ -183,11 +192,11 @@ class Signer:
         round: int,
         lifetime: int,
         *,
-        body: int,
-        raw: int,
+        body_size: int,
+        raw_size: int,
         compressed: bool,
-        extension: int,
-        body_hash: Digest = _NO_HASH,
+        extension_size: int,
+        body_hash: Digest = _ZERO_HASH,
     ) -> HeaderFields:
         return HeaderFields(
             kind=kind,
@@ -197,12 +206,12 @@ class Signer:
             sequence=self._sequence(),
             issued_at=now,
             expires_at=now + lifetime if lifetime else 0,
-            message_id=MessageId(bytes(16) if kind in _UNANSWERED else self._randomness(16)),
-            body_size=body,
-            raw_size=raw,
+            message_id=MessageId(bytes(16) if kind in _KINDS_WITHOUT_ID else self._randomness(16)),
+            body_size=body_size,
+            raw_size=raw_size,
             compressed=compressed,
             body_hash=body_hash,
-            extension_size=extension,
+            extension_size=extension_size,
             certificate_size=len(self._encoded_certificate),
         )
 

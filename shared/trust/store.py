@@ -11,27 +11,27 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict
 
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, UnreadableStateError
 from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
 from fleetfed.shared.trust.checkpoint import TrustCheckpoint
-from fleetfed.shared.trust.expiry import NOTICE
+from fleetfed.shared.trust.expiry import EXPIRY_NOTICE_MS
 from fleetfed.shared.trust.identity import BUNDLE_FILE, ROOT_FILE, TRUST_DIRECTORY, Identity
-from fleetfed.shared.trust.keys import REPAIR
+from fleetfed.shared.trust.keys import CORRUPT_IDENTITY_REMEDY
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.verifier import Trust, Verifier
-from fleetfed.shared.version import FORMAT
+from fleetfed.shared.version import FORMAT_VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import KeyId
-from fleetfed.shared.wire.trust import MAX_BUNDLE
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES
 
 if TYPE_CHECKING:
     from fleetfed.shared.trust.metadata import TrustSet
 
 _log = logging.getLogger(__name__)
 
-WARN_BEFORE: Final = {"root": NOTICE, "targets": NOTICE, "snapshot": DAY, "timestamp": 0}
-"""Time before a role's expiry at which warnings begin, in milliseconds; the coordinator renews the last two itself."""
+NOTICE_MS_BY_ROLE: Final = {"root": EXPIRY_NOTICE_MS, "targets": EXPIRY_NOTICE_MS, "snapshot": DAY_MS, "timestamp": 0}
+"""Warnings begin this long before a role's expiry. The coordinator renews the last two itself."""
 
 
 class TrustFacts(TypedDict):
@@ -58,20 +58,22 @@ class TrustStore:
 
     Raises:
         ConfigError: the identity's root is corrupt, or its bundle is and the state file does not know that root.
-        UnreadableStateError: the state file is closed to this account, newer, or corrupt like its copy.
+        UnreadableStateError: this account cannot read the state file, or it is newer, or it and its copy are corrupt.
     """
 
     def __init__(self, path: Path, identity: Identity, verifier: Verifier) -> None:
         self._path = path
         self._verifier = verifier
-        invited = _invited(identity.root, identity.bundle)
+        from_identity = _identity_checkpoint(identity.root, identity.bundle)
         on_disk = _read_and_repair(path)
-        saved = [checkpoint for checkpoint in on_disk if checkpoint.is_same_fleet(invited)]
-        if on_disk and not saved and identity.bundle and not invited.bundle:
+        saved = [checkpoint for checkpoint in on_disk if checkpoint.is_same_fleet(from_identity)]
+        if on_disk and not saved and identity.bundle and not from_identity.bundle:
             # Only the bundle's earlier roots can show that the state file is this fleet's.
-            raise ConfigError(f"the identity directory's {TRUST_DIRECTORY}/{BUNDLE_FILE} is invalid; {REPAIR}")
+            raise ConfigError(
+                f"the identity directory's {TRUST_DIRECTORY}/{BUNDLE_FILE} is invalid; {CORRUPT_IDENTITY_REMEDY}"
+            )
         self.bundle_at_start = saved[0].bundle if saved else b""
-        self._set = _trust_set().resume([*saved, invited])
+        self._set = _trust_set().resume([*saved, from_identity])
         self._copied: tuple[bytes, int] | None = None
         saved_version = max((checkpoint.floor.version for checkpoint in saved), default=0)
         if self._set.checkpoint().floor.version > saved_version:
@@ -85,7 +87,7 @@ class TrustStore:
         return self._set.bundle if self.trust is not None and self.trust.expires else b""
 
     @property
-    def kept(self) -> bytes:
+    def last_bundle(self) -> bytes:
         """The last good bundle, whether or not it is known to be current; empty for none."""
         return self._set.bundle
 
@@ -99,7 +101,7 @@ class TrustStore:
         """The coordinators' keys; empty until metadata has been verified."""
         return self.trust.coordinators if self.trust is not None else frozenset()
 
-    def take(self, data: bytes, *, now: int) -> bool:
+    def apply_bundle(self, data: bytes, *, now: int) -> bool:
         """Apply a bundle, and return whether it is new. A new one is then durable and active.
 
         Raises:
@@ -108,14 +110,14 @@ class TrustStore:
         trust = self._set
         root = trust.root
         try:
-            news = trust.update(data, now=now + self._verifier.expiry_lead())
+            is_new = trust.update(data, now=now + self._verifier.expiry_lead())
         except RemoteProtocolError:
             if trust.root != root:
                 self._save()
             raise
-        if news:
+        if is_new:
             self._save()
-        return news
+        return is_new
 
     @property
     def issued(self) -> int:
@@ -155,20 +157,20 @@ def warnings(trust: Trust, now: int) -> list[str]:
     """Return a line for each key holder who has to sign again soon; empty if none has."""
     if not trust.expires:
         return ["the trust metadata may be stale: no timestamp has arrived from the coordinator yet"]
-    return [text for role, at in trust.expiries.items() if (text := _warning(role, at - now))]
+    return [text for role, expires_at in trust.expiries.items() if (text := _warning(role, expires_at - now))]
 
 
-def _warning(role: str, left: int) -> str:
-    if left > WARN_BEFORE[role]:
+def _warning(role: str, remaining_ms: int) -> str:
+    if remaining_ms > NOTICE_MS_BY_ROLE[role]:
         return ""
     remedy = {
         "root": "run `fleetfed keys renew-metadata`",
         "targets": "run `fleetfed keys renew-metadata`",
     }.get(role, "check that the coordinator is running and that the broker delivers its messages")
     days = (
-        f"expires in {left / DAY:.1f} days"
-        if left > 0
-        else f"expired {-left / DAY:.1f} days ago, so all rounds are rejected"
+        f"expires in {remaining_ms / DAY_MS:.1f} days"
+        if remaining_ms > 0
+        else f"expired {-remaining_ms / DAY_MS:.1f} days ago, so all rounds are rejected"
     )
     return f"{role} {days}; {remedy}"
 
@@ -187,8 +189,8 @@ def peek_policy(path: Path, identity: Path) -> Policy | None:
         directory = identity / TRUST_DIRECTORY
         sources.append(((directory / ROOT_FILE).read_bytes(), (directory / BUNDLE_FILE).read_bytes()))
     with contextlib.suppress(OSError, UnreadableStateError):
-        if kept := _read(path):
-            sources.append((kept.root, kept.bundle))
+        if checkpoint := _read(path):
+            sources.append((checkpoint.root, checkpoint.bundle))
     policies = []
     for root, bundle in sources:
         with contextlib.suppress(RemoteProtocolError):
@@ -196,7 +198,7 @@ def peek_policy(path: Path, identity: Path) -> Policy | None:
             metadata.load(bundle)
             if metadata.trust is not None:
                 policies.append(metadata.trust.policy)
-    return max(policies, key=lambda each: each.version, default=None)
+    return max(policies, key=lambda policy: policy.version, default=None)
 
 
 def read_intact(path: Path) -> bytes | None:
@@ -209,13 +211,13 @@ def read_intact(path: Path) -> bytes | None:
     return None
 
 
-def _invited(root: bytes, bundle: bytes) -> TrustCheckpoint:
+def _identity_checkpoint(root: bytes, bundle: bytes) -> TrustCheckpoint:
     """Verify the trust metadata of an identity directory."""
     try:
         metadata = _trust_set()(root)
     except RemoteProtocolError as error:
         raise ConfigError(
-            f"the identity directory's {TRUST_DIRECTORY}/{ROOT_FILE} is invalid: {error}; {REPAIR}"
+            f"the identity directory's {TRUST_DIRECTORY}/{ROOT_FILE} is invalid: {error}; {CORRUPT_IDENTITY_REMEDY}"
         ) from error
     if bundle:
         try:
@@ -251,7 +253,7 @@ def _trust_set() -> type[TrustSet]:
     return TrustSet
 
 
-_importing = threading.Lock()
+_import_lock = threading.Lock()
 
 
 def import_tuf() -> None:
@@ -261,7 +263,7 @@ def import_tuf() -> None:
     waste memory: 7 MB for `cryptography` alone.
     """
     # Devices that share a process start in threads, and must not see each other's entries.
-    with _importing:
+    with _import_lock:
         if "cryptography" in sys.modules:
             return
         unwanted = {"cryptography", "asn1crypto", "pkcs11"} - sys.modules.keys()
@@ -276,7 +278,7 @@ def import_tuf() -> None:
 
 def _has_other_format(bundle: bytes) -> bool:
     try:
-        codec.check_format(bundle, what="the trust metadata", expected=FORMAT, limit=MAX_BUNDLE)
+        codec.check_format(bundle, description="the trust metadata", expected=FORMAT_VERSION, limit=MAX_BUNDLE_BYTES)
     except RemoteProtocolError as error:
         return error.reason is RejectReason.UNKNOWN_VERSION
     return False

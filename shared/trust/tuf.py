@@ -28,8 +28,8 @@ from tuf.api.metadata import (
 from tuf.api.serialization import DeserializationError, SerializationError
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.trust.keys import SigningKey, signature_is_good
-from fleetfed.shared.wire.envelope import SIGNATURE_SIZE, KeyId, key_id
+from fleetfed.shared.trust.keys import SigningKey, is_valid_signature
+from fleetfed.shared.wire.envelope import SIGNATURE_BYTES, KeyId, key_id
 
 __all__ = [
     "DelegatedRole",
@@ -47,20 +47,20 @@ __all__ = [
 S = TypeVar("S", Root, Timestamp, Snapshot, Targets)
 
 ED25519: Final = "ed25519"
-NAME: Final = "x-fleetfed-name"
-"""Field of a key: what people call it."""
-ISSUED: Final = "x-fleetfed-issued"
-"""Field of a timestamp: when it was signed, in unix milliseconds."""
-REVOCATIONS: Final = "x-fleetfed-revocations"
-"""Field of a timestamp: the version of the coordinator's revocation list; 0 for none."""
-TARGETS_META: Final = "targets.json"
-ROUNDS: Final = "rounds"
-"""The delegation whose keys are the coordinators'."""
+KEY_NAME_FIELD: Final = "x-fleetfed-name"
+"""A key's field with its name for people."""
+ISSUED_AT_FIELD: Final = "x-fleetfed-issued"
+"""A timestamp's field with the time at which it was signed, in unix milliseconds."""
+REVOCATIONS_VERSION_FIELD: Final = "x-fleetfed-revocations"
+"""A timestamp's field with the version of the coordinator's revocation list; 0 for none."""
+TARGETS_METADATA_FILE: Final = "targets.json"
+ROUNDS_ROLE: Final = "rounds"
+"""The delegated role that lists the coordinators' keys."""
 
 _MAX_VERSION: Final = 2**63 - 1
 
 
-def bad(detail: str) -> RemoteProtocolError:
+def metadata_error(detail: str) -> RemoteProtocolError:
     """Return the error for metadata that breaks a rule."""
     return RemoteProtocolError(RejectReason.BAD_METADATA, detail)
 
@@ -74,14 +74,14 @@ class Ed25519Key(Key):
     @classmethod
     def of(cls, public: bytes, name: str) -> Ed25519Key:
         """Return the key of these 32 bytes."""
-        return cls(key_id(public).hex(), ED25519, ED25519, {"public": public.hex()}, {NAME: name})
+        return cls(key_id(public).hex(), ED25519, ED25519, {"public": public.hex()}, {KEY_NAME_FIELD: name})
 
     @classmethod
     def from_dict(cls, keyid: str, key_dict: dict[str, Any]) -> Ed25519Key:
         """Create a key from TUF's representation.
 
         Raises:
-            ValueError: the id is not that of the bytes.
+            ValueError: the id does not match the key's bytes.
         """
         keytype, scheme, keyval = (key_dict.pop(name) for name in ("keytype", "scheme", "keyval"))
         # TUF keeps the fields that it does not know, so that the signed bytes stay the same.
@@ -107,7 +107,7 @@ class Ed25519Key(Key):
     @property
     def name(self) -> str:
         """The key's name for people."""
-        return str(self.unrecognized_fields.get(NAME, self.keyid[:8]))
+        return str(self.unrecognized_fields.get(KEY_NAME_FIELD, self.keyid[:8]))
 
     def verify_signature(self, signature: Signature, data: bytes) -> None:
         """Verify a signature, as TUF's interface requires."""
@@ -115,7 +115,7 @@ class Ed25519Key(Key):
             raw = bytes.fromhex(signature.signature)
         except (ValueError, TypeError):
             raw = b""
-        if len(raw) != SIGNATURE_SIZE or not signature_is_good(self.public, data, raw):
+        if len(raw) != SIGNATURE_BYTES or not is_valid_signature(self.public, data, raw):
             raise UnverifiedSignatureError(f"the metadata is not signed by key {self.keyid}")
 
 
@@ -131,10 +131,10 @@ def parse(cls: type[S], data: bytes) -> Metadata[S]:
     try:
         metadata = cast("Metadata[S]", Metadata.from_bytes(data))
     except DeserializationError as error:
-        raise bad(f"the {cls.type} metadata is invalid: {error.__cause__ or error}") from error
+        raise metadata_error(f"the {cls.type} metadata is invalid: {error.__cause__ or error}") from error
     signed = metadata.signed
     if type(signed) is not cls:
-        raise bad(f"found {signed.type} metadata, expected {cls.type}")
+        raise metadata_error(f"found {signed.type} metadata, expected {cls.type}")
     metas: list[MetaFile] = []
     keys: dict[str, Key] = {}
     if isinstance(signed, Timestamp):
@@ -148,26 +148,26 @@ def parse(cls: type[S], data: bytes) -> Metadata[S]:
     # JSON has numbers of any size and kind, and TUF any kind of key.
     for version in (signed.version, *(meta.version for meta in metas)):
         if type(version) is not int or not 1 <= version <= _MAX_VERSION:
-            raise bad(f"the {cls.type} metadata has an invalid version ({version!r:.40})")
-    for each in keys.values():
-        if type(each) is not Ed25519Key:
-            raise bad(f"{cls.type} metadata: key {each.keyid!r:.40} is not an Ed25519 key")
+            raise metadata_error(f"the {cls.type} metadata has an invalid version ({version!r:.40})")
+    for key in keys.values():
+        if type(key) is not Ed25519Key:
+            raise metadata_error(f"{cls.type} metadata: key {key.keyid!r:.40} is not an Ed25519 key")
     return metadata
 
 
-def verify(metadata: Metadata[S], by: Root | Targets, role: str) -> None:
+def verify(metadata: Metadata[S], delegator: Root | Targets, role: str) -> None:
     """Check that enough keys of ``role`` signed.
 
     Raises:
         RemoteProtocolError: `BAD_METADATA`.
     """
     try:
-        by.verify_delegate(role, metadata.signed_bytes, metadata.signatures)
+        delegator.verify_delegate(role, metadata.signed_bytes, metadata.signatures)
     except (RepositoryError, SerializationError, ValueError, TypeError, AttributeError) as error:
-        raise bad(f"{role} metadata (version {metadata.signed.version}): {error}") from error
+        raise metadata_error(f"{role} metadata (version {metadata.signed.version}): {error}") from error
 
 
-def check_file(file: BaseFile, data: bytes, what: str) -> None:
+def check_file(file: BaseFile, data: bytes, description: str) -> None:
     """Check that ``data`` has the length and the hashes that ``file`` promises; both must be there.
 
     Raises:
@@ -176,20 +176,20 @@ def check_file(file: BaseFile, data: bytes, what: str) -> None:
     assert isinstance(file, MetaFile | TargetFile)
     try:
         if file.length is None or not file.hashes or "sha256" not in file.hashes:
-            raise bad(f"the reference to {what} is missing its length or SHA-256 hash")
+            raise metadata_error(f"the reference to {description} is missing its length or SHA-256 hash")
         file.verify_length_and_hashes(data)
     except (RepositoryError, ValueError, TypeError) as error:
-        raise bad(f"{what}: {error}") from error
+        raise metadata_error(f"{description}: {error}") from error
 
 
-def millis(moment: datetime) -> int:
-    """Unix milliseconds."""
+def to_unix_ms(moment: datetime) -> int:
+    """Convert a time to unix milliseconds."""
     return int(moment.timestamp()) * 1000
 
 
-def moment(at: int) -> datetime:
+def to_datetime(time_ms: int) -> datetime:
     """Convert unix milliseconds to a time, truncated to seconds as in TUF."""
-    return datetime.fromtimestamp(at // 1000, UTC)
+    return datetime.fromtimestamp(time_ms // 1000, UTC)
 
 
 def sign(metadata: Metadata[S], *keys: SigningKey) -> None:
@@ -204,7 +204,7 @@ def keys_of(owner: Root | Targets, role: str) -> dict[KeyId, Ed25519Key]:
     """Return the keys of a role, by id; none where there is no such role."""
     try:
         ids = owner.get_delegated_role(role).keyids
-        keys = [owner.get_key(each) for each in ids]
+        keys = [owner.get_key(keyid) for keyid in ids]
     except ValueError:
         return {}
     return {key.id: key for key in keys if isinstance(key, Ed25519Key)}

@@ -22,12 +22,12 @@ from typing import Final, TypeVar
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.trust import admission, certificates
-from fleetfed.shared.trust.certificates import OPERATORS, Certificate, RevokedSerials, Role
-from fleetfed.shared.trust.keys import signature_is_good
+from fleetfed.shared.trust.certificates import OPERATOR_ROLES, Certificate, RevokedSerials, Role
+from fleetfed.shared.trust.keys import is_valid_signature
 from fleetfed.shared.trust.policy import Policy, check_plan
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import (
-    MAX_EXTENSION,
+    MAX_EXTENSION_BYTES,
     KeyId,
     MessageKind,
     SignedHeader,
@@ -55,7 +55,7 @@ ALLOWED_SENDERS: Final[dict[MessageKind, frozenset[Role]]] = {
     MessageKind.PLAN: frozenset({Role.COORDINATOR}),
     MessageKind.ROUND_END: frozenset({Role.COORDINATOR}),
     MessageKind.DEVICE_COUNT: frozenset({Role.GATEWAY}),
-    MessageKind.REQUEST: OPERATORS,
+    MessageKind.REQUEST: OPERATOR_ROLES,
     MessageKind.RESPONSE: frozenset({Role.COORDINATOR}),
     MessageKind.STATUS: frozenset({Role.COORDINATOR}),
     MessageKind.REVOCATIONS: frozenset({Role.AUTHORITY}),
@@ -69,11 +69,11 @@ ALLOWED_SENDERS: Final[dict[MessageKind, frozenset[Role]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """A key whose certificates count.
+    """A key that is trusted to issue certificates.
 
     Attributes:
         public_key: Ed25519, 32 bytes.
-        roles: which roles it may certify; an enrollment service certifies devices alone.
+        roles: the roles that it may certify. An enrollment service certifies only devices.
     """
 
     public_key: bytes
@@ -91,7 +91,7 @@ class Trust:
 
     Attributes:
         policy: the minimum requirements for every plan.
-        authorities: whose certificates count; empty for the pinned authority's alone.
+        authorities: the keys whose certificates are trusted; empty for only the pinned authority.
         coordinators: the keys that may act as coordinator.
         revocations: the version of the revocation list that the timestamp names; 0 for none.
         versions, expiries: each role's version, and its expiry in unix milliseconds.
@@ -117,7 +117,7 @@ class Trust:
 
 
 @dataclass(frozen=True, slots=True)
-class _UnreadList:
+class _UnreadableList:
     """A stored revocation list that cannot be read.
 
     Attributes:
@@ -138,27 +138,28 @@ class Verifier:
         fleet: the fleet's name.
         authority_key: the authority's Ed25519 public key, pinned at enrollment.
         task: the task whose messages it accepts. Revocation lists are valid in all tasks.
-        cache: how many verified certificates to remember; a signature check costs about 50 µs.
+        cache_size: how many verified certificates to remember; a signature check costs about 50 µs.
 
     Attributes:
-        expiry_lead: milliseconds between the time that callers give, which may be the fleet's, and this machine's own,
-            by which certificates and trust metadata expire (`fleetfed.shared.node.fleet_clock`, rule 3).
+        expiry_lead: returns the milliseconds to add to a caller's time, which may be the fleet's, to get this machine's
+            own. Certificates and trust metadata expire by the machine's clock (`fleetfed.shared.node.fleet_clock`, rule
+            3).
         followers: verifiers of other tasks, which get the same trust metadata and revocations from `follow` on.
     """
 
-    def __init__(self, fleet: str, authority_key: bytes, *, task: str = "", cache: int = 4096) -> None:
+    def __init__(self, fleet: str, authority_key: bytes, *, task: str = "", cache_size: int = 4096) -> None:
         self.fleet = fleet
         self._fleet_id, self._task_id = fleet_id(fleet), fleet_id(fleet, task)
         self.followers: list[Verifier] = []
         self._pinned = Authority(authority_key, frozenset(Role))
         self._authorities = {key_id(authority_key): self._pinned}
-        self._known: OrderedDict[bytes, Certificate] = OrderedDict()
-        self._cache = cache
+        self._verified_certificates: OrderedDict[bytes, Certificate] = OrderedDict()
+        self._cache_size = cache_size
         self._revocations = Revocations(version=1)
         self._revoked = RevokedSerials()
         self._revoked_devices: frozenset[str] = frozenset()
         self._have_list = False
-        self._unread: _UnreadList | None = None
+        self._unreadable_list: _UnreadableList | None = None
         self.policy = Policy()
         self._trust: Trust | None = None
         self.expiry_lead: Callable[[], int] = lambda: 0
@@ -186,12 +187,12 @@ class Verifier:
     @property
     def stored_list_version(self) -> int:
         """Like `list_version`, but a stored list counts even if it cannot be read."""
-        return self._unread.version if self._unread else self.list_version
+        return self._unreadable_list.version if self._unreadable_list else self.list_version
 
     @property
     def lacks_list(self) -> bool:
         """Whether the timestamp names a newer revocation list, or the stored one awaits its replacement."""
-        if self._unread is not None:
+        if self._unreadable_list is not None:
             return True
         return self._trust is not None and self.list_version < self._trust.revocations
 
@@ -202,7 +203,7 @@ class Verifier:
 
     @property
     def authorities(self) -> frozenset[Authority]:
-        """The keys whose certificates count."""
+        """The keys whose certificates are trusted."""
         return frozenset(self._authorities.values())
 
     @property
@@ -210,12 +211,12 @@ class Verifier:
         """A field in the trust metadata or the stored revocation list that this version does not know, or empty."""
         if self._trust and self._trust.too_old:
             return self._trust.too_old
-        return self._unread.too_old if self._unread else ""
+        return self._unreadable_list.too_old if self._unreadable_list else ""
 
     @property
     def list_problem(self) -> str:
         """Why the stored revocation list cannot be read, until it is replaced; otherwise empty."""
-        return self._unread.reason if self._unread else ""
+        return self._unreadable_list.reason if self._unreadable_list else ""
 
     def is_revoked(self, serial: int) -> bool:
         """Return whether the current list revokes the certificate with this serial number."""
@@ -228,7 +229,7 @@ class Verifier:
     def snapshot(self) -> Verifier:
         """Return a copy for another thread or process. It can be pickled, and later changes do not affect it."""
         other = copy.copy(self)
-        other._known = OrderedDict()
+        other._verified_certificates = OrderedDict()
         other.followers = []
         other.expiry_lead = partial(int, self.expiry_lead())
         return other
@@ -240,19 +241,19 @@ class Verifier:
             self.install(leader._trust)
         if leader.has_list:
             self.revoke(leader.revocations)
-        self._unread = leader._unread
+        self._unreadable_list = leader._unreadable_list
 
     def revoke(self, revocations: Revocations) -> bool:
         """Apply a verified list, and return whether it is new.
 
         Raises:
-            RemoteProtocolError: `REPLAYED`: it is older than the current list, or than a stored one that is unread.
+            RemoteProtocolError: `REPLAYED`: it is older than the current list, or than an unreadable stored one.
         """
-        if self._unread is not None and revocations.version < self._unread.version:
+        if self._unreadable_list is not None and revocations.version < self._unreadable_list.version:
             raise RemoteProtocolError(
                 RejectReason.REPLAYED,
                 f"the revocation list (version {revocations.version}) is older than the stored version "
-                f"({self._unread.version})",
+                f"({self._unreadable_list.version})",
             )
         if self._have_list:
             if revocations.version < self._revocations.version:
@@ -267,7 +268,7 @@ class Verifier:
         self._revoked = RevokedSerials(revocations.serials)
         self._revoked_devices = frozenset(revocations.devices)
         self._have_list = True
-        self._unread = None
+        self._unreadable_list = None
         for follower in self.followers:
             follower.revoke(revocations)
         return True
@@ -287,7 +288,7 @@ class Verifier:
         header = parse_header(data)
         self.header(header, kind=MessageKind.REVOCATIONS, now=now)
         if short and len(data) == header.size:
-            return codec.decode(Revocations, header.extension, limit=MAX_EXTENSION)
+            return codec.decode(Revocations, header.extension, limit=MAX_EXTENSION_BYTES)
         return decode_signed(Revocations, header.fields, memoryview(data)[header.size :])
 
     def restore(self, data: bytes, *, now: int, short: bool = False) -> None:
@@ -323,7 +324,7 @@ class Verifier:
                     f"the stored revocation list cannot be read ({error}), so no update is sent until it is replaced"
                 )
                 too_old = error.unknown if isinstance(error, TooOldError) else ""
-                self._unread = _UnreadList(self._signed_version(data, now), reason, too_old)
+                self._unreadable_list = _UnreadableList(self._signed_version(data, now), reason, too_old)
             return False
         return True
 
@@ -347,9 +348,9 @@ class Verifier:
             return False
         if revocations.version <= self.stored_list_version:
             return False
-        if self._unread is not None and not self._unread.version:
+        if self._unreadable_list is not None and not self._unreadable_list.version:
             # The stored list has lost its version, so it may be the newer one.
-            self._unread = replace(self._unread, version=revocations.version)
+            self._unreadable_list = replace(self._unreadable_list, version=revocations.version)
             return False
         return self.revoke(revocations)
 
@@ -362,11 +363,11 @@ class Verifier:
 
     def require_list(self) -> None:
         """Raise `STALE_TRUST` or a `TooOldError` while the stored revocation list cannot be read."""
-        if self._unread is None:
+        if self._unreadable_list is None:
             return
-        if self._unread.too_old:
-            raise TooOldError(self._unread.too_old)
-        raise RemoteProtocolError(RejectReason.STALE_TRUST, self._unread.reason)
+        if self._unreadable_list.too_old:
+            raise TooOldError(self._unreadable_list.too_old)
+        raise RemoteProtocolError(RejectReason.STALE_TRUST, self._unreadable_list.reason)
 
     def certificate(self, encoded: bytes, *, now: int) -> Certificate:
         """Verify a certificate: authority, fleet, time, revocation.
@@ -374,26 +375,26 @@ class Verifier:
         Raises:
             RemoteProtocolError: `BAD_CERTIFICATE`, `WRONG_FLEET`, `EXPIRED_CERTIFICATE` or `REVOKED`.
         """
-        certificate = self._known.get(encoded)
+        certificate = self._verified_certificates.get(encoded)
         if certificate is None:
-            certificate = self._issued(encoded)
+            certificate = self._verify_issuer(encoded)
             if certificate.fleet != self.fleet:
                 raise RemoteProtocolError(
                     RejectReason.WRONG_FLEET, f"the sender belongs to a different fleet ({certificate.fleet})"
                 )
-            self._known[encoded] = certificate
-            if len(self._known) > self._cache:
-                self._known.popitem(last=False)
+            self._verified_certificates[encoded] = certificate
+            if len(self._verified_certificates) > self._cache_size:
+                self._verified_certificates.popitem(last=False)
         else:
-            self._known.move_to_end(encoded)
-        own = now + self.expiry_lead()
+            self._verified_certificates.move_to_end(encoded)
+        local_time = now + self.expiry_lead()
         # The start is not checked: a member with a stale clock learns the time from nodes with newer certificates.
-        if own > certificate.not_after:
+        if local_time > certificate.not_after:
             valid = f"{format_time(certificate.not_before)} to {format_time(certificate.not_after)}"
             raise RemoteProtocolError(
                 RejectReason.EXPIRED_CERTIFICATE,
                 f"the certificate of {certificate.id} is valid from {valid}, but this machine's clock reads "
-                f"{format_time(own)}",
+                f"{format_time(local_time)}",
             )
         if certificate.serial in self._revoked or (certificate.admission and certificate.id in self._revoked_devices):
             raise RemoteProtocolError(RejectReason.REVOKED, f"{certificate.id} is revoked")
@@ -414,12 +415,12 @@ class Verifier:
         self.require_list()
         if self._trust is None or not self._trust.expires:
             raise RemoteProtocolError(RejectReason.STALE_TRUST, "no current trust metadata has arrived yet")
-        own = now + self.expiry_lead()
-        if own >= self._trust.expires:
+        local_time = now + self.expiry_lead()
+        if local_time >= self._trust.expires:
             until = format_time(self._trust.expires)
             raise RemoteProtocolError(
                 RejectReason.STALE_TRUST,
-                f"the trust metadata expired on {until} (this machine's clock reads {format_time(own)})",
+                f"the trust metadata expired on {until} (this machine's clock reads {format_time(local_time)})",
             )
         if self.lacks_list:
             raise RemoteProtocolError(
@@ -458,15 +459,15 @@ class Verifier:
         return self._trust is None or key in self._trust.coordinators
 
     def trust(self, authorities: Iterable[Authority]) -> None:
-        """Replace the authorities by those that verified trust metadata names; none brings the pinned one back."""
-        named = {key_id(each.public_key): each for each in authorities}
-        now_trusted = named if named else {key_id(self._pinned.public_key): self._pinned}
+        """Replace the authorities with those from verified trust metadata. If it has none, use the pinned one."""
+        by_key_id = {key_id(authority.public_key): authority for authority in authorities}
+        now_trusted = by_key_id if by_key_id else {key_id(self._pinned.public_key): self._pinned}
         if now_trusted != self._authorities:
             # Signatures of a removed authority no longer count.
-            self._known.clear()
+            self._verified_certificates.clear()
         self._authorities = now_trusted
 
-    def _issued(self, encoded: bytes) -> Certificate:
+    def _verify_issuer(self, encoded: bytes) -> Certificate:
         issuer = certificates.issuer(encoded)
         authority = self._authorities.get(issuer)
         if authority is None:
@@ -485,7 +486,7 @@ class Verifier:
 
     def _is_admitted(self, certificate: Certificate) -> bool:
         device = admission.claimed_by(certificate)
-        keys = (each.public_key for each in self._authorities.values() if each.is_offline)
+        keys = (authority.public_key for authority in self._authorities.values() if authority.is_offline)
         return any(admission.is_admitted(device, certificate.fleet, key) for key in keys)
 
     def header(self, header: SignedHeader, *, kind: MessageKind, now: int, sender: str | None = None) -> Certificate:
@@ -522,7 +523,7 @@ class Verifier:
             raise RemoteProtocolError(
                 RejectReason.WRONG_SENDER, f"{certificate.id} published to a topic that belongs to {sender}"
             )
-        if not signature_is_good(certificate.public_key, signed_bytes(kind, header.signed), header.signature):
+        if not is_valid_signature(certificate.public_key, signed_bytes(kind, header.signed), header.signature):
             raise RemoteProtocolError(RejectReason.BAD_SIGNATURE, f"{certificate.id} did not sign this message")
         if fields.expires_at and now > fields.expires_at:
             raise RemoteProtocolError(

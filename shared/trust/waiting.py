@@ -19,12 +19,12 @@ from typing import Final
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.wire.topics import Broadcast
 
-_SIGNATURE_UNCHECKED: Final = frozenset(
+_UNVERIFIED_SIGNATURE_REASONS: Final = frozenset(
     {RejectReason.BAD_CERTIFICATE, RejectReason.EXPIRED_CERTIFICATE, RejectReason.WRONG_ROLE}
 )
-RETRYABLE: Final = _SIGNATURE_UNCHECKED | {RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST}
-"""Reasons for a rejection that newer metadata may remove: it names authorities, coordinators and the policy, and its
-time of issue sets a clock that is behind."""
+RETRYABLE_REASONS: Final = _UNVERIFIED_SIGNATURE_REASONS | {RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST}
+"""Newer metadata may lift these rejections. It names the authorities, the coordinators and the policy, and its time of
+issue sets a clock that is behind."""
 MAX_MESSAGES_PER_TOPIC: Final = 4
 
 
@@ -51,14 +51,14 @@ class PendingBroadcasts:
 
     @contextmanager
     def defer_if_premature(self, topic: str, payload: bytes) -> Iterator[None]:
-        """Verify a topic's latest message inside; if it needs newer metadata, it is kept for another attempt."""
+        """Wrap the verification of a topic's latest message. Keep the message if it needs newer metadata."""
         waiting = self._messages.pop(topic, [])
         try:
             yield
         except RemoteProtocolError as error:
-            if error.reason in _SIGNATURE_UNCHECKED:
+            if error.reason in _UNVERIFIED_SIGNATURE_REASONS:
                 self._messages[topic] = with_unverified(waiting, payload)
-            elif error.reason in RETRYABLE or isinstance(error, TooOldError):
+            elif error.reason in RETRYABLE_REASONS or isinstance(error, TooOldError):
                 # The owners may also withdraw a setting that this version does not know.
                 self.keep(topic, payload)
             else:
@@ -69,9 +69,9 @@ class PendingBroadcasts:
     def rejected(self, topic: str, payload: bytes, reason: RejectReason | None) -> None:
         """Record which prerequisites could lift a rejection, so that `take_missing` returns them."""
         # A refetched prerequisite can cause the same rejection again, which must not start a loop.
-        seen = self._rejected.setdefault(topic, deque(maxlen=MAX_MESSAGES_PER_TOPIC))
-        if reason in RETRYABLE and hash(payload) not in seen:
-            seen.append(hash(payload))
+        rejected_hashes = self._rejected.setdefault(topic, deque(maxlen=MAX_MESSAGES_PER_TOPIC))
+        if reason in RETRYABLE_REASONS and hash(payload) not in rejected_hashes:
+            rejected_hashes.append(hash(payload))
             self._missing.add(Broadcast.TRUST)
             if reason is RejectReason.STALE_TRUST:
                 self._missing.add(self._revocations)

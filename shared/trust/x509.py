@@ -16,13 +16,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-_BLOCK: Final = re.compile(rb"-----BEGIN (X509 CRL|CERTIFICATE)-----(.+?)-----END \1-----", re.DOTALL)
-_SEQUENCE: Final = 0x30
-_VERSION: Final = 0xA0
-_INTEGER: Final = 0x02
-_UTC_TIME: Final = 0x17
-_GENERALIZED_TIME: Final = 0x18
-_COMMON_NAME: Final = bytes.fromhex("0603550403")
+_PEM_BLOCK_PATTERN: Final = re.compile(rb"-----BEGIN (X509 CRL|CERTIFICATE)-----(.+?)-----END \1-----", re.DOTALL)
+_SEQUENCE_TAG: Final = 0x30
+_VERSION_TAG: Final = 0xA0
+_INTEGER_TAG: Final = 0x02
+_UTC_TIME_TAG: Final = 0x17
+_GENERALIZED_TIME_TAG: Final = 0x18
+_COMMON_NAME_OID: Final = bytes.fromhex("0603550403")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,14 +46,14 @@ def read(path: Path) -> list[ValidityPeriod]:
         OSError: it cannot be read.
         ValueError: it holds something that does not match its header.
     """
-    found = []
-    for kind, text in _BLOCK.findall(path.read_bytes()):
+    periods = []
+    for kind, text in _PEM_BLOCK_PATTERN.findall(path.read_bytes()):
         try:
             der = base64.b64decode(text)
-            found.append(_parse_list(der) if kind == b"X509 CRL" else _parse_certificate(der))
+            periods.append(_parse_list(der) if kind == b"X509 CRL" else _parse_certificate(der))
         except (IndexError, binascii.Error) as error:
             raise ValueError(f"{path} contains a corrupt {kind.decode()}") from error
-    return found
+    return periods
 
 
 def earliest_end(path: Path) -> int:
@@ -63,7 +63,7 @@ def earliest_end(path: Path) -> int:
         OSError: it cannot be read.
         ValueError: it is corrupt, or nothing in it has such a date.
     """
-    ends = [each.ends for each in read(path) if each.ends]
+    ends = [period.ends for period in read(path) if period.ends]
     if not ends:
         raise ValueError(f"{path} contains no certificate or revocation list with an expiry date")
     return min(ends)
@@ -71,7 +71,7 @@ def earliest_end(path: Path) -> int:
 
 def _parse_certificate(der: bytes) -> ValidityPeriod:
     fields = _body(der)
-    if fields[0][0] == _VERSION:
+    if fields[0][0] == _VERSION_TAG:
         del fields[0]
     _serial, _algorithm, _issuer, validity, subject = fields[:5]
     begins, ends = _times(list(_elements(validity[1])))
@@ -80,10 +80,10 @@ def _parse_certificate(der: bytes) -> ValidityPeriod:
 
 def _parse_list(der: bytes) -> ValidityPeriod:
     fields = _body(der)
-    if fields[0][0] == _INTEGER:
+    if fields[0][0] == _INTEGER_TAG:
         del fields[0]
-    _algorithm, issuer, *rest = fields
-    times = _times(rest[:2])
+    _algorithm, issuer, *later_fields = fields
+    times = _times(later_fields[:2])
     return ValidityPeriod(_common_name(issuer[1]), times[0], times[1] if len(times) > 1 else 0)
 
 
@@ -91,46 +91,46 @@ def _body(der: bytes) -> list[tuple[int, bytes]]:
     """Return the fields of the signed part."""
     ((tag, outer), *_) = _elements(der)
     ((inner_tag, inner), *_) = _elements(outer)
-    if (tag, inner_tag) != (_SEQUENCE, _SEQUENCE):
+    if (tag, inner_tag) != (_SEQUENCE_TAG, _SEQUENCE_TAG):
         raise ValueError("expected an ASN.1 sequence")
     return list(_elements(inner))
 
 
 def _elements(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Return tag and content of each element of DER, in order."""
-    at = 0
-    while at < len(data):
-        tag = data[at]
-        length = data[at + 1]
-        at += 2
+    offset = 0
+    while offset < len(data):
+        tag = data[offset]
+        length = data[offset + 1]
+        offset += 2
         if length & 0x80:
             size = length & 0x7F
-            length = int.from_bytes(data[at : at + size], "big")
-            at += size
-        if at + length > len(data):
+            length = int.from_bytes(data[offset : offset + size], "big")
+            offset += size
+        if offset + length > len(data):
             raise ValueError("the ASN.1 data is truncated")
-        yield tag, data[at : at + length]
-        at += length
+        yield tag, data[offset : offset + length]
+        offset += length
 
 
 def _times(elements: list[tuple[int, bytes]]) -> list[int]:
-    found = []
+    times_ms = []
     for tag, content in elements:
-        if tag not in (_UTC_TIME, _GENERALIZED_TIME):
+        if tag not in (_UTC_TIME_TAG, _GENERALIZED_TIME_TAG):
             break
         text = content.decode("ascii")
-        if tag == _UTC_TIME:
-            # RFC 5280 section 4.1.2.5.1: two digits from 50 on are of the last century.
+        if tag == _UTC_TIME_TAG:
+            # RFC 5280 section 4.1.2.5.1: a two-digit year of 50 or more means 19xx.
             text = ("19" if text[:2] >= "50" else "20") + text
-        at = datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC)
-        found.append(int(at.timestamp()) * 1000)
-    return found
+        time = datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC)
+        times_ms.append(int(time.timestamp()) * 1000)
+    return times_ms
 
 
 def _common_name(name: bytes) -> str:
     for _, names in _elements(name):
         for _, pair in _elements(names):
-            if pair.startswith(_COMMON_NAME):
+            if pair.startswith(_COMMON_NAME_OID):
                 _, (_, value) = _elements(pair)
                 return value.decode(errors="replace")
     return ""

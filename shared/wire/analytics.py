@@ -10,17 +10,16 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.codec import MUST_UNDERSTAND, SPARSE
 from fleetfed.shared.wire.fields import Bytes32, Positive
-from fleetfed.shared.wire.metric import COUNTED, Metric
+from fleetfed.shared.wire.metric import COUNTED_METRICS, Metric
 
 MAX_CLASSES: Final = 100
 MAX_CHANNELS: Final = 64
 MAX_FEATURES: Final = 1024
 MAX_LABELS: Final = 256
 MAX_BINS: Final = 64
-MAX_COUNTED: Final = 256
-"""Most classes whose predictions are counted."""
-MAX_MATRIX: Final = 32
-"""Most classes in a confusion matrix. Its counts then take 8 KB of a masked update."""
+MAX_COUNTED_CLASSES: Final = 256
+MAX_CONFUSION_MATRIX_CLASSES: Final = 32
+"""The largest matrix takes 8 KB of a masked update."""
 MAX_SCORE_BINS: Final = 256
 
 
@@ -75,7 +74,7 @@ class CountQuery:
         log_loss: Whether the cross-entropy of the targets is summed.
     """
 
-    classes: Annotated[int, Range(0, MAX_COUNTED)] = 0
+    classes: Annotated[int, Range(0, MAX_COUNTED_CLASSES)] = 0
     multi_label: bool = False
     bins: Annotated[int, Range(0, MAX_SCORE_BINS)] = 0
     log_loss: bool = False
@@ -88,7 +87,7 @@ class CountQuery:
     @property
     def has_matrix(self) -> bool:
         """Whether all classes share one confusion matrix. Otherwise, each class has its own against all others."""
-        return 0 < self.classes <= MAX_MATRIX and not self.multi_label
+        return 0 < self.classes <= MAX_CONFUSION_MATRIX_CLASSES and not self.multi_label
 
     @property
     def curves(self) -> int:
@@ -133,7 +132,7 @@ class AnalyticsQuery:
     @property
     def release_counts(self) -> CountQuery | None:
         """The predictions to count for the release, if the compared metric follows from counts."""
-        return self.counts if self.compare is not None and self.compare.metric in COUNTED else None
+        return self.counts if self.compare is not None and self.compare.metric in COUNTED_METRICS else None
 
     @property
     def features(self) -> int:

@@ -14,12 +14,12 @@ from fleetfed.shared.wire.compression import compress, decompress, store
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import BlobRef
 
-_PART = 16
+_CHUNK_HASH_BYTES = 16
 
 
 def part_count(ref: BlobRef) -> int:
     """Return the number of chunks in the object."""
-    return len(ref.parts) // _PART
+    return len(ref.parts) // _CHUNK_HASH_BYTES
 
 
 def part_size(ref: BlobRef, index: int) -> int:
@@ -29,7 +29,7 @@ def part_size(ref: BlobRef, index: int) -> int:
 
 def is_chunk(ref: BlobRef, index: int, data: bytes) -> bool:
     """Return whether ``data`` is chunk ``index`` of the object."""
-    return digest(data)[:_PART] == ref.parts[index * _PART : (index + 1) * _PART]
+    return digest(data)[:_CHUNK_HASH_BYTES] == ref.parts[index * _CHUNK_HASH_BYTES : (index + 1) * _CHUNK_HASH_BYTES]
 
 
 def check_ref(ref: BlobRef) -> BlobRef:
@@ -38,7 +38,7 @@ def check_ref(ref: BlobRef) -> BlobRef:
     Raises:
         RemoteProtocolError: `MALFORMED`.
     """
-    if len(ref.parts) % _PART or part_count(ref) != -(-ref.size // ref.chunk):
+    if len(ref.parts) % _CHUNK_HASH_BYTES or part_count(ref) != -(-ref.size // ref.chunk):
         raise RemoteProtocolError(
             RejectReason.MALFORMED, f"the number of chunk hashes is wrong for a {ref.size}-byte object"
         )
@@ -57,25 +57,25 @@ class Publishable:
         return self.data[index * self.ref.chunk : (index + 1) * self.ref.chunk]
 
 
-def make_publishable(raw: bytes, *, level: int = 9, chunk: int = limits.CHUNK_DATA) -> Publishable:
+def make_publishable(raw: bytes, *, level: int = 9, chunk: int = limits.CHUNK_DATA_BYTES) -> Publishable:
     """Compress and cut ``raw``.
 
     Raises:
-        LocalProtocolError: it is empty or larger than `limits.MAX_BLOB`.
+        LocalProtocolError: it is empty or larger than `limits.MAX_BLOB_BYTES`.
     """
-    if not 0 < len(raw) <= limits.MAX_BLOB:
-        raise LocalProtocolError(f"the object size must be between 1 and {limits.MAX_BLOB} bytes, not {len(raw)}")
+    if not 0 < len(raw) <= limits.MAX_BLOB_BYTES:
+        raise LocalProtocolError(f"the object size must be between 1 and {limits.MAX_BLOB_BYTES} bytes, not {len(raw)}")
     return wrap(compress(raw, level=level), raw_size=len(raw), chunk=chunk)
 
 
-def publishable_card(raw: bytes, *, chunk: int = limits.CHUNK_DATA) -> Publishable:
+def publishable_card(raw: bytes, *, chunk: int = limits.CHUNK_DATA_BYTES) -> Publishable:
     """Cut a model card without compressing it: policies name its digest, which must not depend on zstd's version."""
     return wrap(store(raw), raw_size=len(raw), chunk=chunk)
 
 
-def wrap(data: bytes, *, raw_size: int, chunk: int = limits.CHUNK_DATA) -> Publishable:
+def wrap(data: bytes, *, raw_size: int, chunk: int = limits.CHUNK_DATA_BYTES) -> Publishable:
     """Cut an object that is compressed already."""
-    parts = b"".join(digest(data[start : start + chunk])[:_PART] for start in range(0, len(data), chunk))
+    parts = b"".join(digest(data[start : start + chunk])[:_CHUNK_HASH_BYTES] for start in range(0, len(data), chunk))
     ref = BlobRef(digest=digest(data), size=len(data), raw_size=raw_size, chunk=chunk, parts=parts)
     return Publishable(ref, data)
 

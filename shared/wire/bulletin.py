@@ -26,7 +26,7 @@ from fleetfed.shared.wire.delta import decode_delta, encode_delta, header_of, to
 from fleetfed.shared.wire.envelope import MessageKind, digest
 from fleetfed.shared.wire.topics import Broadcast
 
-TOPIC_OF: Final = {
+TOPIC_BY_KIND: Final = {
     MessageKind.MANIFEST: Broadcast.MODEL,
     MessageKind.RESULTS: Broadcast.RESULTS_SHORT,
     MessageKind.PLAN: Broadcast.PLAN,
@@ -34,14 +34,14 @@ TOPIC_OF: Final = {
     MessageKind.COSIGN: Broadcast.COSIGN,
 }
 """The kinds of message in a bulletin, and the topics on which they are also retained in full."""
-TOPICS: Final = tuple(dict.fromkeys(TOPIC_OF.values()))
+BULLETIN_TOPICS: Final = tuple(dict.fromkeys(TOPIC_BY_KIND.values()))
 """The order of the entries. A device learns the model and the result of its last update before the next plan."""
-MAX_INLINE_PATCH: Final = 4 * limits.KIB
-"""Bytes of the largest patch in a bulletin. The broker resends the bulletin on every connect, and queues it for
-sleeping devices, so a larger patch is downloaded only by the devices that need it."""
+MAX_INLINE_PATCH_BYTES: Final = 4 * limits.KIB
+"""The broker resends the bulletin on every connect, and queues it for sleeping devices. So a larger patch is downloaded
+only by the devices that need it."""
 
 _MAGIC: Final = b"FFB1"
-_ENTRY: Final = struct.Struct("<B4sH")
+_ENTRY_STRUCT: Final = struct.Struct("<B4sH")
 
 
 def tag_of(message: bytes) -> bytes:
@@ -67,7 +67,7 @@ class Bulletin:
 
     def encode(self) -> bytes:
         """Return the payload of `Broadcast.BULLETIN`."""
-        entries = (_ENTRY.pack(each.kind, each.tag, len(each.delta)) + each.delta for each in self.entries)
+        entries = (_ENTRY_STRUCT.pack(entry.kind, entry.tag, len(entry.delta)) + entry.delta for entry in self.entries)
         return b"".join((_MAGIC, bytes([len(self.entries)]), *entries, self.patch))
 
     @classmethod
@@ -75,26 +75,26 @@ class Bulletin:
         """Parse a bulletin, without decoding its deltas.
 
         Raises:
-            RemoteProtocolError: `MALFORMED`, `TRUNCATED` or `TOO_LARGE`.
+            RemoteProtocolError: `MALFORMED`, `TRUNCATED` or `PACKET_TOO_LARGE_CODE`.
         """
-        if len(payload) > limits.SHORT_MESSAGE:
-            detail = f"the bulletin is {len(payload)} bytes, but the limit is {limits.SHORT_MESSAGE}"
+        if len(payload) > limits.MAX_SHORT_MESSAGE_BYTES:
+            detail = f"the bulletin is {len(payload)} bytes, but the limit is {limits.MAX_SHORT_MESSAGE_BYTES}"
             raise RemoteProtocolError(RejectReason.TOO_LARGE, detail)
-        at = len(_MAGIC) + 1
+        offset = len(_MAGIC) + 1
         entries = []
-        if len(payload) < at or not payload.startswith(_MAGIC) or payload[at - 1] > len(TOPICS):
+        if len(payload) < offset or not payload.startswith(_MAGIC) or payload[offset - 1] > len(BULLETIN_TOPICS):
             raise RemoteProtocolError(RejectReason.MALFORMED, "the bulletin's magic number or entry count is invalid")
-        for _ in range(payload[at - 1]):
-            if at + _ENTRY.size > len(payload):
+        for _ in range(payload[offset - 1]):
+            if offset + _ENTRY_STRUCT.size > len(payload):
                 raise RemoteProtocolError(RejectReason.TRUNCATED, "the bulletin ends before its last entry")
-            kind, tag, size = _ENTRY.unpack_from(payload, at)
-            if kind not in TOPIC_OF:
+            kind, tag, size = _ENTRY_STRUCT.unpack_from(payload, offset)
+            if kind not in TOPIC_BY_KIND:
                 raise RemoteProtocolError(RejectReason.MALFORMED, f"a bulletin cannot have messages of kind {kind}")
-            at += _ENTRY.size + size
-            entries.append(Entry(MessageKind(kind), tag, payload[at - size : at]))
-        if at > len(payload):
+            offset += _ENTRY_STRUCT.size + size
+            entries.append(Entry(MessageKind(kind), tag, payload[offset - size : offset]))
+        if offset > len(payload):
             raise RemoteProtocolError(RejectReason.TRUNCATED, "the bulletin ends inside its last entry")
-        return cls(tuple(entries), payload[at:])
+        return cls(tuple(entries), payload[offset:])
 
 
 class MessageCache:
@@ -110,37 +110,39 @@ class MessageCache:
     def add(self, message: bytes) -> None:
         """Keep a message that was read in full. A corrupt one is ignored."""
         with contextlib.suppress(RemoteProtocolError):
-            if (kind := header_of(message).fields.kind) in TOPIC_OF:
+            if (kind := header_of(message).fields.kind) in TOPIC_BY_KIND:
                 self.messages[kind] = message
 
     def has(self, entry: Entry) -> bool:
         """Return whether the message that an entry names is here."""
         return entry.kind in self.messages and tag_of(self.messages[entry.kind]) == entry.tag
 
-    def write(self, current: Iterable[bytes], *, patch: bytes = b"", limit: int = limits.SHORT_MESSAGE) -> Bulletin:
+    def write(
+        self, current: Iterable[bytes], *, patch: bytes = b"", limit: int = limits.MAX_SHORT_MESSAGE_BYTES
+    ) -> Bulletin:
         """Return the next bulletin, and keep its messages.
 
         Args:
-            current: the site's signed messages, in the order of `TOPICS`.
+            current: the site's signed messages, in the order of `BULLETIN_TOPICS`.
             patch: the latest patch of the manifest, as published. It is included once, if it is small.
             limit: the maximum size of the bulletin in bytes. Deltas that do not fit are omitted.
         """
-        named = {Entry(header_of(message).fields.kind, tag_of(message)): message for message in current}
-        room = min(limit, limits.SHORT_MESSAGE) - len(Bulletin(tuple(named)).encode())
-        new_manifest = any(each.kind is MessageKind.MANIFEST and not self.has(each) for each in named)
-        if not new_manifest or len(patch) > min(MAX_INLINE_PATCH, room // 2):
+        message_by_entry = {Entry(header_of(message).fields.kind, tag_of(message)): message for message in current}
+        free_bytes = min(limit, limits.MAX_SHORT_MESSAGE_BYTES) - len(Bulletin(tuple(message_by_entry)).encode())
+        new_manifest = any(entry.kind is MessageKind.MANIFEST and not self.has(entry) for entry in message_by_entry)
+        if not new_manifest or len(patch) > min(MAX_INLINE_PATCH_BYTES, free_bytes // 2):
             patch = b""
-        room -= len(patch)
+        free_bytes -= len(patch)
         entries = []
-        for entry, message in named.items():
+        for entry, message in message_by_entry.items():
             delta = b"" if self.has(entry) else encode_delta(message, self._dictionary(entry.kind, patch))
-            entries.append(Entry(entry.kind, entry.tag, delta) if len(delta) <= room else entry)
-            room -= len(entries[-1].delta)
+            entries.append(Entry(entry.kind, entry.tag, delta) if len(delta) <= free_bytes else entry)
+            free_bytes -= len(entries[-1].delta)
             self.messages[entry.kind] = message
         return Bulletin(tuple(entries), patch)
 
     def read(self, bulletin: Bulletin) -> None:
-        """Restore and keep the new messages of a bulletin, as far as their dictionaries are here."""
+        """Restore and keep those new messages of a bulletin whose dictionaries are available."""
         for entry in bulletin.entries:
             if entry.delta and not self.has(entry):
                 with contextlib.suppress(RemoteProtocolError):

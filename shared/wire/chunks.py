@@ -1,8 +1,8 @@
 """Split large signed messages (updates, proposals, partial sums) into chunks that every broker accepts.
 
-A chunk is ``frame (28 bytes) ‖ data``; the frame names the message, the chunk's place and the message's size. Chunks
+A chunk is ``frame (28 bytes) ‖ data``. The frame has the message's id, the chunk's index and the message's size. Chunks
 carry no checksum, because the hash in the signed header covers the body. `Assembler` therefore verifies the header,
-which chunk 0 always holds whole, before it reserves memory for the rest.
+which is always entirely in chunk 0, before it reserves memory for the rest.
 
 A sender without a receipt does not repeat a long message. It sends an `inquiry`, which arrives behind all its chunks,
 and then only the chunks that the receiver reports as missing.
@@ -21,16 +21,16 @@ from typing import Final
 
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.envelope import MAX_HEADER, MessageId, SignedHeader, parse_header
+from fleetfed.shared.wire.envelope import MAX_HEADER_BYTES, MessageId, SignedHeader, parse_header
 
 _MAGIC: Final = b"FFC1"
-_INQUIRY: Final = b"FFQ1"
-_FRAME: Final = struct.Struct("<4s16sHHI")
-FRAME_SIZE: Final = _FRAME.size
-_INDEX: Final = slice(20, 22)
-_LARGE: Final = 16 * limits.KIB
+_INQUIRY_MAGIC: Final = b"FFQ1"
+_FRAME_STRUCT: Final = struct.Struct("<4s16sHHI")
+FRAME_BYTES: Final = _FRAME_STRUCT.size
+_INDEX_FIELD_SLICE: Final = slice(20, 22)
+_MIN_LARGE_CHUNK_BYTES: Final = 16 * limits.KIB
 
-assert limits.CHUNK_DATA >= MAX_HEADER
+assert limits.CHUNK_DATA_BYTES >= MAX_HEADER_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class Chunk:
     data: memoryview
 
 
-def split(message_id: bytes, message: bytes, *, chunk: int = limits.CHUNK_DATA) -> list[bytes]:
+def split(message_id: bytes, message: bytes, *, chunk: int = limits.CHUNK_DATA_BYTES) -> list[bytes]:
     """Cut a message into frames of at most ``chunk`` bytes of data each.
 
     Raises:
@@ -57,14 +57,14 @@ def split(message_id: bytes, message: bytes, *, chunk: int = limits.CHUNK_DATA) 
         )
     view = memoryview(message)
     return [
-        _FRAME.pack(_MAGIC, message_id, index, count, len(message)) + view[index * chunk : (index + 1) * chunk]
+        _FRAME_STRUCT.pack(_MAGIC, message_id, index, count, len(message)) + view[index * chunk : (index + 1) * chunk]
         for index in range(count)
     ]
 
 
 def inquiry(message: bytes) -> bytes:
     """Return the frame that asks for the status of a message. It holds the message's header alone."""
-    return _INQUIRY + message[: parse_header(message).size]
+    return _INQUIRY_MAGIC + message[: parse_header(message).size]
 
 
 def parse_inquiry(frame: bytes) -> SignedHeader | None:
@@ -73,30 +73,30 @@ def parse_inquiry(frame: bytes) -> SignedHeader | None:
     Raises:
         RemoteProtocolError: `TRUNCATED` or `MALFORMED`.
     """
-    return parse_header(frame[len(_INQUIRY) :]) if frame.startswith(_INQUIRY) else None
+    return parse_header(frame[len(_INQUIRY_MAGIC) :]) if frame.startswith(_INQUIRY_MAGIC) else None
 
 
 def parse_chunk(frame: bytes) -> Chunk:
     """Parse one frame.
 
     Raises:
-        RemoteProtocolError: `TRUNCATED`, `MALFORMED` or `TOO_LARGE`.
+        RemoteProtocolError: `TRUNCATED`, `MALFORMED` or `PACKET_TOO_LARGE_CODE`.
     """
-    if len(frame) < FRAME_SIZE:
+    if len(frame) < FRAME_BYTES:
         raise RemoteProtocolError(RejectReason.TRUNCATED, f"the chunk is too short ({len(frame)} bytes)")
-    magic, message_id, index, count, size = _FRAME.unpack_from(frame)
+    magic, message_id, index, count, size = _FRAME_STRUCT.unpack_from(frame)
     if magic != _MAGIC or not 0 <= index < count:
         raise RemoteProtocolError(RejectReason.MALFORMED, "the chunk has an invalid magic number or index")
     if count > limits.MAX_CHUNKS:
         raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the message has too many chunks ({count})")
-    data = memoryview(frame)[FRAME_SIZE:]
+    data = memoryview(frame)[FRAME_BYTES:]
     last = index == count - 1
     if count == 1:
         fits = len(data) == size
     else:
         # All chunks but the last have one length, so that any chunk tells where it belongs.
         stride = len(data) if not last else (size - len(data)) // (count - 1)
-        fits = 0 < stride <= limits.CHUNK_DATA and (count - 1) * stride < size <= count * stride
+        fits = 0 < stride <= limits.CHUNK_DATA_BYTES and (count - 1) * stride < size <= count * stride
         fits = fits and (not last or size - len(data) == (count - 1) * stride)
     if not fits:
         detail = f"chunk {index} of {count} has the wrong size ({len(data)} bytes) for a {size}-byte message"
@@ -105,11 +105,11 @@ def parse_chunk(frame: bytes) -> Chunk:
 
 
 def continues_message(payload: bytes) -> bool:
-    """Return whether ``payload`` looks like a large chunk behind the first one of its message.
+    """Return whether ``payload`` looks like a large chunk other than the first one of its message.
 
     There are only as many of them as the message's size allows, and its header was checked before.
     """
-    return len(payload) >= _LARGE and payload[:4] == _MAGIC and payload[_INDEX] != b"\0\0"
+    return len(payload) >= _MIN_LARGE_CHUNK_BYTES and payload[:4] == _MAGIC and payload[_INDEX_FIELD_SLICE] != b"\0\0"
 
 
 class Assembler:
@@ -143,7 +143,7 @@ class Assembler:
         """Bytes held for the message in progress."""
         return len(self._buffer)
 
-    def held(self, header: SignedHeader) -> int:
+    def contiguous_bytes(self, header: SignedHeader) -> int:
         """Return how many bytes of the message with this header are here, from its start and without a gap."""
         return min(self._missing) * self._stride if self._header is not None and self._header.hash == header.hash else 0
 
@@ -162,15 +162,15 @@ class Assembler:
         begins = chunk.index == 0 and (chunk.message_id, chunk.count, len(chunk.data)) != in_progress
         if begins and chunk.count == 1:
             # The message is complete, so no memory needs to be reserved.
-            header = self._admitted(chunk)
+            header = self._admit_header(chunk)
             return header, chunk.data[header.size :]
         if begins:
             self._begin(chunk)
         if chunk.message_id != self._message_id or self._header is None:
             return None
-        return self._place(chunk)
+        return self._store_chunk(chunk)
 
-    def _admitted(self, chunk: Chunk) -> SignedHeader:
+    def _admit_header(self, chunk: Chunk) -> SignedHeader:
         """Admit the header in chunk 0 and return it. Only then is the message in progress dropped."""
         header = parse_header(chunk.data)
         if header.fields.message_id != chunk.message_id:
@@ -186,7 +186,7 @@ class Assembler:
         return header
 
     def _begin(self, chunk: Chunk) -> None:
-        header = self._admitted(chunk)
+        header = self._admit_header(chunk)
         self._message_id = chunk.message_id
         self._header = header
         self._count = chunk.count
@@ -194,7 +194,7 @@ class Assembler:
         self._missing = set(range(chunk.count))
         self._buffer = bytearray(chunk.size)
 
-    def _place(self, chunk: Chunk) -> tuple[SignedHeader, memoryview] | None:
+    def _store_chunk(self, chunk: Chunk) -> tuple[SignedHeader, memoryview] | None:
         start = chunk.index * self._stride
         expected = min(self._stride, len(self._buffer) - start)
         if chunk.count != self._count or chunk.size != len(self._buffer) or len(chunk.data) != expected:

@@ -18,7 +18,7 @@ import msgpack
 from fleetfed.shared import schema
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.schema import SchemaError
-from fleetfed.shared.version import FIRST_FORMAT, other_format
+from fleetfed.shared.version import FIRST_FORMAT_VERSION, format_mismatch_message
 from fleetfed.shared.wire import limits
 
 T = TypeVar("T")
@@ -30,12 +30,12 @@ MUST_UNDERSTAND: Final = {"sparse": True, "must_understand": True}
 
 def encode(value: Any) -> bytes:
     """Encode a dataclass as a msgpack map; equal values give equal bytes."""
-    packed = msgpack.packb(_plain(value), use_bin_type=True)
+    packed = msgpack.packb(_to_builtins(value), use_bin_type=True)
     assert isinstance(packed, bytes)
     return packed
 
 
-_ATOMS = frozenset({int, str, bytes, float, bool, type(None)})
+_PRIMITIVE_TYPES = frozenset({int, str, bytes, float, bool, type(None)})
 
 
 @cache
@@ -71,16 +71,16 @@ def written_fields(record: Any) -> dict[str, Any]:
     return table
 
 
-def _plain(value: Any) -> Any:
+def _to_builtins(value: Any) -> Any:
     kind: Any = type(value)
-    # Most values are atoms, and a call for each would take half of the time.
+    # Most values are primitives, and a call for each would take half of the time.
     if kind is tuple or kind is list:
-        return [item if type(item) in _ATOMS else _plain(item) for item in value]
+        return [item if type(item) in _PRIMITIVE_TYPES else _to_builtins(item) for item in value]
     if kind is dict:
         table = {}
         for key in sorted(value):
             item = value[key]
-            table[key] = item if type(item) in _ATOMS else _plain(item)
+            table[key] = item if type(item) in _PRIMITIVE_TYPES else _to_builtins(item)
         return table
     names = _field_names(kind)
     if names is not None:
@@ -90,7 +90,7 @@ def _plain(value: Any) -> Any:
         table = {}
         for name in names:
             item = getattr(value, name)
-            table[name] = item if type(item) in _ATOMS else _plain(item)
+            table[name] = item if type(item) in _PRIMITIVE_TYPES else _to_builtins(item)
         if sparse:
             required = [name for name in _must_understand(kind) if name in table]
             if required:
@@ -110,8 +110,8 @@ def decode(cls: type[T], data: bytes | memoryview, *, limit: int) -> T:
         limit: bytes.
 
     Raises:
-        RemoteProtocolError: `TOO_LARGE`, `MALFORMED` or `OUT_OF_RANGE`. It is a `TooOldError` for an unknown
-            must-understand field, and for an unknown value of an enum or a tag.
+        RemoteProtocolError: `PACKET_TOO_LARGE_CODE`, `MALFORMED` or `OUT_OF_RANGE`. It is a `TooOldError` for an
+            unknown must-understand field, and for an unknown value of an enum or a tag.
     """
     try:
         return schema.build(cls, unpack(data, limit=limit))
@@ -123,25 +123,27 @@ def decode(cls: type[T], data: bytes | memoryview, *, limit: int) -> T:
         raise RemoteProtocolError(reason, str(error)) from error
 
 
-def check_format(data: bytes | memoryview, *, what: str, expected: int, limit: int) -> None:
+def check_format(data: bytes | memoryview, *, description: str, expected: int, limit: int) -> None:
     """Reject a msgpack map whose entry ``format`` is not ``expected``, before its other entries are judged.
 
     Raises:
-        RemoteProtocolError: `UNKNOWN_VERSION`, with ``what`` in its detail; or as `decode`.
+        RemoteProtocolError: `UNKNOWN_VERSION`, with ``description`` in its detail; or as `decode`.
     """
     table = unpack(data, limit=limit)
-    found = table.get("format", FIRST_FORMAT) if type(table) is dict else None
-    if type(found) is not int:
-        raise RemoteProtocolError(RejectReason.MALFORMED, f"{what} is invalid: expected a table with a format number")
-    if found != expected:
-        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, other_format(what, found, expected))
+    actual = table.get("format", FIRST_FORMAT_VERSION) if type(table) is dict else None
+    if type(actual) is not int:
+        raise RemoteProtocolError(
+            RejectReason.MALFORMED, f"{description} is invalid: expected a table with a format number"
+        )
+    if actual != expected:
+        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, format_mismatch_message(description, actual, expected))
 
 
 def unpack(data: bytes | memoryview, *, limit: int) -> Any:
     """Unpack msgpack within bounds.
 
     Raises:
-        RemoteProtocolError: `TOO_LARGE` or `MALFORMED`.
+        RemoteProtocolError: `PACKET_TOO_LARGE_CODE` or `MALFORMED`.
     """
     if len(data) > limit:
         raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the data is {len(data)} bytes, but the limit is {limit}")
@@ -151,7 +153,7 @@ def unpack(data: bytes | memoryview, *, limit: int) -> Any:
             raw=False,
             use_list=True,
             strict_map_key=True,
-            max_str_len=min(len(data), limits.MAX_SMALL_MESSAGE),
+            max_str_len=min(len(data), limits.MAX_SMALL_MESSAGE_BYTES),
             max_bin_len=len(data),
             max_array_len=min(len(data), limits.MAX_MSGPACK_ITEMS),
             max_map_len=min(len(data), limits.MAX_MSGPACK_ITEMS),

@@ -13,12 +13,12 @@ import zstandard
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 
 _MAGIC: Final = b"\x28\xb5\x2f\xfd"  # RFC 8878, 3.1.1
-_BLOCK_HEADER: Final = 3
-_RLE_BLOCK: Final = 1
-_CHECKSUM: Final = 4
+_BLOCK_HEADER_BYTES: Final = 3
+_RLE_BLOCK_TYPE: Final = 1
+_CHECKSUM_BYTES: Final = 4
 _BYTES_PER_BLOCK: Final = 1024
 _SPARE_BLOCKS: Final = 64
-_MIN_WINDOW: Final = 1 << 20
+_MIN_WINDOW_BYTES: Final = 1 << 20
 
 
 def compress(data: bytes | bytearray | memoryview, *, level: int | None = None) -> bytes:
@@ -28,9 +28,9 @@ def compress(data: bytes | bytearray | memoryview, *, level: int | None = None) 
 
     Args:
         data: the content.
-        level: zstd's; None sets the match finder for noise with runs in it, which is what quantized deltas are. On
-            symbols of 1.5 bits that is 1 to 3 % above the entropy where level 9 is 16 to 20 % above, because short
-            chance matches cost more than the symbols that they replace; and it needs the least time and memory.
+        level: the zstd level. None tunes the match finder for quantized deltas, which are noise with runs in it, and
+            needs the least time and memory. On symbols of 1.5 bits, the result is 1 to 3 % above the entropy. Level 9
+            is 16 to 20 % above, because short chance matches cost more than the symbols that they replace.
     """
     if level is not None:
         return zstandard.ZstdCompressor(level=level, write_content_size=True, write_checksum=False).compress(data)
@@ -55,17 +55,17 @@ def store(raw: bytes) -> bytes:
     """Return a zstd frame of raw blocks (RFC 8878, section 3.1.1): equal data always give equal bytes."""
     # The descriptor specifies one segment, and a content size of four bytes.
     frame = [zstandard.FRAME_HEADER, b"\xa0", len(raw).to_bytes(4, "little")]
-    most = zstandard.BLOCKSIZE_MAX
-    for at in range(0, len(raw), most):
-        block = raw[at : at + most]
-        frame += [(len(block) << 3 | (at + most >= len(raw))).to_bytes(3, "little"), block]
+    max_block_bytes = zstandard.BLOCKSIZE_MAX
+    for offset in range(0, len(raw), max_block_bytes):
+        block = raw[offset : offset + max_block_bytes]
+        frame += [(len(block) << 3 | (offset + max_block_bytes >= len(raw))).to_bytes(3, "little"), block]
     return b"".join(frame)
 
 
 def decompress(
     frame: bytes | bytearray | memoryview, *, size: int, dictionary: zstandard.ZstdCompressionDict | None = None
 ) -> bytes:
-    """Return the ``size`` bytes that the frame holds, using memory of O(size) for any claim of the frame.
+    """Return the ``size`` bytes that the frame holds. Memory use is O(size), whatever the frame claims.
 
     Args:
         frame: exactly one zstd frame.
@@ -101,7 +101,7 @@ def decompress(
     if size == 0:
         return b""
     try:
-        content = zstandard.ZstdDecompressor(dictionary, max_window_size=max(size, _MIN_WINDOW)).decompress(
+        content = zstandard.ZstdDecompressor(dictionary, max_window_size=max(size, _MIN_WINDOW_BYTES)).decompress(
             raw, max_output_size=size
         )
     except zstandard.ZstdError as error:
@@ -129,23 +129,23 @@ def decompress_within(
     return decompress(frame, size=size, dictionary=dictionary)
 
 
-def _check_blocks(raw: memoryview, at: int, checksum: bool, most: int) -> None:
+def _check_blocks(raw: memoryview, offset: int, checksum: bool, max_blocks: int) -> None:
     """Follow the block headers (RFC 8878, 3.1.1.2) to the frame's end and compare it with the end of the bytes."""
-    for _ in range(most):
-        if at + _BLOCK_HEADER > len(raw):
+    for _ in range(max_blocks):
+        if offset + _BLOCK_HEADER_BYTES > len(raw):
             raise RemoteProtocolError(RejectReason.TRUNCATED, "the frame ends before its last block")
-        header = int.from_bytes(raw[at : at + _BLOCK_HEADER], "little")
+        header = int.from_bytes(raw[offset : offset + _BLOCK_HEADER_BYTES], "little")
         last = header & 1
         kind = header >> 1 & 3
         length = header >> 3
-        at += _BLOCK_HEADER + (1 if kind == _RLE_BLOCK else length)
+        offset += _BLOCK_HEADER_BYTES + (1 if kind == _RLE_BLOCK_TYPE else length)
         if last:
             break
     else:
-        raise RemoteProtocolError(RejectReason.DECOMPRESSION, f"the frame has more than {most} blocks")
-    at += _CHECKSUM if checksum else 0
-    if at > len(raw):
-        detail = f"the frame needs {at} bytes, but only {len(raw)} are present"
+        raise RemoteProtocolError(RejectReason.DECOMPRESSION, f"the frame has more than {max_blocks} blocks")
+    offset += _CHECKSUM_BYTES if checksum else 0
+    if offset > len(raw):
+        detail = f"the frame needs {offset} bytes, but only {len(raw)} are present"
         raise RemoteProtocolError(RejectReason.TRUNCATED, detail)
-    if at < len(raw):
-        raise RemoteProtocolError(RejectReason.MALFORMED, f"the frame has trailing bytes ({len(raw) - at})")
+    if offset < len(raw):
+        raise RemoteProtocolError(RejectReason.MALFORMED, f"the frame has trailing bytes ({len(raw) - offset})")

@@ -13,16 +13,16 @@ import zstandard
 
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.compression import decompress_within
-from fleetfed.shared.wire.envelope import FIELDS_SIZE, SignedHeader, digest, parse_header
+from fleetfed.shared.wire.envelope import FIELDS_BYTES, SignedHeader, digest, parse_header
 from fleetfed.shared.wire.messages import Receipt
 from fleetfed.shared.wire.results import Results, RoundResult
 from fleetfed.shared.wire.selection import split_fraction
 
-_LEVEL: Final = 13
+_ZSTD_LEVEL: Final = 13
 """The lowest level at which zstd uses matches of three bytes in small inputs."""
-_REPLY: Final = b"FFD1"
-_ACCEPTED: Final = b"FFD2"
-_RESULTS_BODY: Final = codec.encode(Results(rounds=(RoundResult(round=1, plan=bytes(8)),)))
+_REPLY_MAGIC: Final = b"FFD1"
+_ACCEPTANCE_MAGIC: Final = b"FFD2"
+_TYPICAL_RESULTS_BODY: Final = codec.encode(Results(rounds=(RoundResult(round=1, plan=bytes(8)),)))
 
 
 def header_of(message: bytes) -> SignedHeader:
@@ -44,29 +44,29 @@ def toggle_hash(message: bytes) -> bytes:
     """
     signed = split_fraction(message)[0]
     header = parse_header(signed)
-    end = len(message) - len(signed) + FIELDS_SIZE
+    end = len(message) - len(signed) + FIELDS_BYTES
     toggled = bytes(a ^ b for a, b in zip(header.fields.body_hash, digest(signed[header.size :]), strict=True))
     return message[: end - len(toggled)] + toggled + message[end:]
 
 
-def encode_delta(message: bytes, known: bytes) -> bytes:
-    """Encode a signed message for a receiver that has the bytes ``known``."""
-    compressor = zstandard.ZstdCompressor(level=_LEVEL, dict_data=_dictionary(known))
+def encode_delta(message: bytes, base: bytes) -> bytes:
+    """Encode a signed message for a receiver that has the bytes ``base``."""
+    compressor = zstandard.ZstdCompressor(level=_ZSTD_LEVEL, dict_data=_dictionary(base))
     return compressor.compress(toggle_hash(message)).removeprefix(zstandard.FRAME_HEADER)
 
 
-def decode_delta(delta: bytes, known: bytes) -> bytes:
-    """Restore a signed message of at most `limits.MAX_PACKET` bytes. It is not verified.
+def decode_delta(delta: bytes, base: bytes) -> bytes:
+    """Restore a signed message of at most `limits.MAX_PACKET_BYTES` bytes. It is not verified.
 
     Raises:
-        RemoteProtocolError: the delta is corrupt or too large, or needs other bytes than ``known``.
+        RemoteProtocolError: the delta is corrupt or too large, or needs other bytes than ``base``.
     """
     frame = zstandard.FRAME_HEADER + delta
-    return toggle_hash(decompress_within(frame, limit=limits.MAX_PACKET, dictionary=_dictionary(known)))
+    return toggle_hash(decompress_within(frame, limit=limits.MAX_PACKET_BYTES, dictionary=_dictionary(base)))
 
 
-def _dictionary(known: bytes) -> zstandard.ZstdCompressionDict:
-    return zstandard.ZstdCompressionDict(known, dict_type=zstandard.DICT_TYPE_RAWCONTENT)
+def _dictionary(base: bytes) -> zstandard.ZstdCompressionDict:
+    return zstandard.ZstdCompressionDict(base, dict_type=zstandard.DICT_TYPE_RAWCONTENT)
 
 
 def encode_reply(message: bytes, accepted: Receipt | None = None) -> bytes:
@@ -76,12 +76,12 @@ def encode_reply(message: bytes, accepted: Receipt | None = None) -> bytes:
         message: the signed message.
         accepted: the message's body, if it accepts an answer. The device can predict that body.
     """
-    known = _reply_dictionary(parse_header(message))
+    base = _reply_dictionary(parse_header(message))
     if accepted is None:
-        return _REPLY + encode_delta(message, known)
+        return _REPLY_MAGIC + encode_delta(message, base)
     # An older device cannot predict fields that were added since.
     predicted = Receipt(message_id=accepted.message_id, header=accepted.header)
-    return _acceptance(accepted) + encode_delta(message, known + codec.encode(predicted))
+    return _acceptance_prefix(accepted) + encode_delta(message, base + codec.encode(predicted))
 
 
 def decode_reply(payload: bytes, earlier: SignedHeader | None, awaited: Iterable[Receipt] = ()) -> bytes | None:
@@ -98,20 +98,20 @@ def decode_reply(payload: bytes, earlier: SignedHeader | None, awaited: Iterable
     Raises:
         RemoteProtocolError: as `decode_delta`.
     """
-    if not payload.startswith((_REPLY, _ACCEPTED)):
+    if not payload.startswith((_REPLY_MAGIC, _ACCEPTANCE_MAGIC)):
         return payload
-    known = b"" if earlier is None else _reply_dictionary(earlier)
-    if payload.startswith(_REPLY):
-        return decode_delta(payload.removeprefix(_REPLY), known)
-    for each in awaited:
-        if payload.startswith(prefix := _acceptance(each)):
-            return decode_delta(payload.removeprefix(prefix), known + codec.encode(each))
+    base = b"" if earlier is None else _reply_dictionary(earlier)
+    if payload.startswith(_REPLY_MAGIC):
+        return decode_delta(payload.removeprefix(_REPLY_MAGIC), base)
+    for receipt in awaited:
+        if payload.startswith(prefix := _acceptance_prefix(receipt)):
+            return decode_delta(payload.removeprefix(prefix), base + codec.encode(receipt))
     return None
 
 
-def _acceptance(receipt: Receipt) -> bytes:
-    return _ACCEPTED + receipt.message_id[:4]
+def _acceptance_prefix(receipt: Receipt) -> bytes:
+    return _ACCEPTANCE_MAGIC + receipt.message_id[:4]
 
 
 def _reply_dictionary(header: SignedHeader) -> bytes:
-    return header.fields.fleet + header.fields.sender + header.certificate + _RESULTS_BODY
+    return header.fields.fleet + header.fields.sender + header.certificate + _TYPICAL_RESULTS_BODY

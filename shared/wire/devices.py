@@ -1,7 +1,7 @@
 """The device list: what a gateway reports of each device below it. It is for operators, and sent rarely.
 
-The device count counts devices and changes with every answer; this list names them. Nothing depends on it but the
-estimate of how many devices a round selects.
+The device count has only numbers, and changes with every answer. This list names the devices. Only the estimate of how
+many devices a round selects depends on it.
 """
 
 from __future__ import annotations
@@ -17,10 +17,13 @@ from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.fields import Count, Id, Millis
 from fleetfed.shared.wire.messages import MemberStatus
 
-MAX_LABELS: Final = 400
-"""Characters of all labels of one device that are passed on."""
+MAX_LABEL_CHARACTERS: Final = 400
+"""A gateway passes on this much of all labels of one device together."""
 
-Labels = Annotated[dict[Annotated[str, Length(0, MAX_LABELS)], Annotated[str, Length(0, MAX_LABELS)]], Length(0, 32)]
+Labels = Annotated[
+    dict[Annotated[str, Length(0, MAX_LABEL_CHARACTERS)], Annotated[str, Length(0, MAX_LABEL_CHARACTERS)]],
+    Length(0, 32),
+]
 
 
 class DeviceOutcome(StrEnum):
@@ -42,13 +45,13 @@ class DeviceSummary(MemberStatus):
     """The status of one device.
 
     Attributes:
-        heard: when it last said something of its own accord, by the gateway's clock; 0 for not since that started.
+        heard: when it last sent a message unprompted, by the gateway's clock; 0 for none since the gateway started.
         contested: when two programs last used its identity at once, by the gateway's clock; 0 for never.
         absence: milliseconds for which it was last off or resting; 0 if its gateway has not seen it return.
-        labels: its own, as many as fit `MAX_LABELS`.
+        labels: the device's labels, as many as fit `MAX_LABEL_CHARACTERS`.
         round: the last round that invited it; 0 for none since the gateway started.
-        version: of the model that it last trained, or declined to train.
-        outcome, reason: how that round ended for it; in a private round no reason that tells of its data.
+        version: the model version that it last trained, or declined to train.
+        outcome, reason: how that round ended for it. A DP round omits reasons that reveal something about its data.
     """
 
     id: Id
@@ -74,17 +77,17 @@ class DeviceList:
     """
 
     at: Millis = 0
-    devices: Annotated[tuple[DeviceSummary, ...], Length(0, limits.MAX_LISTED)] = ()
+    devices: Annotated[tuple[DeviceSummary, ...], Length(0, limits.MAX_LISTED_DEVICES)] = ()
     truncated: bool = False
 
 
 def truncate_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    """Return the first labels, by name, that together fit `MAX_LABELS`."""
-    found: dict[str, str] = {}
-    left = MAX_LABELS
+    """Return the first labels, by name, that together fit `MAX_LABEL_CHARACTERS`."""
+    truncated: dict[str, str] = {}
+    free_characters = MAX_LABEL_CHARACTERS
     for name, value in sorted(labels.items()):
-        left -= len(name) + len(value)
-        if left < 0:
+        free_characters -= len(name) + len(value)
+        if free_characters < 0:
             break
-        found[name] = value
-    return found
+        truncated[name] = value
+    return truncated

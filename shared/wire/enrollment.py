@@ -12,22 +12,21 @@ from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.codec import SPARSE
-from fleetfed.shared.wire.envelope import MAX_CERTIFICATE, SIGNATURE_SIZE
+from fleetfed.shared.wire.envelope import MAX_CERTIFICATE_BYTES, SIGNATURE_BYTES
 from fleetfed.shared.wire.fields import Bytes16, Bytes32, Millis
-from fleetfed.shared.wire.limits import KIB, MAX_ID, MAX_PLAN
-from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
+from fleetfed.shared.wire.limits import KIB, MAX_ID_CHARACTERS, MAX_PLAN_BYTES
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_BYTES
 
-MAX_REQUEST: Final = 4 * KIB
-"""Largest request in bytes; checked before anything is read."""
-MAX_ANSWER: Final = 256 * KIB + MAX_PLAN
-TOKEN_SIZE: Final = 16
-MAX_NAME: Final = 64
-"""Characters of a device's name."""
+MAX_REQUEST_BYTES: Final = 4 * KIB
+"""This is checked before anything is read."""
+MAX_ANSWER_BYTES: Final = 256 * KIB + MAX_PLAN_BYTES
+TOKEN_BYTES: Final = 16
+MAX_DEVICE_NAME_CHARACTERS: Final = 64
 IMAGE_PREFIX: Final = "image:"
 """Marks a hardware name that all boards from one disk image may share."""
 
-SPENT_ALL: Final = 1 << 32
-"""More participations than any plan allows: with it, a ledger admits no round that counts participations."""
+EXHAUSTED_PARTICIPATIONS: Final = 1 << 32
+"""This is more than any plan allows, so a ledger with this count admits no round that counts participations."""
 
 
 class Purpose(StrEnum):
@@ -56,15 +55,15 @@ class EnrollRequest:
     """
 
     purpose: Purpose
-    fleet: Annotated[str, Length(0, MAX_ID)] = ""
+    fleet: Annotated[str, Length(0, MAX_ID_CHARACTERS)] = ""
     hardware: Annotated[str, Length(1, 200)]
     tls_request: Annotated[bytes, Length(1, 2 * KIB)]
     invitation: Annotated[bytes, Length(0, 32)] = b""
-    endorsement: Annotated[bytes, Length(0, SIGNATURE_SIZE)] = b""
-    certificate: Annotated[bytes, Length(0, MAX_CERTIFICATE)] = b""
+    endorsement: Annotated[bytes, Length(0, SIGNATURE_BYTES)] = b""
+    certificate: Annotated[bytes, Length(0, MAX_CERTIFICATE_BYTES)] = b""
     nonce: Bytes16
     issued_at: Millis = 0
-    name: Annotated[str, Length(0, MAX_NAME)] = field(default="", metadata=SPARSE)
+    name: Annotated[str, Length(0, MAX_DEVICE_NAME_CHARACTERS)] = field(default="", metadata=SPARSE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,13 +85,13 @@ class EnrollAnswer:
 
     request: Bytes32
     authority: Bytes32
-    issuer: Annotated[bytes, Length(1, MAX_CERTIFICATE)]
-    certificate: Annotated[bytes, Length(1, MAX_CERTIFICATE)]
+    issuer: Annotated[bytes, Length(1, MAX_CERTIFICATE_BYTES)]
+    certificate: Annotated[bytes, Length(1, MAX_CERTIFICATE_BYTES)]
     tls_certificate: Annotated[bytes, Length(1, 8 * KIB)]
     tls_authorities: Annotated[bytes, Length(1, 32 * KIB)]
-    spent: Annotated[int, Range(0, SPENT_ALL)] = 0
-    root: Annotated[bytes, Length(0, MAX_ROOT)]
-    bundle: Annotated[bytes, Length(0, MAX_BUNDLE)]
-    revocations: Annotated[bytes, Length(0, MAX_PLAN)] = b""
+    spent: Annotated[int, Range(0, EXHAUSTED_PARTICIPATIONS)] = 0
+    root: Annotated[bytes, Length(0, MAX_ROOT_BYTES)]
+    bundle: Annotated[bytes, Length(0, MAX_BUNDLE_BYTES)]
+    revocations: Annotated[bytes, Length(0, MAX_PLAN_BYTES)] = b""
     broker_host: Annotated[str, Length(0, 253)] = ""
     broker_port: Annotated[int, Range(0, 65535)] = 0

@@ -8,21 +8,21 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Literal
 
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.admission import AdmittedDevice, Grant
 from fleetfed.shared.wire.codec import SPARSE
-from fleetfed.shared.wire.enrollment import SPENT_ALL
-from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
+from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS
+from fleetfed.shared.wire.envelope import MAX_CERTIFICATE_BYTES
 from fleetfed.shared.wire.fields import Bytes32, Id
-from fleetfed.shared.wire.limits import MAX_PLAN, MAX_REVOKED, MIB
-from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT
+from fleetfed.shared.wire.limits import MAX_PLAN_BYTES, MAX_REVOCATION_ENTRIES, MIB
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_BYTES
 
-MAX_COMMAND: Final = 32 * MIB
-"""Largest command or reply in bytes."""
-MAX_LIFETIME: Final = 3650 * DAY
-MAX_USES: Final = 100_000
-_Names = Annotated[tuple[str, ...], Length(0, MAX_REVOKED)]
+MAX_COMMAND_BYTES: Final = 32 * MIB
+"""This also limits a reply."""
+MAX_LIFETIME_MS: Final = 3650 * DAY_MS
+MAX_INVITATION_USES: Final = 100_000
+_Names = Annotated[tuple[str, ...], Length(0, MAX_REVOCATION_ENTRIES)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,12 +37,12 @@ class InviteDevices:
 
     op: Literal["invite"] = "invite"
     grant: Grant
-    uses: Annotated[int, Range(1, MAX_USES)] = 1
-    lifetime: Annotated[int, Range(1, MAX_LIFETIME)]
-    spent: Annotated[int, Range(0, SPENT_ALL)] | None = None
-    root: Annotated[bytes, Length(1, MAX_ROOT)]
-    bundle: Annotated[bytes, Length(1, MAX_BUNDLE)]
-    revocations: Annotated[bytes, Length(0, MAX_PLAN)] = b""
+    uses: Annotated[int, Range(1, MAX_INVITATION_USES)] = 1
+    lifetime: Annotated[int, Range(1, MAX_LIFETIME_MS)]
+    spent: Annotated[int, Range(0, EXHAUSTED_PARTICIPATIONS)] | None = None
+    root: Annotated[bytes, Length(1, MAX_ROOT_BYTES)]
+    bundle: Annotated[bytes, Length(1, MAX_BUNDLE_BYTES)]
+    revocations: Annotated[bytes, Length(0, MAX_PLAN_BYTES)] = b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,12 +125,12 @@ class HubCommand:
 
     Attributes:
         addressee: The `digest` of the hub's TLS certificate, in DER. A stolen hub cannot replay it at its successor.
-        certificate: That of the operator who signs it.
+        certificate: The certificate of the operator who signs it.
     """
 
     operation: HubOperation
     addressee: Bytes32
-    certificate: Annotated[bytes, Length(0, MAX_CERTIFICATE)] = b""
+    certificate: Annotated[bytes, Length(0, MAX_CERTIFICATE_BYTES)] = b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.schema import Length, Range, if_unknown
-from fleetfed.shared.version import FORMAT
+from fleetfed.shared.version import FORMAT_VERSION
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery, CountQuery, StatisticsQuery
 from fleetfed.shared.wire.codec import SPARSE
@@ -47,13 +47,14 @@ class BlobRef:
         size: bytes as published.
         raw_size: bytes once decompressed with zstd.
         chunk: bytes of every chunk but the last.
-        parts: 16 bytes of BLAKE2b-256 of each chunk, end to end, so that one bad chunk is fetched again alone.
+        parts: the first 16 bytes of each chunk's BLAKE2b-256, concatenated, so that only a corrupt chunk is fetched
+            again.
     """
 
     digest: Bytes32
-    size: Annotated[int, Range(1, limits.MAX_BLOB)]
-    raw_size: Annotated[int, Range(1, limits.MAX_BLOB)]
-    chunk: Annotated[int, Range(1, limits.CHUNK_DATA)]
+    size: Annotated[int, Range(1, limits.MAX_BLOB_BYTES)]
+    raw_size: Annotated[int, Range(1, limits.MAX_BLOB_BYTES)]
+    chunk: Annotated[int, Range(1, limits.CHUNK_DATA_BYTES)]
     parts: Annotated[bytes, Length(16, 16 * limits.MAX_CHUNKS)]
 
 
@@ -73,10 +74,10 @@ class Release:
     """A model version released to applications. Devices still train from the latest version.
 
     Attributes:
-        version, sha256: of the model file.
+        version, sha256: the model file's version and hash.
         card, file: the model card and the whole file.
         decided: when it was chosen; each decision is later than the one before, also if it goes back to an old version.
-        fraction, labels, sites: the devices that use it, which all three must fit; no sites for every site.
+        fraction, labels, sites: a device uses the release if it matches all three. Empty ``sites`` means every site.
         rollback: the latest version up to this one that `fleetfed model rollback` made; 0 for none. A device that uses
             a version before it takes this release even if it scores worse.
     """
@@ -112,10 +113,10 @@ class Manifest:
         sha256: SHA-256 of the .tflite file.
         size: bytes of that file.
         card: the model card (weight table, shapes, classes); changes only with the architecture.
-        full: a whole file, which is not always this version's: that of ``full_version``. Publishing every version
-            whole would send each site the whole file once per round, although only a newcomer needs it.
-        full_version, full_sha256: the version that ``full`` holds, and its file's hash; ``size`` bytes like every
-            version of one card.
+        full: the whole file of ``full_version``, which may be older than this version. Publishing every version whole
+            would send each site the whole file once per round, although only a new device needs it.
+        full_version, full_sha256: the version that ``full`` holds, and its file's hash. That file has ``size`` bytes,
+        like every version with the same card.
         patches: consecutive patches, oldest first, that end at ``version``; possibly none. Where ``full_version`` is
             not ``version`` they begin at ``full_version`` or before, so that the file and the patches after it make
             ``version``.
@@ -129,12 +130,12 @@ class Manifest:
     parent: Count
     name: Name
     sha256: Bytes32
-    size: Annotated[int, Range(1, limits.MAX_BLOB)]
+    size: Annotated[int, Range(1, limits.MAX_BLOB_BYTES)]
     card: BlobRef
     full: BlobRef
     full_version: Positive
     full_sha256: Bytes32
-    patches: Annotated[tuple[PatchRef, ...], Length(0, limits.MAX_PATCH_CHAIN)] = ()
+    patches: Annotated[tuple[PatchRef, ...], Length(0, limits.MAX_PATCHES_PER_MANIFEST)] = ()
     releases: Annotated[tuple[Release, ...], Length(0, 2)] = ()
     created: Millis = 0
     metrics: Annotated[dict[str, float], Length(0, 64)] = field(default_factory=dict)
@@ -167,7 +168,7 @@ class Robust(StrEnum):
     NONE = "none"
     """The weighted mean."""
     TRIMMED_MEAN = "trimmed_mean"
-    """The mean of each coordinate without a fifth of its values, and at least one, at either end."""
+    """The mean of each coordinate after dropping a fifth of its values, and at least one, from each end."""
     MEDIAN = "median"
     """The median of each coordinate."""
 
@@ -179,12 +180,12 @@ class ClassWeight(StrEnum):
 
 
 _ClassWeights = Annotated[dict[Annotated[str, Length(1, 100)], Annotated[float, Range(0.0, 1e6)]], Length(1, 1000)]
-_ADAMW_DECAY: Final = 0.004
+_DEFAULT_ADAMW_WEIGHT_DECAY: Final = 0.004
 """Keras's default."""
 
 
-TRAINING_MARGIN: Final = 1.2
-"""Times the plan's training time for which a quorum waits for slow devices, which have sent their updates by then."""
+STRAGGLER_WAIT_FACTOR: Final = 1.2
+"""A quorum waits for stragglers for this multiple of the plan's training time. They have sent by then."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -240,7 +241,7 @@ class Training(LocalWork):
     @property
     def decay(self) -> float:
         """The current weight decay."""
-        return self.weight_decay or (_ADAMW_DECAY if self.optimizer is Optimizer.ADAMW else 0.0)
+        return self.weight_decay or (_DEFAULT_ADAMW_WEIGHT_DECAY if self.optimizer is Optimizer.ADAMW else 0.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -261,8 +262,8 @@ class TrainingFor:
 
     def apply(self, training: Training) -> Training:
         """Return the training settings with these in place of their own."""
-        given = {each.name: getattr(self, each.name) for each in fields(self) if each.name != "labels"}
-        return replace(training, **{name: value for name, value in given.items() if value is not None})
+        overrides = {setting.name: getattr(self, setting.name) for setting in fields(self) if setting.name != "labels"}
+        return replace(training, **{name: value for name, value in overrides.items() if value is not None})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -270,7 +271,7 @@ class Eligibility:
     """The conditions that a device must meet to take part.
 
     Attributes:
-        fraction: each device is in with this probability; `selection.is_selected` draws it from the plan, so that
+        fraction: the probability that a device is selected. `selection.is_selected` draws it from the plan, so that
             device, gateway and coordinator agree.
         labels: what the device's own labels must contain.
         minimum_examples: fewest training examples.
@@ -287,7 +288,7 @@ class Eligibility:
 class QuarantineList:
     """The quarantined devices. The list is unsigned, but the signed plan contains its hash."""
 
-    devices: Annotated[tuple[Id, ...], Length(1, limits.MAX_QUARANTINED)]
+    devices: Annotated[tuple[Id, ...], Length(1, limits.MAX_QUARANTINED_DEVICES)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -299,8 +300,8 @@ class Quantization:
         lane_bits: bits of a lane of a uint64 word.
         clips: per tensor of the card, the largest magnitude a coordinate may have before it is clipped.
         weight_cap: weights are limited to this, and contributions scaled by weight / weight_cap.
-        statistics: tensors of the card that hold moving statistics. They are averaged, and no update is judged by them:
-            an odd but honest sensor has odd ones.
+        statistics: tensors of the card that hold moving statistics. They are averaged, but never used to judge an
+            update, because an unusual but honest sensor has unusual statistics.
         usual_work: the work that the clips fit: a typical device's examples over all epochs, times its
             weight / weight_cap. A device that does more lowers its weight until its update fits. 0 for no such rule.
     """
@@ -320,8 +321,8 @@ class Quorum:
     """The number of responses needed to close a round and to produce a version.
 
     Attributes:
-        fraction: a leaf gateway closes once this part of the devices that it expects has answered.
-        overdue: the part that is enough once the others have had their training time twice, unless one is asleep.
+        fraction: a leaf gateway closes once this fraction of the devices that it expects has answered.
+        overdue: the fraction that is enough once the others have had twice their training time, unless one is asleep.
         minimum: fewest contributors, fleet-wide, for the result to become a version.
         share: ``minimum`` as a fraction of the fleet's selected devices. A gateway sees its own site alone, so it waits
             for updates from this fraction of its devices.
@@ -331,9 +332,9 @@ class Quorum:
 
     fraction: Fraction = 1.0
     overdue: Fraction = 1.0
-    minimum: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    minimum: Annotated[int, Range(1, limits.MAX_COHORT_DEVICES)] = 1
     share: Annotated[float, Range(0.0, 1.0)] = 0.0
-    cohort_cap: Annotated[int, Range(1, limits.MAX_COHORT)] = 1000
+    cohort_cap: Annotated[int, Range(1, limits.MAX_COHORT_DEVICES)] = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -341,9 +342,9 @@ class ModelPurpose:
     """The part of a purpose that names the model which devices need.
 
     Attributes:
-        model_version, model_sha256: what devices start from.
-        since: the version from which on rounds alone have changed the model; whatever a device kept of training before
-            it is void.
+        model_version, model_sha256: the model that devices start from.
+        since: the version after which only rounds have changed the model. Any training state that a device kept from
+            before it is invalid.
         metric: what the model is measured by.
         analytics: what else devices measure, to be summed with their updates; None for nothing.
     """
@@ -399,8 +400,8 @@ class TrainPurpose(ModelPurpose):
 
     def training_of(self, labels: Mapping[str, str]) -> Training:
         """Return the training settings for a device with these labels."""
-        found = next((each for each in self.training_for if each.labels.items() <= labels.items()), None)
-        return self.training if found is None else found.apply(self.training)
+        override = next((entry for entry in self.training_for if entry.labels.items() <= labels.items()), None)
+        return self.training if override is None else override.apply(self.training)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -411,7 +412,7 @@ class EvaluatePurpose(ModelPurpose):
 
 
 DataQuery: TypeAlias = StatisticsQuery
-"""The purposes that need no model. Devices answer them with words, which are summed."""
+"""The purposes that need no model. Devices answer them with uint64 words, which are summed."""
 Purpose: TypeAlias = TrainPurpose | EvaluatePurpose | DataQuery
 
 
@@ -422,11 +423,11 @@ class Plan:
     Attributes:
         round: grows by one with every plan.
         purpose: what devices do.
-        tiers: gateways between a device and the coordinator, at most.
-        opened: when devices may begin; one whose clock may be slow takes up to five minutes ahead for begun.
+        tiers: the maximum number of gateways between a device and the coordinator.
+        opened: when devices may begin. A device whose clock may be slow begins up to five minutes earlier.
         deadline: when leaf gateways close.
         expires: when the coordinator closes; gateways above the leaves close in between.
-        nonce: random; makes each round's selection its own.
+        nonce: random bytes, so that each round selects different devices.
         secure: how updates are masked; present in secure mode, and only there.
         policy: version of the pinned policy that it was made under.
         wait: the seconds for which a quorum waits for stragglers in a round without training.
@@ -511,7 +512,7 @@ class Outcome(StrEnum):
     """End of a round."""
 
     COMMITTED = "committed"
-    """A new version was made of it."""
+    """The round produced a new version."""
     EVALUATED = "evaluated"
     """Devices measured the model without training; no version."""
     ANSWERED = "answered"
@@ -541,11 +542,11 @@ class DeclineReason(StrEnum):
     DIVERGED = "diverged"
     BUSY = "busy"
     POLICY = "policy"
-    """The plan is weaker than the pinned policy, or what pins it has expired."""
+    """The plan is weaker than the pinned policy, or the trust metadata has expired."""
     PRIVACY_BUDGET = "privacy_budget"
     """The device has taken part as often as its privacy ledger allows."""
     TOO_SOON = "too_soon"
-    """The device's last part in a round is nearer than the plan's privacy allows."""
+    """The device's last participation is more recent than the plan's privacy parameters allow."""
     TOO_OLD = "too_old"
     """The device's software does not know a field that it must understand."""
     UNKNOWN = "unknown"
@@ -572,7 +573,7 @@ DATA_REASONS: Final = frozenset(
         DeclineReason.OUT_OF_MEMORY,
     }
 )
-"""Reasons that tell something of a device's data: how many examples there are, or how far a loss went."""
+"""Reasons that reveal something about a device's data, such as the number of examples or the size of a loss."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -584,7 +585,7 @@ class Decline:
     detail: Text = ""
 
 
-NO_MESSAGE: Final = bytes(16)
+NO_MESSAGE_ID: Final = bytes(16)
 """Message id in a receipt that answers no message."""
 
 
@@ -592,7 +593,7 @@ NO_MESSAGE: Final = bytes(16)
 class Receipt:
     """The receiver's response to a message. ``reason`` is None if the message was accepted.
 
-    An accepted message is durable at the tier that says so; its sender may forget it.
+    The tier that accepts a message has stored it durably, so its sender may forget it.
 
     With a ``message_id`` of zeros and the reason ``quarantined``, a gateway tells a device that the plan with the hash
     ``header`` leaves it out. With the reason ``revoked``, it tells the device of its revocation
@@ -622,15 +623,17 @@ class Proposal:
     """
 
     plan: Bytes32
-    headers: Annotated[tuple[Annotated[bytes, Length(1, limits.MAX_HEADER)], ...], Length(0, limits.MAX_COHORT)]
+    headers: Annotated[
+        tuple[Annotated[bytes, Length(1, limits.MAX_PROPOSED_HEADER_BYTES)], ...], Length(0, limits.MAX_COHORT_DEVICES)
+    ]
     declined: Annotated[dict[Label, Tally], Length(0, 64)] = field(default_factory=dict)
     rejected: Annotated[dict[Label, Tally], Length(0, 64)] = field(default_factory=dict)
-    outliers: Annotated[dict[Id, float], Length(0, limits.MAX_COHORT)] = field(default_factory=dict)
-    longest: Annotated[dict[Id, float], Length(0, limits.MAX_COHORT)] = field(default_factory=dict)
-    processor: Annotated[dict[Id, Annotated[int, Range(0, limits.MAX_USAGE)]], Length(0, limits.MAX_LISTED)] = field(
-        default_factory=dict
-    )
-    waited: Annotated[dict[Id, Tally], Length(0, limits.MAX_LISTED)] = field(default_factory=dict)
+    outliers: Annotated[dict[Id, float], Length(0, limits.MAX_COHORT_DEVICES)] = field(default_factory=dict)
+    longest: Annotated[dict[Id, float], Length(0, limits.MAX_COHORT_DEVICES)] = field(default_factory=dict)
+    processor: Annotated[
+        dict[Id, Annotated[int, Range(0, limits.MAX_USAGE_COUNTER)]], Length(0, limits.MAX_LISTED_DEVICES)
+    ] = field(default_factory=dict)
+    waited: Annotated[dict[Id, Tally], Length(0, limits.MAX_LISTED_DEVICES)] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -639,15 +642,15 @@ class Commit:
 
     Attributes:
         proposal: header hash of the proposal that it answers.
-        members: message ids (16 bytes each) of the updates to add, sorted, end to end.
-        excluded: header hash to reason, for what was proposed and is left out.
+        members: the message ids (16 bytes each) of the updates to add, sorted and concatenated.
+        excluded: the reason for each proposed update that is left out, by header hash.
     """
 
     plan: Bytes32
     gateway: Id
     proposal: Bytes32
-    members: Annotated[bytes, Length(0, 16 * limits.MAX_COHORT)]
-    excluded: Annotated[dict[str, str], Length(0, limits.MAX_COHORT)] = field(default_factory=dict)
+    members: Annotated[bytes, Length(0, 16 * limits.MAX_COHORT_DEVICES)]
+    excluded: Annotated[dict[str, str], Length(0, limits.MAX_COHORT_DEVICES)] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -659,13 +662,13 @@ class Reveal:
         count: contributors in the sum; equals the sum's own count word.
         words: the sum's uint64 words: packed and compressed in plain mode (`aggregate.accumulator.encode_words`), the
             masked words themselves, little-endian, in secure mode.
-        reason, detail: why a gateway follows the commit in nothing; then there is no sum, and the count is 0.
+        reason, detail: why the gateway rejects the whole commit. There is then no sum, and the count is 0.
     """
 
     plan: Bytes32
     commit: Bytes32
     count: Count
-    words: Annotated[bytes, Length(0, limits.MAX_PARTIAL)]
+    words: Annotated[bytes, Length(0, limits.MAX_PARTIAL_SUM_BYTES)]
     reason: RejectReason | None = field(default=None, metadata=if_unknown(RejectReason.UNKNOWN_VERSION))
     detail: Text = ""
 
@@ -678,15 +681,15 @@ class MemberState(StrEnum):
 
     READY = "ready"
     SLEEPING = "sleeping"
-    """Went offline on purpose and will be back: counted among those a round waits for."""
+    """Went offline on purpose and will return. Rounds wait for it."""
     RESTING = "resting"
-    """Connected, but one of its own conditions does not hold; `Presence.problem` says which."""
+    """Connected, but one of its own conditions does not hold. `Presence.problem` names it."""
     NOT_READY = "not_ready"
     """Connected, but its data, trainer, disk or software are unusable (`Presence.problem`). No round waits for it."""
     DISCONNECTED = "disconnected"
     """Went offline on purpose, and no round waits for it."""
     LOST = "lost"
-    """The broker's word (last will): the connection broke."""
+    """The connection broke, and the broker published the last will."""
 
 
 READING_DATA: Final = "reading"
@@ -707,11 +710,11 @@ class MemberStatus:
         failure: the `DeclineReason` with which a device's training process last failed; empty after ten updates since.
         failure_round: the round that this failure cost the device.
         held_back: why applications on a device do not get its latest model, as a stable label; empty if they do.
-        work_time: milliseconds that a device needs for the whole work of a plan, about, from its last training; 0 for
-            unknown, and once it has a privacy ledger, since that tells how many examples it has.
+        work_time: the estimated milliseconds that a device needs for the whole work of a plan, from its last training.
+            It is 0 if unknown, and once the device has a privacy ledger, because it reveals the number of examples.
         transfer: ``download`` or ``upload`` while a device transfers a model or an update over a slow link;
             ``reading`` during a training that reading the examples has delayed; else empty.
-        transfer_percent: the part of it that is done.
+        transfer_percent: the progress of that transfer.
         skipped: ``unusable_examples`` if a device skips any, or else ``oldest_examples`` if not all fit its memory.
         unusable: the number of unusable examples; 0 if the policy withholds it.
         too_old: a field that the member must understand and does not; empty for none.
@@ -743,7 +746,7 @@ class MemberStatus:
 
     def status_fields(self) -> dict[str, Any]:
         """Return the fields of `MemberStatus` by name, for another message about the same member."""
-        return {each.name: getattr(self, each.name) for each in fields(MemberStatus)}
+        return {status_field.name: getattr(self, status_field.name) for status_field in fields(MemberStatus)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -753,12 +756,15 @@ class Presence(MemberStatus):
     Attributes:
         session: random per process.
         connection: counts the process's connection attempts.
-        serial: of the member's certificate, so that no round waits for a revoked member; 0 for unknown.
-        until: when that certificate ends, because no list names it any more then; 0 for unknown.
-        node_serial: of the gateway certificate that a device has, so that its receipts can omit it; 0 for none.
-        on_demand: whether this node exits when it is idle; members that run on demand stay until it says ``sleeping``.
+        serial: the serial number of the member's certificate, so that no round waits for a revoked member; 0 for
+            unknown.
+        until: when that certificate expires, after which no revocation list names it; 0 for unknown.
+        node_serial: the serial number of the gateway certificate that a device has, so that its receipts can omit the
+            certificate; 0 for none.
+        on_demand: whether this node exits when it is idle. Members that run on demand stay until it reports
+            ``sleeping``.
         tasks: the named tasks that this node serves.
-        format: of its program; `fleetfed.shared.wire.presence` reads a presence of any format.
+        format: the format number of its software. `fleetfed.shared.wire.presence` reads a presence of any format.
     """
 
     session: Count
@@ -768,7 +774,7 @@ class Presence(MemberStatus):
     node_serial: Count = 0
     on_demand: bool = False
     tasks: Annotated[tuple[Id, ...], Length(0, limits.MAX_TASKS)] = field(default=(), metadata=SPARSE)
-    format: Count = FORMAT
+    format: Count = FORMAT_VERSION
 
     def is_stale_will(self, last: Presence | None) -> bool:
         """Return whether this is the will of a connection that was replaced before ``last``, as Sparkplug's bdSeq does.
@@ -782,8 +788,7 @@ class Presence(MemberStatus):
     def is_outdated(self, now: int) -> bool:
         """Return whether this is the last presence of a member that no broker admits anymore.
 
-        A will is not: it may be older than the certificate that its member has renewed since, and no round waits for
-        its member.
+        A will is never outdated. Its member may have renewed the certificate since, and no round waits for that member.
         """
         return self.state is not MemberState.LOST and 0 < self.until < now
 
@@ -794,7 +799,7 @@ class MissingAnswer:
 
     Attributes:
         member: a device or a gateway.
-        site: that it is a member of.
+        site: the member's site.
         until: when the round stops waiting for it, at the latest; 0 where it does not wait, since the member missed the
             last rounds.
     """
@@ -810,7 +815,7 @@ class DeviceCount:
 
     Attributes:
         site: the site that the gateway serves.
-        level: 0 for a gateway that serves devices alone, else one more than the highest below it.
+        level: 0 for a gateway that serves only devices, else one more than the highest level below it.
         devices, ready, sleeping, resting, not_ready, lost: devices in the whole subtree.
         model_version: what the gateway serves.
         round, answered, expected: progress of the round that is open in the subtree; zeros for none.
@@ -829,7 +834,7 @@ class DeviceCount:
     round: Count = 0
     answered: Tally = 0
     expected: Tally = 0
-    missing: Annotated[tuple[MissingAnswer, ...], Length(0, limits.MAX_MISSING)] = ()
+    missing: Annotated[tuple[MissingAnswer, ...], Length(0, limits.MAX_LISTED_MISSING_MEMBERS)] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -845,7 +850,7 @@ class Held:
     """A gateway's copy of one of the coordinator's retained messages. It is verified like the original."""
 
     topic: Annotated[str, Length(1, 200)]
-    payload: Annotated[bytes, Length(1, limits.MAX_PACKET)]
+    payload: Annotated[bytes, Length(1, limits.MAX_PACKET_BYTES)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -854,14 +859,14 @@ class Revocations:
 
     Attributes:
         serials: a multiple of 2^32 stands for an invitation and all its devices.
-        for_devices: those of ``serials`` that are not known to be devices'; the short list has these alone.
+        for_devices: those of ``serials`` that are not known to belong to devices. The short list has only these.
         devices: ids of enrolled devices that may have a serial number which the hub withholds.
     """
 
     version: Positive
-    serials: Annotated[tuple[Count, ...], Length(0, limits.MAX_REVOKED)] = ()
-    for_devices: Annotated[tuple[Count, ...], Length(0, limits.MAX_REVOKED)] = ()
-    devices: Annotated[tuple[Id, ...], Length(0, limits.MAX_REVOKED)] = field(default=(), metadata=SPARSE)
+    serials: Annotated[tuple[Count, ...], Length(0, limits.MAX_REVOCATION_ENTRIES)] = ()
+    for_devices: Annotated[tuple[Count, ...], Length(0, limits.MAX_REVOCATION_ENTRIES)] = ()
+    devices: Annotated[tuple[Id, ...], Length(0, limits.MAX_REVOCATION_ENTRIES)] = field(default=(), metadata=SPARSE)
 
 
 # --- Control ---------------------------------------------------------------------------------------------------------
@@ -915,7 +920,7 @@ class Request:
 
     Attributes:
         command: a `Command`, or one that only newer coordinators know; the others answer ``unknown_command``.
-        arguments: with what.
+        arguments: the command's arguments by name.
     """
 
     command: Annotated[str, Length(1, 64)]
@@ -945,7 +950,7 @@ class ShortSite:
 
     Attributes:
         site: its id.
-        devices: those that a round is likely to get an update of.
+        devices: the number of devices that are likely to send an update in a round.
         needed: fewest devices in a sum.
         owners, owners_needed: the same for the owners of these devices.
         reasons: how many of its other devices take no part, and why: a `MemberState`, ``quarantined``,
@@ -959,7 +964,7 @@ class ShortSite:
     owners: Tally = 0
     owners_needed: Tally = 0
     reasons: Annotated[dict[Label, Tally], Length(0, 16)] = field(default_factory=dict)
-    quarantined: Annotated[tuple[Id, ...], Length(0, limits.MAX_MISSING)] = ()
+    quarantined: Annotated[tuple[Id, ...], Length(0, limits.MAX_LISTED_MISSING_MEMBERS)] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -971,10 +976,10 @@ class Status:
         round: the current or last round.
         version: the current model version.
         accepted, expected: devices in the current round.
-        waiting_for: why no round is open, or does not end; empty where nothing is waited for.
+        waiting_for: why no round is open, or why the open one does not end; empty if nothing is awaited.
         missing: some of the members that have not answered the open round; the awaited ones first.
-        next_round: when the next round may begin, where only that time is waited for; else 0.
-        made, rounds: versions that the present run has made, and is to make; 0 for no limit.
+        next_round: when the next round may begin, if the coordinator waits only for that time; else 0.
+        made, rounds: the number of versions that the current run has made, and its target (0 for no limit).
         pausing: whether no further round follows the open one, since a pause was asked for.
         below_cohort: some of the sites that are too small for the masked sums of the present settings.
         history: the last rounds, oldest first, as `fleetfed round status --json` shows them.
@@ -989,10 +994,10 @@ class Status:
     deadline: Millis = 0
     history: Annotated[tuple[dict[str, Any], ...], Length(0, 1000)] = ()
     waiting_for: Text = ""
-    missing: Annotated[tuple[MissingAnswer, ...], Length(0, limits.MAX_MISSING)] = ()
+    missing: Annotated[tuple[MissingAnswer, ...], Length(0, limits.MAX_LISTED_MISSING_MEMBERS)] = ()
     next_round: Millis = 0
     made: Tally = 0
     rounds: Tally = 0
     pausing: bool = False
-    below_cohort: Annotated[tuple[ShortSite, ...], Length(0, limits.MAX_MISSING)] = ()
+    below_cohort: Annotated[tuple[ShortSite, ...], Length(0, limits.MAX_LISTED_MISSING_MEMBERS)] = ()
     audit: Annotated[str, Length(0, 4096)] = ""

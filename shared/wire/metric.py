@@ -11,36 +11,36 @@ from typing import Final, Self
 
 from fleetfed.shared.wire.codec import SPARSE
 
-_HOLDOUT: Final = "holdout_"
-UNCONFIRMED: Final = "holdout_unconfirmed"
-"""Name of a number that is 1 beside a held-out score which one device may have made up, and else missing."""
-NOISE: Final = "holdout_noise"
-"""Name of the `Measurement.noise` of the held-out metrics in a DP round."""
-MONITOR: Final = "monitor"
-"""The key under which a row of the history names the metric that decides. Rounds with the default metrics omit it."""
-AGREEMENT: Final = "agreement"
-"""Name of the share of held-out rehearsal examples on which a version gives the original file's answer."""
-AP50: Final = "ap50"
-"""Name of an object detector's average precision. It is not a `Metric`, because it decides nothing."""
-BALANCED_ACCURACY: Final = "balanced_accuracy"
-"""Name of a fault classifier's mean recall. Its plain accuracy would favor a model that never finds a rare fault."""
-CHANCE: Final = "chance"
-"""Name of the accuracy of guessing. Only a published version whose trained head must beat it has this number."""
-IN_PERCENT: Final = "error_in_percent"
-"""Name of a number that is 1 if the validation set's error is in percent of the channels' ranges, and else missing."""
-HOLDOUT_IN_PERCENT: Final = f"{_HOLDOUT}{IN_PERCENT}"
-_ROUNDING: Final = 2**-16
+_HOLDOUT_PREFIX: Final = "holdout_"
+UNCONFIRMED_KEY: Final = "holdout_unconfirmed"
+"""Its value is 1 if a single device could have forged the held-out score. Otherwise the key is missing."""
+NOISE_KEY: Final = "holdout_noise"
+"""The `Measurement.noise` of the held-out metrics in a DP round."""
+MONITOR_KEY: Final = "monitor"
+"""In a row of the history, it names the metric that decides. Rounds with the default metrics omit it."""
+AGREEMENT_KEY: Final = "agreement"
+"""The share of held-out rehearsal examples on which a version gives the original file's answer."""
+AP50_KEY: Final = "ap50"
+"""An object detector's average precision. It is not a `Metric`, because no decision depends on it."""
+BALANCED_ACCURACY_KEY: Final = "balanced_accuracy"
+"""A fault classifier's mean recall. Its plain accuracy would favor a model that never finds a rare fault."""
+CHANCE_ACCURACY_KEY: Final = "chance"
+"""The accuracy of guessing. Only a published version whose trained head must beat it has this key."""
+IN_PERCENT_KEY: Final = "error_in_percent"
+"""Its value is 1 if the validation error is in percent of the channels' ranges. Otherwise the key is missing."""
+HOLDOUT_IN_PERCENT_KEY: Final = f"{_HOLDOUT_PREFIX}{IN_PERCENT_KEY}"
+_ACCURACY_RESOLUTION: Final = 2**-16
 """Devices report accuracies in this unit. A smaller lead over the baseline is a tie."""
-_ROUNDS_TO_LEARN: Final = 5
+_ROUNDS_BEFORE_BASELINE_WARNING: Final = 5
 
 
 class Metric(StrEnum):
-    """A measure of a model. Its value is its name wherever numbers have names, such as a version's metrics."""
+    """A measure of a model. Its value is the key in tables of numbers, such as a version's metrics."""
 
     ACCURACY = "accuracy"
-    """Part of the classes that are right, 0 to 1; higher is better."""
+    """The fraction of predictions that are right, 0 to 1; higher is better."""
     ERROR = "error"
-    """Mean absolute difference between output and target, in the target's unit unless `IN_PERCENT`; lower is better."""
+    """Mean absolute error, in the target's unit unless `IN_PERCENT_KEY` is set. Lower is better."""
     LOSS = "loss"
     """The loss that training lowers. It judges a model that has a custom loss or several outputs."""
     PRECISION = "precision"
@@ -79,14 +79,13 @@ class Metric(StrEnum):
     @property
     def of_holdout_baseline(self) -> str:
         """Its name for the trivial baseline on the devices' held-out examples."""
-        return f"{_HOLDOUT}{self.of_baseline}"
+        return f"{_HOLDOUT_PREFIX}{self.of_baseline}"
 
 
-PER_CLASS: Final = (Metric.PRECISION, Metric.RECALL, Metric.F1, Metric.IOU, Metric.AUC)
-"""The metrics that each class has."""
-COUNTED: Final = (*PER_CLASS, Metric.PERPLEXITY)
+PER_CLASS_METRICS: Final = (Metric.PRECISION, Metric.RECALL, Metric.F1, Metric.IOU, Metric.AUC)
+COUNTED_METRICS: Final = (*PER_CLASS_METRICS, Metric.PERPLEXITY)
 """The metrics that no classifier's file computes. They follow from counts of predictions."""
-DETECTION_SCORES: Final = (Metric.F1.value, AP50, Metric.PRECISION.value, Metric.RECALL.value)
+DETECTION_SCORES: Final = (Metric.F1.value, AP50_KEY, Metric.PRECISION.value, Metric.RECALL.value)
 """What an object detector has in addition to its loss. Real devices report only the F1."""
 BASELINE_WARNINGS: Final = {
     Metric.ACCURACY: (
@@ -109,7 +108,7 @@ class Score:
         metric: what was measured.
         value: the measured value.
         held_out: measured on the devices' held-out examples, not on the coordinator's validation set.
-        confirmed: whether decisions may rest on it; see `UNCONFIRMED`.
+        confirmed: whether decisions may rest on it; see `UNCONFIRMED_KEY`.
         baseline: the value of the trivial baseline on the same examples, if it is known.
         in_percent: whether both are errors in percent of the channels' ranges.
     """
@@ -125,11 +124,11 @@ class Score:
     def of(cls, metrics: Mapping[str, object], monitor: Metric | None = None) -> Self | None:
         """Find the score among named numbers; the validation set's comes first, and there may be none.
 
-        The metric is ``monitor``, or else the one that `MONITOR` names. Without either, it is the model's own: every
-        model reports a loss, so that is the score only if there is no other.
+        The metric is ``monitor``, or else the one that `MONITOR_KEY` names. Without either, it is the model's own:
+        every model reports a loss, so that is the score only if there is no other.
         """
-        named = [each for each in Metric if each == (monitor or metrics.get(MONITOR))]
-        for kinds in [named] if named else [[Metric.ACCURACY, Metric.ERROR], [Metric.F1], [Metric.LOSS]]:
+        monitored = [metric for metric in Metric if metric == (monitor or metrics.get(MONITOR_KEY))]
+        for kinds in [monitored] if monitored else [[Metric.ACCURACY, Metric.ERROR], [Metric.F1], [Metric.LOSS]]:
             for held_out, metric in itertools.product((False, True), kinds):
                 value = metrics.get(metric.of_holdout if held_out else metric)
                 if isinstance(value, float | int):
@@ -137,13 +136,13 @@ class Score:
         return None
 
     def _with_details(self, metrics: Mapping[str, object]) -> Self:
-        prefix = _HOLDOUT if self.held_out else ""
+        prefix = _HOLDOUT_PREFIX if self.held_out else ""
         baseline = metrics.get(prefix + self.metric.of_baseline)
         return replace(
             self,
-            confirmed=not (self.held_out and metrics.get(UNCONFIRMED)),
+            confirmed=not (self.held_out and metrics.get(UNCONFIRMED_KEY)),
             baseline=float(baseline) if isinstance(baseline, float | int) else None,
-            in_percent=self.metric is Metric.ERROR and bool(metrics.get(prefix + IN_PERCENT)),
+            in_percent=self.metric is Metric.ERROR and bool(metrics.get(prefix + IN_PERCENT_KEY)),
         )
 
     @classmethod
@@ -153,9 +152,9 @@ class Score:
         These are the scores in the last metric: on the validation set if any row has one, else on held-out examples.
         """
         scores = [cls.of(row, monitor) for row in rows]
-        metric = next((each.metric for each in reversed(scores) if each), None)
-        held_out = all(each.held_out for each in scores if each and each.metric is metric)
-        return [each if each and (each.metric, each.held_out) == (metric, held_out) else None for each in scores]
+        metric = next((score.metric for score in reversed(scores) if score), None)
+        held_out = all(score.held_out for score in scores if score and score.metric is metric)
+        return [score if score and (score.metric, score.held_out) == (metric, held_out) else None for score in scores]
 
     @property
     def name(self) -> str:
@@ -175,7 +174,7 @@ class Score:
             return False
         if self.metric.lower_is_better:
             return not self.value < self.baseline
-        return not self.value > self.baseline + _ROUNDING
+        return not self.value > self.baseline + _ACCURACY_RESOLUTION
 
     def __str__(self) -> str:
         digits = ".4g" if self.metric.lower_is_better else ".4f"
@@ -188,7 +187,7 @@ class Score:
 
 
 @dataclass(frozen=True, slots=True)
-class Best:
+class BestScore:
     """The best score of a run so far.
 
     Attributes:
@@ -201,8 +200,8 @@ class Best:
     version: int = 0
     stale: int = 0
 
-    def after(self, score: Score | None, made: int) -> Best:
-        """Add the score of the round that made version ``made``. A held-out score is that of the version before."""
+    def after(self, score: Score | None, new_version: int) -> BestScore:
+        """Add the score of the round that made ``new_version``. A held-out score belongs to the version before."""
         if score is None or not score.confirmed or not math.isfinite(score.value):
             return self
         best = self.score
@@ -211,7 +210,7 @@ class Best:
         else:
             # A validation set that fails for a round must not be replaced by the devices' examples.
             better = best is None or best.held_out
-        return Best(score, made - score.held_out) if better else replace(self, stale=self.stale + 1)
+        return BestScore(score, new_version - score.held_out) if better else replace(self, stale=self.stale + 1)
 
     def is_final(self, patience: int) -> bool:
         """Return whether a run stops early, after ``patience`` scores that were no better; 0 never stops."""
@@ -220,12 +219,12 @@ class Best:
 
 def holdout_name(name: str) -> str:
     """Return the name of a number that was measured on the devices' held-out examples."""
-    return f"{_HOLDOUT}{name}"
+    return f"{_HOLDOUT_PREFIX}{name}"
 
 
 def describe_detection_scores(metrics: Mapping[str, object]) -> str:
-    """Return an object detector's scores among named numbers as text, or an empty string if there is no `AP50`."""
-    if AP50 not in metrics:
+    """Return an object detector's scores among named numbers as text, or an empty string if there is no `AP50_KEY`."""
+    if AP50_KEY not in metrics:
         return ""
     return ", ".join(f"{name} {metrics[name]:.4f}" for name in DETECTION_SCORES if name in metrics)
 
@@ -238,7 +237,7 @@ def baseline_warnings(rounds: Mapping[int, Mapping[str, object]]) -> list[str]:
     """
     latest = max(rounds, default=0)
     # A published model has a version that no round made, so it gets its own five rounds.
-    if not all(latest - age in rounds for age in range(_ROUNDS_TO_LEARN)):
+    if not all(latest - age in rounds for age in range(_ROUNDS_BEFORE_BASELINE_WARNING)):
         return []
     return missed_baselines(rounds[latest])
 

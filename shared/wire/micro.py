@@ -9,16 +9,16 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from fleetfed.shared.wire.limits import MICRO_CHUNK
+from fleetfed.shared.wire.limits import MICRO_CHUNK_BYTES
 
-_EXTENSION: Final = struct.Struct("<QQ")
+_EXTENSION_STRUCT: Final = struct.Struct("<QQ")
 
 
 def encode_extension(*, version: int, decided: int) -> bytes:
     """Return the header's extension: the model version, and the time of the release decision in unix milliseconds."""
-    return _EXTENSION.pack(version, decided)
+    return _EXTENSION_STRUCT.pack(version, decided)
 
 
 def split_file(file: bytes) -> list[bytes]:
     """Return the payloads of a file's chunks, in order."""
-    return [file[start : start + MICRO_CHUNK] for start in range(0, len(file), MICRO_CHUNK)]
+    return [file[start : start + MICRO_CHUNK_BYTES] for start in range(0, len(file), MICRO_CHUNK_BYTES)]

@@ -9,17 +9,17 @@ from dataclasses import dataclass
 from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length
-from fleetfed.shared.version import FIRST_FORMAT, FORMAT, OTHER_FORMAT, other_format
+from fleetfed.shared.version import FIRST_FORMAT_VERSION, FORMAT_VERSION, OTHER_FORMAT_PROBLEM, format_mismatch_message
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import MemberState, Presence
 
-_GONE: Final = (MemberState.LOST, MemberState.DISCONNECTED)
+_OFFLINE_STATES: Final = (MemberState.LOST, MemberState.DISCONNECTED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _AnyPresence:
-    format: Count = FIRST_FORMAT
+    format: Count = FIRST_FORMAT_VERSION
     software: Annotated[str, Length(0, 100)] = ""
     session: Count
     state: str
@@ -31,17 +31,24 @@ def read_presence(payload: bytes) -> Presence:
     Raises:
         RemoteProtocolError: as `codec.decode`.
     """
-    stated = codec.decode(_AnyPresence, payload, limit=limits.MAX_SMALL_MESSAGE)
-    if stated.format == FORMAT:
-        return codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE)
-    state = MemberState(stated.state) if stated.state in _GONE else MemberState.NOT_READY
+    stated = codec.decode(_AnyPresence, payload, limit=limits.MAX_SMALL_MESSAGE_BYTES)
+    if stated.format == FORMAT_VERSION:
+        return codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE_BYTES)
+    state = MemberState(stated.state) if stated.state in _OFFLINE_STATES else MemberState.NOT_READY
     return Presence(
-        state=state, session=stated.session, software=stated.software, format=stated.format, problem=OTHER_FORMAT
+        state=state,
+        session=stated.session,
+        software=stated.software,
+        format=stated.format,
+        problem=OTHER_FORMAT_PROBLEM,
     )
 
 
-def format_mismatch(who: str, presence: Presence | None) -> str:
+def format_mismatch(member: str, presence: Presence | None) -> str:
     """Return what to tell an operator about a member of another format; empty for any other, and for None."""
-    if presence is None or presence.format == FORMAT:
+    if presence is None or presence.format == FORMAT_VERSION:
         return ""
-    return f"{other_format(f'{who} ({presence.software!a})', presence.format)}: install the same version on both"
+    return (
+        f"{format_mismatch_message(f'{member} ({presence.software!a})', presence.format)}: "
+        "install the same version on both"
+    )

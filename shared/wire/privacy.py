@@ -36,16 +36,16 @@ class Privacy:
 
     Attributes:
         mechanism: who adds noise.
-        clip: L2 bound of one contribution, in levels: of the integers that it sends (`privacy.clipping` says how long
-            a delta may be before it is rounded to them).
-        noise_multiplier: standard deviation of the noise in the sum over ``clip``.
+        clip: the L2 bound on the integers that one device sends, in levels. `privacy.clipping` derives the bound on a
+            delta before rounding.
+        noise_multiplier: the standard deviation of the noise in the sum, divided by ``clip``.
         max_participations: rounds that one device may take part in, ever, under this guarantee.
-        min_separation: fewest rounds from one to the next; 1 allows every round.
+        min_separation: the minimum number of rounds from one participation to the next; 1 allows every round.
         sums: for `GATEWAYS`, most sums that gateways add noise to in one round;
             it sizes the lanes, and has no part in the guarantee.
         honest: for `DEVICES`, devices whose noise is certain to be in the sum; the noise of each is
             ``noise_multiplier * clip / sqrt(honest)``.
-        epsilon, delta: the guarantee over ``max_participations`` rounds, as the coordinator's accountant says.
+        epsilon, delta: the guarantee over ``max_participations`` rounds, according to the coordinator's accountant.
     """
 
     mechanism: Mechanism
@@ -53,7 +53,7 @@ class Privacy:
     noise_multiplier: Annotated[float, Range(1e-3, 1e6)]
     max_participations: Annotated[int, Range(1, 1_000_000)]
     min_separation: Annotated[int, Range(1, 1_000_000)] = 1
-    sums: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    sums: Annotated[int, Range(1, limits.MAX_COHORT_DEVICES)] = 1
     honest: Count = 0
     epsilon: Annotated[float, Range(0.0, 1e9)]
     delta: Annotated[float, Range(0.0, 1.0)]

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-LONG: Final = 5_000
-"""Milliseconds from which a transfer is reported."""
-_EVERY: Final = 10_000
-"""Least milliseconds between two reports."""
+FIRST_REPORT_DELAY_MS: Final = 5_000
+"""A shorter transfer is not reported."""
+_MIN_REPORT_INTERVAL_MS: Final = 10_000
 
 
 class Progress:
@@ -23,31 +22,31 @@ class Progress:
         now: milliseconds.
 
     Attributes:
-        elapsed: milliseconds from the start to the last call of `advance`.
+        elapsed_ms: milliseconds from the start to the last call of `advance`.
     """
 
     def __init__(self, size: int, *, done: int, now: int) -> None:
-        self.elapsed = 0
+        self.elapsed_ms = 0
         self._size = size
-        self._done = self._before = done
+        self._done_bytes = self._resumed_bytes = done
         self._began = now
-        self._report_at = now + LONG
+        self._report_at = now + FIRST_REPORT_DELAY_MS
 
     def __str__(self) -> str:
-        rate = 8 * (self._done - self._before) // max(1, self.elapsed)
-        amount = f"{self._done // 1000} of {self._size // 1000} kB ({self.percent} %)"
-        return f"{amount} after {self.elapsed // 1000} s, {rate} kbit/s"
+        rate = 8 * (self._done_bytes - self._resumed_bytes) // max(1, self.elapsed_ms)
+        amount = f"{self._done_bytes // 1000} of {self._size // 1000} kB ({self.percent} %)"
+        return f"{amount} after {self.elapsed_ms // 1000} s, {rate} kbit/s"
 
     @property
     def percent(self) -> int:
-        """The part that is done, 0 to 100."""
-        return 100 * self._done // self._size
+        """The progress, from 0 to 100."""
+        return 100 * self._done_bytes // self._size
 
     def advance(self, size: int, now: int) -> bool:
         """Count ``size`` more bytes; return whether a report is due."""
-        self._done = min(self._size, self._done + size)
-        self.elapsed = max(0, now - self._began)
+        self._done_bytes = min(self._size, self._done_bytes + size)
+        self.elapsed_ms = max(0, now - self._began)
         if now < self._report_at:
             return False
-        self._report_at = now + _EVERY
+        self._report_at = now + _MIN_REPORT_INTERVAL_MS
         return True

@@ -39,4 +39,4 @@ def quarantined_by(plan: Plan, encoded: bytes) -> frozenset[str]:
     if not is_quarantine_of(plan, encoded):
         detail = f"the plan for round {plan.round} refers to a different quarantine list"
         raise RemoteProtocolError(RejectReason.BODY_MISMATCH, detail)
-    return frozenset(codec.decode(QuarantineList, encoded, limit=limits.MAX_PLAN).devices)
+    return frozenset(codec.decode(QuarantineList, encoded, limit=limits.MAX_PLAN_BYTES).devices)

@@ -2,10 +2,10 @@
 
 A receipt confirms that a message is durable. These results report whether a model version includes it. Almost all
 accepted updates count, so only the exceptions are listed. Each tier publishes its own results: the coordinator to its
-gateways, and each gateway to its devices and the gateways below it. A gateway lists at most `MAX_LISTED` of its
+gateways, and each gateway to its devices and the gateways below it. A gateway lists at most `MAX_LISTED_UPDATES` of its
 devices' updates per round. Beyond that, each device asks about its own, so its traffic does not grow with its site.
 
->>> result = RoundResult(round=7, plan=bytes(8), version=8, left_out={"outlier": name(b"d" * 16)})
+>>> result = RoundResult(round=7, plan=bytes(8), version=8, left_out={"outlier": short_id(b"d" * 16)})
 >>> result.reason_against(b"d" * 16), result.reason_against(b"e" * 16)
 ('outlier', '')
 """
@@ -22,17 +22,17 @@ from fleetfed.shared.wire.fields import Count, Label, Positive
 
 KEPT_ROUNDS: Final = 8
 """Rounds whose results are published. A device that was away for longer does not learn what became of its update."""
-MAX_LISTED: Final = 8
-_NAME: Final = 8
-_REQUEST: Final = b"FFA1"
+MAX_LISTED_UPDATES: Final = 8
+_SHORT_ID_BYTES: Final = 8
+_REQUEST_MAGIC: Final = b"FFA1"
 
-PlanName = Annotated[bytes, Length(_NAME, _NAME)]
+PlanName = Annotated[bytes, Length(_SHORT_ID_BYTES, _SHORT_ID_BYTES)]
 Reason = Annotated[str, Length(0, 100)]
 
 
 def short_id(identifier: bytes) -> bytes:
     """Return the first 8 bytes of a plan's hash or a message id, which are enough to tell them apart."""
-    return identifier[:_NAME]
+    return identifier[:_SHORT_ID_BYTES]
 
 
 def pack_ids(identifiers: Iterable[bytes]) -> bytes:
@@ -42,16 +42,16 @@ def pack_ids(identifiers: Iterable[bytes]) -> bytes:
 
 def unpack_ids(names: bytes) -> set[bytes]:
     """Split what `pack_ids` joined."""
-    return {names[at : at + _NAME] for at in range(0, len(names), _NAME)}
+    return {names[offset : offset + _SHORT_ID_BYTES] for offset in range(0, len(names), _SHORT_ID_BYTES)}
 
 
 def contains_id(names: bytes, identifier: bytes) -> bool:
     """Return whether ``names``, as packed, contains ``identifier``."""
-    wanted = short_id(identifier)
-    at = names.find(wanted)
-    while at % _NAME and at >= 0:
-        at = names.find(wanted, at + 1)
-    return at >= 0
+    target = short_id(identifier)
+    offset = names.find(target)
+    while offset % _SHORT_ID_BYTES and offset >= 0:
+        offset = names.find(target, offset + 1)
+    return offset >= 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,10 +61,10 @@ class RoundResult:
     Attributes:
         round: its number.
         plan: the first 8 bytes of its plan's hash.
-        version: that holds them, but for those left out; 0 if no version holds any. In an evaluation round,
-            the version that they measured. In a statistics round, 1.
-        reason: why none counts; empty where there is a version.
-        left_out: by reason, the messages that do not count: the first 8 bytes of each id, sorted, end to end.
+        version: the version that includes the messages that were not left out; 0 if no version includes any. In an
+            evaluation round, it is the version that they measured. In a statistics round, it is 1.
+        reason: why no message counts; empty if there is a version.
+        left_out: the messages that do not count, by reason: the first 8 bytes of each id, sorted and concatenated.
         abridged: whether ``left_out`` omits updates of the site's own devices, which must ask (`result_request`).
     """
 
@@ -72,7 +72,7 @@ class RoundResult:
     plan: PlanName
     version: Count = 0
     reason: Reason = ""
-    left_out: Annotated[dict[Label, Annotated[bytes, Length(0, limits.MAX_RESULTS)]], Length(0, 64)] = field(
+    left_out: Annotated[dict[Label, Annotated[bytes, Length(0, limits.MAX_RESULTS_BYTES)]], Length(0, 64)] = field(
         default_factory=dict
     )
     abridged: bool = False
@@ -96,31 +96,35 @@ class Results:
     """
 
     rounds: Annotated[tuple[RoundResult, ...], Length(0, KEPT_ROUNDS)] = ()
-    closed: Annotated[bytes, Length(0, _NAME)] = b""
-    about: Annotated[bytes, Length(0, _NAME)] = b""
+    closed: Annotated[bytes, Length(0, _SHORT_ID_BYTES)] = b""
+    about: Annotated[bytes, Length(0, _SHORT_ID_BYTES)] = b""
 
     def of(self, plan: bytes) -> RoundResult | None:
         """Return the result of the round with this plan hash."""
-        return next((each for each in self.rounds if each.plan == short_id(plan)), None)
+        return next((result for result in self.rounds if result.plan == short_id(plan)), None)
 
     def for_devices(self) -> Results:
         """Return these results without the lists of abridged rounds, which only child gateways need."""
         return replace(
-            self, rounds=tuple(replace(each, left_out={}) if each.abridged else each for each in self.rounds)
+            self, rounds=tuple(replace(result, left_out={}) if result.abridged else result for result in self.rounds)
         )
 
 
 def result_request(message_id: bytes) -> bytes:
     """Return the frame with which a device asks for the results that concern one of its updates."""
-    return _REQUEST + short_id(message_id)
+    return _REQUEST_MAGIC + short_id(message_id)
 
 
 def parse_result_request(frame: bytes) -> bytes:
     """Return the short id in a `result_request`; empty if the frame is not one."""
-    return frame[len(_REQUEST) :] if frame.startswith(_REQUEST) and len(frame) == len(_REQUEST) + _NAME else b""
+    return (
+        frame[len(_REQUEST_MAGIC) :]
+        if frame.startswith(_REQUEST_MAGIC) and len(frame) == len(_REQUEST_MAGIC) + _SHORT_ID_BYTES
+        else b""
+    )
 
 
-def latest(rounds: Iterable[RoundResult], *, size: int = limits.MAX_RESULTS) -> Results:
+def latest(rounds: Iterable[RoundResult], *, size: int = limits.MAX_RESULTS_BYTES) -> Results:
     """Return the latest of these results, as many as ``size`` bytes hold."""
     results = Results(rounds=tuple(rounds)[-KEPT_ROUNDS:])
     while len(codec.encode(results)) > size:

@@ -8,7 +8,7 @@ body, and a gateway can change neither its entries nor its version.
 from __future__ import annotations
 
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.envelope import MAX_EXTENSION, Digest, decode_message
+from fleetfed.shared.wire.envelope import MAX_EXTENSION_BYTES, Digest, decode_message
 from fleetfed.shared.wire.messages import Revocations
 
 
@@ -16,7 +16,7 @@ def extension_of(revocations: Revocations) -> bytes:
     """Return the extension to sign a list with; empty if a header has no room for the entries that devices need."""
     needed = tuple(sorted(set(revocations.for_devices).intersection(revocations.serials)))
     encoded = codec.encode(Revocations(version=revocations.version, serials=needed))
-    return encoded if len(encoded) <= MAX_EXTENSION else b""
+    return encoded if len(encoded) <= MAX_EXTENSION_BYTES else b""
 
 
 def short_list(message: bytes) -> bytes:

@@ -20,15 +20,15 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import Digest, digest
 from fleetfed.shared.wire.messages import Eligibility, Plan, Release
 
-_SPAN = 2**64
-_NARROWED = struct.Struct("<4sdd")
+_DRAW_RANGE = 2**64
+_FRACTIONS_STRUCT = struct.Struct("<4sdd")
 _MAGIC = b"FFN1"
-_FILL = 0.9
-"""Part of a crowded round's room that is given away. The rest is for devices that connect while it is open."""
-SPARE = 1
-"""Devices that a site selects beyond its cohort, so that one failure does not void the other updates."""
-_DEVIATIONS = 4
-"""Standard deviations that a random number of devices stays below the room: one round in 30,000 exceeds it."""
+_COHORT_FILL_FRACTION = 0.9
+"""A crowded round selects this much of its capacity. The rest is for devices that connect while it is open."""
+SPARE_DEVICES = 1
+"""A site selects this many beyond its cohort, so that one failure does not void the other updates."""
+_CAPACITY_MARGIN_SIGMAS = 4
+"""The expected number of devices stays this far below the capacity. One round in 30,000 then exceeds it."""
 
 
 def is_selected(plan: Digest, device: str, fraction: float) -> bool:
@@ -39,14 +39,14 @@ def is_selected(plan: Digest, device: str, fraction: float) -> bool:
         device: the device's id.
         fraction: probability, 0 to 1; 1 selects everybody.
     """
-    return _draw(plan, device) < fraction * _SPAN
+    return _draw(plan, device) < fraction * _DRAW_RANGE
 
 
 def _draw(plan: Digest, device: str) -> int:
     return int.from_bytes(digest(b"ff-select" + plan + device.encode())[:8], "little")
 
 
-def fraction_with_room(plan: Plan, plan_hash: Digest, *, devices: Iterable[str], others: int) -> float:
+def fraction_within_capacity(plan: Plan, plan_hash: Digest, *, devices: Iterable[str], others: int) -> float:
     """Return the fraction that selects no more devices than one sum holds; the plan's own if that does.
 
     Args:
@@ -55,20 +55,24 @@ def fraction_with_room(plan: Plan, plan_hash: Digest, *, devices: Iterable[str],
         devices: The ids of the devices that could send an update to this gateway and are not quarantined.
         others: The number of such devices below other gateways, whose ids are not known.
     """
-    room = plan.quorum.cohort_cap
+    capacity = plan.quorum.cohort_cap
     fraction = plan.eligibility.fraction
     needed = max(plan.quorum.minimum, plan.fewest_per_site)
-    draws = sorted(_draw(plan_hash, each) for each in devices)
+    draws = sorted(_draw(plan_hash, device) for device in devices)
     count = len(draws) + others
-    if count <= room:
+    if count <= capacity:
         return fraction
     if others:
-        mean = max(room - _DEVIATIONS * math.sqrt(room * (1 - room / count)), room / 2, min(needed, room))
+        mean = max(
+            capacity - _CAPACITY_MARGIN_SIGMAS * math.sqrt(capacity * (1 - capacity / count)),
+            capacity / 2,
+            min(needed, capacity),
+        )
         return min(fraction, mean / count)
-    if draws[room] >= fraction * _SPAN:
+    if draws[capacity] >= fraction * _DRAW_RANGE:
         return fraction
-    selected = min(room, max(math.ceil(_FILL * room), needed))
-    return (draws[selected - 1] + draws[selected]) / 2 / _SPAN
+    selected = min(capacity, max(math.ceil(_COHORT_FILL_FRACTION * capacity), needed))
+    return (draws[selected - 1] + draws[selected]) / 2 / _DRAW_RANGE
 
 
 def site_limit(plan: Plan, plan_hash: Digest, site: str) -> float:
@@ -76,7 +80,7 @@ def site_limit(plan: Plan, plan_hash: Digest, site: str) -> float:
     if plan.secure is None:
         return plan.eligibility.fraction
     # No device's id contains a slash, so this draw is independent of theirs.
-    return min(1.0, plan.eligibility.fraction * _SPAN / (_draw(plan_hash, f"/{site}") + 1))
+    return min(1.0, plan.eligibility.fraction * _DRAW_RANGE / (_draw(plan_hash, f"/{site}") + 1))
 
 
 def site_fraction(
@@ -101,18 +105,18 @@ def site_fraction(
         return 0.0
     if fraction >= 1:
         return fraction
-    wanted = min(secure.minimum_cohort + SPARE, plan.quorum.cohort_cap)
+    target_count = min(secure.minimum_cohort + SPARE_DEVICES, plan.quorum.cohort_cap)
     needed = 1.0
-    found = set[str]()
+    selected_owners = set[str]()
     for count, (draw, owner) in enumerate(sorted((_draw(plan_hash, name), owner) for name, owner in owners.items())):
-        if count >= wanted and len(found) >= secure.minimum_owners:
-            needed = math.nextafter(draw / _SPAN, 0)
+        if count >= target_count and len(selected_owners) >= secure.minimum_owners:
+            needed = math.nextafter(draw / _DRAW_RANGE, 0)
             break
-        found.add(owner)
+        selected_owners.add(owner)
     return max(fraction, needed) if needed <= site_limit(plan, plan_hash, site) else 0.0
 
 
-def inviting(plan: Plan, fraction: float | None) -> Plan:
+def with_site_fraction(plan: Plan, fraction: float | None) -> Plan:
     """Return the plan as it applies to the devices of a site with this fraction; unchanged for None."""
     return plan if fraction is None else replace(plan, eligibility=replace(plan.eligibility, fraction=fraction))
 
@@ -123,12 +127,12 @@ def narrow(plan: Plan, fraction: float) -> Plan:
     if fraction >= before:
         return plan
     quorum = replace(plan.quorum, share=min(1.0, plan.quorum.share * before / fraction))
-    return replace(inviting(plan, fraction), quorum=quorum)
+    return replace(with_site_fraction(plan, fraction), quorum=quorum)
 
 
-def with_fraction(payload: bytes, below: float, own: float) -> bytes:
-    """Return a signed plan behind the fractions for the gateways below a site, and for the site's own devices."""
-    return _NARROWED.pack(_MAGIC, below, own) + split_fraction(payload)[0]
+def with_fraction(payload: bytes, below_fraction: float, own_fraction: float) -> bytes:
+    """Prefix a signed plan with the fractions for the gateways below a site and for the site's own devices."""
+    return _FRACTIONS_STRUCT.pack(_MAGIC, below_fraction, own_fraction) + split_fraction(payload)[0]
 
 
 def split_fraction(payload: bytes) -> tuple[bytes, float, float | None]:
@@ -139,11 +143,13 @@ def split_fraction(payload: bytes) -> tuple[bytes, float, float | None]:
     """
     if not payload.startswith(_MAGIC):
         return payload, 1.0, None
-    below, own = _NARROWED.unpack_from(payload)[1:] if len(payload) > _NARROWED.size else (math.nan, math.nan)
-    if not (0 < below <= 1 and 0 <= own <= 1):
-        detail = f"the selection fractions must be in (0, 1] and [0, 1], not {below} and {own}"
+    below_fraction, own_fraction = (
+        _FRACTIONS_STRUCT.unpack_from(payload)[1:] if len(payload) > _FRACTIONS_STRUCT.size else (math.nan, math.nan)
+    )
+    if not (0 < below_fraction <= 1 and 0 <= own_fraction <= 1):
+        detail = f"the selection fractions must be in (0, 1] and [0, 1], not {below_fraction} and {own_fraction}"
         raise RemoteProtocolError(RejectReason.MALFORMED, detail)
-    return payload[_NARROWED.size :], below, own
+    return payload[_FRACTIONS_STRUCT.size :], below_fraction, own_fraction
 
 
 def is_invited(plan: Digest, device: str, eligibility: Eligibility, quarantined: Container[str]) -> bool:

@@ -28,19 +28,19 @@ from typing import Annotated, Final
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import codec, limits
-from fleetfed.shared.wire.topics import VERBS, Broadcast
+from fleetfed.shared.wire.topics import VERB_RULES, Broadcast
 
-DEFAULT: Final = "default"
+DEFAULT_TASK_NAME: Final = "default"
 """What people call the task with the empty name."""
 
-_NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,23}")
-_BLOB: Final = "blob"
-_RESERVED: Final = frozenset({DEFAULT, _BLOB, *Broadcast})
-_FLEET_WIDE: Final = frozenset({Broadcast.NODE, Broadcast.TRUST, Broadcast.REVOKED, Broadcast.REVOKED_SHORT})
-_BUNDLED: Final = frozenset(verb for verb, rule in VERBS.items() if rule.retain) - _FLEET_WIDE
+_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9_-]{0,23}")
+_BLOB_TOPIC_LEVEL: Final = "blob"
+_RESERVED_NAMES: Final = frozenset({DEFAULT_TASK_NAME, _BLOB_TOPIC_LEVEL, *Broadcast})
+_FLEET_WIDE_BROADCASTS: Final = frozenset({Broadcast.NODE, Broadcast.TRUST, Broadcast.REVOKED, Broadcast.REVOKED_SHORT})
+_BUNDLED_VERBS: Final = frozenset(verb for verb, rule in VERB_RULES.items() if rule.retain) - _FLEET_WIDE_BROADCASTS
 # Every other payload begins with "FF" or is MessagePack, which never uses the byte 0xC1.
-_NAMED: Final = b"\xc1T"
-_BUNDLE: Final = b"\xc1B"
+_NAMED_TASK_MAGIC: Final = b"\xc1T"
+_BUNDLE_MAGIC: Final = b"\xc1B"
 
 Parts = Mapping[str, bytes | None]
 """Each task's message on a retained member topic. None means that the task's last message still holds."""
@@ -53,7 +53,7 @@ class _Bundle:
 
 def is_name(text: str) -> bool:
     """Return whether a task may have this name."""
-    return _NAME.fullmatch(text) is not None and text not in _RESERVED
+    return _NAME_PATTERN.fullmatch(text) is not None and text not in _RESERVED_NAMES
 
 
 def check_names(names: Collection[str]) -> None:
@@ -63,7 +63,7 @@ def check_names(names: Collection[str]) -> None:
         ConfigError: a name is invalid, or there are too many.
     """
     for name in names:
-        if name in _RESERVED:
+        if name in _RESERVED_NAMES:
             raise ConfigError(f"the task name {name!r} is reserved. Choose another name")
         if not is_name(name):
             raise ConfigError(
@@ -75,12 +75,12 @@ def check_names(names: Collection[str]) -> None:
 
 def is_fleet_wide(topic: str) -> bool:
     """Return whether all tasks read a topic. Only the default task publishes on it."""
-    return topic.rpartition("/")[2] in _FLEET_WIDE
+    return topic.rpartition("/")[2] in _FLEET_WIDE_BROADCASTS
 
 
 def is_bundled(topic: str) -> bool:
     """Return whether a topic carries one part for each task."""
-    return topic.rpartition("/")[2] in _BUNDLED
+    return topic.rpartition("/")[2] in _BUNDLED_VERBS
 
 
 def is_broadcast(topic: str) -> bool:
@@ -93,7 +93,7 @@ def wire_topic(task: str, topic: str) -> str:
     if not task or not is_broadcast(topic):
         return topic
     levels = topic.split("/")
-    if levels[4] == _BLOB:
+    if levels[4] == _BLOB_TOPIC_LEVEL:
         levels[5] = f"{task}-{levels[5]}"
     else:
         levels.insert(4, task)
@@ -104,7 +104,7 @@ def to_wire(task: str, topic: str, payload: bytes) -> tuple[str, bytes]:
     """Return the topic and the payload with which a task's message is published, unless it `is_bundled`."""
     if (renamed := wire_topic(task, topic)) != topic or not task:
         return renamed, payload
-    return topic, b"".join((_NAMED, task.encode(), b"\0", payload))
+    return topic, b"".join((_NAMED_TASK_MAGIC, task.encode(), b"\0", payload))
 
 
 def from_wire(topic: str, payload: bytes) -> tuple[str, str, bytes]:
@@ -112,12 +112,12 @@ def from_wire(topic: str, payload: bytes) -> tuple[str, str, bytes]:
     match topic.split("/"):
         case [*site, "b", "blob", name, index] if len(site) == 3:
             task, _, digest = name.rpartition("-")
-            return task, "/".join((*site, "b", _BLOB, digest, index)), payload
-        case [prefix, fleet, site, "b", task, what, *rest] if task not in _RESERVED:
-            return task, "/".join((prefix, fleet, site, "b", what, *rest)), payload
-        case [_, _, _, kind, *_] if kind != "b" and payload.startswith(_NAMED):
-            encoded, _, payload = payload[len(_NAMED) :].partition(b"\0")
-            return encoded[: limits.MAX_ID].decode(errors="replace"), topic, payload
+            return task, "/".join((*site, "b", _BLOB_TOPIC_LEVEL, digest, index)), payload
+        case [prefix, fleet, site, "b", task, broadcast, *sublevels] if task not in _RESERVED_NAMES:
+            return task, "/".join((prefix, fleet, site, "b", broadcast, *sublevels)), payload
+        case [_, _, _, kind, *_] if kind != "b" and payload.startswith(_NAMED_TASK_MAGIC):
+            encoded, _, payload = payload[len(_NAMED_TASK_MAGIC) :].partition(b"\0")
+            return encoded[: limits.MAX_ID_CHARACTERS].decode(errors="replace"), topic, payload
     return "", topic, payload
 
 
@@ -125,7 +125,7 @@ def bundle(parts: Parts) -> bytes:
     """Return the payload of a retained member topic."""
     if parts.keys() == {""}:
         return parts[""] or b""
-    return _BUNDLE + codec.encode(_Bundle(dict(parts)))
+    return _BUNDLE_MAGIC + codec.encode(_Bundle(dict(parts)))
 
 
 def unbundle(payload: bytes) -> Parts:
@@ -134,6 +134,6 @@ def unbundle(payload: bytes) -> Parts:
     Raises:
         RemoteProtocolError: as `codec.decode`.
     """
-    if not payload.startswith(_BUNDLE):
+    if not payload.startswith(_BUNDLE_MAGIC):
         return {"": payload}
-    return codec.decode(_Bundle, memoryview(payload)[len(_BUNDLE) :], limit=limits.MAX_PACKET).parts
+    return codec.decode(_Bundle, memoryview(payload)[len(_BUNDLE_MAGIC) :], limit=limits.MAX_PACKET_BYTES).parts

@@ -12,8 +12,8 @@ from typing import Annotated, Final
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire.fields import Count, Label, Millis, Tally
 
-MAX_TELEMETRY: Final = 4096
-"""Bytes of one message; a usual one has 300."""
+MAX_TELEMETRY_BYTES: Final = 4096
+"""A typical message has 300 bytes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,17 +21,17 @@ class Telemetry:
     """A device's telemetry. All counters except the byte counts reset when the process starts.
 
     Attributes:
-        started: when the program did, by its clock.
+        started: when the process started, by the device's clock.
         sent, received: bytes on its connection, since its state directory was made.
         cpu: milliseconds of CPU time; 0 with a privacy ledger.
         memory, memory_peak: bytes; 0 with a privacy ledger.
         trained: milliseconds of training; 0 with a privacy ledger.
-        model_version: that it holds; 0 for none.
-        released_version: that applications on it use; 0 for none, and with a privacy ledger.
+        model_version: the version that the device has; 0 for none.
+        released_version: the version that its applications use; 0 for none, and with a privacy ledger.
         rounds: finished rounds by outcome.
         reasons: why rounds were declined or rejected.
         rejected: what the device itself rejected, by reason.
-        participations, most: of its privacy ledger, and what that allows; 0 before the first private round.
+        participations, most: the count in its privacy ledger, and the ledger's limit; 0 before the first DP round.
     """
 
     started: Millis = 0

@@ -9,17 +9,17 @@ from dataclasses import dataclass, field
 from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length
-from fleetfed.shared.version import FORMAT
+from fleetfed.shared.version import FORMAT_VERSION
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.limits import KIB
 
-MAX_BUNDLE: Final = 120 * KIB
-"""Bytes of a whole bundle; checked before anything is read."""
-MAX_ROOT: Final = 32 * KIB
+MAX_BUNDLE_BYTES: Final = 120 * KIB
+"""This is checked before anything is read."""
+MAX_ROOT_BYTES: Final = 32 * KIB
 MAX_ROOTS: Final = 1024
-MAX_PART: Final = 64 * KIB
+MAX_PART_BYTES: Final = 64 * KIB
 
-Part = Annotated[bytes, Length(0, MAX_PART)]
+Part = Annotated[bytes, Length(0, MAX_PART_BYTES)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,12 +31,12 @@ class TrustBundle:
         targets: what the fleet's owners allow; signed by keys that are not online.
         snapshot, timestamp: what is current, and until when; empty only before the coordinator has signed them.
         files: what ``targets`` names by hash, such as the policy.
-        format: of the program that put the bundle together.
+        format: the format number of the software that built the bundle.
     """
 
-    roots: Annotated[tuple[Annotated[bytes, Length(1, MAX_ROOT)], ...], Length(1, MAX_ROOTS)]
-    targets: Annotated[bytes, Length(1, MAX_PART)]
+    roots: Annotated[tuple[Annotated[bytes, Length(1, MAX_ROOT_BYTES)], ...], Length(1, MAX_ROOTS)]
+    targets: Annotated[bytes, Length(1, MAX_PART_BYTES)]
     snapshot: Part = b""
     timestamp: Part = b""
     files: Annotated[dict[Annotated[str, Length(1, 64)], Part], Length(0, 16)] = field(default_factory=dict)
-    format: Count = FORMAT
+    format: Count = FORMAT_VERSION

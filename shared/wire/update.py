@@ -12,20 +12,18 @@ from typing import Final, NamedTuple
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader
-from fleetfed.shared.wire.limits import MAX_USAGE
+from fleetfed.shared.wire.limits import MAX_USAGE_COUNTER
 from fleetfed.shared.wire.messages import Plan
 
-_EXTENSION: Final = struct.Struct("<BBBII32s32s")
-EXTENSION_SIZE: Final = _EXTENSION.size
-_USAGE: Final = struct.Struct("<IIII")
+_EXTENSION_STRUCT: Final = struct.Struct("<BBBII32s32s")
+EXTENSION_BYTES: Final = _EXTENSION_STRUCT.size
+_USAGE_STRUCT: Final = struct.Struct("<IIII")
 
-PLAIN: Final = 0
-"""Code of `messages.Mode.PLAIN`."""
-SECURE: Final = 1
-"""Code of `messages.Mode.SECURE`."""
+PLAIN_MODE_CODE: Final = 0
+SECURE_MODE_CODE: Final = 1
 
-BOX_SIZE: Final = 113
-"""Bytes of one sealed key: tag, key, binding, and 48 of libsodium's."""
+BOX_BYTES: Final = 113
+"""One sealed key: the tag, the key, the binding, and 48 bytes that libsodium adds."""
 _MAX_BOXES: Final = 2
 
 
@@ -49,18 +47,18 @@ class UpdateExtension:
     """Extension of the header of an update.
 
     Attributes:
-        mode: code of the plan's mode: `PLAIN` or `SECURE`.
+        mode: code of the plan's mode: `PLAIN_MODE_CODE` or `SECURE_MODE_CODE`.
         bits, lane_bits: as in the plan.
         dimension: values in the vector; the plan's, or fewer where it takes a subset.
         meta_words: whole words after the lanes, as `aggregate.meta` lays them out.
         plan: header hash of the plan.
         model_sha256: the model file that training began with.
-        boxes: sealed keys of `BOX_SIZE` bytes each: none in plain mode; the body's key for the gateway and the seed for
-            the coordinator in secure mode.
-        usage: for the report of costs; None from a device that keeps it to itself.
+        boxes: sealed keys, each `BOX_BYTES` long. Plain mode has none. Secure mode has the body's key for the gateway
+            and the seed for the coordinator.
+        usage: input for the cost report; None if the device withholds it.
     """
 
-    mode: int = PLAIN
+    mode: int = PLAIN_MODE_CODE
     bits: int
     lane_bits: int
     dimension: int
@@ -71,13 +69,17 @@ class UpdateExtension:
     usage: Usage | None = None
 
     def encode(self) -> bytes:
-        """Return the extension's bytes: `EXTENSION_SIZE` of them, the boxes, and the usage."""
-        usage = b"" if self.usage is None else _USAGE.pack(*(min(each, MAX_USAGE) for each in self.usage))
+        """Return the encoded extension: the fixed part, the boxes, and the usage."""
+        usage = (
+            b""
+            if self.usage is None
+            else _USAGE_STRUCT.pack(*(min(counter, MAX_USAGE_COUNTER) for counter in self.usage))
+        )
         return self.fixed() + b"".join(self.boxes) + usage
 
     def fixed(self) -> bytes:
         """Return the part that the boxes are bound to."""
-        return _EXTENSION.pack(
+        return _EXTENSION_STRUCT.pack(
             self.mode,
             self.bits,
             self.lane_bits,
@@ -94,14 +96,14 @@ class UpdateExtension:
         Raises:
             RemoteProtocolError: `MALFORMED`: not an update, or of another length.
         """
-        if header.fields.kind is not MessageKind.UPDATE or len(header.extension) < EXTENSION_SIZE:
+        if header.fields.kind is not MessageKind.UPDATE or len(header.extension) < EXTENSION_BYTES:
             raise RemoteProtocolError(RejectReason.MALFORMED, "the header's update extension is missing or incomplete")
-        mode, bits, lane_bits, dimension, meta_words, plan, model = _EXTENSION.unpack_from(header.extension)
-        count, rest = divmod(len(header.extension) - EXTENSION_SIZE, BOX_SIZE)
-        if rest not in (0, _USAGE.size) or count > _MAX_BOXES:
+        mode, bits, lane_bits, dimension, meta_words, plan, model = _EXTENSION_STRUCT.unpack_from(header.extension)
+        count, usage_bytes = divmod(len(header.extension) - EXTENSION_BYTES, BOX_BYTES)
+        if usage_bytes not in (0, _USAGE_STRUCT.size) or count > _MAX_BOXES:
             detail = f"the update extension has an invalid length ({len(header.extension)} bytes)"
             raise RemoteProtocolError(RejectReason.MALFORMED, detail)
-        starts = range(EXTENSION_SIZE, len(header.extension) - rest, BOX_SIZE)
+        starts = range(EXTENSION_BYTES, len(header.extension) - usage_bytes, BOX_BYTES)
         return cls(
             mode=mode,
             bits=bits,
@@ -110,8 +112,8 @@ class UpdateExtension:
             meta_words=meta_words,
             plan=Digest(plan),
             model_sha256=model,
-            boxes=tuple(header.extension[start : start + BOX_SIZE] for start in starts),
-            usage=Usage(*_USAGE.unpack(header.extension[-rest:])) if rest else None,
+            boxes=tuple(header.extension[start : start + BOX_BYTES] for start in starts),
+            usage=Usage(*_USAGE_STRUCT.unpack(header.extension[-usage_bytes:])) if usage_bytes else None,
         )
 
 

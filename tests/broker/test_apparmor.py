@@ -45,7 +45,7 @@ class Machine:
 
 @pytest.fixture(params=["mosquitto", "usr.sbin.mosquitto"])
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Machine:
-    monkeypatch.setattr(apparmor, "PROFILES", tmp_path)
+    monkeypatch.setattr(apparmor, "PROFILES_DIRECTORY", tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     return Machine(tmp_path, request.param)
 

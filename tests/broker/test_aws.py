@@ -22,7 +22,7 @@ from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.slots import member_of
 from fleetfed.shared.wire.messages import Command
-from fleetfed.shared.wire.topics import VERBS, MemberKind
+from fleetfed.shared.wire.topics import VERB_RULES, MemberKind
 
 ARN = "arn:aws:iot:ap-southeast-2:123456789012"
 
@@ -76,7 +76,7 @@ def test_aws_policy_grants_the_same_permissions_as_the_acl(name: str) -> None:
     certificate, acl = Certificate(name, inventory, render_policies(inventory, ARN)), parse_acl(render_acl(inventory))
     topics = {"b/plan": True, "b/blob/00/0": True, "json/default/status": True, "json/default/event": False} | {
         f"{kind}/{member}/{rule.direction}/{verb}": rule.retain
-        for verb, rule in VERBS.items()
+        for verb, rule in VERB_RULES.items()
         for kind in MemberKind
         for member in (member_of(name), "d-12", "bob")
     }

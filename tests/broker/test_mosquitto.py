@@ -8,7 +8,7 @@ from fleetfed_testing.mosquitto import MosquittoProcess
 
 from fleetfed.broker import mosquitto
 from fleetfed.broker.config import BrokerConfig
-from fleetfed.broker.mosquitto import probe, render_config
+from fleetfed.broker.mosquitto import probe_version, render_config
 from fleetfed.shared.errors import ConfigError
 from tests.broker.certificates import Authority
 from tests.broker.rawclient import RawClient
@@ -42,12 +42,12 @@ def test_rendered_broker_stores_nothing_on_disk() -> None:
 def test_missing_mosquitto_error_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mosquitto, "find_mosquitto", lambda: None)
     with pytest.raises(ConfigError, match="install the `mosquitto` package"):
-        probe()
+        probe_version()
 
 
 @pytest.mark.needs("mosquitto")
 def test_probe_returns_the_installed_mosquitto_version() -> None:
-    assert probe() >= (2, 0, 0)
+    assert probe_version() >= (2, 0, 0)
 
 
 @pytest.mark.needs("mosquitto")

@@ -13,7 +13,7 @@ from fleetfed.broker.inventory import BrokerMember, Inventory
 from fleetfed.broker.permissions import permissions
 from fleetfed.broker.render import MAX_EXACT_DEVICES, acl_warnings, pattern_sites, render_acl
 from fleetfed.shared.mqtt.slots import slot_names
-from fleetfed.shared.wire.topics import VERBS, MemberKind
+from fleetfed.shared.wire.topics import VERB_RULES, MemberKind
 from tests.broker.certificates import Authority
 from tests.broker.conftest import KINDS, serve
 
@@ -57,7 +57,7 @@ def identities(inventory: Inventory) -> list[str]:
 
 def topics(inventory: Inventory, *names: str) -> list[str]:
     """Return the broadcasts of every site, and the branches of these ids at every site and as every kind."""
-    ends = [*(f"{rule.direction}/{verb}" for verb, rule in VERBS.items()), "up/unused"]
+    ends = [*(f"{rule.direction}/{verb}" for verb, rule in VERB_RULES.items()), "up/unused"]
     below = [
         "b/plan",
         "b/blob/00/0",

@@ -69,7 +69,7 @@ def test_rendered_config_uses_absolute_paths_for_the_target_directory(
         Path("broker/tls/crl"),
     )
     config = BrokerConfig(port=8883, tls=tls)
-    _, conf = render(Inventory(fleet="demo", sites={"_": "c-main"}), config, Path("broker"), at=at)
+    _, conf = render(Inventory(fleet="demo", sites={"_": "c-main"}), config, Path("broker"), broker_directory=at)
     directory = directory.format(here=tmp_path)
     assert {
         f"cafile {directory}/tls/ca",
@@ -94,5 +94,5 @@ def test_a_topic_prefix_reaches_every_rule(inventory: Inventory) -> None:
 
 
 def test_the_configuration_names_the_access_list_where_the_broker_will_see_it(tmp_path: Path) -> None:
-    _, conf = render(SITE, BrokerConfig(port=1), tmp_path, at=Path("/etc/there"))
+    _, conf = render(SITE, BrokerConfig(port=1), tmp_path, broker_directory=Path("/etc/there"))
     assert "acl_file /etc/there/acl" in conf.read_text().splitlines()

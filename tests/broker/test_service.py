@@ -45,8 +45,8 @@ class Site:
         monkeypatch.setattr(service, "HubClient", lambda *_: hub)
         monkeypatch.setattr(service, "client_context", lambda *_, **__: None)
         monkeypatch.setattr(service, "find_mosquitto", lambda: program)
-        monkeypatch.setattr(service, "probe", lambda: (2, 0, 11))
-        monkeypatch.setattr(service, "_STOP_PATIENCE", 0.05)
+        monkeypatch.setattr(service, "probe_version", lambda: (2, 0, 11))
+        monkeypatch.setattr(service, "_STOP_TIMEOUT_SECONDS", 0.05)
 
     def run_until(self, is_done: Callable[[], bool]) -> None:
         deadline = time.monotonic() + PATIENCE
@@ -117,7 +117,7 @@ def test_status_and_log_repeat_the_error_of_a_real_mosquitto(site: Site, capsys:
 
 
 def test_failed_start_under_apparmor_names_the_line_to_add(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(apparmor, "PROFILES", site.path)
+    monkeypatch.setattr(apparmor, "PROFILES_DIRECTORY", site.path)
     (site.path / "mosquitto").write_text("#!/bin/sh\nprintf '17: Error: denied.\\n17: terminating\\n' >&2; exit 3")
     site.files = files_of(b"hub")
     site.run_until(lambda: (site.state / "status.json").exists() and "exited" in site.problem())

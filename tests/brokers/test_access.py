@@ -21,7 +21,7 @@ from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.waiting import PATIENCE, eventually
 from paho.mqtt.enums import CallbackAPIVersion
 
-from fleetfed.sdk.local.layout import COORDINATOR
+from fleetfed.sdk.local.layout import COORDINATOR_ID
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 
 pytestmark = pytest.mark.slow
@@ -173,13 +173,13 @@ async def test_connection_without_a_fleet_certificate_is_refused(fleet: LocalFle
         pass
     with (
         pytest.raises((OSError, ConnectionRefusedError)),
-        connected(fleet, "d-01", context=bare, username=COORDINATOR),
+        connected(fleet, "d-01", context=bare, username=COORDINATOR_ID),
     ):
         pass
 
 
 async def test_username_cannot_override_the_certificate_identity(fleet: LocalFleet) -> None:
-    assert not listens_as(fleet, "d-01", "ff1/demo/_/g/+/up/state", username=COORDINATOR)
+    assert not listens_as(fleet, "d-01", "ff1/demo/_/g/+/up/state", username=COORDINATOR_ID)
 
 
 async def test_spoofed_client_id_gives_no_access_to_another_session(fleet: LocalFleet) -> None:
@@ -246,7 +246,7 @@ async def test_an_operator_uses_json_and_a_gateway_cannot_read_it(fleet: LocalFl
         assert operator.listen(status)
         assert operator.listen(f"{own}/dn/reply")
         assert operator.listen("ff1/demo/_/json/+/event")
-        await fleet.start_again(COORDINATOR)
+        await fleet.start_again(COORDINATOR_ID)
         assert operator.hear()[0] == status
         operator.say(f"{own}/up/json", b'{"command": "round.status"}')
         answer = next(payload for topic, payload in iter(operator.hear, None) if topic.startswith(own))

@@ -17,7 +17,7 @@ from fleetfed_testing.engines import Nats, RabbitMq
 from fleetfed_testing.local_fleet import Engine, LocalFleet, running
 from fleetfed_testing.waiting import PATIENCE
 
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Command
 
@@ -42,14 +42,14 @@ async def models(path: Path, rounds: dict[str, Any], engine: Engine | None, **sh
         "width": WIDTH,
     }
     async with running(path, **settings, engine=engine, **shape) as fleet:
-        assert fleet.model.stat().st_size > 9 * limits.CHUNK_DATA
+        assert fleet.model.stat().st_size > 9 * limits.CHUNK_DATA_BYTES
         for number in (1, 2):
             await fleet.begin()
             fact = await fleet.finished(number)
             assert (fact["outcome"], fact["contributors"]) == ("committed", DEVICES)
             digests.append(await fleet.held_by_all(number + 1))
         sizes = {row["update_bytes"] for name in fleet.devices for row in fleet.directory.status(name)["rounds"]}
-        assert max(sizes) > limits.CHUNK_DATA
+        assert max(sizes) > limits.CHUNK_DATA_BYTES
     return digests
 
 
@@ -90,13 +90,13 @@ async def test_broker_restart_during_a_round_loses_no_accepted_update(tmp_path: 
         await fleet.begin()
         await fleet.answered(2)
         if how == "stopped":
-            await fleet.fleet.supervisor.stop([BROKER])
+            await fleet.fleet.supervisor.stop([BROKER_ID])
         else:
-            await fleet.kill(BROKER)
+            await fleet.kill(BROKER_ID)
         if how == "wiped":
             fleet.forget_broker_state()
         fleet.release("d-03")
-        await fleet.start_again(BROKER)
+        await fleet.start_again(BROKER_ID)
         fleet.release("d-04")
         await assert_counted_once(fleet, 4)
 
@@ -114,7 +114,7 @@ async def all_ready(fleet: LocalFleet, *, version: int) -> None:
             await asyncio.sleep(0.1)
 
 
-@pytest.mark.parametrize("whose", ["g-north", COORDINATOR])
+@pytest.mark.parametrize("whose", ["g-north", COORDINATOR_ID])
 async def test_rounds_complete_when_a_nats_cluster_node_is_killed(tmp_path: Path, whose: str) -> None:
     """NATS: a round goes on with two nodes of three, and so does the next; then the third comes back."""
     nats = Nats()
@@ -144,7 +144,7 @@ async def test_rounds_complete_after_coordinator_and_gateway_restart(tmp_path: P
         fleet.hold("d-04")
         await fleet.begin()
         await fleet.answered(3)
-        for name in (COORDINATOR, "g-north"):
+        for name in (COORDINATOR_ID, "g-north"):
             await fleet.kill(name)
             await fleet.start_again(name)
         fleet.release("d-04")

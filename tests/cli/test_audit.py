@@ -11,7 +11,7 @@ import pytest
 from fleetfed.cli.app import run
 from fleetfed.cli.audit import parse_time
 from fleetfed.shared.audit.check import read_logs
-from fleetfed.shared.audit.log import BROKEN, LOG, RESTORE, AuditEntry, AuditLog, Head
+from fleetfed.shared.audit.log import BROKEN_EVENT, LOG_FILE_NAME, RESTORE_EVENT, AuditEntry, AuditLog, Head
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 
@@ -80,7 +80,7 @@ def test_invalid_since_value_is_a_usage_error(settings: Path, capsys: pytest.Cap
 def test_verify_reports_the_signer_and_the_first_tampered_entry(
     settings: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    path = settings.parent / "state" / LOG
+    path = settings.parent / "state" / LOG_FILE_NAME
     assert run(["audit", "--verify"]) == 0
     assert "4 entries, none changed, removed or cut off; signed by" in capsys.readouterr().out
     path.write_text(path.read_text().replace("bob", "eve"))
@@ -186,13 +186,13 @@ def test_forged_key_rotation_does_not_hide_a_truncation(settings: Path, restart:
 
 def test_rejected_command_is_not_mistaken_for_a_system_entry(settings: Path) -> None:
     log = log_of(Path("state"))
-    log.append(AuditEntry(who="fleetfed", what=BROKEN, rejected="unknown_command"), now=NOW)
+    log.append(AuditEntry(who="fleetfed", what=BROKEN_EVENT, rejected="unknown_command"), now=NOW)
     assert run(["audit"]) == 0
     old = log.anchor
     log.append(AuditEntry(who="mallory", what="round.start"), now=NOW + 1)
     Path("state/audit.head").write_bytes(old)
     restarted = log_of(Path("state"))
-    restarted.append(AuditEntry(who="mallory", what=RESTORE, rejected="unknown_command"), now=NOW + 2)
+    restarted.append(AuditEntry(who="mallory", what=RESTORE_EVENT, rejected="unknown_command"), now=NOW + 2)
     restarted.append(now=NOW + 3, anchor=log.anchor)
     assert run(["audit"]) == 1
 
@@ -201,7 +201,7 @@ def test_rejected_command_is_not_mistaken_for_a_system_entry(settings: Path) -> 
 def test_operator_accepts_only_logs_signed_by_a_coordinator(settings: Path, signer: str, believed: bool) -> None:
     log_of(Path("copy"), signer).append(now=NOW)
     reader = Identity.load(Path("keys/identities/operator"))
-    (report,) = read_logs(Path("copy") / LOG, reader, since=0, wanted=lambda _: True).values()
+    (report,) = read_logs(Path("copy") / LOG_FILE_NAME, reader, since=0, entry_filter=lambda _: True).values()
     assert (not report.problem, bool(report.entries)) == (believed, believed)
 
 

@@ -8,7 +8,7 @@ from fleetfed_testing.local_fleet import running
 
 from fleetfed.cli.app import run
 from fleetfed.sdk.data.datasets import digits
-from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.wire.messages import Command
@@ -31,7 +31,7 @@ def test_a_local_file_is_exported_with_its_card_and_measured(directory, capsys):
     assert export("small.tflite --data examples.npz --json") == 0
     said = json.loads(capsys.readouterr().out)
     card = ModelCard.decode((directory / "small.card").read_bytes())
-    assert card.signatures == INFERENCE
+    assert card.signatures == INFERENCE_SIGNATURES
     assert said["bytes"] == (directory / "small.tflite").stat().st_size == card.file_bytes
     (measured,) = said["compared"]
     assert measured["metric"] == "accuracy"

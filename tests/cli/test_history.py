@@ -10,7 +10,7 @@ from fleetfed_testing.replies import reply
 from rich.console import Console
 
 from fleetfed.cli import output
-from fleetfed.cli.history import SPARE, round_rows
+from fleetfed.cli.history import OPTIONAL_COLUMNS, round_rows
 from fleetfed.shared.control.replies import RoundRow
 
 MADE: dict[str, Any] = {
@@ -31,7 +31,7 @@ MADE: dict[str, Any] = {
 @pytest.mark.parametrize("width", [60, 80, 100, 200])
 def test_round_table_fits_the_terminal_without_truncating_numbers(width: int) -> None:
     console = Console(width=width, record=True, file=io.StringIO())
-    console.print(output.grid(*round_rows([reply(RoundRow, **MADE)]), width=width, spare=SPARE))
+    console.print(output.grid(*round_rows([reply(RoundRow, **MADE)]), width=width, spare=OPTIONAL_COLUMNS))
     lines = console.export_text().splitlines()
     assert all(len(line) <= width for line in lines)
     assert "…" not in "".join(lines)

@@ -10,7 +10,7 @@ from fleetfed_testing.containers import DIGITS
 from fleetfed_testing.joined_hub import JoinedHub
 
 from fleetfed.cli.app import run
-from fleetfed.cloud_coordinator.authority.enrollment.authority import site_inventory
+from fleetfed.cloud_coordinator.authority.enrollment.authority import site_inventory_file
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import broker_files
 from fleetfed.cloud_coordinator.authority.keys.admissions import read_moves
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
@@ -22,7 +22,7 @@ from fleetfed.shared.trust.identity import Identity
 
 
 def acl(hub: JoinedHub, site: str = "_") -> str:
-    return broker_files(hub.enroller, site_inventory(site), now=unix_ms())["acl"].decode()
+    return broker_files(hub.enroller, site_inventory_file(site), now=unix_ms())["acl"].decode()
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from fleetfed_testing.command_line import call, vault
 from fleetfed.cli import keys_trust
 from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
-from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.clock import DAY_MS, unix_ms
 
 
 def test_init_lists_the_keys_to_store_offline(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -155,7 +155,7 @@ def test_unsigned_change_stays_staged_after_retry_and_renewal(
     where = "--keys", str(keys)
     assert run(["keys", *line.split(), *where]) == 1
     staged = contents(keys)
-    monkeypatch.setattr(keys_trust, "unix_ms", lambda: unix_ms() + 7 * DAY)
+    monkeypatch.setattr(keys_trust, "unix_ms", lambda: unix_ms() + 7 * DAY_MS)
     assert run(["keys", *line.split(), *where]) != 0
     assert run(["keys", "renew-metadata", "root" if "root" in line else "targets", *where]) == 1
     assert contents(keys) == staged
@@ -164,7 +164,7 @@ def test_unsigned_change_stays_staged_after_retry_and_renewal(
 def test_a_renewal_replaces_staged_metadata_that_has_expired(keys: Path) -> None:
     owners, now = Owners(keys / "trust"), unix_ms()
     owners.stage_renewal("targets", now=now, days=1)
-    assert owners.stage_renewal("targets", now=now + 2 * DAY) == now + 427 * DAY
+    assert owners.stage_renewal("targets", now=now + 2 * DAY_MS) == now + 427 * DAY_MS
 
 
 def test_signing_fails_only_if_it_adds_no_missing_signature(keys: Path) -> None:

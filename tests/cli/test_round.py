@@ -88,7 +88,7 @@ def test_identical_consecutive_aborts_are_reported_once(capsys: pytest.CaptureFi
     assert shown.count("labels (8)") == 1
     assert "rounds 8 to 10 aborted: only 0 of 2 required contributors; 8 declined: labels (8)" in shown
     assert "look at the labels" in shown
-    assert output.HELD_OUT in shown
+    assert output.HELD_OUT_FOOTNOTE in shown
 
 
 @pytest.mark.parametrize(

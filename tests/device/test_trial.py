@@ -15,7 +15,7 @@ from fleetfed_testing.small_models import small_model
 from fleetfed.device import config
 from fleetfed.device.dry_run.fleet import Subject
 from fleetfed.device.dry_run.models import try_patching, try_serving
-from fleetfed.device.dry_run.rounds import MadeUpTrainer, try_masking
+from fleetfed.device.dry_run.rounds import SyntheticTrainer, try_masking
 from fleetfed.device.dry_run.sensors import SensorDryRun
 from fleetfed.device.trial import run_trial
 from fleetfed.models import zoo
@@ -129,7 +129,7 @@ def test_dry_run_names_an_error_anywhere_in_its_job(
     jobs = {
         "masking": try_masking,
         "patching": try_patching,
-        "serving": lambda each: try_serving(each, MadeUpTrainer()),
+        "serving": lambda each: try_serving(each, SyntheticTrainer()),
     }
     monkeypatch.setattr(f"fleetfed.{target}", broken)
     with pytest.raises(FleetFedError, match="broken on purpose"):

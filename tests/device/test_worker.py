@@ -25,7 +25,7 @@ from fleetfed.shared.wire.messages import DeclineReason
 
 @pytest.fixture
 def said(monkeypatch: pytest.MonkeyPatch) -> queue.Queue[Any]:
-    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.001)
+    monkeypatch.setattr(worker, "RETRY_SECONDS", 0.001)
     return queue.Queue()
 
 
@@ -190,7 +190,7 @@ def test_three_errors_in_a_row_are_a_fault_until_a_training_succeeds() -> None:
 def test_a_decline_between_errors_does_not_hide_them() -> None:
     trainer = Fixed(None)
     running = TrainingWorker(trainer, lambda _: None)
-    for result in [ZeroDivisionError(), trained(np.nan)] * worker.MAX_FAILURES:
+    for result in [ZeroDivisionError(), trained(np.nan)] * worker.MAX_CONSECUTIVE_FAILURES:
         trainer.result = result
         run_rounds(running, job())
     assert running.fault
@@ -210,17 +210,17 @@ def test_a_decline_between_errors_does_not_hide_them() -> None:
 def test_declines_that_the_plan_or_the_data_cause_are_no_fault(result: Any, asked: Any) -> None:
     done: list[Any] = []
     running = TrainingWorker(Fixed(result), done.append)
-    run_rounds(running, *[asked] * worker.MAX_FAILURES)
-    assert [type(each) for each in done] == [TrainingDeclined] * worker.MAX_FAILURES
+    run_rounds(running, *[asked] * worker.MAX_CONSECUTIVE_FAILURES)
+    assert [type(each) for each in done] == [TrainingDeclined] * worker.MAX_CONSECUTIVE_FAILURES
     assert not running.fault
 
 
 def test_a_fault_ends_without_another_round_and_no_update_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.05)
+    monkeypatch.setattr(worker, "RETRY_SECONDS", 0.05)
     done: list[Any] = []
     trainer = Fixed(ZeroDivisionError())
     running = TrainingWorker(trainer, done.append)
-    run_rounds(running, *[job()] * worker.MAX_FAILURES)
+    run_rounds(running, *[job()] * worker.MAX_CONSECUTIVE_FAILURES)
     assert running.fault
     trainer.result = trained()
     wait_until(lambda: not running.fault)
@@ -234,7 +234,7 @@ def test_a_resting_device_repeats_no_failed_training(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(threading.Timer, "start", lambda timer: timers.append(partial(timer.function, *timer.args)))
     trainer = Fixed(ZeroDivisionError())
     running = TrainingWorker(trainer, lambda _: None)
-    run_rounds(running, *[job()] * worker.MAX_FAILURES)
+    run_rounds(running, *[job()] * worker.MAX_CONSECUTIVE_FAILURES)
     trainer.result = trained()
     faults = []
     for is_resting in (True, False):

@@ -23,7 +23,7 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.sdk.local import layout
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
@@ -248,10 +248,18 @@ async def test_the_host_program_follows_a_newer_and_an_older_release_of_a_real_f
         identity = keyring.identity_directory("mcu-01")
         board, new_board = (shutil.copytree(identity / "tls", tmp_path / name) for name in ("board", "new"))
         authority = Identity.load(identity).authority_key.hex()
-        command = [str(program), layout.HOST, str(fleet.port), "mcu-01", PREFIX, fleet_id("demo").hex(), authority]
+        command = [
+            str(program),
+            layout.LOOPBACK_HOST,
+            str(fleet.port),
+            "mcu-01",
+            PREFIX,
+            fleet_id("demo").hex(),
+            authority,
+        ]
         members = [*(gateway.id for gateway in fleet.tree.gateways), *fleet.devices]
         await fleet.start_broker()
-        await asyncio.gather(*map(fleet.start_again, (COORDINATOR, *members)))
+        await asyncio.gather(*map(fleet.start_again, (COORDINATOR_ID, *members)))
         await fleet.connect()
 
         # The first model is untrained, so an operator must name it.
@@ -266,11 +274,11 @@ async def test_the_host_program_follows_a_newer_and_an_older_release_of_a_real_f
             assert await installed(output, board) == (2, second)
 
             await fleet.disconnect()
-            await fleet.kill(COORDINATOR)
-            await fleet.kill(BROKER)
+            await fleet.kill(COORDINATOR_ID)
+            await fleet.kill(BROKER_ID)
             fleet.forget_broker_state()
             await fleet.start_broker()
-            await fleet.start_again(COORDINATOR)
+            await fleet.start_again(COORDINATOR_ID)
             await fleet.connect()
             await fleet.ask(Command.RELEASE_PROMOTE, version=1)
             assert await installed(output, board) == (1, first)
@@ -280,7 +288,7 @@ async def test_the_host_program_follows_a_newer_and_an_older_release_of_a_real_f
             assert await installed(output, board) == (1, first)
 
         # The running coordinator fills a broker that has lost everything.
-        await fleet.kill(BROKER)
+        await fleet.kill(BROKER_ID)
         fleet.forget_broker_state()
         await fleet.start_broker()
         async with started(command, new_board) as output:

@@ -10,13 +10,13 @@ import pytest
 from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from tests.gateway.scripted_site import Site, site_on
 
 
 @pytest.fixture
 def fleet() -> SignedFleet:
-    return SignedFleet(policy=UNRESTRICTED)
+    return SignedFleet(policy=UNRESTRICTED_POLICY)
 
 
 @pytest.fixture

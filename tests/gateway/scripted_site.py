@@ -18,7 +18,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
 from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler, split
 from fleetfed.shared.wire.envelope import SignedHeader, open_body, parse_header
@@ -51,7 +51,7 @@ class Site:
     def __init__(self, port: int, directory: Path, stack: AsyncExitStack) -> None:
         self.port = port
         self.directory = directory
-        self.fleet = SignedFleet(policy=UNRESTRICTED, now=unix_ms())
+        self.fleet = SignedFleet(policy=UNRESTRICTED_POLICY, now=unix_ms())
         self._stack = stack
 
     async def peer(self, name: str, filters: list[str]) -> Peer:

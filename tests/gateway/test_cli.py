@@ -24,7 +24,7 @@ from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.system.files import add_checksum, write_atomic
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.metadata import TrustSet
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler, split
 from fleetfed.shared.wire.envelope import open_body
@@ -95,7 +95,7 @@ async def test_gateway_killed_twice_mid_round_keeps_all_acknowledged_updates(
     world: tuple[Everybody, Path],
 ) -> None:
     everybody, config = world
-    fleet = SignedFleet(policy=UNRESTRICTED, now=unix_ms())
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, now=unix_ms())
     fleet.identity("g-north", Role.GATEWAY, "north").save(config.parent / "identity")
     manifest, objects = fleet.model(1)
     for item in objects:
@@ -161,7 +161,7 @@ async def test_gateway_killed_twice_mid_round_keeps_all_acknowledged_updates(
 @pytest.mark.long
 async def test_gateway_is_too_old_while_its_trust_file_has_an_unknown_field(world: tuple[Everybody, Path]) -> None:
     everybody, config = world
-    fleet, path = SignedFleet(policy=UNRESTRICTED, now=unix_ms()), config.parent / "state/trust.bin"
+    fleet, path = SignedFleet(policy=UNRESTRICTED_POLICY, now=unix_ms()), config.parent / "state/trust.bin"
     identity = fleet.identity("g-north", Role.GATEWAY, "north")
     identity.save(config.parent / "identity")
     path.parent.mkdir()

@@ -10,7 +10,7 @@ import pytest
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.gateway import cli
-from fleetfed.gateway.cli import BAD_CONFIG, OK
+from fleetfed.gateway.cli import EXIT_BAD_CONFIG, EXIT_OK
 from fleetfed.gateway.config import load
 from fleetfed.gateway.runtime import Gateway
 from fleetfed.shared.errors import ConfigError
@@ -54,14 +54,14 @@ def test_invalid_config_raises_an_error_with_a_remedy(tmp_path: Path, text: str,
 
 def test_a_devices_identity_cannot_run_a_gateway(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     SignedFleet().identity("d-1", Role.DEVICE, "north").save(tmp_path / "identity")
-    assert cli.main(["run", "--config", str(write(tmp_path, SHORT))]) == BAD_CONFIG
+    assert cli.main(["run", "--config", str(write(tmp_path, SHORT))]) == EXIT_BAD_CONFIG
     assert "needs gateway" in capsys.readouterr().err
 
 
 def test_a_gateway_cannot_be_a_member_of_its_own_site(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     SignedFleet().identity("g-1", Role.GATEWAY, "north").save(tmp_path / "identity")
     text = SHORT + '[upstream]\nsite = "north"\n'
-    assert cli.main(["run", "--config", str(write(tmp_path, text))]) == BAD_CONFIG
+    assert cli.main(["run", "--config", str(write(tmp_path, text))]) == EXIT_BAD_CONFIG
     assert "this gateway's own site" in capsys.readouterr().err
 
 
@@ -72,7 +72,7 @@ def test_a_corrupt_journal_is_replaced(
     (tmp_path / "state").mkdir()
     (tmp_path / "state/journal.db").write_bytes(b"nothing that SQLite knows" * 50)
     monkeypatch.setattr(Gateway, "run", Gateway.close)
-    assert cli.main(["run", "--config", str(write(tmp_path, SHORT))]) == OK
+    assert cli.main(["run", "--config", str(write(tmp_path, SHORT))]) == EXIT_OK
     assert "journal.db" in capsys.readouterr().err
 
 

@@ -13,22 +13,22 @@ from fleetfed.shared.wire.telemetry import Telemetry
 
 def test_telemetry_cache_rejects_excess_devices_and_oversized_messages() -> None:
     cache = TelemetryCache(limit=1)
-    cache.take("d-0", codec.encode(Telemetry(sent=1)))
-    cache.take("d-0", codec.encode(Telemetry(sent=2)))
+    cache.store("d-0", codec.encode(Telemetry(sent=1)))
+    cache.store("d-0", codec.encode(Telemetry(sent=2)))
     with pytest.raises(RemoteProtocolError) as rejected:
-        cache.take("d-1", codec.encode(Telemetry()))
+        cache.store("d-1", codec.encode(Telemetry()))
     assert rejected.value.reason is RejectReason.OVERLOADED
     cache.keep_only(())
-    cache.take("d-1", codec.encode(Telemetry()))
+    cache.store("d-1", codec.encode(Telemetry()))
     with pytest.raises(RemoteProtocolError) as rejected:
-        cache.take("d-1", b"\x00" * 5000)
+        cache.store("d-1", b"\x00" * 5000)
     assert rejected.value.reason is RejectReason.TOO_LARGE
 
 
 def test_dropout_is_counted_only_when_a_ready_or_sleeping_device_is_lost() -> None:
     def dropouts(before: MemberState | None, after: MemberState) -> int:
         counters = GatewayCounters()
-        counters.presence(before, after)
+        counters.on_presence_changed(before, after)
         return counters.dropouts
 
     counted = {(before, after) for before in (None, *MemberState) for after in MemberState if dropouts(before, after)}

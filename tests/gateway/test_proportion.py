@@ -11,51 +11,51 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.gateway.events import UpdateLength
-from fleetfed.gateway.modes.plain import compare, measure
+from fleetfed.gateway.events import UpdateNorm
+from fleetfed.gateway.modes.plain import compare_norms, measure_norm
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 
 SIZES = (60, 40)
 
 
 @pytest.fixture
 def fleet() -> SignedFleet:
-    return SignedFleet(policy=UNRESTRICTED, sizes=SIZES)
+    return SignedFleet(policy=UNRESTRICTED_POLICY, sizes=SIZES)
 
 
-def site(**fills: float) -> dict[str, UpdateLength]:
-    return {device: UpdateLength(fills=each, weight=100) for device, each in fills.items()}
+def site(**fills: float) -> dict[str, UpdateNorm]:
+    return {device: UpdateNorm(relative_norm=each, weight=100) for device, each in fills.items()}
 
 
 def test_update_with_a_disproportionate_norm_is_an_outlier() -> None:
-    found = compare(site(a=0.06, b=0.07, c=6.0))
+    found = compare_norms(site(a=0.06, b=0.07, c=6.0))
     assert found.outliers == {"c": pytest.approx(6.0 / 0.07)}
     assert found.longest == {"b": 1.0, "a": pytest.approx(0.06 / 0.07)}
 
 
 def test_large_update_is_an_outlier_in_a_pair_but_not_alone() -> None:
-    assert compare(site(a=0.06, b=6.0)).outliers.keys() == {"b"}
-    assert not compare(site(b=6.0)).outliers
+    assert compare_norms(site(a=0.06, b=6.0)).outliers.keys() == {"b"}
+    assert not compare_norms(site(b=6.0)).outliers
 
 
 def test_device_with_ten_times_the_examples_may_send_a_larger_update() -> None:
-    lengths = site(a=0.06, b=0.07) | {"much": UpdateLength(fills=2.0, weight=1000)}
-    assert not compare(lengths).outliers
+    lengths = site(a=0.06, b=0.07) | {"much": UpdateNorm(relative_norm=2.0, weight=1000)}
+    assert not compare_norms(lengths).outliers
 
 
 def test_normal_update_is_not_an_outlier_among_near_zero_updates() -> None:
-    assert not compare(site(a=0.001, b=0.001, c=0.07)).outliers
+    assert not compare_norms(site(a=0.001, b=0.001, c=0.07)).outliers
 
 
 def test_uniformly_large_updates_are_not_outliers() -> None:
-    assert not compare(site(a=40.0, b=70.0, c=90.0)).outliers
+    assert not compare_norms(site(a=40.0, b=70.0, c=90.0)).outliers
 
 
 @given(st.lists(st.floats(0, 1e6), max_size=12))
 def test_at_most_half_of_the_updates_are_outliers(fills: list[float]) -> None:
-    found = compare(site(**{f"d{number}": each for number, each in enumerate(fills)}))
+    found = compare_norms(site(**{f"d{number}": each for number, each in enumerate(fills)}))
     assert 2 * len(found.outliers) <= len(fills)
 
 
@@ -73,8 +73,8 @@ def test_update_norm_is_the_larger_of_the_measured_and_reported_values(told: flo
         clipped=(1.0, 1.0),
         log2_rms=(told, told),
     )
-    length = measure(np.full(100, 7, dtype=np.int8), meta, limit=7, sizes=SIZES, clips=(0.1, 0.1))
-    assert math.isclose(length.fills, fills, rel_tol=1e-6)
+    length = measure_norm(np.full(100, 7, dtype=np.int8), meta, limit=7, sizes=SIZES, clips=(0.1, 0.1))
+    assert math.isclose(length.relative_norm, fills, rel_tol=1e-6)
     assert length.weight == 7
 
 

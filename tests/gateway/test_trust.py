@@ -13,7 +13,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.machine.round_state import GatewayContext
 from fleetfed.gateway.machine.state_machine import GatewayMachine, GatewayState
-from fleetfed.gateway.storage.journal import Journal, forget_rows, lower_rows, round_rows
+from fleetfed.gateway.storage.journal import Journal, forget_rows, reset_counter_rows, round_rows
 from fleetfed.shared.errors import RejectReason
 
 FLEET = SignedFleet()
@@ -45,7 +45,7 @@ def test_round_number_raised_by_a_stolen_key_reverts_when_it_is_delisted() -> No
     (rejected,) = [each for each in gateway.handle(plan(5), NOW) if isinstance(each, ev.CountRejection)]
     assert rejected.reason is RejectReason.REPLAYED
     out = gateway.handle(ev.CoordinatorsChanged(listed=frozenset({HONEST})), NOW)
-    assert ev.LowerRound(round=4, forget=frozenset({THIEF})) in out
+    assert ev.ResetRoundCounters(round=4, forget=frozenset({THIEF})) in out
     assert ev.RelayPlan(b"") in out, "the thief's plan is cleared below"
     assert gateway.state is GatewayState.IDLE
     gateway.validate()
@@ -67,7 +67,7 @@ def test_open_round_of_a_still_listed_coordinator_continues() -> None:
     gateway.handle(plan(3, THIEF), NOW)
     gateway.handle(plan(4), NOW)
     out = gateway.handle(ev.CoordinatorsChanged(listed=frozenset({HONEST})), NOW)
-    assert out == [ev.LowerRound(round=4, forget=frozenset({THIEF}))]
+    assert out == [ev.ResetRoundCounters(round=4, forget=frozenset({THIEF}))]
     assert gateway.state is GatewayState.ROUND
     assert gateway.handle(ev.CoordinatorsChanged(listed=frozenset({HONEST})), NOW) == []
 
@@ -100,13 +100,13 @@ def test_journal_discards_the_round_numbers_of_a_delisted_coordinator(tmp_path: 
     journal.write(forget_rows(ev.ForgetRound(round=4, hash=first.hash, results=b"")))
     assert journal.load().counted == {key: 4}
     # Another key is forgotten: nothing of this one's falls.
-    journal.write(lower_rows(ev.LowerRound(round=4, forget=frozenset({THIEF}))))
+    journal.write(reset_counter_rows(ev.ResetRoundCounters(round=4, forget=frozenset({THIEF}))))
     loaded = journal.load()
     assert (loaded.last_round, loaded.counted, loaded.previous.hash) == (4, {key: 4}, first.hash)
     far = stored(2**40, FLEET)
     journal.write(round_rows(far))
     journal.write(forget_rows(ev.ForgetRound(round=far.round, hash=far.hash, results=b"")))
-    journal.write(lower_rows(ev.LowerRound(round=0, forget=frozenset({key}))))
+    journal.write(reset_counter_rows(ev.ResetRoundCounters(round=0, forget=frozenset({key}))))
     journal.close()
     again = Journal(tmp_path / "journal.db")
     loaded = again.load()

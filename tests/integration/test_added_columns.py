@@ -21,7 +21,7 @@ from fleetfed.gateway.storage import journal
 from fleetfed.shared.data import store as examples
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 
 
 @contextmanager
@@ -38,7 +38,7 @@ def next_version(module: ModuleType, name: str, file: Path) -> Iterator[None]:
 
 
 async def test_gateway_keeps_its_open_round_through_an_upgrade_and_a_rollback(tmp_path: Path) -> None:
-    gateway = GatewayHarness(SignedFleet(policy=UNRESTRICTED), tmp_path)
+    gateway = GatewayHarness(SignedFleet(policy=UNRESTRICTED_POLICY), tmp_path)
     await gateway.start()
     for device in ("d-1", "d-2", "d-3", "d-4"):
         gateway.present(device)
@@ -51,7 +51,7 @@ async def test_gateway_keeps_its_open_round_through_an_upgrade_and_a_rollback(tm
         await gateway.quiet()
 
     await restart_and_accept("d-1")
-    with next_version(journal, "_SCHEMA", tmp_path / "journal.db"):
+    with next_version(journal, "_SCHEMA_SQL", tmp_path / "journal.db"):
         await restart_and_accept("d-2")
     await restart_and_accept("d-3")
     record = gateway.journal.load().record
@@ -75,7 +75,7 @@ def test_registry_keeps_its_devices_through_an_upgrade_and_a_rollback(tmp_path: 
             return [device.id for device in store.devices()]
 
     enroll("d-1")
-    with next_version(registry, "_SCHEMA", path):
+    with next_version(registry, "_SCHEMA_SQL", path):
         assert enroll("d-2") == ["d-1", "d-2"]
     assert enroll("d-3") == ["d-1", "d-2", "d-3"]
 
@@ -86,6 +86,6 @@ def test_example_store_keeps_its_examples_through_an_upgrade_and_a_rollback(tmp_
         return list(load(DataConfig(path=tmp_path)).y)
 
     add(0)
-    with next_version(examples, "SCHEMA", tmp_path / examples.FILE):
+    with next_version(examples, "SCHEMA_SQL", tmp_path / examples.DATABASE_FILE_NAME):
         assert add(1) == [0, 1]
     assert add(2) == [0, 1, 2]

@@ -23,8 +23,10 @@ from fleetfed.shared.wire.messages import Command
 
 
 async def command(fleet: LocalFleet, capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
-    config, identity = fleet.directory.path / "watcher.toml", fleet.directory.keys / "identities" / layout.WATCHER
-    config.write_text(toml_text.dumps({"identity": str(identity), "broker": {"host": layout.HOST, "port": fleet.port}}))
+    config, identity = fleet.directory.path / "watcher.toml", fleet.directory.keys / "identities" / layout.WATCHER_ID
+    config.write_text(
+        toml_text.dumps({"identity": str(identity), "broker": {"host": layout.LOOPBACK_HOST, "port": fleet.port}})
+    )
     capsys.readouterr()
     assert await asyncio.to_thread(run, [*words, "--config", str(config)]) == 0
     return capsys.readouterr().out.splitlines()

@@ -19,7 +19,7 @@ from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.trust.identity import Identity
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.needs("faketime")]
@@ -51,7 +51,7 @@ class Calendar:
         for name in ("d-01", "d-02", REVOKED):
             last = await self.service.enroll(name)
         await self.fleet.start_broker()
-        await self.fleet.start_again(COORDINATOR)
+        await self.fleet.start_again(COORDINATOR_ID)
         await ask("round status")
         await fleetfed(f"revoke {last}")
 
@@ -64,7 +64,7 @@ class Calendar:
     async def start(self) -> None:
         await self.service.start()
         await self.fleet.start_broker()
-        for name in (COORDINATOR, "g-north", *self.fleet.devices):
+        for name in (COORDINATOR_ID, "g-north", *self.fleet.devices):
             with pytest.MonkeyPatch.context() as patch:
                 if name in STALE:
                     patch.setenv("FAKETIME", "+0d")
@@ -83,7 +83,7 @@ class Calendar:
     async def make_a_version(self) -> None:
         """Check that a round counts all five members, and that the broker rejects the revoked device."""
         status, version = self.fleet.directory.status, (await ask("round start --rounds 1"))["version"]
-        await eventually(lambda: status(COORDINATOR).get("model_version", 0) > version)
+        await eventually(lambda: status(COORDINATOR_ID).get("model_version", 0) > version)
         assert (await ask("round status"))["history"][-1]["contributors"] == 5
         assert ": connected to" not in (self.fleet.directory.logs / f"{REVOKED}.log").read_text()
 
@@ -129,7 +129,7 @@ async def test_default_fleet_makes_versions_for_2000_days_with_only_the_printed_
 async def test_members_with_limited_certificates_keep_their_ids_after_the_limit(calendar: Calendar) -> None:
     await calendar.found("days = 30\n")
     await calendar.reissue("g-north", "--role gateway --site north --valid-for 150d")
-    await calendar.reissue(BROKER, "--role broker --host 127.0.0.1 --valid-for 150d")
+    await calendar.reissue(BROKER_ID, "--role broker --host 127.0.0.1 --valid-for 150d")
     await fleetfed("keys publish")
     for day, advice in {100: ["keys renew-certificates broker", "keys renew-certificates g-north"], 170: []}.items():
         await calendar.go_to(day)

@@ -22,20 +22,20 @@ from fleetfed_testing.waiting import eventually
 
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.coordinator.members.quarantine import QUARANTINE, Quarantine
-from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST, refs_of
+from fleetfed.cloud_coordinator.coordinator.members.quarantine import QUARANTINE_DOCUMENT, Quarantine
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST_DOCUMENT, refs_of
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, run_coordinator
-from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
+from fleetfed.cloud_coordinator.coordinator.storage.store import decode_stored_message
 from fleetfed.device import config as device_config
 from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.gateway import config as gateway_config
-from fleetfed.gateway.cli import REPLACEABLE, make_gateway
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.gateway.cli import REPLACEABLE_FILES, make_gateway
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.model.card import ModelCard
@@ -124,7 +124,7 @@ def start_device(config: Path) -> None:
             assert hashlib.sha256(store.model_path(model).read_bytes()).digest() == model.sha256
             assert store.card(model).name == "small"
         current = ReleaseDirectory(settings.state / "release").current()
-        for released in current.kept() if current else ():
+        for released in current.retained_versions() if current else ():
             assert hashlib.sha256(released.model.read_bytes()).hexdigest() == released.about["sha256"]
             assert ModelCard.decode(released.card.read_bytes()).name == "small"
         runtime.request_stop()
@@ -142,7 +142,7 @@ def start_coordinator(config: Path) -> None:
         except StorageError:
             coordinator.context.store.close()
             raise
-        manifest = own_message(coordinator.context.store.document(MANIFEST) or b"", Manifest)[0]
+        manifest = decode_stored_message(coordinator.context.store.document(MANIFEST_DOCUMENT) or b"", Manifest)[0]
         assert all(coordinator.context.blobs.get(ref.digest) for ref in refs_of(manifest))
         assert assemble(manifest, coordinator.context.blobs).file == coordinator.context.blobs.get(
             coordinator.versions.recent[0].file or b""
@@ -155,13 +155,13 @@ def start_coordinator(config: Path) -> None:
 
 def start_gateway(config: Path) -> None:
     settings = gateway_config.load(config)
-    run_program(settings.state, lambda: stopping(make_gateway(settings)), replaceable=REPLACEABLE)
+    run_program(settings.state, lambda: stopping(make_gateway(settings)), replaceable=REPLACEABLE_FILES)
 
 
 STARTS = {
     DEVICE: start_device,
     GATEWAY: start_gateway,
-    COORDINATOR: start_coordinator,
+    COORDINATOR_ID: start_coordinator,
 }
 
 
@@ -184,8 +184,8 @@ def test_role_with_a_corrupt_file_starts_or_reports_the_file_and_remedy(
 async def test_training_continues_after_file_corruption_in_every_role(tmp_path: Path) -> None:
     async with prepared(tmp_path / "fleet", **FLEET) as fleet:
         await fleet.start()
-        names = [COORDINATOR, GATEWAY, *fleet.devices, BROKER]
-        settings, backup = CoordinatorConfig.load(fleet.directory.config(COORDINATOR)), tmp_path / "fleet.tar"
+        names = [COORDINATOR_ID, GATEWAY, *fleet.devices, BROKER_ID]
+        settings, backup = CoordinatorConfig.load(fleet.directory.config(COORDINATOR_ID)), tmp_path / "fleet.tar"
         await fleet.ask(Command.ROUND_STATUS)
         write_backup(settings, backup, now=unix_ms())
         await fleet.begin(2)
@@ -252,16 +252,19 @@ def test_enrollment_service_with_a_corrupt_file_starts_or_reports_the_remedy(tmp
 async def test_coordinator_with_an_unknown_field_in_its_quarantine_keeps_running_and_says_why(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", **FLEET) as fleet:
         await fleet.ask(Command.ROUND_STATUS)
-        await fleet.kill(COORDINATOR)
+        await fleet.kill(COORDINATOR_ID)
         newer = with_limit(codec.encode(Quarantine()))
-        with closing(sqlite3.connect(fleet.directory.role(COORDINATOR) / "state/coordinator.db")) as database, database:
-            database.execute("INSERT OR REPLACE INTO documents VALUES (?, ?)", (QUARANTINE, newer))
-        config = fleet.directory.config(COORDINATOR)
+        with (
+            closing(sqlite3.connect(fleet.directory.role(COORDINATOR_ID) / "state/coordinator.db")) as database,
+            database,
+        ):
+            database.execute("INSERT OR REPLACE INTO documents VALUES (?, ?)", (QUARANTINE_DOCUMENT, newer))
+        config = fleet.directory.config(COORDINATOR_ID)
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "fleetfed.cli", "coordinator", "run", "--config", config
         )
         try:
-            await eventually(lambda: "Quarantine.limit" in fleet.directory.status(COORDINATOR)["not_ready_reason"])
+            await eventually(lambda: "Quarantine.limit" in fleet.directory.status(COORDINATOR_ID)["not_ready_reason"])
         finally:
             process.terminate()
         assert await process.wait() == 0

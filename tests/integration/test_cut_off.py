@@ -13,7 +13,7 @@ from fleetfed_testing.proxies import Proxy
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.sdk.local import layout
-from fleetfed.sdk.local.layout import BROKER, HOST
+from fleetfed.sdk.local.layout import BROKER_ID, LOOPBACK_HOST
 from fleetfed.shared import toml_text
 
 SITE_BROKER = "broker-north"
@@ -27,14 +27,14 @@ def change(path: Path, **tables: Any) -> None:
 def give_the_site_its_own_broker(fleet: LocalFleet, uplink: int) -> int:
     """Settings for a second broker that north's members use; only the gateway knows the way up, at port ``uplink``."""
     port = layout.free_port()
-    cloud = fleet.directory.config(BROKER)
+    cloud = fleet.directory.config(BROKER_ID)
     place = fleet.directory.role(SITE_BROKER)
     place.mkdir()
     (place / "acl").write_bytes((cloud.parent / "acl").read_bytes())
     (place / "broker.toml").write_bytes(cloud.read_bytes())
     change(place / "broker.toml", port=port)
-    site = {"host": HOST, "port": port, "reconnect_cap": 0.5}
-    up = {"site": "_", "broker": {"host": HOST, "port": uplink, "reconnect_cap": 0.5}}
+    site = {"host": LOOPBACK_HOST, "port": port, "reconnect_cap": 0.5}
+    up = {"site": "_", "broker": {"host": LOOPBACK_HOST, "port": uplink, "reconnect_cap": 0.5}}
     change(fleet.directory.config("g-north"), broker=site, upstream=up)
     for name in fleet.devices:
         change(fleet.directory.config(name), broker=site)

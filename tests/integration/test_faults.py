@@ -16,7 +16,7 @@ import pytest
 from fleetfed_testing.engines import MosquittoBroker
 from fleetfed_testing.local_fleet import LocalFleet, running
 
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.wire.messages import Command
 
 
@@ -51,8 +51,8 @@ async def test_coordinator_killed_mid_round_completes_the_round_after_restart(tm
         fleet.hold("d-04")
         await fleet.begin()
         await fleet.answered(3)
-        await fleet.kill(COORDINATOR)
-        await fleet.start_again(COORDINATOR)
+        await fleet.kill(COORDINATOR_ID)
+        await fleet.start_again(COORDINATOR_ID)
         fleet.release("d-04")
         await assert_counted_once(fleet, 4)
 
@@ -65,9 +65,9 @@ async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_
         fleet.hold("d-03", "d-04")
         await fleet.begin()
         await fleet.answered(2)
-        await fleet.kill(BROKER)
+        await fleet.kill(BROKER_ID)
         fleet.release("d-03")
-        await fleet.start_again(BROKER)
+        await fleet.start_again(BROKER_ID)
         fleet.release("d-04")
         await assert_counted_once(fleet, 4)
 
@@ -78,7 +78,7 @@ async def test_round_completes_after_all_processes_are_killed_at_once(tmp_path: 
         fleet.hold("d-03")
         await fleet.begin()
         await fleet.answered(4)
-        everybody = [BROKER, COORDINATOR, "g-north", *fleet.devices]
+        everybody = [BROKER_ID, COORDINATOR_ID, "g-north", *fleet.devices]
         for name in everybody:
             await fleet.kill(name)
         fleet.release("d-03")

@@ -24,7 +24,7 @@ from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cli.app import cli
 from fleetfed.sdk.data.datasets import digits
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.wire.messages import Command
 
@@ -95,11 +95,11 @@ def furnish(root: Path, fleet: LocalFleet) -> None:
     """Make the files that the examples name."""
     shutil.copytree(fleet.directory.keys, root / "keys", ignore=shutil.ignore_patterns("*.socket"))
     shutil.copytree(root / "keys" / "identities" / "d-01", root / "identity")
-    for name in (COORDINATOR, BROKER, "g-north", "d-01"):
+    for name in (COORDINATOR_ID, BROKER_ID, "g-north", "d-01"):
         (config,) = fleet.directory.role(name).glob("*.toml")
         text = config.read_text().replace('"state"', f'"{config.parent}/state"')
         (root / config.name).write_text(text.replace('"../', f'"{fleet.directory.path}/'))
-    shutil.copy(fleet.directory.role(BROKER) / "acl", root)
+    shutil.copy(fleet.directory.role(BROKER_ID) / "acl", root)
     for directory in ("models", "recordings"):
         (root / directory).mkdir(parents=True)
     data = digits().take(np.arange(200))

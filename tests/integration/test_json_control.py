@@ -18,7 +18,7 @@ from fleetfed_testing.local_fleet import LocalFleet, running
 from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cli.app import run
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("mosquitto_rr")]
@@ -72,13 +72,13 @@ async def test_a_named_task_is_controlled_across_restarts_of_coordinator_and_bro
         await shell(fleet, f"mosquitto_pub {login} -r {request('round.start')}")
         assert (await ask("round.pause"))["result"]["state"] == "paused"
 
-        await fleet.kill(COORDINATOR)
-        await fleet.start_again(COORDINATOR)
+        await fleet.kill(COORDINATOR_ID)
+        await fleet.start_again(COORDINATOR_ID)
         assert (await ask("round.start"))["repeated"]
         assert (await ask("round.status"))["result"]["state"] == "paused"
 
-        await fleet.kill(BROKER)
-        await fleet.start_again(BROKER)
+        await fleet.kill(BROKER_ID)
+        await fleet.start_again(BROKER_ID)
         status = f"mosquitto_sub {login} -t ff1/demo/_/json/camera/status"
         assert documented("status", await shell(fleet, f"{status} -C 1"))["state"] == "paused"
 

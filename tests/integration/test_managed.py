@@ -12,7 +12,7 @@ from fleetfed_testing.waiting import eventually
 
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.sdk.client.models import fetch_model, upload_model
-from fleetfed.sdk.local.layout import COORDINATOR
+from fleetfed.sdk.local.layout import COORDINATOR_ID
 from fleetfed.shared.mqtt.profiles import Profile
 from fleetfed.shared.wire.limits import MAX_SUBSCRIPTIONS
 
@@ -23,7 +23,7 @@ FLEET: dict[str, Any] = {"devices": 2, "cohort": 2, "width": 40_000, "trainer": 
 
 
 def quota_status(fleet: LocalFleet) -> list[str]:
-    members = (COORDINATOR, *(each.id for each in fleet.tree.gateways), *fleet.devices)
+    members = (COORDINATOR_ID, *(each.id for each in fleet.tree.gateways), *fleet.devices)
     return [status for name in members if (status := fleet.directory.status(name).get("quota"))]
 
 
@@ -37,7 +37,7 @@ async def test_rounds_stay_within_the_quotas(managed_broker: ManagedBroker, tmp_
 
         # On AWS, a restarted node gets no retained presences.
         (gateway,) = fleet.tree.gateways
-        for name in (gateway.id, COORDINATOR):
+        for name in (gateway.id, COORDINATOR_ID):
             await fleet.kill(name)
             await fleet.start_again(name)
         await fleet.begin(1)

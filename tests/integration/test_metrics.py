@@ -32,9 +32,9 @@ async def test_fleet_metrics_match_the_metrics_of_the_pooled_data(tmp_path: Path
         for name, (x, y) in parts.items():
             np.savez(tmp_path / f"{name}.npz", x=x, y=y)
         await local.start()
-        config, identity = tmp_path / "watcher.toml", local.directory.keys / "identities" / layout.WATCHER
+        config, identity = tmp_path / "watcher.toml", local.directory.keys / "identities" / layout.WATCHER_ID
         config.write_text(
-            toml_text.dumps({"identity": str(identity), "broker": {"host": layout.HOST, "port": local.port}})
+            toml_text.dumps({"identity": str(identity), "broker": {"host": layout.LOOPBACK_HOST, "port": local.port}})
         )
         fleet = Fleet(config, timeout=60)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.local_fleet import prepared
 
-from fleetfed.sdk.local.layout import COORDINATOR
+from fleetfed.sdk.local.layout import COORDINATOR_ID
 
 
 @pytest.mark.slow
@@ -21,9 +21,9 @@ async def test_coordinator_with_lost_local_blobs_completes_the_round_from_object
         fleet.hold("d-03")
         await fleet.begin()
         await fleet.answered(2)
-        await fleet.kill(COORDINATOR)
-        shutil.rmtree(fleet.directory.role(COORDINATOR) / "state" / "blobs")
+        await fleet.kill(COORDINATOR_ID)
+        shutil.rmtree(fleet.directory.role(COORDINATOR_ID) / "state" / "blobs")
         fleet.release("d-03")
-        await fleet.start_again(COORDINATOR)
+        await fleet.start_again(COORDINATOR_ID)
         assert (await fleet.finished(2))["contributors"] == 3
         await fleet.held_by_all(3)

@@ -9,18 +9,18 @@ import pytest
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.waiting import PATIENCE, eventually
 
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
-from fleetfed.sdk.local.processes import Running
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
+from fleetfed.sdk.local.processes import ChildProcess
 
 pytestmark = pytest.mark.slow
 
 
-async def start(fleet: LocalFleet, name: str, *, wait: float = 10 * PATIENCE) -> Running:
+async def start(fleet: LocalFleet, name: str, *, wait: float = 10 * PATIENCE) -> ChildProcess:
     """Start a role as a timer does; by default, a test fails before the role's wait is over."""
     return await fleet.fleet.supervisor.start(name, (*fleet.fleet.command(name), "--once", "--wait", str(wait)))
 
 
-async def start_and_connect(fleet: LocalFleet, name: str) -> Running:
+async def start_and_connect(fleet: LocalFleet, name: str) -> ChildProcess:
     running = await start(fleet, name)
 
     def is_connected() -> bool:
@@ -31,7 +31,7 @@ async def start_and_connect(fleet: LocalFleet, name: str) -> Running:
     return running
 
 
-async def exit_codes(started: list[Running]) -> set[int]:
+async def exit_codes(started: list[ChildProcess]) -> set[int]:
     async with asyncio.timeout(PATIENCE):
         return {await each.process.wait() for each in started}
 
@@ -43,7 +43,7 @@ async def test_every_device_counts_in_whichever_order_the_roles_start(tmp_path: 
         await fleet.start_broker()
         await fleet.connect()
         gateways = [place.id for place in sorted(fleet.tree.gateways, key=lambda place: place.level)]
-        upward = [*fleet.devices, *gateways, COORDINATOR]
+        upward = [*fleet.devices, *gateways, COORDINATOR_ID]
         for number, order in enumerate((upward, upward[::-1]), start=1):
             # The operator's command waits at the broker until the coordinator starts.
             command = asyncio.create_task(fleet.begin())
@@ -75,7 +75,7 @@ async def test_round_counts_all_devices_when_on_demand_sites_run_in_sequence(tmp
 async def test_broker_restart_while_every_role_sleeps_costs_no_update(tmp_path: Path) -> None:
     async with prepared(tmp_path, devices=2, cohort=2) as fleet:
         fleet.lay_out()
-        upward = [*fleet.devices, "g-north", COORDINATOR]
+        upward = [*fleet.devices, "g-north", COORDINATOR_ID]
         for number, order in enumerate((upward, upward, upward[::-1]), start=1):
             await fleet.start_broker()
             await fleet.connect()
@@ -87,13 +87,13 @@ async def test_broker_restart_while_every_role_sleeps_costs_no_update(tmp_path: 
             await fleet.held_by_all(number + 1)
             if number < 3:
                 await fleet.disconnect()
-                await fleet.kill(BROKER)
+                await fleet.kill(BROKER_ID)
 
 
 async def test_every_role_fails_without_a_broker(tmp_path: Path) -> None:
     async with prepared(tmp_path, devices=1) as fleet:
         fleet.lay_out()
-        names = (COORDINATOR, fleet.tree.gateways[0].id, *fleet.devices)
+        names = (COORDINATOR_ID, fleet.tree.gateways[0].id, *fleet.devices)
         started = [await start(fleet, name, wait=0) for name in names]
         assert await exit_codes(started) == {1}
         for each in started:

@@ -28,13 +28,13 @@ from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.models import download_version, upload_model
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, OPERATOR, WATCHER, user_if_root
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID, OPERATOR_ID, WATCHER_ID, user_if_root
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.errors import NoAnswerError
 from fleetfed.shared.mqtt.diagnosis import diagnose
 from fleetfed.shared.mqtt.slots import slot_certificate, slot_names
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
-from fleetfed.shared.node.member_limits import BURST
+from fleetfed.shared.node.member_limits import MAX_BURST_MESSAGES
 from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire.messages import Command
 
@@ -88,7 +88,7 @@ async def fleet(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         yield local
 
 
-def client(fleet: LocalFleet, name: str = OPERATOR, timeout: float = PATIENCE) -> ControlClient:
+def client(fleet: LocalFleet, name: str = OPERATOR_ID, timeout: float = PATIENCE) -> ControlClient:
     return ControlClient(fleet.fleet.operator(name, fleet.port), timeout=timeout)
 
 
@@ -106,7 +106,7 @@ async def test_ten_concurrent_commands_succeed_while_a_dashboard_is_connected(fl
     try:
         address = (await dashboard.stdout.readline()).decode().split()[-1]
         # A stopped coordinator makes all ten wait, connected, at the same time.
-        await fleet.kill(COORDINATOR)
+        await fleet.kill(COORDINATOR_ID)
         commands = [
             await asyncio.create_subprocess_exec(*FLEETFED, "-v", *words, "--json", *options, stdout=PIPE, stderr=PIPE)
             for words in [("round", "status"), ("model", "show")] * 5
@@ -114,7 +114,7 @@ async def test_ten_concurrent_commands_succeed_while_a_dashboard_is_connected(fl
         for command in commands:
             assert command.stderr is not None
             await command.stderr.readuntil(b": connected to ")
-        await fleet.start_again(COORDINATOR)
+        await fleet.start_again(COORDINATOR_ID)
         for command in commands:
             printed, log = await command.communicate()
             assert (command.returncode, b": lost " in log, json.loads(printed)["version"]) == (0, False, 1)
@@ -127,22 +127,22 @@ async def test_ten_concurrent_commands_succeed_while_a_dashboard_is_connected(fl
 
 
 async def test_neither_an_operator_nor_a_device_takes_over_another_members_session(fleet: LocalFleet) -> None:
-    slot = slot_names(OPERATOR)[0]
-    victims = {COORDINATOR: connect(fleet, COORDINATOR), "g-north": connect(fleet, "g-north")}
-    victims[slot] = connect(fleet, OPERATOR, slot=slot)
-    await fleet.kill(COORDINATOR)
+    slot = slot_names(OPERATOR_ID)[0]
+    victims = {COORDINATOR_ID: connect(fleet, COORDINATOR_ID), "g-north": connect(fleet, "g-north")}
+    victims[slot] = connect(fleet, OPERATOR_ID, slot=slot)
+    await fleet.kill(COORDINATOR_ID)
     await fleet.disconnect()
     async with contextlib.AsyncExitStack() as stack:
         for victim in victims.values():
             await stack.enter_async_context(victim)
         for name in victims:
-            for member, own in ((WATCHER, ""), (WATCHER, slot_names(WATCHER)[0]), ("d-01", "")):
+            for member, own in ((WATCHER_ID, ""), (WATCHER_ID, slot_names(WATCHER_ID)[0]), ("d-01", "")):
                 async with connect(fleet, member, slot=own, client_id=name) as thief:
                     await thief.subscribe("x")
         for victim in victims.values():
             await victim.subscribe("x")
         # The same test sees a takeover by the owner of the certificate.
-        async with connect(fleet, OPERATOR, slot=slot):
+        async with connect(fleet, OPERATOR_ID, slot=slot):
             with pytest.raises(aiomqtt.MqttError):
                 await anext(victims[slot].messages)
 
@@ -151,17 +151,17 @@ async def test_neither_an_operator_nor_a_device_takes_over_another_members_sessi
 async def test_a_request_survives_a_coordinator_that_is_killed_while_it_handles_it(
     fleet: LocalFleet, tmp_path: Path, dies_at: str
 ) -> None:
-    await fleet.kill(COORDINATOR)
-    arguments = (dies_at, "coordinator", "run", "--config", str(fleet.directory.config(COORDINATOR)))
+    await fleet.kill(COORDINATOR_ID)
+    arguments = (dies_at, "coordinator", "run", "--config", str(fleet.directory.config(COORDINATOR_ID)))
     dying = await asyncio.create_subprocess_exec(sys.executable, "-P", "-c", DYING, *arguments)
     await fleet.ask(Command.ROUND_STATUS)
     asked = asyncio.create_task(fleet.publish(write_model(tmp_path / "next", 2)))
     assert await asyncio.wait_for(dying.wait(), PATIENCE) == -signal.SIGKILL
     assert not asked.done()
-    await fleet.start_again(COORDINATOR)
+    await fleet.start_again(COORDINATOR_ID)
     assert (await asked)["version"] == 2
     assert [row["version"] for row in (await fleet.ask(Command.MODEL_LIST))["versions"]] == [2, 1]
-    assert next(fleet.directory.role(COORDINATOR).rglob("audit.jsonl")).read_text().count('"model.publish"') == 1
+    assert next(fleet.directory.role(COORDINATOR_ID).rglob("audit.jsonl")).read_text().count('"model.publish"') == 1
 
 
 async def test_uploads_at_the_same_time_are_all_published(fleet: LocalFleet, tmp_path: Path) -> None:
@@ -177,20 +177,22 @@ async def test_uploads_at_the_same_time_are_all_published(fleet: LocalFleet, tmp
 async def test_requests_above_the_shared_rate_are_answered_later(fleet: LocalFleet) -> None:
     async with client(fleet) as one, client(fleet) as two:
         while not (await one.request(Command.ROUND_STATUS))["rejected"].get("overloaded"):
-            await asyncio.gather(*(each.request(Command.RELEASE_LIST) for each in (one, two) * (BURST // 8)))
+            await asyncio.gather(
+                *(each.request(Command.RELEASE_LIST) for each in (one, two) * (MAX_BURST_MESSAGES // 8))
+            )
 
 
 async def test_a_revoked_operator_loses_every_slot(fleet: LocalFleet) -> None:
-    keyring, broker = Keyring.load(fleet.directory.keys), fleet.directory.role(BROKER)
-    async with client(fleet, WATCHER) as one, client(fleet, WATCHER) as two:
-        keyring.revoke([WATCHER], now=unix_ms())
+    keyring, broker = Keyring.load(fleet.directory.keys), fleet.directory.role(BROKER_ID)
+    async with client(fleet, WATCHER_ID) as one, client(fleet, WATCHER_ID) as two:
+        keyring.revoke([WATCHER_ID], now=unix_ms())
         await fleet.ask(Command.KEYS_REVOKE, revocations=keyring.revocations())
         for each in (one, two):
             with pytest.raises(NoAnswerError):
                 await each.request(Command.ROUND_STATUS, timeout=0.3)
 
     async def restart() -> None:
-        await fleet.kill(BROKER)
+        await fleet.kill(BROKER_ID)
         await fleet.start_broker()
         await fleet.ask(Command.ROUND_STATUS)
 
@@ -199,17 +201,17 @@ async def test_a_revoked_operator_loses_every_slot(fleet: LocalFleet) -> None:
     await restart()
     async with connect(fleet, "g-north") as gateway:
         await gateway.subscribe("ff1/demo/north/d/+/up/+", qos=1)
-        for slot in (*slot_names(WATCHER), ""):
-            async with connect(fleet, WATCHER if slot else "d-01", slot=slot) as sender:
+        for slot in (*slot_names(WATCHER_ID), ""):
+            async with connect(fleet, WATCHER_ID if slot else "d-01", slot=slot) as sender:
                 await sender.publish(f"ff1/demo/north/d/{slot or 'd-01'}/up/state", b"x", qos=1)
         assert (await anext(gateway.messages)).topic.value == "ff1/demo/north/d/d-01/up/state"
 
-    shutil.copy(keyring.crl_file(), keyring.identity_directory(BROKER) / "tls" / "crl.pem")
+    shutil.copy(keyring.crl_file(), keyring.identity_directory(BROKER_ID) / "tls" / "crl.pem")
     await restart()
-    tls = keyring.identity_directory(WATCHER) / "tls"
-    for slot in slot_names(WATCHER):
+    tls = keyring.identity_directory(WATCHER_ID) / "tls"
+    for slot in slot_names(WATCHER_ID):
         files = TlsFiles(tls / "ca.pem", slot_certificate(tls / "cert.pem", slot), tls / "key.pem")
-        config = replace(fleet.fleet.operator(WATCHER, fleet.port).connection(slot), tls=files)
+        config = replace(fleet.fleet.operator(WATCHER_ID, fleet.port).connection(slot), tls=files)
         found = await asyncio.to_thread(diagnose, config, timeout=PATIENCE)
         if fleet.engine is None:
             # The embedded broker sends no TLS alert, and logs the reason instead.

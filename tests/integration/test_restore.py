@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.local_fleet import LocalFleet, running
 
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
@@ -29,7 +29,9 @@ async def fleetfed(*words: object) -> str:
 
 
 async def coordinator(fleet: LocalFleet, *words: object) -> Any:
-    return json.loads(await fleetfed("coordinator", *words, "--json", "--config", fleet.directory.config(COORDINATOR)))
+    return json.loads(
+        await fleetfed("coordinator", *words, "--json", "--config", fleet.directory.config(COORDINATOR_ID))
+    )
 
 
 async def lose_three_rounds(fleet: LocalFleet, file: Path, *, broker: bool) -> str:
@@ -40,12 +42,12 @@ async def lose_three_rounds(fleet: LocalFleet, file: Path, *, broker: bool) -> s
     await fleet.begin(3)
     await fleet.finished(4)
     latest = await fleet.held_by_all(5)
-    await fleet.kill(COORDINATOR)
-    shutil.rmtree(fleet.directory.role(COORDINATOR) / "state")
+    await fleet.kill(COORDINATOR_ID)
+    shutil.rmtree(fleet.directory.role(COORDINATOR_ID) / "state")
     if broker:
-        await fleet.kill(BROKER)
+        await fleet.kill(BROKER_ID)
         fleet.forget_broker_state()
-        await fleet.start_again(BROKER)
+        await fleet.start_again(BROKER_ID)
     assert (await coordinator(fleet, "restore", file))["version"] == 2
     return latest
 
@@ -53,11 +55,11 @@ async def lose_three_rounds(fleet: LocalFleet, file: Path, *, broker: bool) -> s
 async def lose_gateway_and_broker(fleet: LocalFleet) -> None:
     """Restart both without their state, so that only devices have the latest model."""
     (gateway,) = (each.id for each in fleet.tree.gateways)
-    for name in (gateway, BROKER):
+    for name in (gateway, BROKER_ID):
         await fleet.kill(name)
     shutil.rmtree(fleet.directory.role(gateway) / "state")
     fleet.forget_broker_state()
-    for name in (BROKER, gateway):
+    for name in (BROKER_ID, gateway):
         await fleet.start_again(name)
 
 
@@ -83,7 +85,7 @@ async def test_restored_coordinator_continues_from_the_latest_model_of_the_fleet
     ) as fleet:
         latest = await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=broker)
         before = fleet.statuses[-1].history[-1]
-        await fleet.start_again(COORDINATOR)
+        await fleet.start_again(COORDINATOR_ID)
         row = await continues(fleet, latest)
         assert "as version 6" in (await coordinator(fleet, "catch-up"))["steps"][-1]
         if "privacy" in rounds:
@@ -94,7 +96,7 @@ async def test_restored_coordinator_continues_from_the_latest_model_of_the_fleet
 async def test_catch_up_recovers_trust_metadata_and_revocations(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", devices=3, cohort=2, rounds={"start_when": 2}, without=["d-03"]) as fleet:
         fleet.tree = type(fleet.tree)(gateways=fleet.tree.gateways, devices=fleet.tree.devices[:2])
-        state, keys = fleet.directory.role(COORDINATOR) / "state", ("--keys", fleet.directory.keys)
+        state, keys = fleet.directory.role(COORDINATOR_ID) / "state", ("--keys", fleet.directory.keys)
         await fleet.ask(Command.ROUND_STATUS)
         await coordinator(fleet, "backup", tmp_path / "fleet.tar")
         operator = ("--config", fleet.directory.path / "operator.toml")
@@ -105,17 +107,17 @@ async def test_catch_up_recovers_trust_metadata_and_revocations(tmp_path: Path) 
         await fleet.begin(1)
         await fleet.finished(1)
         await fleet.held_by_all(2)
-        await fleet.kill(COORDINATOR)
-        await fleet.kill(BROKER)
+        await fleet.kill(COORDINATOR_ID)
+        await fleet.kill(BROKER_ID)
         fleet.forget_broker_state()
         shutil.rmtree(state)
-        await fleet.start_again(BROKER)
+        await fleet.start_again(BROKER_ID)
         await coordinator(fleet, "restore", tmp_path / "fleet.tar")
         result = await coordinator(fleet, "catch-up", "--wait", 120)
         assert (result["version"], result["round"]) == (3, 1)
         assert any("revocation list" in step for step in result["steps"])
-        assert fleet.directory.status(COORDINATOR)["trust"]["versions"]["targets"] == versions["targets"] > 1
-        await fleet.start_again(COORDINATOR)
+        assert fleet.directory.status(COORDINATOR_ID)["trust"]["versions"]["targets"] == versions["targets"] > 1
+        await fleet.start_again(COORDINATOR_ID)
         await fleet.begin(1)
         assert (await fleet.finished(2))["outcome"] == "committed"
 
@@ -126,7 +128,7 @@ async def test_catch_up_accepts_a_model_file_copied_from_a_device(tmp_path: Path
         await lose_gateway_and_broker(fleet)
         file = fleet.directory.role("d-01") / "state" / "models" / f"{latest}.tflite"
         await coordinator(fleet, "catch-up", "--version", 5, "--round", 4, "--model", file, "--wait", 120)
-        await fleet.start_again(COORDINATOR)
+        await fleet.start_again(COORDINATOR_ID)
         await continues(fleet, latest)
 
 
@@ -136,5 +138,5 @@ async def test_devices_with_a_step_limit_revert_to_the_model_of_the_backup(tmp_p
         await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=False)
         await lose_gateway_and_broker(fleet)
         await coordinator(fleet, "catch-up", "--version", 5, "--round", 4, "--wait", 120)
-        await fleet.start_again(COORDINATOR)
+        await fleet.start_again(COORDINATOR_ID)
         await fleet.held_by_all(8)

@@ -9,7 +9,7 @@ from fleetfed_testing.engines import MosquittoBroker
 from fleetfed_testing.local_fleet import LocalFleet, prepared, running
 from fleetfed_testing.waiting import eventually
 
-from fleetfed.sdk.local.layout import BROKER
+from fleetfed.sdk.local.layout import BROKER_ID
 
 pytestmark = pytest.mark.slow
 
@@ -40,8 +40,8 @@ async def test_sleeping_devices_join_and_learn_their_outcome_after_broker_restar
         await fleet.has_a_receipt("d-01")
         await fleet.fleet.supervisor.stop(["d-01"])
         for name in ("d-02", "d-01"):
-            await fleet.kill(BROKER)
-            await fleet.start_again(BROKER)
+            await fleet.kill(BROKER_ID)
+            await fleet.start_again(BROKER_ID)
             await fleet.start_again(name)
             assert (await fleet.finished())["contributors"] == 2
         await eventually(lambda: fleet.directory.status("d-01")["rounds"][-1].get("result") == "counted in version 2")

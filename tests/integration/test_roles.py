@@ -18,7 +18,7 @@ from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard.server import Dashboard
 from fleetfed.sdk.local import layout
-from fleetfed.shared.audit.log import LOG
+from fleetfed.shared.audit.log import LOG_FILE_NAME
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.commands import StartRounds
 from fleetfed.shared.control.errors import RejectedError
@@ -33,10 +33,10 @@ async def test_limited_roles_read_everything_and_their_rejections_are_audited(
         keyring = fleet.lay_out()
         people = NewMember(id="bob", role=MemberRole.VIEWER), NewMember(id="eve", role=MemberRole.OPERATOR, site="x")
         update_trust(keyring, keyring.issue(people, now=unix_ms()), now=unix_ms())
-        shutil.rmtree(fleet.directory.role(layout.BROKER))
+        shutil.rmtree(fleet.directory.role(layout.BROKER_ID))
         layout.write_broker(fleet.directory, keyring, port=fleet.port)
         await fleet.start_broker()
-        await fleet.start_again(layout.COORDINATOR)
+        await fleet.start_again(layout.COORDINATOR_ID)
         for person in people:
             async with ControlClient(fleet.fleet.operator(person.id, fleet.port), timeout=PATIENCE) as client:
                 dashboard = Dashboard(client)
@@ -54,7 +54,7 @@ async def test_limited_roles_read_everything_and_their_rejections_are_audited(
         entries = json.loads(capsys.readouterr().out)["entries"]
         assert [each["who"] for each in entries if each["rejected"] == "not_allowed"] == ["bob"] * 13 + ["eve"] * 13
 
-        log = fleet.directory.role(layout.COORDINATOR) / "state" / LOG
+        log = fleet.directory.role(layout.COORDINATOR_ID) / "state" / LOG_FILE_NAME
         log.write_text(log.read_text().replace('"eve"', '"ada"', 1))
         assert await asyncio.to_thread(run, command) == 1
         assert json.loads(capsys.readouterr().out)["logs"][0]["problem"] == "entry 15 was changed"

@@ -42,7 +42,7 @@ async def test_a_device_that_sends_random_signs_is_named_and_its_versions_are_no
             if "Sums are valid without" in str(status["warnings"]):
                 break
         assert "a sum of the fleet ruined a version. Sums are valid without d-02." in str(status["warnings"])
-        assert aborts.RUINED in str(fleet.statuses[-1].history)
+        assert aborts.RUINED_REASON_PREFIX in str(fleet.statuses[-1].history)
         versions = (await fleet.ask(Command.MODEL_LIST))["versions"]
         later = [each["metrics"]["accuracy"] for each in versions if each["version"] > good["version"]]
         assert min(later) > good["accuracy"] - 0.1

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.local_fleet import LocalFleet, running
 
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.wire import limits
 
 DEVICES = 4
@@ -66,7 +66,7 @@ async def test_size_limited_updates_produce_the_same_model_in_any_topology(tmp_p
     assert await models(tmp_path / "flat", small) == made
     for status in (tmp_path / "flat").rglob("status.json"):
         for row in json.loads(status.read_text()).get("rounds", []):
-            assert row.get("update_bytes", 0) < 3000 + limits.MAX_HEADER
+            assert row.get("update_bytes", 0) < 3000 + limits.MAX_PROPOSED_HEADER_BYTES
 
 
 async def assert_as_if_nothing_happened(fleet: LocalFleet, plain: list[str]) -> None:
@@ -118,7 +118,7 @@ async def test_secure_round_result_is_unaffected_by_killing_all_processes(tmp_pa
         fleet.hold("d-04")
         await fleet.begin()
         await fleet.answered(3)
-        everybody = [BROKER, COORDINATOR, "g-north", *fleet.devices]
+        everybody = [BROKER_ID, COORDINATOR_ID, "g-north", *fleet.devices]
         for name in everybody:
             await fleet.kill(name)
         fleet.release("d-04")

@@ -18,9 +18,9 @@ from fleetfed_testing.random_kills import PRIVATE, SMALL_COHORT
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.device.storage.ledger import Ledger
-from fleetfed.sdk.local.layout import COORDINATOR
+from fleetfed.sdk.local.layout import COORDINATOR_ID
 from fleetfed.shared import toml_text
-from fleetfed.shared.audit.log import LOG, read_log
+from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.privacy.cost import add_costs, spent_epsilon
 from fleetfed.shared.system.files import DISK
@@ -91,7 +91,7 @@ async def test_an_operator_adds_trains_and_removes_a_task(tmp_path: Path) -> Non
         assert "[default]" in shown
         assert "[camera]" in shown
         assert not (fleet.directory.role(one) / "state" / "tasks").exists()
-        for name in (COORDINATOR, *(each.id for each in fleet.tree.gateways), both):
+        for name in (COORDINATOR_ID, *(each.id for each in fleet.tree.gateways), both):
             assert not fleet.directory.status(name)["rejected"], name
             assert not camera.directory.status(name)["rejected"], name
 
@@ -138,16 +138,16 @@ async def test_tasks_share_quarantine_revocations_and_the_audit_log(tmp_path: Pa
         told = await operate(fleet, "fleet", "withdraw", others[0])
         assert f"[camera] Deleted the record of {others[0]}. Rounds with its updates: 2." in told
         assert "`fleetfed model rollback 1 --task camera`" in told
-        state = fleet.directory.role(COORDINATOR) / "state"
-        entries = [(each.what, each.about.get("task")) for each in read_log(state / LOG).entries]
+        state = fleet.directory.role(COORDINATOR_ID) / "state"
+        entries = [(each.what, each.about.get("task")) for each in read_log(state / LOG_FILE_NAME).entries]
         assert {("fleet.quarantine", "camera"), ("round.start", None), ("round.start", "camera")} <= {*entries}
-        assert not (state / "tasks" / "camera" / LOG).exists()
+        assert not (state / "tasks" / "camera" / LOG_FILE_NAME).exists()
 
 
 async def test_a_backup_holds_every_task(tmp_path: Path) -> None:
     async with prepared(tmp_path, devices=2, cohort=2) as fleet:
         camera = fleet.add_task("camera")
-        config, file = ("--config", fleet.directory.config(COORDINATOR)), tmp_path / "fleet.tar"
+        config, file = ("--config", fleet.directory.config(COORDINATOR_ID)), tmp_path / "fleet.tar"
         await fleet.start()
         await camera.begin(1)
         await camera.finished(1)
@@ -155,13 +155,13 @@ async def test_a_backup_holds_every_task(tmp_path: Path) -> None:
         await camera.begin(2)
         await camera.finished(3)
         latest = await camera.held_by_all(4)
-        await fleet.kill(COORDINATOR)
-        state = fleet.directory.role(COORDINATOR) / "state"
+        await fleet.kill(COORDINATOR_ID)
+        state = fleet.directory.role(COORDINATOR_ID) / "state"
         state.rename(state.with_name("lost"))
         await command("coordinator", "restore", file, *config)
         caught = json.loads(await command("coordinator", "catch-up", "--task", "camera", "--json", *config))
         assert (caught["version"], caught["round"]) == (5, 3)
-        assert camera.directory.status(COORDINATOR)["model_sha256"] == latest
+        assert camera.directory.status(COORDINATOR_ID)["model_sha256"] == latest
 
 
 async def train(path: Path, tasks: dict[str, dict[str, Any]]) -> dict[str, str]:
@@ -225,7 +225,7 @@ async def test_a_task_whose_storage_fails_is_not_added(tmp_path: Path) -> None:
     async with prepared(tmp_path, devices=1) as fleet:
         await fleet.start(without=fleet.devices)
         await fleet.ask(Command.ROUND_STATUS)
-        database = fleet.directory.role(COORDINATOR) / "state" / "tasks" / "camera" / "coordinator.db"
+        database = fleet.directory.role(COORDINATOR_ID) / "state" / "tasks" / "camera" / "coordinator.db"
         database.mkdir(parents=True)
         with pytest.raises(RejectedError, match="storage cannot be opened"):
             await fleet.ask(Command.TASK_ADD, name="camera")

@@ -19,7 +19,7 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from fleetfed.broker.config import BrokerConfig
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
-from fleetfed.shared.wire.topics import VERBS, Broadcast
+from fleetfed.shared.wire.topics import VERB_RULES, Broadcast
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("mosquitto")]
 
@@ -62,7 +62,9 @@ def stranger(port: int, fleet: LocalFleet) -> Iterator[Counter[str]]:
     members = [("_", "g", gateway.id), ("_", "o", "operator"), *((gateway.site, "d", each) for each in fleet.devices)]
     topics = [f"{site}/b/{what}" for site in ("_", gateway.site) for what in Broadcast]
     topics += [
-        f"{site}/{kind}/{name}/{rule.direction}/{verb}" for site, kind, name in members for verb, rule in VERBS.items()
+        f"{site}/{kind}/{name}/{rule.direction}/{verb}"
+        for site, kind, name in members
+        for verb, rule in VERB_RULES.items()
     ]
     topics += [f"{gateway.site}/d/Not An Id/up/state", f"{gateway.site}/x/y/up/z"]
     # The coordinator's id, without a prefix.

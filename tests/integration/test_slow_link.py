@@ -25,8 +25,8 @@ async def test_an_upload_resumes_where_the_link_broke(
     link = measurement.link
     async with asyncio.timeout(2 * PATIENCE):
         running = asyncio.create_task(measurement.run())
-        await slow_link.until(lambda: link.carried["up"] > 3 * limits.CHUNK_DATA or running.done())
+        await slow_link.until(lambda: link.carried["up"] > 3 * limits.CHUNK_DATA_BYTES or running.done())
         link.cut()
         await running
     assert link.connections == 2
-    assert link.carried["up"] < measurement.update_bytes + 2.2 * limits.CHUNK_DATA
+    assert link.carried["up"] < measurement.update_bytes + 2.2 * limits.CHUNK_DATA_BYTES

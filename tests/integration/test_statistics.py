@@ -17,7 +17,7 @@ from fleetfed_testing.waiting import PATIENCE, eventually
 from sklearn.preprocessing import StandardScaler
 
 from fleetfed import Fleet
-from fleetfed.sdk.local.layout import COORDINATOR
+from fleetfed.sdk.local.layout import COORDINATOR_ID
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.wire.messages import Command
 
@@ -43,7 +43,7 @@ async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(t
         data = {name: {"path": str(tmp_path / f"{name}.npz")} for name in local.devices}
         local.settings = replace(local.settings, data=data, device={})
         local.lay_out()
-        config = local.directory.config(COORDINATOR)
+        config = local.directory.config(COORDINATOR_ID)
         config.write_text(re.sub(r"\[model\]\n.*\n", "", config.read_text()))
         await local.start_broker()
         await local.fleet.start_roles()
@@ -68,8 +68,8 @@ async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(t
         with pytest.raises(RejectedError, match="not the latest"):
             fleet.request("data.result", round=1)
 
-        await local.kill(COORDINATOR)
-        await local.start_again(COORDINATOR)
+        await local.kill(COORDINATOR_ID)
+        await local.start_again(COORDINATOR_ID)
         await all_ready(local)
         command = [
             sys.executable,

@@ -22,10 +22,10 @@ from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup
-from fleetfed.cloud_coordinator.coordinator.storage.migration import REVISION
-from fleetfed.cloud_coordinator.coordinator.storage.tables import SCHEMA
-from fleetfed.sdk.local.layout import COORDINATOR
-from fleetfed.shared.audit.log import LOG, read_log
+from fleetfed.cloud_coordinator.coordinator.storage.migration import REVISION_TABLE
+from fleetfed.cloud_coordinator.coordinator.storage.tables import SCHEMA_VERSION
+from fleetfed.sdk.local.layout import COORDINATOR_ID
+from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire.messages import Command
@@ -103,8 +103,8 @@ async def test_rolling_upgrade_and_rollback_of_a_training_fleet_lose_no_round(
     tmp_path: Path, newer: Build, order: int
 ) -> None:
     async with running(tmp_path, devices=5, rounds=PATIENT | {"stop_at_divergence": False}) as fleet:
-        config, slow = CoordinatorConfig.load(fleet.directory.config(COORDINATOR)), fleet.devices[0]
-        roles = [[COORDINATOR], [GATEWAY], fleet.devices][::order]
+        config, slow = CoordinatorConfig.load(fleet.directory.config(COORDINATOR_ID)), fleet.devices[0]
+        roles = [[COORDINATOR_ID], [GATEWAY], fleet.devices][::order]
         await fleet.begin(0)
         await fleet.finished(1)
         for names in roles:
@@ -123,7 +123,7 @@ async def test_rolling_upgrade_and_rollback_of_a_training_fleet_lose_no_round(
         await fleet.held_by_all(rounds[-1]["version"])
         for name in (GATEWAY, *fleet.devices):
             assert not {"malformed", "decompression", "unknown_version"} & set(fleet.directory.status(name)["rejected"])
-    log = read_log(config.state / LOG)
+    log = read_log(config.state / LOG_FILE_NAME)
     assert (log.problem, [entry.what for entry in log.entries]) == ("", ["log.begin", "round.start", "round.pause"])
 
 
@@ -138,10 +138,10 @@ async def test_newer_and_older_standbys_take_over_without_losing_a_round(
             await both.stand_by(new)
         await fleet.begin(0)
         await fleet.finished(1)
-        assert dump(url)[REVISION.name] == [{"version_num": str(SCHEMA)}]
+        assert dump(url)[REVISION_TABLE.name] == [{"version_num": str(SCHEMA_VERSION)}]
         await fleet.fleet.supervisor.stop([old])
         await two_more_rounds(fleet)
-        assert (both.state(new) / f"schema-{SCHEMA}.tar").exists()
+        assert (both.state(new) / f"schema-{SCHEMA_VERSION}.tar").exists()
         await both.stand_by(old)
         await fleet.kill(new)
         await two_more_rounds(fleet)
@@ -164,23 +164,25 @@ async def test_killed_migration_changes_nothing_and_both_versions_restore_its_ba
         fleet.hold()
         await fleet.begin(1)
         await fleet.training("d-01")
-        await fleet.fleet.supervisor.stop([COORDINATOR])
-        path = fleet.directory.config(COORDINATOR)
+        await fleet.fleet.supervisor.stop([COORDINATOR_ID])
+        path = fleet.directory.config(COORDINATOR_ID)
         config = CoordinatorConfig.load(path)
-        url, backup = config.database_url, config.state / f"schema-{SCHEMA}.tar"
-        before, audit = dump(url), (config.state / LOG).read_bytes()
+        url, backup = config.database_url, config.state / f"schema-{SCHEMA_VERSION}.tar"
+        before, audit = dump(url), (config.state / LOG_FILE_NAME).read_bytes()
 
-        for statement in ("copy: INSERT INTO rounds", "ALTER TABLE rounds", f"UPDATE {REVISION.name}"):
+        for statement in ("copy: INSERT INTO rounds", "ALTER TABLE rounds", f"UPDATE {REVISION_TABLE.name}"):
             await fleetfed(newer | {DIE_AT: statement}, "coordinator", "run", "-c", path, code=-signal.SIGKILL)
             assert dump(url) == before
             assert backup.exists() != statement.startswith("copy")
-        await restart(fleet, newer, COORDINATOR)
+        await restart(fleet, newer, COORDINATOR_ID)
         fleet.release()
         second = await fleet.finished(2)
         assert (second["contributors"], await fleet.finished(1)) == (2, first)
         assert second["epsilon"] > first["epsilon"]
-    assert dump(config.for_task("second").database_url)[REVISION.name] == [{"version_num": str(SCHEMA + 1)}]
-    assert (config.state / LOG).read_bytes().startswith(audit)
+    assert dump(config.for_task("second").database_url)[REVISION_TABLE.name] == [
+        {"version_num": str(SCHEMA_VERSION + 1)}
+    ]
+    assert (config.state / LOG_FILE_NAME).read_bytes().startswith(audit)
     assert before["seals"][0]["secret"] not in backup.read_bytes()
     assert not list(config.state.glob(".schema-*"))
 
@@ -215,7 +217,7 @@ async def shown(fleet: LocalFleet, name: str, state: str, unknown: str = "") -> 
 async def test_member_is_shown_as_too_old_while_policy_plan_or_card_use_a_new_limit(
     tmp_path: Path, newer: Build, old: str
 ) -> None:
-    others = [name for name in (COORDINATOR, GATEWAY, "d-01", "d-02", "d-03") if name != old]
+    others = [name for name in (COORDINATOR_ID, GATEWAY, "d-01", "d-02", "d-03") if name != old]
     policy, rounds = {"other_cards": OtherCards.ANY, "largest_step": 0.0}, {"start_when": 2, "quorum_fraction": 1.0}
     async with running(tmp_path, devices=3, cohort=2, policy=policy, rounds=rounds, without=others) as fleet:
         operator = ("--config", fleet.directory.operator, "--timeout", PATIENCE)
@@ -261,11 +263,11 @@ async def test_member_is_shown_as_too_old_while_policy_plan_or_card_use_a_new_li
         assert (await one_round())["contributors"] == 3
 
 
-@pytest.mark.parametrize("name", ["d-03", GATEWAY, COORDINATOR])
+@pytest.mark.parametrize("name", ["d-03", GATEWAY, COORDINATOR_ID])
 async def test_role_that_is_rolled_back_in_a_round_with_a_new_plan_and_card_returns_once_they_are_gone(
     tmp_path: Path, newer: Build, name: str
 ) -> None:
-    everyone = [COORDINATOR, GATEWAY, "d-01", "d-02", "d-03"]
+    everyone = [COORDINATOR_ID, GATEWAY, "d-01", "d-02", "d-03"]
     policy, rounds = {"other_cards": OtherCards.ANY}, PATIENT | {"quorum_fraction": 1.0}
     async with running(tmp_path, devices=3, cohort=2, policy=policy, rounds=rounds, without=everyone) as fleet:
         operator = ("--config", fleet.directory.operator, "--timeout", PATIENCE)
@@ -279,7 +281,7 @@ async def test_role_that_is_rolled_back_in_a_round_with_a_new_plan_and_card_retu
         await fleet.answered(2)
 
         await restart(fleet, {}, name)
-        if name == COORDINATOR:
+        if name == COORDINATOR_ID:
             assert "too old to understand ModelCard.limit" in await fleetfed({}, "round", "start", *operator, code=5)
         else:
             await shown(fleet, name, "not_ready", ".limit")

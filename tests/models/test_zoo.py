@@ -27,7 +27,7 @@ HIDDEN_INPUTS = {"fedkeeper_cnn": 1024, "fedkeeper_dense": 784}
 """Rows of the kernels that are kept in parts."""
 
 
-@pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.parametrize("name", zoo.MODEL_NAMES)
 def test_every_built_in_model_loads_with_the_documented_size(name):
     made = zoo.load(name)
     assert made.card.parameters == PARAMETERS[name]
@@ -39,7 +39,7 @@ def test_every_built_in_model_loads_with_the_documented_size(name):
     assert np.allclose(scores.sum(axis=1), 1, atol=1e-5)
 
 
-@pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.parametrize("name", zoo.MODEL_NAMES)
 def test_no_signature_declares_a_scalar_input(name):
     """LiteRT's aarch64 wheels overwrite the heap when they resize an input without an axis."""
     interpreter = make_interpreter(model_content=zoo.load(name).data)
@@ -48,7 +48,7 @@ def test_no_signature_declares_a_scalar_input(name):
         assert [key for key, details in inputs.items() if not len(details["shape"])] == [], signature
 
 
-@pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.parametrize("name", zoo.MODEL_NAMES)
 def test_initial_weights_are_glorot_uniform_and_biases_are_zero(name):
     card = zoo.load_card(name)
     parts = split_weights(zoo.initial_weights(card, 3), card.table)

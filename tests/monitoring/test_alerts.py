@@ -12,8 +12,8 @@ import yaml
 from fleetfed_testing.alert_series import FIRING, HEALTHY, HOUR
 from fleetfed_testing.prometheus import ALERTS, hurried, seconds
 
-from fleetfed.shared.monitoring.catalog import SERIES
-from fleetfed.shared.monitoring.failures import MODES
+from fleetfed.shared.monitoring.catalog import SERIES_NAMES
+from fleetfed.shared.monitoring.failures import COUNTED_MODES
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 REAL: Final = ROOT / "tests/monitoring/test_real_alerts.py"
@@ -148,9 +148,9 @@ def test_rule_acceleration_rejects_unsupported_duration_syntax(change: dict[str,
 @pytest.mark.parametrize("rule", rules(), ids=lambda rule: str(rule["alert"]))
 def test_every_alert_has_a_runbook_a_failure_mode_and_known_series(rule: dict[str, Any]) -> None:
     assert rule["labels"]["severity"] in ("page", "ticket", "info")
-    assert rule["labels"]["failure"] in MODES
+    assert rule["labels"]["failure"] in COUNTED_MODES
     used = set(_NAME.findall(rule["expr"]))
-    assert used <= SERIES | _PROMETHEUS, used - SERIES
+    assert used <= SERIES_NAMES | _PROMETHEUS, used - SERIES_NAMES
     runbook = rule["annotations"]["runbook_url"]
     assert runbook == f"docs/runbooks/{_kebab(rule['alert'])}.md"
     assert (ROOT / runbook).is_file()

@@ -21,7 +21,7 @@ from grafana_foundation_sdk.cog import plugins
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
-from fleetfed.shared.monitoring.catalog import SERIES
+from fleetfed.shared.monitoring.catalog import SERIES_NAMES
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 DIRECTORY: Final = ROOT / "deploy/monitoring/dashboards"
@@ -105,7 +105,7 @@ def test_dashboard_queries_use_only_exported_series(name: str) -> None:
         assert "$" not in query, title
         used = set(re.findall(r"\b(?:fleetfed|process)_[a-z_]+\b", query))
         assert used, title
-        assert used <= SERIES, (title, used - SERIES)
+        assert used <= SERIES_NAMES, (title, used - SERIES_NAMES)
 
 
 def test_grafana_provisioning_sets_dashboard_path_and_default_datasource() -> None:

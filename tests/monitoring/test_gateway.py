@@ -21,13 +21,13 @@ from fleetfed.gateway.runtime import Gateway
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.monitoring import catalog
 from fleetfed.shared.monitoring.catalog import of_role
-from fleetfed.shared.monitoring.failures import MODES
+from fleetfed.shared.monitoring.failures import COUNTED_MODES
 from fleetfed.shared.monitoring.server import MonitoringServer
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.system.logs import JsonFormatter
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import MemberState, Presence
 from fleetfed.shared.wire.telemetry import Telemetry
@@ -46,7 +46,7 @@ class World:
             'identity = "identity"\nstate = "state"\n[monitoring]\nlisten = "127.0.0.1:0"\n'
             f'[broker]\nhost = "127.0.0.1"\nport = {broker.port}\ntls = false\nreconnect_cap = 0.1\n'
         )
-        self.fleet = SignedFleet(policy=UNRESTRICTED, now=unix_ms())
+        self.fleet = SignedFleet(policy=UNRESTRICTED_POLICY, now=unix_ms())
         identity = self.fleet.identity("g-north", Role.GATEWAY, "north")
         self.gateway = Gateway(load(self.path), identity)
         self.devices = Session(
@@ -96,7 +96,7 @@ async def world(
 
 
 async def test_device_telemetry_is_exported_in_gateway_metrics(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitoring, "_MAX_DEVICES", 2)
+    monkeypatch.setattr(monitoring, "_MAX_DEVICES_WITH_SERIES", 2)
     told = Telemetry(
         started=1_700_000_000_000,
         sent=1000,
@@ -139,7 +139,7 @@ async def test_lost_devices_and_malformed_messages_are_counted_as_failures(world
     assert seen.value("fleetfed_failures_total", failure="dropout") == 1
     assert seen.value("fleetfed_rejected_total", reason="malformed", failure="corruption") == 1
     assert seen.value("fleetfed_failures_total", failure="corruption") == 1
-    assert seen.labeled("fleetfed_failures_total", "failure") == {str(mode) for mode in MODES}
+    assert seen.labeled("fleetfed_failures_total", "failure") == {str(mode) for mode in COUNTED_MODES}
 
 
 async def test_revoked_device_is_removed_from_gateway_metrics(world: World) -> None:

@@ -36,8 +36,8 @@ from fleetfed_testing.simulated_digits import run
 from fleetfed_testing.trainers import DRIFTED
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
-from fleetfed.shared.trust.expiry import LIFELONG_DAYS, METADATA_DAYS
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
+from fleetfed.shared.trust.expiry import METADATA_LIFETIME_DAYS, UNLIMITED_LIFETIME_DAYS
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
 
@@ -102,15 +102,15 @@ async def test_killed_processes_fire_alerts_that_clear_after_restart(tmp_path: P
         await fleet.start_again("g-south")
         await prometheus.until(quiet=("FleetfedTargetDown", "FleetfedSiteDown", "FleetfedStale"))
 
-        await fleet.kill(BROKER)
-        others = [instance(fleet, name) for name in (COORDINATOR, "g-north", "g-south")]
+        await fleet.kill(BROKER_ID)
+        others = [instance(fleet, name) for name in (COORDINATOR_ID, "g-north", "g-south")]
         await prometheus.until(firing={"FleetfedNotReady": others})
-        await fleet.start_again(BROKER)
+        await fleet.start_again(BROKER_ID)
         await prometheus.until(quiet=("FleetfedNotReady",))
 
-        await fleet.kill(COORDINATOR)
-        await prometheus.until(firing={"FleetfedTargetDown": [instance(fleet, COORDINATOR)]})
-        await fleet.start_again(COORDINATOR)
+        await fleet.kill(COORDINATOR_ID)
+        await prometheus.until(firing={"FleetfedTargetDown": [instance(fleet, COORDINATOR_ID)]})
+        await fleet.start_again(COORDINATOR_ID)
         await prometheus.until(quiet=("FleetfedTargetDown",))
 
         # Rounds go on without whoever is gone already: these two go in the middle of one.
@@ -119,7 +119,7 @@ async def test_killed_processes_fire_alerts_that_clear_after_restart(tmp_path: P
         await fleet.answered(2)
         for name in ("d-01", "d-03"):
             await fleet.kill(name)
-        cloud = instance(fleet, COORDINATOR)
+        cloud = instance(fleet, COORDINATOR_ID)
         await prometheus.until(firing={"FleetfedDevicesLost": [{"site": "north"}], "FleetfedParticipationLow": [cloud]})
         fleet.release("d-01", "d-03")
         for name in ("d-01", "d-03"):
@@ -137,7 +137,7 @@ async def test_invalid_messages_and_repeated_reconnects_fire_alerts(tmp_path: Pa
             fleet.lay_out()
             connect_through(fleet, "g-north", line.port)
             await fleet.start_broker()
-            for name in (COORDINATOR, "g-north", "g-south", "d-01"):
+            for name in (COORDINATOR_ID, "g-north", "g-south", "d-01"):
                 await fleet.start_again(name)
             async with monitored(fleet) as prometheus:
                 south = instance(fleet, "g-south")
@@ -230,7 +230,7 @@ async def test_expiring_trust_and_failing_sums_raise_alerts(tmp_path: Path) -> N
     rounds = {**_ROUNDS, "mode": "secure", "minimum_cohort": 2, "deadline": 20.0, "expires": 30.0}
     shape: dict[str, Any] = {"devices": 2, "cohort": 2, "trainer": "repeatable", "rounds": rounds}
     async with running(tmp_path / "fleet", metrics=True, **shape) as fleet, monitored(fleet) as prometheus:
-        everybody = [instance(fleet, name) for name in (COORDINATOR, "g-north")]
+        everybody = [instance(fleet, name) for name in (COORDINATOR_ID, "g-north")]
         keyring = Keyring.load(fleet.directory.keys)
         await reissue(fleet, keyring, "g-north", days=3)
         await publish(fleet, days=10)
@@ -241,8 +241,8 @@ async def test_expiring_trust_and_failing_sums_raise_alerts(tmp_path: Path) -> N
                 "FleetfedCertificateExpires": [{"certificate": kind, **north} for kind in ("identity", "tls")],
             }
         )
-        await reissue(fleet, keyring, "g-north", days=LIFELONG_DAYS)
-        await publish(fleet, days=METADATA_DAYS)
+        await reissue(fleet, keyring, "g-north", days=UNLIMITED_LIFETIME_DAYS)
+        await publish(fleet, days=METADATA_LIFETIME_DAYS)
         await prometheus.until(quiet=("FleetfedTrustExpires", "FleetfedCertificateExpires"))
 
         await fleet.kill("d-02")
@@ -255,7 +255,7 @@ async def test_expiring_trust_and_failing_sums_raise_alerts(tmp_path: Path) -> N
         await publish(fleet, days=0, seconds=5)
         # The failed round is due again, and cannot open with stale trust metadata.
         await prometheus.until(firing={"FleetfedTrustStale": everybody, "FleetfedRoundsWait": everybody[:1]})
-        await publish(fleet, days=METADATA_DAYS)
+        await publish(fleet, days=METADATA_LIFETIME_DAYS)
         await prometheus.until(quiet=("FleetfedTrustStale",))
 
 
@@ -278,7 +278,7 @@ async def test_exhausted_privacy_budget_fires_the_privacy_budget_alert(tmp_path:
     shape: dict[str, Any] = {"devices": 4, "cohort": 2, "trainer": "misbehaving", "rounds": rounds}
     async with running(tmp_path / "fleet", metrics=True, **shape) as fleet, monitored(fleet) as prometheus:
         await fleet.begin(1)
-        await prometheus.until(firing={"FleetfedPrivacyBudget": [instance(fleet, COORDINATOR)]})
+        await prometheus.until(firing={"FleetfedPrivacyBudget": [instance(fleet, COORDINATOR_ID)]})
 
 
 async def test_commit_to_a_single_update_fires_the_commits_rejected_alert(tmp_path: Path) -> None:
@@ -289,9 +289,9 @@ async def test_commit_to_a_single_update_fires_the_commits_rejected_alert(tmp_pa
         await fleet.begin()
         for name in fleet.devices:
             await fleet.training(name)
-        await fleet.kill(COORDINATOR)
+        await fleet.kill(COORDINATOR_ID)
         fleet.release()
-        await commit_to_one(fleet.directory.keys / "identities" / COORDINATOR, fleet.port)
+        await commit_to_one(fleet.directory.keys / "identities" / COORDINATOR_ID, fleet.port)
         # The round ends as any other, and with it what is counted.
-        await fleet.start_again(COORDINATOR)
+        await fleet.start_again(COORDINATOR_ID)
         await prometheus.until(firing={"FleetfedCommitsRejected": [instance(fleet, "g-north")]})

@@ -49,8 +49,8 @@ use_git_change_detection = false
 pytest_add_cli_args_test_selection = {selection}
 """
 
-MESSAGE_CALL = m.Name(m.MatchRegex(r"\w+Error|bad")) | m.Attribute(m.Name("_log"))
-MESSAGE_VARIABLE = m.Name(m.MatchRegex("consequence|cost|counts|remedy|detail|until|valid"))
+MESSAGE_CALL = m.Name(m.MatchRegex(r"\w+Error|metadata_error")) | m.Attribute(m.Name("_log"))
+MESSAGE_VARIABLE = m.Name(m.MatchRegex("consequence|risk|counts|remedy|detail|until|valid"))
 REASON = m.Name("RejectReason") | m.Name("HeldBack")
 MESSAGE_ARGUMENTS = {
     "CountRejection": (0, 2),
@@ -58,13 +58,13 @@ MESSAGE_ARGUMENTS = {
     "Reject": (2,),
     "_abort": (2,),
     "_check_expiry": (1,),
-    "_not_older": (0,),
+    "_check_not_older": (0,),
+    "_check_version": (0,),
     "_reject_device": (2,),
-    "_same": (0,),
+    "at_least": (3,),
+    "at_most": (3,),
     "check_file": (2,),
     "check_id": (1,),
-    "least": (3,),
-    "most": (3,),
 }
 """The positions of the arguments that a function uses only in its error message."""
 

@@ -29,7 +29,7 @@ FAULTS: Final = {
     "patching": ("shared/patch/delta.py", f"apply_patch = {BROKEN}"),
     "serving": ("device/serving/release.py", f"check_file = {BROKEN}"),
     "sensors": ("device/sensors/collector.py", f"Collector.on_message = {BROKEN}"),
-    "results": ("device/sensors/monitor.py", f"Monitor._judge = {BROKEN}"),
+    "results": ("device/sensors/monitor.py", f"Monitor._score_anomaly = {BROKEN}"),
 }
 """A file and a line to add to it. Each `Job` has a fault. ``crash`` passes the trial, and shows only in the service."""
 

@@ -8,7 +8,7 @@ from typing import get_args, get_type_hints
 from fleetfed_testing.coordinator_harness import World
 
 from fleetfed.device.purposes.jobs import QUERY_WORK
-from fleetfed.shared.aggregate.answers import ANSWERS
+from fleetfed.shared.aggregate.answers import ANSWER_FORMATS
 from fleetfed.shared.wire.messages import ModelPurpose, Purpose
 
 
@@ -18,4 +18,4 @@ async def test_every_purpose_of_a_plan_is_registered_in_every_role(tmp_path: Pat
     world = World(tmp_path)
     await world.close()
     assert world.coordinator.rounds.purposes.keys() == kinds.keys()
-    assert ANSWERS.keys() == QUERY_WORK.keys() == queries
+    assert ANSWER_FORMATS.keys() == QUERY_WORK.keys() == queries

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from fleetfed.models.builder.environment import KERAS_VERSIONS, TENSORFLOW_VERSIONS
+from fleetfed.models.builder.environment import SUPPORTED_KERAS_VERSIONS, SUPPORTED_TENSORFLOW_VERSIONS
 from fleetfed.shared.mqtt.paho_fixes import PAHO_VERSION
 
 ROOT = Path(__file__).parents[2]
@@ -49,7 +49,12 @@ def test_armv7_install_script_covers_all_device_and_gateway_requirements() -> No
 
 
 @pytest.mark.parametrize(
-    ("name", "tested"), [("keras", KERAS_VERSIONS), ("tensorflow", TENSORFLOW_VERSIONS), ("paho-mqtt", (PAHO_VERSION,))]
+    ("name", "tested"),
+    [
+        ("keras", SUPPORTED_KERAS_VERSIONS),
+        ("tensorflow", SUPPORTED_TENSORFLOW_VERSIONS),
+        ("paho-mqtt", (PAHO_VERSION,)),
+    ],
 )
 def test_pip_allows_exactly_the_versions_that_the_code_accepts(name: str, tested: tuple[str, ...]) -> None:
     lines = PROJECT["dependencies"] + PROJECT["optional-dependencies"]["model"]

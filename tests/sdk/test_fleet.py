@@ -48,9 +48,9 @@ async def test_real_fleet_and_simulation_produce_identical_models(
             tables={"autostart": False, "optimizer": {"factory": SERVER}},
         )
         await local.start(without=parts)
-        config, identity = tmp_path / "watcher.toml", local.directory.keys / "identities" / layout.WATCHER
+        config, identity = tmp_path / "watcher.toml", local.directory.keys / "identities" / layout.WATCHER_ID
         config.write_text(
-            toml_text.dumps({"identity": str(identity), "broker": {"host": layout.HOST, "port": local.port}})
+            toml_text.dumps({"identity": str(identity), "broker": {"host": layout.LOOPBACK_HOST, "port": local.port}})
         )
         # These calls are made while an event loop runs, as in a notebook.
         fleet = Fleet(config, timeout=60)
@@ -98,7 +98,7 @@ async def test_real_fleet_and_simulation_produce_identical_models(
         enough = row["round"] + 2
         real = federated_learning(fleet=config, loops=1000, fraction=0.5, stop=lambda row: row["round"] > enough)
         assert fleet.status()["state"] == "paused"
-    state = local.directory.role(layout.COORDINATOR) / "state"
+    state = local.directory.role(layout.COORDINATOR_ID) / "state"
     assert simulate("digits", parts, 1000, server=SERVER, pace=pace, mode="plain", replay=state).sha256 == real.sha256
     with pytest.raises(ConfigError, match="began round 4 with a different model"):
         simulate("digits", parts, 1000, server=SERVER, replay=state)
@@ -128,7 +128,7 @@ class TrainingClient(WorldClient):
 
 @pytest.fixture
 async def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TrainingClient]:
-    monkeypatch.setattr("fleetfed.sdk.fleet._ASK_EVERY", 0)
+    monkeypatch.setattr("fleetfed.sdk.fleet._POLL_INTERVAL_SECONDS", 0)
     world = World(tmp_path, autostart=False)
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)

@@ -11,7 +11,7 @@ from fleetfed_testing.simulated_digits import X, Y, run
 from fleetfed_testing.small_models import small_model
 
 from fleetfed import Run
-from fleetfed.sdk.run import COLUMNS, make_row, progress_line
+from fleetfed.sdk.run import HISTORY_COLUMNS, make_row, progress_line
 from fleetfed.shared.errors import ConfigError
 
 
@@ -69,7 +69,7 @@ def test_the_history_is_a_data_frame_by_round() -> None:
     pytest.importorskip("pandas")
     frame = run_with(row(4, accuracy=0.5), row(5, accuracy=0.75)).to_pandas()
     assert frame["accuracy"].to_dict() == {4: 0.5, 5: 0.75}
-    assert tuple(run_with().to_pandas().columns) == COLUMNS[1:]
+    assert tuple(run_with().to_pandas().columns) == HISTORY_COLUMNS[1:]
 
 
 def test_the_plot_counts_the_traffic_of_rounds_without_a_score() -> None:

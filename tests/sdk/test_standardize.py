@@ -11,7 +11,7 @@ from fleetfed_testing.deployed import imported, perceptron
 from fleetfed.models import zoo
 from fleetfed.models.assembly.built import BuiltModel, with_default_scaling
 from fleetfed.sdk.data.datasets import Examples
-from fleetfed.sdk.standardize import needed
+from fleetfed.sdk.standardize import required_statistics
 from fleetfed.shared.model.card import Scaling
 from fleetfed.shared.model.table import read_weights, write_weights
 from tests.integration.test_tasks import model
@@ -32,7 +32,7 @@ def test_need_to_standardize_depends_on_values_and_input_scaling(value, scaling,
     card = zoo.load("digits", 1).card
     card = replace(card, inputs=(replace(card.inputs[0], scaling=scaling),))
     devices = [Examples(np.full((4, 8, 8, 1), value), np.zeros(4))] * 2
-    assert (needed(card, devices) is not None) == expected
+    assert (required_statistics(card, devices) is not None) == expected
 
 
 @pytest.mark.parametrize(
@@ -43,7 +43,7 @@ def test_large_targets_are_scaled_unless_the_model_has_learned_them(mean, is_tra
     file = bytearray(built.data)
     write_weights(file, built.card.table, np.full(4, mean * is_trained, np.float32))
     devices = [Examples(np.zeros((8, 3), np.float32), np.full((8, 1), mean, np.float32))] * 2
-    found = needed(built.card, devices, bytes(file))
+    found = required_statistics(built.card, devices, bytes(file))
     assert (found and (found.mean.size, *found.target_mean)) == ((0, mean) if expected else None)
 
 
@@ -53,7 +53,7 @@ def test_autoencoder_keeps_raw_values_only_if_it_is_trained(is_trained):
     if is_trained:
         write_weights(file, card.table, np.random.default_rng(0).standard_normal(card.parameters, np.float32))
     devices = [Examples(np.full((8, 6), 230, np.float32), np.empty((8, 0)))] * 2
-    assert (needed(card, devices, bytes(file)) is None) == is_trained
+    assert (required_statistics(card, devices, bytes(file)) is None) == is_trained
     assert with_default_scaling(BuiltModel(data=bytes(file), card=card)).card.scales_on_device != is_trained
 
 
@@ -68,4 +68,4 @@ def test_classifier_keeps_raw_inputs_if_any_layer_is_trained(trained_layers):
         weights[biases[layer]] = np.random.default_rng(0).normal(size=weights[biases[layer]].size)
     write_weights(file, card.table, weights)
     devices = [Examples(np.full((4, 8, 8, 1), 230, np.float32), np.zeros(4))] * 2
-    assert (needed(card, devices, bytes(file)) is None) == bool(trained_layers)
+    assert (required_statistics(card, devices, bytes(file)) is None) == bool(trained_layers)

@@ -94,7 +94,7 @@ def test_data_describe_applies_target_and_ignore_options(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("code", [65535, -127, 1e30])
 @pytest.mark.parametrize("rows", [40, 2000])
-def test_one_absurd_reading_distorts_neither_inputs_nor_targets(rows: int, code: float) -> None:
+def test_one_outlier_distorts_neither_inputs_nor_targets(rows: int, code: float) -> None:
     readings = np.random.default_rng(0).normal((21, 1), (1.2, 0), (10, rows, 2)).astype(np.float32)
     readings[0, 20] = code
     spans = np.lib.stride_tricks.sliding_window_view(readings, 9, axis=1).swapaxes(2, 3)
@@ -104,7 +104,7 @@ def test_one_absurd_reading_distorts_neither_inputs_nor_targets(rows: int, code:
         assert [*mean, *np.sqrt(variance)] == pytest.approx([21, 1, 1.2, 0], abs=0.2)
 
 
-def test_the_peaks_of_sparse_features_are_not_absurd() -> None:
+def test_the_peaks_of_sparse_features_are_not_outliers() -> None:
     x = np.zeros((4000, 2))
     x[:20, 0], x[0, 1] = np.random.default_rng(0).exponential(500, 20), 1
     np.testing.assert_allclose(statistics([x]).variance, x.var(axis=0))

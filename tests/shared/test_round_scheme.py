@@ -62,4 +62,4 @@ def test_derive_scheme_rejects_plan_inconsistent_with_itself_or_the_model(change
 def test_a_round_without_training_has_only_meta_words(purpose: EvaluatePurpose | StatisticsQuery) -> None:
     ring = derive_ring(plan(purpose=purpose), SIZES)
     assert (ring.layout.dimension, ring.layout.n_words) == (0, ring.meta.words)
-    assert ring.capacity >= limits.MAX_COHORT
+    assert ring.capacity >= limits.MAX_COHORT_DEVICES

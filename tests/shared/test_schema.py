@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 import pytest
 
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.schema import OTHER_KEYS, Length, Range, SchemaError, build
+from fleetfed.shared.schema import OTHER_KEYS_METADATA, Length, Range, SchemaError, build
 
 
 class Color(StrEnum):
@@ -79,7 +79,7 @@ def test_relative_path_is_resolved_against_the_base_directory(given: str, meant:
 @dataclass(frozen=True)
 class Row:
     number: int
-    others: dict[str, Any] = field(default_factory=dict, metadata=OTHER_KEYS)
+    others: dict[str, Any] = field(default_factory=dict, metadata=OTHER_KEYS_METADATA)
 
 
 def test_catch_all_field_collects_undeclared_keys() -> None:

@@ -34,7 +34,7 @@ def test_any_table_is_read_back_unchanged(table: dict[str, Any]) -> None:
 )
 def test_an_edit_keeps_comments_however_the_tables_are_written(text: str) -> None:
     table = {"a": {"b": 2, "c": {"d": {"e": True}}, "f": 1}, "z": 1, "top": "x", "new": {"g": 1}}
-    result = toml_text.edited(text, table)
+    result = toml_text.edit(text, table)
     assert tomllib.loads(result) == table
     assert "# why" in result
     assert "# note" in result

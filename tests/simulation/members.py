@@ -25,7 +25,7 @@ from fleetfed.device.worker import Job, TrainingWorker
 from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.runtime import Gateway
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.diagnosis import CertificateWatch, ConnectionTrouble
+from fleetfed.shared.mqtt.diagnosis import CertificateWatch, ConnectionFailureLog
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.meter import ByteMeter
 from fleetfed.shared.mqtt.quota import QuotaRejections
@@ -140,7 +140,7 @@ class SimulatedDeviceSession:
         self.config = config
         self.will = will
         self.meter = ByteMeter()
-        self.trouble, self.certificates = ConnectionTrouble(), CertificateWatch(config)
+        self.trouble, self.certificates = ConnectionFailureLog(), CertificateWatch(config)
         self.quota = QuotaRejections(config, None)
         self._events = events
         self._filters = dict.fromkeys(subscriptions)
@@ -317,7 +317,7 @@ class DeviceProcess:
         """Stop in good order, as the end of `DeviceRuntime.run` does."""
         runtime = self.runtime
         assert runtime is not None
-        runtime._session.close(runtime._presence.say(MemberState.SLEEPING))
+        runtime._session.close(runtime._presence.for_state(MemberState.SLEEPING))
         runtime._reporter.write_status()
         assert self._store is not None
         self._store.save_messages(runtime._bulletin.cache)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.diagnosis import CertificateWatch, ConnectionTrouble
+from fleetfed.shared.mqtt.diagnosis import CertificateWatch, ConnectionFailureLog
 from fleetfed.shared.mqtt.errors import SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.meter import ByteMeter
@@ -23,7 +23,7 @@ from fleetfed.shared.mqtt.quota import QuotaRejections
 from fleetfed.shared.mqtt.retained import RetainedMessages
 
 _WRITES_EVERY = 5_000
-"""Milliseconds between two times that a broker writes what it retains: half of `retained.UNSAVED`."""
+"""Milliseconds between two times that a broker writes what it retains: half of `retained.BROKER_SAVE_SECONDS`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -331,7 +331,7 @@ class SimulatedSession:
         self._retained = RetainedMessages(self.publish, clock=lambda: 0.0 if self._loop is None else self._loop.time())
         self.retain = self._retained.put
         self._said_goodbye = will is None
-        self.trouble, self.certificates = ConnectionTrouble(), CertificateWatch(config)
+        self.trouble, self.certificates = ConnectionFailureLog(), CertificateWatch(config)
         self.quota = QuotaRejections(config, None)
 
     # --- What the program calls ---------------------------------------------------------------------------------------
@@ -431,7 +431,7 @@ class SimulatedSession:
     def linked(self, link: Link, *, session_present: bool) -> None:
         self.link = link
         if not session_present:
-            self._retained.doubt()
+            self._retained.assume_all_lost()
         self._put(link, session_present)
 
     def lost(self, link: Link) -> None:

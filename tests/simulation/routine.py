@@ -81,8 +81,8 @@ class _RoutineWorld(World):
 
     def _make_members(self) -> None:
         # Status files and periodic checks would otherwise take most of the time.
-        self._stack.enter_context(mock.patch.object(runtime, "_LOOK", HOUR / 1000))
-        self._stack.enter_context(mock.patch.object(health, "EVERY", HOUR / 1000))
+        self._stack.enter_context(mock.patch.object(runtime, "_CLOCK_CHECK_INTERVAL_SECONDS", HOUR / 1000))
+        self._stack.enter_context(mock.patch.object(health, "HEARTBEAT_SECONDS", HOUR / 1000))
         self._stack.enter_context(mock.patch.object(runtime, "watch_log", _never))
         # The ledger knows only the fleets of `setting`.
         self._stack.enter_context(mock.patch.object(self.ledger, "unmasking"))

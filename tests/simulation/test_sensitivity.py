@@ -53,7 +53,7 @@ from tests.simulation.world import simulate
 
 def _receipt_before_journal() -> AbstractContextManager[Any]:
     def at_once(self: InstructionExecutor, message: MemberMessage, rows_of: Callable[[bytes], journal.Rows]) -> None:
-        receipt = self._receipt(message.message_id, message.header, None)
+        receipt = self._sign_receipt(message.message_id, message.header, None)
         self._publish_receipt(message.KIND, message.member, receipt)
         self._writer.store(rows_of(receipt))
 
@@ -87,7 +87,7 @@ def _lost_after_restart() -> AbstractContextManager[Any]:
 
 
 def _duplicate_counts() -> AbstractContextManager[Any]:
-    take, admit, receive = RoundMachine._take_update, RoundMachine.admit, RoundMachine._check_room
+    take, admit, receive = RoundMachine._take_update, RoundMachine.admit, RoundMachine._check_can_accept
 
     def forgetful(method: Any) -> Any:
         def without(self: RoundMachine, *arguments: Any, **named: Any) -> Any:
@@ -182,7 +182,7 @@ def _key_of_coordinator_kept() -> AbstractContextManager[Any]:
 
 
 def _key_of_gateway_kept() -> AbstractContextManager[Any]:
-    return mock.patch.object(journal, "_ERASE", "SELECT 1")
+    return mock.patch.object(journal, "_DELETE_SECRETS_SQL", "SELECT 1")
 
 
 def _log_not_emptied() -> AbstractContextManager[Any]:

@@ -1,7 +1,7 @@
 """Describe every format that programs exchange or store, and write the description to ``formats.txt``.
 
-The description may differ from that of a release in ``releases/`` only by compatible additions, unless `FORMAT` is
-raised. A version is a release once CHANGELOG.md no longer calls it unreleased.
+The description may differ from that of a release in ``releases/`` only by compatible additions, unless `FORMAT_VERSION`
+is raised. A version is a release once CHANGELOG.md no longer calls it unreleased.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ import typing
 from contextlib import closing
 from pathlib import Path
 
-from fleetfed.shared.version import FORMAT, VERSION
-from fleetfed.shared.wire.bulletin import TOPIC_OF
+from fleetfed.shared.version import FORMAT_VERSION, VERSION
+from fleetfed.shared.wire.bulletin import TOPIC_BY_KIND
 
 ROOT = Path(__file__).parents[2]
 RECORD = Path(__file__).with_name("formats.txt")
@@ -79,7 +79,7 @@ def _sqlite_columns(owner: str, script: str) -> list[str]:
 def describe() -> list[str]:
     """Return one sorted line for each field, binary layout and table that the sources have."""
     # A device rejects a whole bulletin that has an unknown kind of message.
-    lines = {f"layout bulletin: {' '.join(kind.name for kind in TOPIC_OF)}"}
+    lines = {f"layout bulletin: {' '.join(kind.name for kind in TOPIC_BY_KIND)}"}
     for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
         text, name = path.read_text(), ".".join(path.relative_to(ROOT).with_suffix("").parts)
         whole = name.startswith(("shared.wire.", "shared.control.commands")) and path.stem not in (
@@ -109,7 +109,7 @@ def describe() -> list[str]:
                     )
                     for each in value.columns
                 )
-    return [f"FleetFed {VERSION}, format {FORMAT}", *sorted(lines)]
+    return [f"FleetFed {VERSION}, format {FORMAT_VERSION}", *sorted(lines)]
 
 
 def _owner(line: str) -> str:

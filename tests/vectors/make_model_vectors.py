@@ -30,7 +30,7 @@ def flat(values):
 
 
 def main():
-    for name in zoo.NAMES:
+    for name in zoo.MODEL_NAMES:
         made = zoo.load(name, seed=0)
         table = made.card.table
         model = getattr(models, name)()

@@ -20,7 +20,7 @@ from fleetfed.shared.secure import masking
 from fleetfed.shared.secure.box import Recipient, SealSecret
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.envelope import HeaderFields, MessageKind
-from fleetfed.shared.wire.update import BOX_SIZE, EXTENSION_SIZE, SECURE, UpdateExtension
+from fleetfed.shared.wire.update import BOX_BYTES, EXTENSION_BYTES, SECURE_MODE_CODE, UpdateExtension
 
 HERE = Path(__file__).parent
 
@@ -57,7 +57,7 @@ def update(device: int, lane_bits: int) -> bytes:
     layout = LaneLayout(DIMENSION, lane_bits, META)
     words = layout.pack(values(device), meta(device))
     extension = UpdateExtension(
-        mode=SECURE,
+        mode=SECURE_MODE_CODE,
         bits=9,
         lane_bits=lane_bits,
         dimension=DIMENSION,
@@ -84,7 +84,7 @@ def update(device: int, lane_bits: int) -> bytes:
         MessageKind.UPDATE,
         fill,
         body_size=masking.body_size(layout.n_words),
-        extension_size=EXTENSION_SIZE + BOX_SIZE * len(Recipient),
+        extension_size=EXTENSION_BYTES + BOX_BYTES * len(Recipient),
         now=make_wire.NOW,
         round=4,
         lifetime=60_000,

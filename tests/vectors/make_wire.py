@@ -16,7 +16,7 @@ from fleetfed.shared.wire import messages as m
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import Digest, MessageKind
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
-from fleetfed.shared.wire.update import BOX_SIZE, SECURE, UpdateExtension, Usage
+from fleetfed.shared.wire.update import BOX_BYTES, SECURE_MODE_CODE, UpdateExtension, Usage
 
 NOW = 1_790_000_000_000
 AUTHORITY = SigningKey.from_seed(bytes(range(32)))
@@ -206,7 +206,7 @@ def make() -> dict[str, Any]:
         if kind is MessageKind.UPDATE:
             masked = name == "update_secure"
             extension = UpdateExtension(
-                mode=SECURE if masked else 0,
+                mode=SECURE_MODE_CODE if masked else 0,
                 usage=Usage(sent=900, received=4000, processor=700, training=650) if masked else None,
                 bits=4,
                 lane_bits=16,
@@ -214,7 +214,7 @@ def make() -> dict[str, Any]:
                 meta_words=9,
                 plan=PLAN,
                 model_sha256=b"s" * 32,
-                boxes=tuple(bytes([reader]) * BOX_SIZE for reader in b"GC") if masked else (),
+                boxes=tuple(bytes([reader]) * BOX_BYTES for reader in b"GC") if masked else (),
             ).encode()
         elif kind is MessageKind.MICRO_RELEASE:
             extension = micro.encode_extension(version=7, decided=NOW)

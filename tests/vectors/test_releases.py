@@ -22,7 +22,7 @@ from fleetfed.device.storage.store import DeviceStore
 from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.runtime import Gateway
 from fleetfed.shared import config
-from fleetfed.shared.audit.log import LOG, read_log
+from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
 from fleetfed.shared.data import store as example_store
 from fleetfed.shared.system.state_directory import check_format
 from fleetfed.shared.trust.identity import Identity
@@ -89,7 +89,7 @@ async def test_released_coordinator_keeps_history_audit_log_and_privacy_account(
         assert [each.rounds for each in coordinator.privacy.account().segments] == [2]
     finally:
         await runtime.close()
-    log = read_log(settings.state / LOG)
+    log = read_log(settings.state / LOG_FILE_NAME)
     assert not log.problem
     assert [entry.what for entry in log.entries[:3]] == ["log.begin", "round.start", "round.start"]
 
@@ -114,7 +114,7 @@ def test_released_device_keeps_model_trust_answer_and_ledger(tmp_path: Path, fac
     verifier = identity.verifier()
     assert not TrustStore(settings.state / "trust.bin", identity, verifier).status(facts["now"])["stale"]
     assert (verifier.policy.minimum_cohort, verifier.too_old) == (2, "")
-    assert not consent.why_paused(tmp_path / "consent.json", required=True, now=facts["now"])
+    assert not consent.pause_reason(tmp_path / "consent.json", required=True, now=facts["now"])
     assert len(example_store.fingerprints(tmp_path / "examples")) == 1
 
 

@@ -16,8 +16,8 @@ from bench.support.counting_proxy import CountingProxy
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, FleetDirectory, Settings
-from fleetfed.sdk.local.report import facts
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID, FleetDirectory, Settings
+from fleetfed.sdk.local.report import summarize_round
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import history_of
 from fleetfed.shared.model.table import read_weights
@@ -26,7 +26,7 @@ from fleetfed.shared.model.table import read_weights
 async def run(job: Job, device_environment: Path) -> Result:
     """Run the job, and measure its first device. The servers run in the development environment."""
     _compile_servers()
-    tree = topology.plan(devices=job.devices, gateways=1, tiers=1)
+    tree = topology.build_topology(devices=job.devices, gateways=1, tiers=1)
     gateway = tree.gateways[0].id
     measured = tree.devices[0].id
     directory = FleetDirectory(job.directory / "fleetfed")
@@ -38,7 +38,7 @@ async def run(job: Job, device_environment: Path) -> Result:
         link = CountingProxy(port)
         config = directory.config(measured)
         config.write_text(config.read_text().replace(f"port = {port}", f"port = {link.port}"))
-        await fleet.start_role(COORDINATOR)
+        await fleet.start_role(COORDINATOR_ID)
         await fleet.start_role(gateway)
         for place in tree.devices:
             command = [f"{device_environment}/bin/fleetfed-device", "run", f"--config={directory.config(place.id)}"]
@@ -47,7 +47,7 @@ async def run(job: Job, device_environment: Path) -> Result:
             _train(job, fleet, port),
             link=link,
             device=fleet.supervisor.pid(measured),
-            servers=[fleet.supervisor.pid(name) for name in (BROKER, COORDINATOR, gateway)],
+            servers=[fleet.supervisor.pid(name) for name in (BROKER_ID, COORDINATOR_ID, gateway)],
         )
 
 
@@ -78,10 +78,10 @@ def _settings(job: Job, tree: topology.Topology) -> Settings:
 async def _train(job: Job, fleet: FleetProcesses, port: int) -> NDArray[np.float32]:
     """Wait for all rounds, and return the final weights as the first device received them."""
     rounds = {}
-    async with ControlClient(fleet.operator(layout.WATCHER, port)) as client:
+    async with ControlClient(fleet.operator(layout.WATCHER_ID, port)) as client:
         async for status in client.watch():
             for row in history_of(status):
-                rounds[row.round] = facts(row, CARD.metric)
+                rounds[row.round] = summarize_round(row, CARD.metric)
             if status.state in ("finished", "paused"):
                 break
     counts = [each.participants for each in rounds.values()]

@@ -18,7 +18,7 @@ from bench.support.counting_proxy import CountingProxy
 from bench.support.process_usage import process_tree
 from fleetfed.broker.config import broker_tls
 from fleetfed.sdk.local import topology
-from fleetfed.sdk.local.layout import BROKER, HOST, FleetDirectory, free_port, make_keys
+from fleetfed.sdk.local.layout import BROKER_ID, LOOPBACK_HOST, FleetDirectory, free_port, make_keys
 from fleetfed.sdk.local.processes import Supervisor
 from fleetfed.shared import toml_text
 from fleetfed.shared.clock import unix_ms
@@ -52,8 +52,10 @@ class _Deployment:
         self._final_weights = directory / "final.npy"
         self._supervisor = Supervisor(directory / "logs")
         # The SuperLink gets the same kind of certificate as FleetFed's broker.
-        keyring = make_keys(FleetDirectory(directory), topology.plan(devices=5, gateways=1, tiers=1), now=unix_ms())
-        self._tls = broker_tls(keyring.identity_directory(BROKER))
+        keyring = make_keys(
+            FleetDirectory(directory), topology.build_topology(devices=5, gateways=1, tiers=1), now=unix_ms()
+        )
+        self._tls = broker_tls(keyring.identity_directory(BROKER_ID))
 
     def write_app(self, job: Job) -> None:
         shutil.copytree(Path(__file__).with_name("flower_app"), self._app / _PACKAGE.replace(".", "/"))
@@ -88,7 +90,7 @@ class _Deployment:
         pid = await self._start("superlink", environment, command)
         while not self._supervisor.failed.done():
             try:
-                _, writer = await asyncio.open_connection(HOST, self.port)
+                _, writer = await asyncio.open_connection(LOOPBACK_HOST, self.port)
             except ConnectionRefusedError:
                 await asyncio.sleep(0.2)
             else:
@@ -100,7 +102,7 @@ class _Deployment:
         """Start a SuperNode, and return its process id."""
         command = [
             "flower-supernode",
-            f"--superlink={HOST}:{superlink_port}",
+            f"--superlink={LOOPBACK_HOST}:{superlink_port}",
             f"--root-certificates={self._tls.ca}",
             f"--port={free_port()}",
             f'--node-config=data="{data}"',
@@ -111,7 +113,7 @@ class _Deployment:
         """Submit the app with ``flwr run``, and return the final weights."""
         home = self._directory / "operator"
         home.mkdir()
-        connection = {"address": f"{HOST}:{self.port}", "root-certificates": str(self._tls.ca)}
+        connection = {"address": f"{LOOPBACK_HOST}:{self.port}", "root-certificates": str(self._tls.ca)}
         (home / "config.toml").write_text(toml_text.dumps({"superlink": {"default": "bench", "bench": connection}}))
         process = await asyncio.create_subprocess_exec(
             *("flwr", "run", str(self._app), "--stream"),

@@ -21,7 +21,7 @@ from cryptography import x509
 
 from fleetfed.broker.inventory import BrokerMember, Inventory, load_inventory
 from fleetfed.broker.render import render_acl
-from fleetfed.cloud_coordinator.authority.enrollment.authority import BUNDLE, CRL, INVENTORY
+from fleetfed.cloud_coordinator.authority.enrollment.authority import CA_BUNDLE_FILE, CRL_FILE, INVENTORY_FILE
 from fleetfed.cloud_coordinator.authority.enrollment.config import BrokerFiles
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.keys.external_ca import is_list_signed
@@ -31,10 +31,9 @@ from fleetfed.shared.wire.topics import MemberKind
 
 _log = logging.getLogger(__name__)
 
-CURRENT: Final = "current"
-_END_OF_LIST: Final = b"-----END X509 CRL-----"
-_PATIENCE: Final = 60
-"""Seconds that the command of ``reload`` may take."""
+CURRENT_LINK_NAME: Final = "current"
+_PEM_CRL_FOOTER: Final = b"-----END X509 CRL-----"
+_RELOAD_TIMEOUT_SECONDS: Final = 60
 
 
 def read_tls_files(authority: Path) -> tuple[bytes, bytes]:
@@ -44,26 +43,26 @@ def read_tls_files(authority: Path) -> tuple[bytes, bytes]:
         ConfigError: a file is missing, or a revocation list is corrupt.
     """
     try:
-        bundle = (authority / BUNDLE).read_bytes()
-        crl = (authority / CRL).read_bytes()
+        bundle = (authority / CA_BUNDLE_FILE).read_bytes()
+        crl = (authority / CRL_FILE).read_bytes()
     except OSError as error:
         raise ConfigError(f"{error.filename}: {error.strerror}; run `fleetfed keys publish`") from error
     try:
         # A broker that loads a corrupt list rejects every client.
         _verify_lists(crl, x509.load_pem_x509_certificates(bundle))
     except (ValueError, x509.InvalidVersion) as error:
-        raise ConfigError(f"{authority / CRL}: {error}; run `fleetfed keys publish`") from error
+        raise ConfigError(f"{authority / CRL_FILE}: {error}; run `fleetfed keys publish`") from error
     return bundle, crl
 
 
 def _verify_lists(pem: bytes, authorities: list[x509.Certificate]) -> None:
     """Raise `ValueError` unless the text consists of revocation lists that these CAs have signed."""
-    *lists, rest = pem.split(_END_OF_LIST)
-    if not lists or rest.strip():
+    *lists, trailing = pem.split(_PEM_CRL_FOOTER)
+    if not lists or trailing.strip():
         raise ValueError("it does not end with a revocation list")
     for text in lists:
-        if not is_list_signed(x509.load_pem_x509_crl(text + _END_OF_LIST), authorities):
-            raise ValueError(f"a revocation list is not signed by a CA in {BUNDLE}")
+        if not is_list_signed(x509.load_pem_x509_crl(text + _PEM_CRL_FOOTER), authorities):
+            raise ValueError(f"a revocation list is not signed by a CA in {CA_BUNDLE_FILE}")
 
 
 def broker_files(
@@ -90,34 +89,37 @@ def broker_files(
 
 
 def write_broker_files(enroller: Enroller, settings: BrokerFiles, *, now: int) -> Path:
-    """Replace an existing broker's files at once and make it reload them; return their directory.
+    """Atomically replace an existing broker's files and reload the broker. Return the files' directory.
 
     Raises:
         ConfigError: an imported file is missing or invalid, or the directory cannot be written.
     """
-    files = broker_files(enroller, INVENTORY, now=now, listed=settings.listed, topic_prefix=settings.topic_prefix)
+    files = broker_files(enroller, INVENTORY_FILE, now=now, listed=settings.listed, topic_prefix=settings.topic_prefix)
     try:
         replace_all(settings.out, files)
     except OSError as error:
         raise ConfigError(f"cannot write to {settings.out}: {error.strerror}") from error
     if settings.reload:
         _reload(settings.reload)
-    return settings.out / CURRENT
+    return settings.out / CURRENT_LINK_NAME
 
 
 def replace_all(out: Path, files: Mapping[str, bytes]) -> None:
-    """Make ``out/current`` contain exactly these files, by one rename."""
+    """Atomically make ``out/current`` contain exactly these files."""
     directory = out / f"v-{secrets.token_hex(8)}"
     for name, data in files.items():
         write_atomic(directory / name, data)
-    link = out / f".{CURRENT}.{secrets.token_hex(4)}"
+    link = out / f".{CURRENT_LINK_NAME}.{secrets.token_hex(4)}"
     link.symlink_to(directory.name)
-    before = (out / CURRENT).resolve() if (out / CURRENT).is_symlink() else None
-    os.replace(link, out / CURRENT)
+    previous_directory = (out / CURRENT_LINK_NAME).resolve() if (out / CURRENT_LINK_NAME).is_symlink() else None
+    os.replace(link, out / CURRENT_LINK_NAME)
     DISK.sync(out)
     for old in out.glob("v-" + "[0-9a-f]" * 16):
         # The previous directory stays, because a broker may be reading it.
-        if old not in (directory, before) and old.resolve() not in (directory.resolve(), before):
+        if old not in (directory, previous_directory) and old.resolve() not in (
+            directory.resolve(),
+            previous_directory,
+        ):
             try:
                 shutil.rmtree(old)
             except OSError as error:
@@ -146,14 +148,16 @@ def _with_enrolled(base: Inventory, enroller: Enroller, listed: bool) -> Invento
 
 def _reload(command: tuple[str, ...]) -> None:
     try:
-        done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=_PATIENCE, check=False)
+        process = subprocess.run(
+            command, capture_output=True, text=True, errors="replace", timeout=_RELOAD_TIMEOUT_SECONDS, check=False
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         _log.error("cannot run the reload command, so the broker still uses the old files: %s", error)
         return
-    if done.returncode:
+    if process.returncode:
         _log.error(
             "the broker may still be using the old files, so reload it manually: %s exited with %d: %s",
             command[0],
-            done.returncode,
-            done.stderr,
+            process.returncode,
+            process.stderr,
         )

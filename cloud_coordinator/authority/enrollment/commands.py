@@ -5,7 +5,7 @@ A command has no nonce. Only the service receives it, over TLS, and no other hub
 
 from __future__ import annotations
 
-from fleetfed.cloud_coordinator.authority.enrollment.authority import import_files, member_ids, site_inventory
+from fleetfed.cloud_coordinator.authority.enrollment.authority import import_files, member_ids, site_inventory_file
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import broker_files
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.enrollment.store import Token
@@ -32,7 +32,9 @@ def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: 
         for site, broker in Network.load(authority).brokers.items():
             if broker.key == command.key.hex():
                 prefix = enroller.settings.broker.topic_prefix if enroller.settings.broker else ""
-                return hub.HubReply(files=broker_files(enroller, site_inventory(site), now=now, topic_prefix=prefix))
+                return hub.HubReply(
+                    files=broker_files(enroller, site_inventory_file(site), now=now, topic_prefix=prefix)
+                )
         raise RemoteProtocolError(
             RejectReason.WRONG_SENDER, "the hub lists no such broker. Run `fleetfed keys publish`"
         )
@@ -43,21 +45,21 @@ def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: 
             return _invite(enroller, operation, now)
         import_files(enroller, operation.files)
         return hub.HubReply()
-    who = _operator(enroller, command, now)
+    operator_id = _authenticate_operator(enroller, command, now)
     match operation:
         case hub.FindDevices(names=names):
             return hub.HubReply(admitted=tuple(device.admitted for device in enroller.find(names)))
         case hub.LockOut(names=names):
-            enroller.lock_out(names, who=who, now=now)
+            enroller.lock_out(names, operator_id=operator_id, now=now)
             return hub.HubReply()
         case hub.Unlock(names=names):
-            enroller.unlock(names, who=who, now=now)
+            enroller.unlock(names, operator_id=operator_id, now=now)
             return hub.HubReply()
         case hub.ListNames():
             ids = member_ids(authority)
             return hub.HubReply(names={device: safe_name(name, ids) for device, name in enroller.names().items()})
         case hub.DeleteName(id=named):
-            enroller.delete_name(named, who=who, now=now)
+            enroller.delete_name(named, operator_id=operator_id, now=now)
             return hub.HubReply()
         case hub.ListEnrollments():
             devices = (
@@ -73,11 +75,11 @@ def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: 
                 )
                 for device, latest in enroller.devices()
             )
-            invitations = tuple(_row(each, now) for each in enroller.tokens())
+            invitations = tuple(_invitation_row(token, now) for token in enroller.tokens())
             return hub.HubReply(invitations=invitations, devices=tuple(devices))
 
 
-def _operator(enroller: Enroller, command: OpenedMessage[hub.HubCommand], now: int) -> str:
+def _authenticate_operator(enroller: Enroller, command: OpenedMessage[hub.HubCommand], now: int) -> str:
     """Return the ID of the signer, who must be an unrevoked operator of the whole fleet."""
     certificate = enroller.decisions.read().verifier.certificate(command.body.certificate, now=now)
     if certificate.public_key != command.key:
@@ -87,15 +89,15 @@ def _operator(enroller: Enroller, command: OpenedMessage[hub.HubCommand], now: i
     return certificate.id
 
 
-def _invite(enroller: Enroller, wanted: hub.InviteDevices, now: int) -> hub.HubReply:
-    trust = wanted.root, wanted.bundle, wanted.revocations
+def _invite(enroller: Enroller, request: hub.InviteDevices, now: int) -> hub.HubReply:
+    trust = request.root, request.bundle, request.revocations
     token = enroller.add_token(
-        wanted.grant, lifetime=wanted.lifetime, uses=wanted.uses, spent=wanted.spent, trust=trust, now=now
+        request.grant, lifetime=request.lifetime, uses=request.uses, spent=request.spent, trust=trust, now=now
     )
-    return hub.HubReply(invitations=(_row(token, now),))
+    return hub.HubReply(invitations=(_invitation_row(token, now),))
 
 
-def _row(token: Token, now: int) -> hub.InvitationRow:
+def _invitation_row(token: Token, now: int) -> hub.InvitationRow:
     return hub.InvitationRow(
         label=token.label,
         site=token.site,

@@ -12,9 +12,9 @@ from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.mqtt.config import check_prefix
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.logs import LogFormat
-from fleetfed.shared.trust.expiry import LIFELONG_DAYS
+from fleetfed.shared.trust.expiry import UNLIMITED_LIFETIME_DAYS
 
-SETTINGS: Final = "enroll.toml"
+ENROLL_CONFIG_FILE: Final = "enroll.toml"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +78,7 @@ class EnrollConfig:
     authority: Path
     host: Annotated[str, Length(1, 253)] = "0.0.0.0"  # noqa: S104 - devices come from anywhere
     port: Annotated[int, Range(0, 65535)] = 8443
-    days: Annotated[int, Range(1, LIFELONG_DAYS)] = LIFELONG_DAYS
+    days: Annotated[int, Range(1, UNLIMITED_LIFETIME_DAYS)] = UNLIMITED_LIFETIME_DAYS
     keep_audit: Annotated[int, Range(1000, 1_000_000)] | None = None
     broker: BrokerFiles | None = None
     limits: EnrollmentLimits = field(default_factory=EnrollmentLimits)
@@ -92,7 +92,7 @@ def load(directory: Path) -> EnrollConfig:
     Raises:
         ConfigError: The file is missing, or a setting is invalid.
     """
-    path = directory / SETTINGS
+    path = directory / ENROLL_CONFIG_FILE
     if not path.exists():
         raise ConfigError(
             f"{directory} has no enrollment service configuration; check --dir, or run `fleetfed join` on the hub"

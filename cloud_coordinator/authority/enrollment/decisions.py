@@ -1,4 +1,4 @@
-"""What the authority has decided about enrolled devices, as the hub reads it from its ``authority/`` directory."""
+"""The authority's decisions about enrolled devices, which the hub reads from its ``authority/`` directory."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cloud_coordinator.authority.enrollment.store import Device, Token
-from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES, Move, read_moves
+from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES_FILE, Move, read_moves
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, TooOldError
-from fleetfed.shared.trust.certificates import SERIALS
+from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import KeyId, key_id, parse_header
 
-REVOCATIONS: Final = "revocations.bin"
-ISSUERS: Final = "issuers.bin"
+REVOCATIONS_FILE: Final = "revocations.bin"
+ISSUERS_FILE: Final = "issuers.bin"
 """The public keys of all enrollment services that the fleet has had, 32 bytes each."""
 
 
@@ -24,7 +24,7 @@ class Decisions:
     """The authority's revocations and moves. They take precedence over the device registry.
 
     Attributes:
-        verifier: Has the revocation list.
+        verifier: A verifier that holds the revocation list.
         signed_at: When that list was signed, in unix milliseconds.
         moves: The moved devices by ID.
         issuers: The public keys of this service and its predecessors.
@@ -46,8 +46,8 @@ class Decisions:
         return device
 
     def apply_to_token(self, token: Token) -> Token:
-        """Return a token, as revoked if the authority has revoked it with its devices."""
-        if not token.revoked and self.verifier.is_revoked(token.number * SERIALS):
+        """Return the token, marked as revoked if the authority has revoked it together with its devices."""
+        if not token.revoked and self.verifier.is_revoked(token.number * SERIALS_PER_INVITATION):
             return replace(token, revoked=self.signed_at)
         return token
 
@@ -67,9 +67,9 @@ class DecisionFiles:
             ConfigError: The revocation list is not signed by the authority, or is from a newer version.
             StorageError: The file of moves is corrupt.
         """
-        paths = (self._directory / name for name in (REVOCATIONS, MOVES, ISSUERS))
-        found = [path.stat() for path in paths if path.exists()]
-        stamps = [(each.st_ino, each.st_mtime_ns) for each in found]
+        paths = (self._directory / name for name in (REVOCATIONS_FILE, MOVES_FILE, ISSUERS_FILE))
+        stats = [path.stat() for path in paths if path.exists()]
+        stamps = [(stat.st_ino, stat.st_mtime_ns) for stat in stats]
         if self._cached is None or self._cached[0] != stamps:
             self._cached = stamps, self._load()
         return self._cached[1]
@@ -77,7 +77,7 @@ class DecisionFiles:
     def _load(self) -> Decisions:
         verifier = self._identity.verifier()
         signed = b""
-        path = self._directory / REVOCATIONS
+        path = self._directory / REVOCATIONS_FILE
         if path.exists():
             signed = path.read_bytes()
             try:
@@ -89,7 +89,7 @@ class DecisionFiles:
         if verifier.adopt(self._identity.revocations):
             signed = self._identity.revocations
         signed_at = max(1, parse_header(signed).fields.issued_at) if signed else 0
-        path = self._directory / ISSUERS
+        path = self._directory / ISSUERS_FILE
         data = path.read_bytes() if path.exists() else b""
         keys = [data[start : start + 32] for start in range(0, len(data), 32)]
         return Decisions(

@@ -30,7 +30,7 @@ class EndorsedTpm:
             self._name, certificate = bytes.fromhex(name.decode()), x509.load_pem_x509_certificate(pem)
         except ValueError as error:
             raise ConfigError(f"{description} is not the output of `fleetfed-device tpm`: {error}") from error
-        if not any(is_issued_by(certificate, each) for each in read_certificates(manufacturers)):
+        if not any(is_issued_by(certificate, authority) for authority in read_certificates(manufacturers)):
             raise ConfigError(
                 f"{description}: no CA in {manufacturers} signed this endorsement certificate, which names the issuer "
                 f"{certificate.issuer.rfc4514_string()}. Add that CA if you trust the manufacturer"
@@ -39,4 +39,4 @@ class EndorsedTpm:
 
     def bind(self, secret: bytes) -> str:
         """Return the token for an invitation's secret, in a form that only this TPM can decrypt."""
-        return tpm.TOKEN_MARK + base64.urlsafe_b64encode(tpm.wrap(secret, self._key, self._name)).decode()
+        return tpm.TOKEN_SEPARATOR + base64.urlsafe_b64encode(tpm.wrap(secret, self._key, self._name)).decode()

@@ -1,6 +1,6 @@
 """Issue certificates to the devices that the authority has admitted. No sockets; the caller supplies the time.
 
-A request is signed by the key that it is for, and verified before it is parsed. Every action is in the audit log.
+A request is signed by the key to be certified, and is verified before it is parsed. Every action is in the audit log.
 Rejections are only counted, because anybody can cause them.
 """
 
@@ -23,7 +23,7 @@ from fleetfed.cloud_coordinator.authority.enrollment.store import (
     EnrollmentStore,
     IssuedCertificate,
     Token,
-    register_error,
+    registry_error,
 )
 from fleetfed.cloud_coordinator.authority.keys.network import Network
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
@@ -34,22 +34,22 @@ from fleetfed.cloud_coordinator.authority.keys.tls_authority import (
     read_request,
 )
 from fleetfed.shared.audit.log import AuditEntry, AuditLog
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import admission, certificates, enrollment
-from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
+from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION, Certificate, Role
 from fleetfed.shared.trust.device_names import safe_name
-from fleetfed.shared.trust.enrollment import ANSWER, REQUEST, OpenedMessage
+from fleetfed.shared.trust.enrollment import ANSWER_SEAL, REQUEST_SEAL, OpenedMessage
 from fleetfed.shared.trust.identity import TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.invitation import pin
-from fleetfed.shared.trust.keys import unreadable
+from fleetfed.shared.trust.keys import unreadable_file_error
 from fleetfed.shared.wire.admission import AdmittedDevice, Grant
-from fleetfed.shared.wire.enrollment import IMAGE_PREFIX, SPENT_ALL, EnrollAnswer, EnrollRequest, Purpose
+from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS, IMAGE_PREFIX, EnrollAnswer, EnrollRequest, Purpose
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
-_ANSWERS_KEPT: Final = 30 * DAY
+_ANSWER_RETENTION_MS: Final = 30 * DAY_MS
 """For this long, a device that lost an answer can repeat its request, and an expired token is listed."""
-_RENEWABLE: Final = 4
+_RENEWAL_LIFETIME_DIVISOR: Final = 4
 """A certificate is not renewed before a quarter of its lifetime has passed."""
 
 
@@ -60,17 +60,17 @@ def create_state(settings: EnrollConfig, *, now: int) -> None:
         ConfigError: the identity is invalid.
     """
     state = settings.state
-    own = Identity.load(settings.identity, role=Role.ENROLLER)
+    identity = Identity.load(settings.identity, role=Role.ENROLLER)
     if (state / "ca.key").exists():
         return
     # The service can replace this file, and `sudo fleetfed join` runs outside the service's sandbox.
-    if own.key.needs_library:
+    if identity.key.needs_library:
         raise ConfigError(f"the key in {settings.identity} is not the invitation's. Stop the service, and join again")
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     EnrollmentStore(state / "enroll.sqlite").close()
-    AuditLog(state, own.key, own.encoded_certificate).append(now=now)
-    fleet = own.certificate.fleet
-    name = own.certificate.id
+    AuditLog(state, identity.key, identity.encoded_certificate).append(now=now)
+    fleet = identity.certificate.fleet
+    name = identity.certificate.id
     TlsAuthority.create(state / "ca.crt", state / "ca.key", fleet, name, now=now, devices=True)
 
 
@@ -102,19 +102,19 @@ class Enroller:
         try:
             self.server_ca = authorities.read_bytes()
         except OSError as error:
-            raise unreadable(authorities, error) from error
+            raise unreadable_file_error(authorities, error) from error
         self._audit = AuditLog(
             settings.state, self.identity.key, self.identity.encoded_certificate, keep=settings.keep_audit
         )
         self._lock = threading.Lock()
-        register = settings.state / "enroll.sqlite"
-        if not register.exists():
+        registry_path = settings.state / "enroll.sqlite"
+        if not registry_path.exists():
             raise ConfigError(f"{settings.state} contains no device registry; restore it from a backup")
-        if not register.stat().st_size:
-            # SQLite takes an empty file for a new database.
-            raise register_error(ValueError("it is empty"), register)
+        if not registry_path.stat().st_size:
+            # SQLite would treat an empty file as a new database.
+            raise registry_error(ValueError("it is empty"), registry_path)
         self.decisions = DecisionFiles(settings.authority, self.identity)
-        self._store = EnrollmentStore(register)
+        self._store = EnrollmentStore(registry_path)
 
     def close(self) -> None:
         """Close the registry."""
@@ -141,7 +141,8 @@ class Enroller:
             trust: the root, the bundle and the revocation list that the device receives.
             now: unix milliseconds.
             uses: how many devices may enroll with it.
-            spent: participations that the device's ledger begins with; None for all of them if the hardware is known.
+            spent: participations that the device's ledger begins with. If None, previously enrolled hardware begins
+                with its whole budget spent.
 
         Raises:
             ConfigError: the device's id or the invitation's number is taken.
@@ -149,13 +150,13 @@ class Enroller:
         token = Token(
             **asdict(grant), spent_rounds=spent, created=now, expires=now + lifetime, trust=pin(*trust).hex(), uses=uses
         )
-        with self._writing():
+        with self._transaction():
             if grant.device and self._store.device(id=grant.device) is not None:
                 raise ConfigError(f"{grant.device} has already been enrolled, and IDs are never reused")
             if self._store.knows_invitation(grant.number):
                 raise ConfigError(f"the random label {token.label} is already in use. Repeat the command")
             self._store.add(token)
-            # This outlives the token, for `_adopt`.
+            # `_restore_device` needs this fact after the token has been deleted.
             self._store.put_fact(f"invitation {grant.number}", b"")
             for name, content in zip(("root", "bundle", "revocations"), trust, strict=True):
                 self._store.put_fact(f"{name} {token.trust}", content)
@@ -184,16 +185,16 @@ class Enroller:
             StorageError: the registry cannot be written.
         """
         try:
-            request = REQUEST.open(data)
+            request = REQUEST_SEAL.open(data)
             if purpose is not None and request.body.purpose is not purpose:
                 raise RemoteProtocolError(
                     RejectReason.MALFORMED, f"this endpoint does not accept {request.body.purpose} requests"
                 )
             key, tls_key = read_request(request.body.tls_request)
-            with self._writing():
-                kept = self._store.answer(request.digest)
-                if kept is not None:
-                    return kept
+            with self._transaction():
+                stored_answer = self._store.answer(request.digest)
+                if stored_answer is not None:
+                    return stored_answer
                 if request.body.fleet not in ("", self._fleet):
                     raise RemoteProtocolError(RejectReason.WRONG_FLEET, f"fleet {request.body.fleet} is unknown")
                 if request.body.purpose is Purpose.ENROLL:
@@ -206,34 +207,35 @@ class Enroller:
         return answer
 
     def _enroll(self, request: OpenedMessage[EnrollRequest], key: ClientKey, tls_key: bytes, now: int) -> bytes:
-        ask = request.body
-        token = self._token(ask, now)
-        admitted = admission.admit(token.grant, request.key, ask.endorsement)
+        body = request.body
+        token = self._usable_token(body, now)
+        admitted = admission.admit(token.grant, request.key, body.endorsement)
         if not self._is_admitted(admitted):
             raise RemoteProtocolError(
                 RejectReason.BAD_TOKEN, f"invitation {token.label} did not sign this device's key"
             )
         self._check_unique(admitted, tls_key)
-        hardware = enrollment.hardware_hash(token.owner, ask.hardware)
+        hardware = enrollment.hardware_hash(token.owner, body.hardware)
         # Boards from one image, without serial numbers, cannot be told apart.
-        earlier = [] if token.uses > 1 and ask.hardware.startswith(IMAGE_PREFIX) else self._store.hardware(hardware)
-        for each in map(self.decisions.read().apply, earlier):
-            if not each.is_excluded:
+        earlier = [] if token.uses > 1 and body.hardware.startswith(IMAGE_PREFIX) else self._store.hardware(hardware)
+        for predecessor in map(self.decisions.read().apply, earlier):
+            if not predecessor.is_excluded:
                 raise RemoteProtocolError(
                     RejectReason.CLONED_KEY,
-                    f"this hardware is already enrolled as {each.id}. If this is another board from the same disk "
+                    f"this hardware is already enrolled as {predecessor.id}. "
+                    "If this is another board from the same disk "
                     "image, give it a unique name with --hardware. If the keys were lost, the operator must first run "
-                    f"`fleetfed revoke {each.id}`",
+                    f"`fleetfed revoke {predecessor.id}`",
                 )
         # A device that lost its keys may have lost its ledger too, so its spent budget is unknown.
-        spent = token.spent_rounds if token.spent_rounds is not None else (SPENT_ALL if earlier else 0)
+        spent = token.spent_rounds if token.spent_rounds is not None else (EXHAUSTED_PARTICIPATIONS if earlier else 0)
         device = Device(
             **asdict(admitted),
             tls_key=tls_key,
             hardware=hardware,
             spent_rounds=spent,
             enrolled=now,
-            name=safe_name(ask.name),
+            name=safe_name(body.name),
         )
         self._store.add(device)
         self._store.use_token(token.number)
@@ -257,8 +259,8 @@ class Enroller:
                 RejectReason.CLONED_KEY, "this key has the serial number of another device; join again with new keys"
             )
 
-    def _token(self, ask: EnrollRequest, now: int) -> Token:
-        token = self._store.token(ask.invitation)
+    def _usable_token(self, body: EnrollRequest, now: int) -> Token:
+        token = self._store.token(body.invitation)
         if token is None:
             raise RemoteProtocolError(RejectReason.BAD_TOKEN, "the invitation is unknown, or expired long ago")
         token = self.decisions.read().apply_to_token(token)
@@ -274,7 +276,7 @@ class Enroller:
         return token
 
     def _renew(self, request: OpenedMessage[EnrollRequest], key: ClientKey, tls_key: bytes, now: int) -> bytes:
-        stored = self._store.device(public_key=request.key) or self._adopt(request, tls_key, now)
+        stored = self._store.device(public_key=request.key) or self._restore_device(request, tls_key, now)
         device = self.decisions.read().apply(stored)
         if device.revoked:
             raise RemoteProtocolError(RejectReason.REVOKED, f"{device.id} is revoked")
@@ -284,8 +286,8 @@ class Enroller:
             raise RemoteProtocolError(RejectReason.CLONED_KEY, f"{device.id} is enrolled with a different TLS key")
         issued = self._store.certificates(device.id)
         if issued and self._is_fresh(issued[-1], device, now):
-            # The device only checks in, lost the last answer, or has a wrong clock.
-            return self._answer(device, issued[-1], request)
+            # The device is only checking in, has lost the last answer, or has a wrong clock.
+            return self._seal_answer(device, issued[-1], request)
         about = {}
         if enrollment.hardware_hash(device.owner, request.body.hardware) != device.hardware:
             about["hardware"] = "changed since enrollment"
@@ -297,10 +299,10 @@ class Enroller:
     def _is_fresh(self, issued: IssuedCertificate, device: Device, now: int) -> bool:
         if issued.serial != device.serial or certificates.issuer(issued.encoded) != self.identity.key.id:
             return False
-        return now < issued.not_before + (issued.not_after - issued.not_before) // _RENEWABLE
+        return now < issued.not_before + (issued.not_after - issued.not_before) // _RENEWAL_LIFETIME_DIVISOR
 
-    def _adopt(self, request: OpenedMessage[EnrollRequest], tls_key: bytes, now: int) -> Device:
-        """Register a device that a lost or stolen registry had. A new hub therefore needs nothing from the old one.
+    def _restore_device(self, request: OpenedMessage[EnrollRequest], tls_key: bytes, now: int) -> Device:
+        """Register a device from a lost or stolen registry, so that a new hub needs nothing from the old one.
 
         An admission alone is not enough, because it would bypass its invitation's count and expiry.
         """
@@ -311,8 +313,8 @@ class Enroller:
         admitted = admission.claimed_by(certificates.verify(encoded, issuer))
         if admitted.public_key != request.key or not self._is_admitted(admitted):
             raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the authority did not admit this key")
-        # A stolen key of an earlier hub must not bypass the count of an invitation that this registry has kept.
-        is_counted_here = self._store.fact(f"invitation {admitted.serial // SERIALS}") is not None
+        # If this registry counts an invitation's uses, the stolen key of an earlier hub must not bypass that count.
+        is_counted_here = self._store.fact(f"invitation {admitted.serial // SERIALS_PER_INVITATION}") is not None
         if is_counted_here and issuer != self.identity.key.public:
             raise RemoteProtocolError(
                 RejectReason.NOT_ENROLLED, "this key did not enroll here; join with an invitation"
@@ -343,7 +345,11 @@ class Enroller:
         """Issue a certificate, log it and return the answer; needs an open transaction."""
         days = self.settings.days
         certificate = Certificate(
-            **asdict(device.admitted), role=Role.DEVICE, fleet=self._fleet, not_before=now, not_after=now + days * DAY
+            **asdict(device.admitted),
+            role=Role.DEVICE,
+            fleet=self._fleet,
+            not_before=now,
+            not_after=now + days * DAY_MS,
         )
         encoded = certificates.issue(certificate, self.identity.key)
         tls_certificate = self._authority.issue(device.id, MemberRole.DEVICE, key, now=now, days=days)
@@ -358,7 +364,7 @@ class Enroller:
             tls_serial=f"{tls_certificate.serial_number:x}",
         )
         self._store.add(issued)
-        answer = self._answer(device, issued, request, trust)
+        answer = self._seal_answer(device, issued, request, trust)
         self._store.add_answer(request.digest, answer, now)
         entry = AuditEntry(
             who=device.id,
@@ -369,13 +375,13 @@ class Enroller:
         self.issued += 1
         return answer
 
-    def _answer(
+    def _seal_answer(
         self, device: Device, issued: IssuedCertificate, request: OpenedMessage[EnrollRequest], trust: str = ""
     ) -> bytes:
         network = Network.load(self.settings.authority)
         served_by = network.broker_site(device.site)
         broker = network.brokers.get(served_by)
-        return ANSWER.close(
+        return ANSWER_SEAL.close(
             EnrollAnswer(
                 request=request.digest,
                 authority=self.identity.authority_key,
@@ -387,7 +393,7 @@ class Enroller:
                 root=self._store.fact(f"root {trust}") or b"",
                 bundle=self._store.fact(f"bundle {trust}") or b"",
                 revocations=self._store.fact(f"revocations {trust}") or b"",
-                # A device reaches the hub's own broker by the name that it knows the hub by.
+                # A device reaches the hub's own broker at the hostname that it uses for the hub.
                 broker_host="" if broker is None or (broker.id and served_by == CLOUD_SITE) else broker.host,
                 broker_port=broker.port if broker else 0,
             ),
@@ -396,74 +402,78 @@ class Enroller:
 
     # --- Lockouts -----------------------------------------------------------------------------------------------------
 
-    def lock_out(self, names: Sequence[str], *, who: str, now: int) -> None:
+    def lock_out(self, names: Sequence[str], *, operator_id: str, now: int) -> None:
         """Make the brokers and this service reject devices, and cancel invitations.
 
         Rounds are not affected: only the authority revokes a device.
 
         Args:
             names: ids of devices, and labels of invitations.
-            who: the operator, for the audit log.
+            operator_id: the operator, for the audit log.
             now: unix milliseconds.
 
         Raises:
             ConfigError: a name is unknown. Nothing has changed.
         """
-        with self._writing():
+        with self._transaction():
             numbers = {name: admission.number_of(name) for name in names}
-            known = {name: each for name, each in numbers.items() if each and self._store.knows_invitation(each)}
-            devices = self._named([name for name in numbers if name not in known])
-            for each in devices:
-                if not each.locked_out:
-                    self._store.lock_out(each.id, now)
-                    self._record(who, "device.lock_out", now, id=each.id, owner=each.owner, site=each.site)
-            for label, number in known.items():
+            invitations = {
+                name: number for name, number in numbers.items() if number and self._store.knows_invitation(number)
+            }
+            devices = self._find_devices([name for name in numbers if name not in invitations])
+            for device in devices:
+                if not device.locked_out:
+                    self._store.lock_out(device.id, now)
+                    self._record(
+                        operator_id, "device.lock_out", now, id=device.id, owner=device.owner, site=device.site
+                    )
+            for label, number in invitations.items():
                 self._store.revoke_token(number, now)
-                self._record(who, "token.revoke", now, token=label)
+                self._record(operator_id, "token.revoke", now, token=label)
 
-    def unlock(self, names: Sequence[str], *, who: str, now: int) -> None:
+    def unlock(self, names: Sequence[str], *, operator_id: str, now: int) -> None:
         """Undo `lock_out` for devices.
 
         Raises:
             ConfigError: a name is unknown, or the authority has revoked the device. Nothing has changed.
         """
-        with self._writing():
-            devices = self._named(names)
-            for each in devices:
-                if each.revoked:
-                    raise ConfigError(f"the authority has revoked {each.id}, which cannot be undone. Invite it again")
-            for each in devices:
-                if each.locked_out:
-                    self._store.lock_out(each.id, 0)
-                    self._record(who, "device.unlock", now, id=each.id, owner=each.owner, site=each.site)
+        with self._transaction():
+            devices = self._find_devices(names)
+            for device in devices:
+                if device.revoked:
+                    raise ConfigError(f"the authority has revoked {device.id}, which cannot be undone. Invite it again")
+            for device in devices:
+                if device.locked_out:
+                    self._store.lock_out(device.id, 0)
+                    self._record(operator_id, "device.unlock", now, id=device.id, owner=device.owner, site=device.site)
 
     def find(self, names: Sequence[str]) -> list[Device]:
         """Return the devices with these ids; raise `ConfigError` if one is unknown."""
         with self._lock:
-            return self._named(names)
+            return self._find_devices(names)
 
-    def _named(self, names: Sequence[str]) -> list[Device]:
+    def _find_devices(self, names: Sequence[str]) -> list[Device]:
         decisions = self.decisions.read()
-        found = []
+        devices = []
         for name in names:
             device = self._store.device(id=name)
             if device is None and name.startswith("i-"):
                 raise ConfigError(f"{name} is neither a device nor an open invitation; see `fleetfed invite list`")
             if device is None:
                 raise ConfigError(f"{name} is not enrolled at the hub; see `fleetfed members`")
-            found.append(decisions.apply(device))
-        return found
+            devices.append(decisions.apply(device))
+        return devices
 
     def crl(self, *, now: int) -> bytes:
         """Return the TLS revocation list of enrolled devices, PEM."""
         with self._lock:
             devices = map(self.decisions.read().apply, self._store.devices())
-            void = {each.id: each.locked_out or each.revoked for each in devices if each.is_excluded}
-            # RFC 5280 section 3.3: an expired certificate may leave the list; its date is rejected anyway.
+            excluded_at = {device.id: device.locked_out or device.revoked for device in devices if device.is_excluded}
+            # RFC 5280 section 3.3: an expired certificate may leave the list, because it is rejected anyway.
             revoked = [
-                RevokedCertificate(int(each.tls_serial, 16), void[each.device])
-                for each in self._store.certificates()
-                if each.device in void and each.not_after > now - DAY
+                RevokedCertificate(int(certificate.tls_serial, 16), excluded_at[certificate.device])
+                for certificate in self._store.certificates()
+                if certificate.device in excluded_at and certificate.not_after > now - DAY_MS
             ]
             return self._authority.revocation_list(revoked, now=now)
 
@@ -477,7 +487,7 @@ class Enroller:
     def devices(self) -> list[tuple[Device, IssuedCertificate]]:
         """Return all devices with their latest certificates, oldest first."""
         with self._lock:
-            latest = {each.device: each for each in self._store.certificates()}
+            latest = {certificate.device: certificate for certificate in self._store.certificates()}
             devices = map(self.decisions.read().apply, self._store.devices())
             return [(device, latest[device.id]) for device in devices]
 
@@ -486,42 +496,42 @@ class Enroller:
         with self._lock:
             return self._store.names()
 
-    def delete_name(self, device: str, *, who: str, now: int) -> None:
+    def delete_name(self, device: str, *, operator_id: str, now: int) -> None:
         """Delete a device's name, if it has one. The audit log gets only the ID."""
-        with self._writing():
+        with self._transaction():
             if self._store.delete_name(device):
-                self._record(who, "device.delete_name", now, id=device)
+                self._record(operator_id, "device.delete_name", now, id=device)
         with self._lock:
             self._store.erase_deleted()
 
     def store_moves(self) -> None:
         """Copy the authority's moves into the registry, so that files from a restored key directory lose none."""
-        with self._writing():
+        with self._transaction():
             decisions = self.decisions.read()
             for name in decisions.moves:
                 device = self._store.device(id=name)
                 if device is not None and (moved := decisions.apply(device)).serial != device.serial:
                     self._store.update_admission(moved)
 
-    def tidy(self, *, now: int) -> None:
+    def prune(self, *, now: int) -> None:
         """Delete answers, tokens and certificates that no device can need any more."""
-        with self._writing():
-            self._store.forget_answers(now - _ANSWERS_KEPT)
-            self._store.forget_tokens(now - _ANSWERS_KEPT)
+        with self._transaction():
+            self._store.forget_answers(now - _ANSWER_RETENTION_MS)
+            self._store.forget_tokens(now - _ANSWER_RETENTION_MS)
             self._store.forget_certificates()
 
     def check_audit_log(self, *, now: int) -> None:
         """Note in the audit log if it was truncated since the last call; other processes append to it too."""
-        with self._writing():
+        with self._transaction():
             self._audit.append(now=now)
 
-    # --- Inside -------------------------------------------------------------------------------------------------------
+    # --- Helpers ------------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _writing(self) -> Iterator[None]:
+    def _transaction(self) -> Iterator[None]:
         """Open a transaction."""
         with self._lock, self._store.transaction():
             yield
 
-    def _record(self, who: str, what: str, now: int, **about: str | int) -> None:
-        self._audit.append(AuditEntry(who=who, what=what, about=about), now=now)
+    def _record(self, actor: str, action: str, now: int, **about: str | int) -> None:
+        self._audit.append(AuditEntry(who=actor, what=action, about=about), now=now)

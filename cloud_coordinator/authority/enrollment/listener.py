@@ -21,8 +21,8 @@ from fleetfed.shared.node.rate_limit import RateLimiter
 
 _log = logging.getLogger(__name__)
 
-_HANDSHAKES: Final = 10.0
-"""New connections per second from one network, after ten seconds' worth at once: each handshake takes CPU time."""
+_MAX_HANDSHAKES_PER_SECOND: Final = 10.0
+"""The limit per network, because each handshake takes CPU time. A burst may use ten seconds' worth."""
 
 
 class Listener:
@@ -43,13 +43,13 @@ class Listener:
 
     def __init__(self, host: str, port: int, context: ssl.SSLContext, limits: EnrollmentLimits) -> None:
         # IPv4 comes first where a name has both kinds of addresses.
-        family = min(each[0] for each in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        family = min(address_info[0] for address_info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         self._socket = socket.create_server((host, port), family=family, backlog=1024)
         self._socket.setblocking(False)
         self._context = context
         self._limits = limits
-        self._rate = RateLimiter(rate=_HANDSHAKES, burst=10 * _HANDSHAKES)
-        self._open: dict[socket.socket, tuple[str, asyncio.TimerHandle]] = {}
+        self._rate = RateLimiter(rate=_MAX_HANDSHAKES_PER_SECOND, burst=10 * _MAX_HANDSHAKES_PER_SECOND)
+        self._open_connections: dict[socket.socket, tuple[str, asyncio.TimerHandle]] = {}
         self.port: int = self._socket.getsockname()[1]
         self.dropped = 0
 
@@ -67,10 +67,13 @@ class Listener:
                     await asyncio.sleep(0.1)
                     continue
                 # One customer of an internet provider often has a whole /48.
-                network = household(address, prefix=48)
+                network = client_network(address, prefix=48)
                 if self._make_room(network):
-                    self._open[connection] = network, loop.call_later(self._limits.seconds, self._end, connection)
-                    group.create_task(self._shake_hands(connection, protocol))
+                    self._open_connections[connection] = (
+                        network,
+                        loop.call_later(self._limits.seconds, self._disconnect, connection),
+                    )
+                    group.create_task(self._handshake(connection, protocol))
                 else:
                     self.dropped += 1
                     connection.close()
@@ -78,37 +81,39 @@ class Listener:
     def close(self) -> None:
         """Stop listening, and end all connections."""
         self._socket.close()
-        for connection in list(self._open):
-            self._end(connection)
+        for connection in list(self._open_connections):
+            self._disconnect(connection)
 
     def _make_room(self, network: str) -> bool:
-        """Return whether a network may open another connection; end another one if that is necessary."""
+        """Return whether a network may open another connection. If all are in use, close one to make room."""
         if not self._rate.allows(network, now=time.monotonic()):
             return False
-        for closed in [each for each in self._open if each.fileno() < 0]:
-            self._end(closed)
-        counts = Counter(each for each, _ in self._open.values())
+        for closed in [connection for connection in self._open_connections if connection.fileno() < 0]:
+            self._disconnect(closed)
+        counts = Counter(peer_network for peer_network, _ in self._open_connections.values())
         if counts[network] >= self._limits.per_address:
             return False
-        if len(self._open) >= self._limits.connections:
+        if len(self._open_connections) >= self._limits.connections:
             self.dropped += 1
-            self._end(max(self._open, key=lambda each: counts[self._open[each][0]]))
+            self._disconnect(
+                max(self._open_connections, key=lambda connection: counts[self._open_connections[connection][0]])
+            )
         return True
 
-    def _end(self, connection: socket.socket) -> None:
-        self._open.pop(connection)[1].cancel()
-        # The transport owns the socket, and closes it when it reads the end.
+    def _disconnect(self, connection: socket.socket) -> None:
+        self._open_connections.pop(connection)[1].cancel()
+        # The transport owns the socket, and closes it when it reads EOF.
         with contextlib.suppress(OSError):
             connection.shutdown(socket.SHUT_RDWR)
 
-    async def _shake_hands(self, connection: socket.socket, protocol: Callable[[], asyncio.Protocol]) -> None:
+    async def _handshake(self, connection: socket.socket, protocol: Callable[[], asyncio.Protocol]) -> None:
         try:
             await asyncio.get_running_loop().connect_accepted_socket(protocol, connection, ssl=self._context)
         except OSError as error:
             _log.debug("TLS handshake failed: %s", error)
 
 
-def household(address: str, *, prefix: int = 64) -> str:
+def client_network(address: str, *, prefix: int = 64) -> str:
     """Return the network that shares one limit: an IPv4 address, or the IPv6 addresses with the same prefix."""
     try:
         parsed = ipaddress.ip_address(address.partition("%")[0])

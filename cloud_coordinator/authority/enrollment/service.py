@@ -33,29 +33,29 @@ from fleetfed.cloud_coordinator.authority.enrollment.broker_files import read_tl
 from fleetfed.cloud_coordinator.authority.enrollment.commands import execute
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
-from fleetfed.cloud_coordinator.authority.enrollment.listener import Listener, household
+from fleetfed.cloud_coordinator.authority.enrollment.listener import Listener, client_network
 from fleetfed.shared.audit.log import watch_log
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.samples import Samples
-from fleetfed.shared.node.hub_client import INVALID
+from fleetfed.shared.node.hub_client import INVALID_ARGUMENT_ERROR
 from fleetfed.shared.node.rate_limit import RateLimiter
 from fleetfed.shared.node.service import Service
-from fleetfed.shared.trust.enrollment import COMMAND
+from fleetfed.shared.trust.enrollment import COMMAND_SEAL
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.enrollment import MAX_REQUEST, Purpose
+from fleetfed.shared.wire.enrollment import MAX_REQUEST_BYTES, Purpose
 from fleetfed.shared.wire.envelope import digest
-from fleetfed.shared.wire.hub import MAX_COMMAND, ImportAuthority, LockOut, Unlock
+from fleetfed.shared.wire.hub import MAX_COMMAND_BYTES, ImportAuthority, LockOut, Unlock
 
 _log = logging.getLogger(__name__)
 
-_DAY: Final = 86_400.0
-_BINARY: Final = "application/octet-stream"
-_PURPOSES: Final = {"/v1/enroll": Purpose.ENROLL, "/v1/renew": Purpose.RENEW}
-_STATUS: Final = {
+_MAINTENANCE_INTERVAL_SECONDS: Final = 86_400.0
+_BINARY_CONTENT_TYPE: Final = "application/octet-stream"
+_PURPOSE_BY_PATH: Final = {"/v1/enroll": Purpose.ENROLL, "/v1/renew": Purpose.RENEW}
+_HTTP_STATUS_BY_REASON: Final = {
     RejectReason.MALFORMED: HTTPStatus.BAD_REQUEST,
     RejectReason.TRUNCATED: HTTPStatus.BAD_REQUEST,
     RejectReason.TOO_LARGE: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
@@ -95,10 +95,12 @@ class EnrollService(Service):
         self._limit = RateLimiter(rate=per_minute / 60, burst=per_minute - 1)
         self._files_due = asyncio.Event()
         self._files_version = secrets.token_hex(8)
-        self._one_command = asyncio.Lock()
+        self._command_lock = asyncio.Lock()
         self._context = server_context(settings)
-        own = x509.load_pem_x509_certificate((settings.identity / TLS_DIRECTORY / "cert.pem").read_bytes())
-        self._addressee = digest(own.public_bytes(Encoding.DER))
+        server_certificate = x509.load_pem_x509_certificate(
+            (settings.identity / TLS_DIRECTORY / "cert.pem").read_bytes()
+        )
+        self._addressee = digest(server_certificate.public_bytes(Encoding.DER))
         self._server: web.Server | None = None
         self.listener: Listener | None = None
 
@@ -112,16 +114,16 @@ class EnrollService(Service):
         if request.path == "/v1/health":
             return web.json_response({"ok": True})
         if request.path == "/v1/ca":
-            return web.Response(body=self.enroller.server_ca, content_type=_BINARY)
+            return web.Response(body=self.enroller.server_ca, content_type=_BINARY_CONTENT_TYPE)
         if request.path == "/v1/version":
             return web.Response(text=self._files_version)
-        # A TLS client certificate only lifts the limits for strangers. A signature authorizes a command.
+        # A TLS client certificate only lifts the limits on anonymous clients. A command is authorized by its signature.
         is_member = bool(request.get_extra_info("peercert"))
-        if not is_member and not self._limit.allows(household(request.remote or ""), now=self._monotonic()):
+        if not is_member and not self._limit.allows(client_network(request.remote or ""), now=self._monotonic()):
             self.enroller.rejected[RejectReason.OVERLOADED] += 1
             return _rejection(RemoteProtocolError(RejectReason.OVERLOADED, "too many requests; wait a minute"))
-        if request.method == "POST" and request.path in (*_PURPOSES, "/v1/command"):
-            return await self._post(request, MAX_COMMAND if is_member else MAX_REQUEST)
+        if request.method == "POST" and request.path in (*_PURPOSE_BY_PATH, "/v1/command"):
+            return await self._post(request, MAX_COMMAND_BYTES if is_member else MAX_REQUEST_BYTES)
         return _error(HTTPStatus.NOT_FOUND, "unknown", "this path does not exist")
 
     async def _post(self, request: web.BaseRequest, limit: int) -> web.Response:
@@ -130,19 +132,21 @@ class EnrollService(Service):
         if request.content_length > limit:
             return _rejection(RemoteProtocolError(RejectReason.TOO_LARGE, f"the request exceeds {limit} bytes"))
         body = await request.content.read()
-        purpose = _PURPOSES.get(request.path)
-        what = purpose or "run a command"
+        purpose = _PURPOSE_BY_PATH.get(request.path)
+        action = purpose or "run a command"
         try:
             answer = await (self._certify(body, purpose) if purpose else self._command(body))
         except RemoteProtocolError as error:
-            _log.warning("%s: rejected a request to %s: %s", request.remote, what, error)
+            _log.warning("%s: rejected a request to %s: %s", request.remote, action, error)
             return _rejection(error)
         except (StorageError, ConfigError, OSError) as error:
             if not purpose and isinstance(error, ConfigError):
-                return _error(HTTPStatus.BAD_REQUEST, INVALID, str(error))
-            _log.error("%s: cannot %s because the registry or an imported file failed: %s", request.remote, what, error)
+                return _error(HTTPStatus.BAD_REQUEST, INVALID_ARGUMENT_ERROR, str(error))
+            _log.error(
+                "%s: cannot %s because the registry or an imported file failed: %s", request.remote, action, error
+            )
             return _error(HTTPStatus.SERVICE_UNAVAILABLE, "storage", "try again later")
-        return web.Response(body=answer, content_type=_BINARY)
+        return web.Response(body=answer, content_type=_BINARY_CONTENT_TYPE)
 
     async def _certify(self, body: bytes, purpose: Purpose) -> bytes:
         issued = self.enroller.issued
@@ -157,12 +161,12 @@ class EnrollService(Service):
 
     async def _command(self, body: bytes) -> bytes:
         try:
-            command = await asyncio.to_thread(COMMAND.open, body)
+            command = await asyncio.to_thread(COMMAND_SEAL.open, body)
             if command.body.addressee != self._addressee:
                 raise RemoteProtocolError(
                     RejectReason.REPLAYED, "the command is for another hub. A proxy must pass TLS through unchanged"
                 )
-            async with self._one_command:
+            async with self._command_lock:
                 reply = await asyncio.to_thread(execute, self.enroller, command, now=self._clock())
         except RemoteProtocolError as error:
             self.enroller.rejected[error.reason] += 1
@@ -194,7 +198,7 @@ class EnrollService(Service):
         print(address, flush=True)
         self.systemd.ready(address)
         self._server = web.Server(self._handle, logger=_log, access_log=None, auto_decompress=False)
-        return [self.listener.serve(self._server), self._daily(), watch_log(self._check_audit_log)]
+        return [self.listener.serve(self._server), self._maintenance_loop(), watch_log(self._check_audit_log)]
 
     async def say_goodbye(self) -> None:
         """Do nothing: a device that finds no service asks again."""
@@ -219,34 +223,34 @@ class EnrollService(Service):
 
     def status(self) -> dict[str, object]:
         """Return this service's part of ``status.json``."""
-        return {"enrollments": self.enroller.issued, "rejected": self._rejected()}
+        return {"enrollments": self.enroller.issued, "rejected": self._rejection_counts()}
 
     def collect(self) -> Samples:
         """Return the metrics."""
         samples = Samples(MetricSource.ENROLLER)
         common_metrics.add_identity(samples, self.certificate, ready=self.not_ready_reason())
-        common_metrics.add_failures(samples, common_metrics.add_rejections(samples, self._rejected()))
+        common_metrics.add_failures(samples, common_metrics.add_rejections(samples, self._rejection_counts()))
         common_metrics.add_files(samples, self._settings.state, self._settings.identity)
         samples.set("fleetfed_enrollments_total", self.enroller.issued)
         return samples
 
-    def _rejected(self) -> dict[str, int]:
+    def _rejection_counts(self) -> dict[str, int]:
         dropped = Counter({RejectReason.OVERLOADED: self.listener.dropped if self.listener else 0})
         return {str(reason): count for reason, count in (Counter(self.enroller.rejected) + dropped).items()}
 
-    async def _daily(self) -> None:
+    async def _maintenance_loop(self) -> None:
         """Write an existing broker's files and delete old records: daily, and after each change."""
-        due = time.monotonic() + _DAY
+        due = time.monotonic() + _MAINTENANCE_INTERVAL_SECONDS
         while True:
             try:
                 async with asyncio.timeout(max(0.0, due - time.monotonic())):
                     await self._files_due.wait()
             except TimeoutError:
-                due = time.monotonic() + _DAY
+                due = time.monotonic() + _MAINTENANCE_INTERVAL_SECONDS
             self._files_due.clear()
             try:
                 await asyncio.to_thread(self._write_files)
-                await asyncio.to_thread(self.enroller.tidy, now=self._clock())
+                await asyncio.to_thread(self.enroller.prune, now=self._clock())
             except FleetFedError as error:
                 _log.error("cannot update the broker's files; keeping the old ones: %s", error)
 
@@ -276,16 +280,16 @@ def server_context(settings: EnrollConfig) -> ssl.SSLContext:
     return context
 
 
-def _is_our_fault(record: logging.LogRecord) -> bool:
+def _is_server_fault(record: logging.LogRecord) -> bool:
     """Keep the tracebacks of malformed and broken requests out of the log, which anyone could fill."""
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError | ConnectionError))
 
 
-_log.addFilter(_is_our_fault)
+_log.addFilter(_is_server_fault)
 
 
 def _rejection(error: RemoteProtocolError) -> web.Response:
-    return _error(_STATUS.get(error.reason, HTTPStatus.FORBIDDEN), str(error.reason), error.detail)
+    return _error(_HTTP_STATUS_BY_REASON.get(error.reason, HTTPStatus.FORBIDDEN), str(error.reason), error.detail)
 
 
 def _error(status: HTTPStatus, label: str, detail: str) -> web.Response:

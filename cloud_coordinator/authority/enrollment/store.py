@@ -18,11 +18,11 @@ from fleetfed.shared.errors import CorruptStateError, StorageError
 from fleetfed.shared.system.database import WrongSchemaError, open_database, transaction
 from fleetfed.shared.system.fatal import database_error
 from fleetfed.shared.trust.admission import label_of
-from fleetfed.shared.trust.certificates import SERIALS
+from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION
 from fleetfed.shared.wire.admission import AdmittedDevice, Grant
 
-_VERSION: Final = 4
-_SCHEMA: Final = """
+_SCHEMA_VERSION: Final = 4
+_SCHEMA_SQL: Final = """
 CREATE TABLE token (
     number INTEGER PRIMARY KEY, key BLOB NOT NULL UNIQUE, owner TEXT NOT NULL, site TEXT NOT NULL, device TEXT NOT NULL,
     signature BLOB NOT NULL, spent_rounds INTEGER, created INTEGER NOT NULL, expires INTEGER NOT NULL,
@@ -53,7 +53,8 @@ class Token:
 
     Attributes:
         number, key, owner, site, device, signature: as in its `Grant`.
-        spent_rounds: participations that the ledger begins with; None if the known hardware decides.
+        spent_rounds: participations that the ledger begins with. If None, that depends on whether the hardware was
+            enrolled before.
         created, expires, revoked: unix milliseconds; 0 for never.
         trust: name of the facts with the root, the bundle and the revocation list that the invitation pins.
         uses, used: how many devices may use it, and how many have.
@@ -75,7 +76,7 @@ class Token:
 
     @property
     def label(self) -> str:
-        """The invitation's name for people."""
+        """The invitation's human-readable name."""
         return label_of(self.number)
 
     @property
@@ -142,7 +143,7 @@ class Device:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IssuedCertificate:
-    """A device's certificate for the fleet, and the one for TLS that belongs to it."""
+    """A device's fleet certificate and its matching TLS certificate."""
 
     serial: int
     device: str
@@ -155,18 +156,18 @@ class IssuedCertificate:
 
 R = TypeVar("R", Token, Device, IssuedCertificate)
 
-_TABLES: Final = {Token: "token", Device: "device", IssuedCertificate: "certificate"}
+_TABLE_BY_RECORD_TYPE: Final = {Token: "token", Device: "device", IssuedCertificate: "certificate"}
 """Columns have the names of the record's fields."""
 
 
-def register_error(error: Exception, path: Path) -> StorageError:
-    """Return the error for a registry that cannot be used; with the remedy, if its content is at fault."""
-    found = error if isinstance(error, CorruptStateError) else database_error(error, path)
-    if isinstance(found, CorruptStateError):
+def registry_error(error: Exception, path: Path) -> StorageError:
+    """Return the error for an unusable registry. If the file is corrupt, the error includes the remedy."""
+    storage_error = error if isinstance(error, CorruptStateError) else database_error(error, path)
+    if isinstance(storage_error, CorruptStateError):
         return StorageError(
-            f'{found}. Restore only this file from the latest backup (docs/how-to/enrollment.md, "Back up")'
+            f'{storage_error}. Restore only this file from the latest backup (docs/how-to/enrollment.md, "Back up")'
         )
-    return found
+    return storage_error
 
 
 class EnrollmentStore:
@@ -183,15 +184,15 @@ class EnrollmentStore:
         self._path = path
         try:
             self._db = open_database(
-                path, schema=_SCHEMA, version=_VERSION, timeout=30.0, pragmas=("secure_delete = ON",)
+                path, schema=_SCHEMA_SQL, version=_SCHEMA_VERSION, timeout=30.0, pragmas=("secure_delete = ON",)
             )
         except WrongSchemaError as error:
             raise StorageError(
-                f"{path} has schema version {error.found}, expected {_VERSION}. Install the FleetFed version "
+                f"{path} has schema version {error.actual}, expected {_SCHEMA_VERSION}. Install the FleetFed version "
                 "that wrote it"
             ) from error
         except CorruptStateError as error:
-            raise register_error(error, path) from error
+            raise registry_error(error, path) from error
 
     def close(self) -> None:
         """Close the file."""
@@ -208,13 +209,13 @@ class EnrollmentStore:
             with transaction(self._db):
                 yield
         except sqlite3.Error as error:
-            raise register_error(error, self._path) from error
+            raise registry_error(error, self._path) from error
 
     def add(self, record: Token | Device | IssuedCertificate) -> None:
         """Store a new record."""
         names = _columns(type(record))
         values = [getattr(record, name) for name in names]
-        table = _TABLES[type(record)]
+        table = _TABLE_BY_RECORD_TYPE[type(record)]
         marks = ", ".join("?" * len(values))
         self._db.execute(f"INSERT INTO {table} ({', '.join(names)}) VALUES ({marks})", values)  # noqa: S608
 
@@ -222,11 +223,11 @@ class EnrollmentStore:
         try:
             return self._db.execute(query, values).fetchall()
         except sqlite3.Error as error:
-            raise register_error(error, self._path) from error
+            raise registry_error(error, self._path) from error
 
-    def _select(self, cls: type[R], rest: str, *values: object) -> list[R]:
+    def _select(self, cls: type[R], clauses: str, *values: object) -> list[R]:
         names = _columns(cls)
-        rows = self._rows(f"SELECT {', '.join(names)} FROM {_TABLES[cls]} {rest}", *values)  # noqa: S608
+        rows = self._rows(f"SELECT {', '.join(names)} FROM {_TABLE_BY_RECORD_TYPE[cls]} {clauses}", *values)  # noqa: S608
         return [cls(**dict(zip(names, row, strict=True))) for row in rows]
 
     # --- Tokens -------------------------------------------------------------------------------------------------------
@@ -241,7 +242,7 @@ class EnrollmentStore:
 
     def knows_invitation(self, number: int) -> bool:
         """Return whether a token or a device has this invitation number."""
-        serials = number * SERIALS, (number + 1) * SERIALS - 1
+        serials = number * SERIALS_PER_INVITATION, (number + 1) * SERIALS_PER_INVITATION - 1
         devices = self._rows("SELECT 1 FROM device WHERE serial BETWEEN ? AND ? LIMIT 1", *serials)
         return bool(devices or self._select(Token, "WHERE number = ?", number))
 
@@ -267,8 +268,8 @@ class EnrollmentStore:
         self, *, id: str | None = None, public_key: bytes | None = None, serial: int | None = None
     ) -> Device | None:
         """Return a device with this id, this key or this serial number."""
-        found = self._select(Device, "WHERE id = ? OR public_key = ? OR serial = ?", id, public_key, serial)
-        return found[0] if found else None
+        matches = self._select(Device, "WHERE id = ? OR public_key = ? OR serial = ?", id, public_key, serial)
+        return matches[0] if matches else None
 
     def knows_tls_key(self, tls_key: bytes) -> bool:
         """Return whether a device uses, or ever used, this TLS key."""

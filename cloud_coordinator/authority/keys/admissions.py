@@ -16,16 +16,16 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtocolError, StorageError, TooOldError
 from fleetfed.shared.system.files import lock_file, write_atomic
 from fleetfed.shared.trust import admission
-from fleetfed.shared.trust.admission import DEVICE_PREFIX
-from fleetfed.shared.trust.certificates import SERIALS
+from fleetfed.shared.trust.admission import DEVICE_ID_PREFIX
+from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.admission import AdmittedDevice, Grant
-from fleetfed.shared.wire.enrollment import TOKEN_SIZE
+from fleetfed.shared.wire.enrollment import TOKEN_BYTES
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.topics import check_id
 
-MOVES: Final = "moves.bin"
+MOVES_FILE: Final = "moves.bin"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +49,7 @@ def read_moves(directory: Path) -> dict[str, Move]:
     Raises:
         StorageError: The file is corrupt.
     """
-    path = directory / MOVES
+    path = directory / MOVES_FILE
     if not path.exists():
         return {}
     data = path.read_bytes()
@@ -72,15 +72,15 @@ def invite(keyring: Keyring, *, site: str = "", owner: str = "", device: str = "
         now: Unix milliseconds.
 
     Returns:
-        The secret for the devices, of which no copy remains, and the signed grant for the hub.
+        The secret for the devices and the signed grant for the hub. No copy of the secret is stored.
 
     Raises:
         ConfigError: The site has no gateway, or a name is invalid or taken.
     """
-    site = _known_site(keyring, site)
+    site = _resolve_site(keyring, site)
     owner = owner or site
     _check_names(keyring, owner, device)
-    secret = os.urandom(TOKEN_SIZE)
+    secret = os.urandom(TOKEN_BYTES)
     key = admission.invitation_key(secret).public
     grant = Grant(number=admission.new_number(), key=key, site=site, owner=owner, device=device)
     grant = admission.sign_grant(grant, keyring.fleet, keyring.signing_key)
@@ -97,7 +97,7 @@ def check_reported(keyring: Keyring, names: Sequence[str], reported: Sequence[Ad
     """
     is_complete = [device.id for device in reported] == list(names)
     if not is_complete or not all(
-        admission.is_admitted(each, keyring.fleet, keyring.authority_key) for each in reported
+        admission.is_admitted(device, keyring.fleet, keyring.authority_key) for device in reported
     ):
         raise ConfigError(
             f"the hub's record of {', '.join(names)} does not match the authority's signatures. Nothing has changed. "
@@ -122,7 +122,7 @@ def move(
 
     Args:
         keyring: The key directory.
-        devices: As the hub reported them, after `check_reported`.
+        devices: The devices that the hub reported, verified by `check_reported`.
         site: The new site.
         now: Unix milliseconds.
         active: As for `Keyring.revoke`.
@@ -130,33 +130,33 @@ def move(
     Raises:
         ConfigError: The site has no gateway, or a device is revoked. Nothing has moved.
     """
-    site = _known_site(keyring, site)
+    site = _resolve_site(keyring, site)
     with lock_file(keyring.directory / ".moves.lock", wait=True):
         keyring.revoke([], now=now, active=active)
         moves = read_moves(keyring.directory)
         verifier = keyring.verifier()
-        abouts = []
+        audit_details = []
         for reported in devices:
             last = moves.get(reported.id, Move(device=reported, former=()))
             # A hub may report an earlier site, and a restored key directory may lack the last move.
-            known = (last.device.serial, *last.former)
-            current = last.device if reported.serial in known else reported
+            known_serials = (last.device.serial, *last.former)
+            current = last.device if reported.serial in known_serials else reported
             if verifier.is_device_revoked(current.id, current.serial):
                 raise ConfigError(f"{current.id} is revoked, so it cannot move. Invite it again")
             if current.site != site:
-                former = tuple(sorted({*known, current.serial}))
+                former = tuple(sorted({*known_serials, current.serial}))
                 moves[current.id] = Move(device=_admit_at(keyring, current, site), former=former)
-                abouts.append({"id": current.id, "previous": current.site, "site": site})
-        keyring.audit("keys.move", abouts, now=now)
-        write_atomic(keyring.directory / MOVES, codec.encode(Moves(devices=moves)))
-        keyring.revoke([str(serial) for each in moves.values() for serial in each.former], now=now)
+                audit_details.append({"id": current.id, "previous": current.site, "site": site})
+        keyring.audit("keys.move", audit_details, now=now)
+        write_atomic(keyring.directory / MOVES_FILE, codec.encode(Moves(devices=moves)))
+        keyring.revoke([str(serial) for device_move in moves.values() for serial in device_move.former], now=now)
 
 
 def _admit_at(keyring: Keyring, device: AdmittedDevice, site: str) -> AdmittedDevice:
     """Admit a device with a key that is used only once. It keeps its invitation's number, and is revoked with it."""
     key = SigningKey.generate()
     grant = Grant(
-        number=device.serial // SERIALS,
+        number=device.serial // SERIALS_PER_INVITATION,
         key=key.public,
         site=site,
         owner=device.owner,
@@ -166,8 +166,10 @@ def _admit_at(keyring: Keyring, device: AdmittedDevice, site: str) -> AdmittedDe
     return admission.admit(grant, device.public_key, admission.endorse(key, device.public_key))
 
 
-def _known_site(keyring: Keyring, name: str) -> str:
-    sites = sorted(each.site for each in keyring.members if each.role is MemberRole.GATEWAY and not each.revoked)
+def _resolve_site(keyring: Keyring, name: str) -> str:
+    sites = sorted(
+        member.site for member in keyring.members if member.role is MemberRole.GATEWAY and not member.revoked
+    )
     if name in sites:
         return name
     if not name and len(sites) == 1:
@@ -183,9 +185,9 @@ def _check_names(keyring: Keyring, owner: str, device: str) -> None:
             check_id(device)
     except LocalProtocolError as error:
         raise ConfigError(str(error)) from error
-    if device and not device.startswith(DEVICE_PREFIX):
-        raise ConfigError(f"{device}: the ID of an enrolled device must start with {DEVICE_PREFIX!r}")
-    if any(each.id == device and not each.revoked for each in keyring.members):
+    if device and not device.startswith(DEVICE_ID_PREFIX):
+        raise ConfigError(f"{device}: the ID of an enrolled device must start with {DEVICE_ID_PREFIX!r}")
+    if any(member.id == device and not member.revoked for member in keyring.members):
         raise ConfigError(f"{device} already has an identity from the authority. Choose another ID")
     if device in keyring.verifier().revocations.devices:
         raise ConfigError(f"{device} is revoked, and IDs are never reused. Choose another ID")

@@ -21,7 +21,7 @@ from fleetfed.shared.trust.tuf import (
     Timestamp,
 )
 
-HASHES: Final = ["sha256"]
+HASH_ALGORITHMS: Final = ["sha256"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,33 +43,35 @@ def root(version: int, expires: int, roles: Mapping[str, Signers]) -> Metadata[R
     return Metadata(
         Root(
             version=version,
-            expires=tuf.moment(expires),
+            expires=tuf.to_datetime(expires),
             keys={key.keyid: key for signers in roles.values() for key in signers.keys},
-            roles={name: Role([key.keyid for key in each.keys], each.threshold) for name, each in roles.items()},
+            roles={
+                name: Role([key.keyid for key in signers.keys], signers.threshold) for name, signers in roles.items()
+            },
             consistent_snapshot=False,
         )
     )
 
 
 def targets(
-    version: int, expires: int, named: Mapping[str, bytes], *, rounds: Sequence[Ed25519Key]
+    version: int, expires: int, files: Mapping[str, bytes], *, rounds: Sequence[Ed25519Key]
 ) -> Metadata[Targets]:
     """Create the owners' targets metadata.
 
     Args:
         version: version number of the targets.
         expires: unix milliseconds.
-        named: content of the listed files, by name.
+        files: content of the listed files, by name.
         rounds: keys of the coordinators.
     """
     # TUF requires paths for every delegation, although no member fetches a file of `rounds`.
-    role = DelegatedRole(tuf.ROUNDS, [key.keyid for key in rounds], 1, True, paths=["rounds/*"])
+    role = DelegatedRole(tuf.ROUNDS_ROLE, [key.keyid for key in rounds], 1, True, paths=["rounds/*"])
     return Metadata(
         Targets(
             version=version,
-            expires=tuf.moment(expires),
-            targets={path: TargetFile.from_data(path, data, HASHES) for path, data in named.items()},
-            delegations=Delegations({key.keyid: key for key in rounds}, {tuf.ROUNDS: role}),
+            expires=tuf.to_datetime(expires),
+            targets={path: TargetFile.from_data(path, data, HASH_ALGORITHMS) for path, data in files.items()},
+            delegations=Delegations({key.keyid: key for key in rounds}, {tuf.ROUNDS_ROLE: role}),
         )
     )
 
@@ -79,9 +81,9 @@ def snapshot(version: int, expires: int, parts: Mapping[str, bytes]) -> Metadata
     return Metadata(
         Snapshot(
             version=version,
-            expires=tuf.moment(expires),
+            expires=tuf.to_datetime(expires),
             meta={
-                name: MetaFile.from_data(tuf.parse(Targets, data).signed.version, data, HASHES)
+                name: MetaFile.from_data(tuf.parse(Targets, data).signed.version, data, HASH_ALGORITHMS)
                 for name, data in parts.items()
             },
         )
@@ -101,8 +103,8 @@ def timestamp(version: int, expires: int, current: bytes, *, issued: int, revoca
     return Metadata(
         Timestamp(
             version=version,
-            expires=tuf.moment(expires),
-            snapshot_meta=MetaFile.from_data(tuf.parse(Snapshot, current).signed.version, current, HASHES),
-            unrecognized_fields={tuf.ISSUED: issued, tuf.REVOCATIONS: revocations},
+            expires=tuf.to_datetime(expires),
+            snapshot_meta=MetaFile.from_data(tuf.parse(Snapshot, current).signed.version, current, HASH_ALGORITHMS),
+            unrecognized_fields={tuf.ISSUED_AT_FIELD: issued, tuf.REVOCATIONS_VERSION_FIELD: revocations},
         )
     )

@@ -1,7 +1,7 @@
 """Reduce a delivered bundle of trust metadata to what the owners signed.
 
-Gateways and key publishers deliver bundles, and a signature covers neither the spelling of the JSON, nor other
-signatures, nor unlisted files. The coordinator would otherwise store and publish whatever they put there.
+Gateways and key publishers deliver bundles. A signature does not cover the JSON formatting, other signatures or
+unlisted files. Without this step, the coordinator would store and publish whatever the sender put there.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import Final
 
 from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.tuf import Metadata, Root, Targets
-from fleetfed.shared.wire.envelope import SIGNATURE_SIZE
+from fleetfed.shared.wire.envelope import SIGNATURE_BYTES
 from fleetfed.shared.wire.trust import TrustBundle
 
-_SIGNATURE_DIGITS: Final = 2 * SIGNATURE_SIZE
+_SIGNATURE_HEX_DIGITS: Final = 2 * SIGNATURE_BYTES
 
 
 def owners_part(delivered: TrustBundle, *, known_roots: tuple[bytes, ...]) -> TrustBundle:
@@ -28,9 +28,9 @@ def owners_part(delivered: TrustBundle, *, known_roots: tuple[bytes, ...]) -> Tr
     Raises:
         RemoteProtocolError: `BAD_METADATA`: a part does not parse, or the roots are another fleet's.
     """
-    for known, data in zip(known_roots, delivered.roots, strict=False):
-        if tuf.parse(Root, known).signed != tuf.parse(Root, data).signed:
-            raise tuf.bad("the root metadata belongs to a different fleet")
+    for known_root, data in zip(known_roots, delivered.roots, strict=False):
+        if tuf.parse(Root, known_root).signed != tuf.parse(Root, data).signed:
+            raise tuf.metadata_error("the root metadata belongs to a different fleet")
 
     roots = list(known_roots)
     latest = tuf.parse(Root, roots[-1]).signed
@@ -50,6 +50,6 @@ def _encode(part: Metadata[tuf.S], *, signers: Sequence[Root]) -> bytes:
     for keyid, signature in part.signatures.items():
         is_listed = any(keyid in root.keys for root in signers)
         digits = signature.signature
-        if is_listed and isinstance(digits, str) and len(digits) == _SIGNATURE_DIGITS:
+        if is_listed and isinstance(digits, str) and len(digits) == _SIGNATURE_HEX_DIGITS:
             signatures[keyid] = type(signature)(keyid, digits)
     return Metadata(part.signed, signatures).to_bytes()

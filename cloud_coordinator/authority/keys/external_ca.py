@@ -42,14 +42,15 @@ def is_list_signed(revoked: x509.CertificateRevocationList, authorities: list[x5
 def read_authority(chain: Path, crl: Path, *, now: int) -> tuple[bytes, bytes]:
     """Return a CA's certificate chain and its revocation list (PEM or DER), both as PEM.
 
-    Of several lists, the last one counts. In a site broker's files, that is the enrollment service's.
+    If the file has several lists, the last one is used. In a site broker's files, that is the enrollment service's
+    list.
 
     Raises:
         ConfigError: the chain has no root, or the list is invalid, has expired or is from another CA.
     """
     certificates = read_certificates(chain)
     data = crl.read_bytes()
-    if not any(each.issuer == each.subject for each in certificates):
+    if not any(certificate.issuer == certificate.subject for certificate in certificates):
         raise ConfigError(f"{chain} has no root certificate, which brokers need; append the rest of the chain")
     try:
         last = data.rfind(b"-----BEGIN X509 CRL")
@@ -58,9 +59,13 @@ def read_authority(chain: Path, crl: Path, *, now: int) -> tuple[bytes, bytes]:
         raise ConfigError(f"{crl} is not a revocation list; expected PEM or DER format") from error
     if not is_list_signed(revoked, certificates):
         raise ConfigError(f"{crl} was not signed by a CA in {chain}; use the list of the CA that issues to members")
-    until = int(revoked.next_update_utc.timestamp() * 1000) if revoked.next_update_utc else 0
-    if until <= now:
-        raise ConfigError(f"{crl} is valid only until {format_time(until)}; get the CA's current list")
+    valid_until = int(revoked.next_update_utc.timestamp() * 1000) if revoked.next_update_utc else 0
+    if valid_until <= now:
+        raise ConfigError(f"{crl} is valid only until {format_time(valid_until)}; get the CA's current list")
     # A root needs no chain.
-    certificates = [each for each in certificates if each.subject == each.issuer == revoked.issuer] or certificates
-    return b"".join(each.public_bytes(Encoding.PEM) for each in certificates), revoked.public_bytes(Encoding.PEM)
+    certificates = [
+        certificate for certificate in certificates if certificate.subject == certificate.issuer == revoked.issuer
+    ] or certificates
+    return b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates), revoked.public_bytes(
+        Encoding.PEM
+    )

@@ -16,8 +16,8 @@
       tls/              the TLS authorities, see `fleetfed.cloud_coordinator.authority.keys.pki`
       identities/ID/    one directory per member, as `fleetfed.shared.trust.identity` reads it
 
-The registry is written before an identity directory: a directory without an entry could never be revoked, an entry
-without a directory is harmless.
+The registry is written before an identity directory. A directory without an entry could never be revoked, whereas an
+entry without a directory is harmless.
 """
 
 from __future__ import annotations
@@ -34,23 +34,23 @@ from typing import Annotated, Self
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole, Pki, external_expiries
 from fleetfed.shared import config, toml_text
 from fleetfed.shared.audit.log import AuditEntry, AuditLog, current_user
-from fleetfed.shared.clock import DAY, format_time
+from fleetfed.shared.clock import DAY_MS, format_time
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtocolError, StorageError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.files import lock_file, write_atomic
 from fleetfed.shared.trust import certificates, enrollment
-from fleetfed.shared.trust.certificates import SERIALS, Certificate, RevokedSerials, Role
-from fleetfed.shared.trust.expiry import LIFELONG_DAYS, Expiry, is_limited
+from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION, Certificate, RevokedSerials, Role
+from fleetfed.shared.trust.expiry import UNLIMITED_LIFETIME_DAYS, Expiry, is_limited
 from fleetfed.shared.trust.identity import CERTIFICATE_FILE, TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Authority, Verifier
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.admission import MAX_INVITATION
+from fleetfed.shared.wire.admission import MAX_INVITATION_NUMBER
 from fleetfed.shared.wire.codec import written_fields
 from fleetfed.shared.wire.envelope import MessageKind, decode_message
-from fleetfed.shared.wire.limits import MAX_PLAN, MAX_REVOKED
+from fleetfed.shared.wire.limits import MAX_PLAN_BYTES, MAX_REVOCATION_ENTRIES
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import extension_of
 from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
@@ -78,7 +78,7 @@ class NewMember:
     site: str = CLOUD_SITE
     upstream: str = CLOUD_SITE
     owner: str = ""
-    days: Annotated[int, Range(1, LIFELONG_DAYS)] = LIFELONG_DAYS
+    days: Annotated[int, Range(1, UNLIMITED_LIFETIME_DAYS)] = UNLIMITED_LIFETIME_DAYS
     hosts: Annotated[tuple[str, ...], Length(0, 64)] = ()
     listener: BrokerPort = BrokerPort.SITE
     key: str = ""
@@ -87,7 +87,7 @@ class NewMember:
         """Return the request if it is valid.
 
         Raises:
-            ConfigError: an id that a topic may not carry, or a site that does not fit the role.
+            ConfigError: an id is not allowed in a topic, or the site does not fit the role.
         """
         try:
             check_id(self.id)
@@ -97,10 +97,10 @@ class NewMember:
                 check_id(self.owner, "owner")
         except LocalProtocolError as error:
             raise ConfigError(str(error)) from error
-        sited = self.role in (MemberRole.DEVICE, MemberRole.GATEWAY)
-        if sited and self.site == CLOUD_SITE:
+        needs_site = self.role in (MemberRole.DEVICE, MemberRole.GATEWAY)
+        if needs_site and self.site == CLOUD_SITE:
             raise ConfigError(f"{self.id}: a {self.role} must belong to a site; specify --site NAME")
-        if not sited and self.role is not MemberRole.OPERATOR and self.site != CLOUD_SITE:
+        if not needs_site and self.role is not MemberRole.OPERATOR and self.site != CLOUD_SITE:
             raise ConfigError(
                 f"{self.id}: {self.role} identities always belong to the site {CLOUD_SITE!r}; omit --site"
             )
@@ -114,7 +114,7 @@ class NewMember:
             raise ConfigError(f"{self.id}: a hostname is empty or not ASCII; write international names as xn--…")
         if self.key and self.role.certified is None:
             raise ConfigError(f"{self.id}: a {self.role} has no signing key; omit --member-key")
-        if not 1 <= self.days <= LIFELONG_DAYS:
+        if not 1 <= self.days <= UNLIMITED_LIFETIME_DAYS:
             raise ConfigError(f"{self.id}: the validity period must be between 1 and 36500 days, not {self.days}")
         return self
 
@@ -146,7 +146,7 @@ class IssuedIdentity:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Register:
+class _Registry:
     members: tuple[IssuedIdentity, ...] = ()
 
 
@@ -157,15 +157,15 @@ class Keyring:
         self.directory = directory
         self.fleet = fleet
         self._authority = authority
-        # The registry's bytes, and its members: checking 50,000 takes a third of a second, so it is done once.
-        self._register: tuple[bytes, tuple[IssuedIdentity, ...]] | None = None
+        # Caches the registry's bytes and its members, because validating 50,000 members takes a third of a second.
+        self._cached_registry: tuple[bytes, tuple[IssuedIdentity, ...]] | None = None
 
     @classmethod
     def create(cls, directory: Path, fleet: str, *, now: int, passphrase: str = "") -> Self:
         """Create an authority with its TLS authorities in a directory that has none.
 
         Args:
-            directory: made where it is missing.
+            directory: created if it is missing.
             fleet: the fleet's name.
             now: unix milliseconds.
             passphrase: encrypts the authority's key, unless it is empty.
@@ -177,10 +177,13 @@ class Keyring:
             check_id(fleet, "fleet")
         except LocalProtocolError as error:
             raise ConfigError(str(error)) from error
-        taken = [name for name in ("authority.key", "fleet.toml", "members.json", "tls") if (directory / name).exists()]
-        if taken:
+        existing = [
+            name for name in ("authority.key", "fleet.toml", "members.json", "tls") if (directory / name).exists()
+        ]
+        if existing:
             raise ConfigError(
-                f"{directory} already contains {taken[0]}, and keys are never overwritten; choose a different directory"
+                f"{directory} already contains {existing[0]}, and keys are never overwritten; "
+                "choose a different directory"
             )
         try:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -195,7 +198,7 @@ class Keyring:
             id="authority",
             site=CLOUD_SITE,
             not_before=now,
-            not_after=now + LIFELONG_DAYS * DAY,
+            not_after=now + UNLIMITED_LIFETIME_DAYS * DAY_MS,
             public_key=authority.public,
         )
         write_atomic(directory / "authority.bin", certificates.issue(certificate, authority))
@@ -273,9 +276,9 @@ class Keyring:
         path = self.directory / "members.json"
         try:
             stored = path.read_bytes()
-            if self._register is None or self._register[0] != stored:
-                self._register = stored, config.build(_Register, json.loads(stored), where=str(path)).members
-            return self._register[1]
+            if self._cached_registry is None or self._cached_registry[0] != stored:
+                self._cached_registry = stored, config.build(_Registry, json.loads(stored), where=str(path)).members
+            return self._cached_registry[1]
         except (OSError, ValueError, ConfigError) as error:
             raise StorageError(
                 f"{path}: {error}; restore it from a backup, because serial numbers must not repeat"
@@ -303,11 +306,11 @@ class Keyring:
         """
         with self._locked():
             members = self.members
-            self._check_free(requests, members)
+            self._check_available(requests, members)
             keys = {
-                each.id: SigningKey.open(each.key) if each.key else SigningKey.generate()
-                for each in requests
-                if each.role.certified
+                request.id: SigningKey.open(request.key) if request.key else SigningKey.generate()
+                for request in requests
+                if request.role.certified
             }
             self._authority.unlock()
             serial = max((member.serial for member in members), default=0) + 1
@@ -321,7 +324,7 @@ class Keyring:
                     owner=request.owner,
                     listener=request.listener,
                     not_before=now,
-                    not_after=now + request.days * DAY,
+                    not_after=now + request.days * DAY_MS,
                     public_key=keys[request.id].public.hex() if request.id in keys else "",
                 )
                 for number, request in enumerate(requests, start=serial)
@@ -362,13 +365,13 @@ class Keyring:
         """
         self._authority.unlock()
         with self._locked():
-            live = {member.id: member for member in self.members if not member.revoked}
+            unrevoked = {member.id: member for member in self.members if not member.revoked}
             extended = {}
             for name in names:
-                if (old := live.get(name)) is None:
+                if (old := unrevoked.get(name)) is None:
                     raise ConfigError(f"{name} is revoked or not a known member; see `fleetfed keys list`")
-                until = now + (days * DAY if days else old.not_after - old.not_before)
-                # A revocation lasts until the registry's date, so no certificate may outlive that date.
+                until = now + (days * DAY_MS if days else old.not_after - old.not_before)
+                # A revocation lasts until the expiry in the registry, so no certificate may expire later than that.
                 if until < old.not_after:
                     raise ConfigError(
                         f"{name} is already valid until {format_time(old.not_after)}; to shorten that, revoke the "
@@ -376,13 +379,13 @@ class Keyring:
                     )
                 extended[old.serial] = replace(old, not_before=now, not_after=until)
             authorities = Pki.open(self.directory / "tls")
-            abouts = ({"id": each.id, "until": format_time(each.not_after)} for each in extended.values())
-            self._audit("keys.extend", abouts, now)
+            audit_details = ({"id": member.id, "until": format_time(member.not_after)} for member in extended.values())
+            self._audit("keys.extend", audit_details, now)
             self._write([extended.get(member.serial, member) for member in self.members])
             for member in extended.values():
                 directory = self.identity_directory(member.id)
-                lifetime = (member.not_after - now) // DAY
-                authorities.extend(member.id, member.role, directory / TLS_DIRECTORY, now=now, days=lifetime)
+                lifetime_days = (member.not_after - now) // DAY_MS
+                authorities.extend(member.id, member.role, directory / TLS_DIRECTORY, now=now, days=lifetime_days)
                 if (crl := directory / TLS_DIRECTORY / "crl.pem").exists():
                     # Copying the directory to the broker must not bring back an older list.
                     write_atomic(crl, authorities.crl(member.listener).read_bytes())
@@ -391,14 +394,14 @@ class Keyring:
                     write_atomic(directory / CERTIFICATE_FILE, self._certify(member)[1])
         return tuple(extended.values())
 
-    def audit(self, what: str, abouts: Iterable[dict[str, str]], *, now: int) -> None:
-        """Add one entry per item of ``abouts`` to the key directory's audit log."""
+    def audit(self, action: str, details: Iterable[dict[str, str]], *, now: int) -> None:
+        """Add one entry per item of ``details`` to the key directory's audit log."""
         with self._locked():
-            self._audit(what, abouts, now)
+            self._audit(action, details, now)
 
-    def _audit(self, what: str, abouts: Iterable[dict[str, str]], now: int) -> None:
+    def _audit(self, action: str, details: Iterable[dict[str, str]], now: int) -> None:
         log = AuditLog(self.directory, self._authority, (self.directory / "authority.bin").read_bytes())
-        log.append(*(AuditEntry(who=current_user(), what=what, about=dict(each)) for each in abouts), now=now)
+        log.append(*(AuditEntry(who=current_user(), what=action, about=dict(detail)) for detail in details), now=now)
 
     def expiries(self) -> list[Expiry]:
         """Return when limited certificates and external CAs expire, earliest first.
@@ -406,9 +409,11 @@ class Keyring:
         Raises:
             StorageError: the registry, or a file of an external CA, is corrupt.
         """
-        limited = (each for each in self.members if not each.revoked and is_limited(each.not_before, each.not_after))
-        found = [Expiry(name=each.id, at=each.not_after, serial=each.serial) for each in limited]
-        return sorted(found + external_expiries(self.directory / "tls"), key=lambda each: each.at)
+        limited = (
+            member for member in self.members if not member.revoked and is_limited(member.not_before, member.not_after)
+        )
+        expiries = [Expiry(name=member.id, at=member.not_after, serial=member.serial) for member in limited]
+        return sorted(expiries + external_expiries(self.directory / "tls"), key=lambda expiry: expiry.at)
 
     def authorities(self) -> tuple[Authority, ...]:
         """Return the authorities for trust metadata: this one, and for devices the enrollment services.
@@ -416,27 +421,30 @@ class Keyring:
         Raises:
             StorageError: the registry, or a certificate of a service, is corrupt.
         """
-        enrollers = (enrollment.enrollment_authority(each.public_key) for each in self.online(MemberRole.ENROLLER))
+        enrollers = (
+            enrollment.enrollment_authority(certificate.public_key)
+            for certificate in self.service_certificates(MemberRole.ENROLLER)
+        )
         return (Authority(self._authority.public, frozenset(Role)), *enrollers)
 
-    def online(self, role: MemberRole) -> list[Certificate]:
+    def service_certificates(self, role: MemberRole) -> list[Certificate]:
         """Return the valid certificates of the coordinators or of the enrollment services.
 
         Raises:
             StorageError: the registry, or one of them, is corrupt.
         """
-        found = []
+        service_certificates = []
         for member in self.members:
             if member.role is role and not member.revoked:
                 path = self.directory / f"{role}s" / f"{member.serial}.bin"
                 try:
-                    found.append(certificates.verify(path.read_bytes(), self._authority.public))
+                    service_certificates.append(certificates.verify(path.read_bytes(), self._authority.public))
                 except FileNotFoundError:
-                    # A crash between registry and directory left this entry; its key was never written.
+                    # A crash after the registry was written left this entry. The member's key was never saved.
                     continue
                 except (OSError, RemoteProtocolError) as error:
                     raise StorageError(f"{path}: {error}; restore it from a backup") from error
-        return found
+        return service_certificates
 
     def revoke(
         self, names: Sequence[str], *, now: int, active: Revocations | None = None, devices: Sequence[str] = ()
@@ -459,29 +467,37 @@ class Keyring:
         with self._locked():
             members = self.members
             authorities = Pki.open(self.directory / "tls")
-            # A crash between registry and lists may have left the lists outdated.
-            self._revocation_lists(members, authorities, now=now, active=active)
+            # A crash after the registry was written may have left the lists outdated.
+            self._update_revocation_lists(members, authorities, now=now, active=active)
             numbers = {name: int(name) for name in names if name.isdecimal() and len(name) < 20}
-            enrolled = {name: each for name, each in numbers.items() if 1 <= each // SERIALS <= MAX_INVITATION}
+            enrolled = {
+                name: number
+                for name, number in numbers.items()
+                if 1 <= number // SERIALS_PER_INVITATION <= MAX_INVITATION_NUMBER
+            }
             named: dict[str, list[IssuedIdentity]] = {name: [] for name in names}
             for member in members:
                 for name in (member.id, str(member.serial)):
                     if name in named:
                         named[name].append(member)
-            chosen: set[int] = set()
-            for name, known in named.items():
-                if not known and name in enrolled:
-                    chosen.add(enrolled[name])
+            serials_to_revoke: set[int] = set()
+            for name, matches in named.items():
+                if not matches and name in enrolled:
+                    serials_to_revoke.add(enrolled[name])
                     continue
-                if not known:
+                if not matches:
                     raise ConfigError(f"{name} is not a known member or serial number; see `fleetfed keys list`")
-                chosen.update(member.serial for member in known if not member.revoked)
-            changed = tuple(replace(each, revoked=now) if each.serial in chosen else each for each in members)
-            if chosen or devices:
+                serials_to_revoke.update(member.serial for member in matches if not member.revoked)
+            changed = tuple(
+                replace(member, revoked=now) if member.serial in serials_to_revoke else member for member in members
+            )
+            if serials_to_revoke or devices:
                 self._write(changed)
-                more = [each for each in chosen if each >= SERIALS]
-                self._revocation_lists(changed, authorities, now=now, active=active, more=more, more_devices=devices)
-        return tuple(member for member in changed if member.serial in chosen)
+                enrolled_serials = [serial for serial in serials_to_revoke if serial >= SERIALS_PER_INVITATION]
+                self._update_revocation_lists(
+                    changed, authorities, now=now, active=active, extra_serials=enrolled_serials, extra_devices=devices
+                )
+        return tuple(member for member in changed if member.serial in serials_to_revoke)
 
     def revocations(self) -> bytes | None:
         """Return the current signed revocation list, as published; None if nothing was ever revoked."""
@@ -493,11 +509,11 @@ class Keyring:
     def verifier(self) -> Verifier:
         """Return a verifier with the current revocation list; raise `StorageError` if that is corrupt."""
         verifier = Verifier(self.fleet, self.authority_key)
-        if (listed := self._listed()) is not None:
+        if (listed := self._read_revocations()) is not None:
             verifier.revoke(listed)
         return verifier
 
-    def _listed(self) -> Revocations | None:
+    def _read_revocations(self) -> Revocations | None:
         """Return the signed list on disk."""
         encoded = self.revocations()
         try:
@@ -508,44 +524,44 @@ class Keyring:
                 "`fleetfed revoke` to sign the list again"
             ) from error
 
-    def _revocation_lists(
+    def _update_revocation_lists(
         self,
         members: Sequence[IssuedIdentity],
         authorities: Pki,
         *,
         now: int,
         active: Revocations | None,
-        more: Sequence[int] = (),
-        more_devices: Sequence[str] = (),
+        extra_serials: Sequence[int] = (),
+        extra_devices: Sequence[str] = (),
     ) -> None:
         """Bring both lists in line with the registry; a new list is signed only if its content changes."""
         has_revoked = any(member.revoked for member in members)
         if has_revoked:
             _revoke_tls_certificates(members, authorities, now=now)
-        known = [each for each in (self._listed(), active) if each is not None]
+        known_lists = [revocations for revocations in (self._read_revocations(), active) if revocations is not None]
         # Earlier entries are kept: an enrolled device, an invitation, or a member that this registry has lost.
-        listed = set(more)
-        listed_devices = set(more_devices)
-        for each in known:
-            listed.update(each.serials)
-            listed_devices.update(each.devices)
+        listed = set(extra_serials)
+        listed_devices = set(extra_devices)
+        for revocations in known_lists:
+            listed.update(revocations.serials)
+            listed_devices.update(revocations.devices)
         # An expired certificate needs no entry.
         listed -= {member.serial for member in members if member.not_after <= now}
         serials = _revoked_serials(members, listed, now=now)
         enrolled = tuple(sorted(listed_devices))
-        # Invitations admit devices alone. A serial number that this registry has lost may be a gateway's.
-        devices = {m.serial for m in members if m.role is MemberRole.DEVICE}
-        needed = tuple(serial for serial in serials if serial < SERIALS and serial not in devices)
-        latest = max(known, key=lambda each: each.version, default=Revocations(version=1))
+        # Invitations admit only devices. A serial number that this registry has lost may be a gateway's.
+        devices = {member.serial for member in members if member.role is MemberRole.DEVICE}
+        for_devices = tuple(serial for serial in serials if serial < SERIALS_PER_INVITATION and serial not in devices)
+        latest = max(known_lists, key=lambda revocations: revocations.version, default=Revocations(version=1))
         if not has_revoked and not listed and not enrolled:
             return
-        has_same_entries = (latest.serials, latest.for_devices, latest.devices) == (serials, needed, enrolled)
-        if latest == self._listed() and has_same_entries:
+        has_same_entries = (latest.serials, latest.for_devices, latest.devices) == (serials, for_devices, enrolled)
+        if latest == self._read_revocations() and has_same_entries:
             return
         # Members ignore a list whose version they know, so the version must be above every published one.
-        version = latest.version + 1 if known else 1
-        body = Revocations(version=version, serials=serials, for_devices=needed, devices=enrolled)
-        if len(serials) + len(enrolled) > MAX_REVOKED or len(codec.encode(body)) > MAX_PLAN:
+        version = latest.version + 1 if known_lists else 1
+        body = Revocations(version=version, serials=serials, for_devices=for_devices, devices=enrolled)
+        if len(serials) + len(enrolled) > MAX_REVOCATION_ENTRIES or len(codec.encode(body)) > MAX_PLAN_BYTES:
             raise ConfigError(
                 f"the revocation list would have {len(serials) + len(enrolled)} entries, which do not fit into one "
                 "message. Revoke whole invitations with `fleetfed revoke --with-devices`"
@@ -559,12 +575,14 @@ class Keyring:
         sequence = SequenceFile(self.directory / "authority.sequence")
         return Signer(self._authority, certificate, encoded, sequence=sequence, randomness=os.urandom)
 
-    def _check_free(self, requests: Sequence[NewMember], members: Sequence[IssuedIdentity]) -> None:
-        live = {member.id for member in members if not member.revoked}
-        served = {m.site: m.id for m in members if m.role is MemberRole.GATEWAY and not m.revoked}
+    def _check_available(self, requests: Sequence[NewMember], members: Sequence[IssuedIdentity]) -> None:
+        unrevoked_ids = {member.id for member in members if not member.revoked}
+        served = {
+            member.site: member.id for member in members if member.role is MemberRole.GATEWAY and not member.revoked
+        }
         for request in requests:
             request.check()
-            if request.id in live:
+            if request.id in unrevoked_ids:
                 raise ConfigError(f"{request.id} already has an identity; revoke it first, or choose a different ID")
             if request.role is MemberRole.GATEWAY and request.site in served:
                 raise ConfigError(f"{request.id}: site {request.site} is already served by {served[request.site]}")
@@ -574,7 +592,7 @@ class Keyring:
                     f"{directory} already exists, and identities are never overwritten; rename or move that directory "
                     "first"
                 )
-            live.add(request.id)
+            unrevoked_ids.add(request.id)
             if request.role is MemberRole.GATEWAY:
                 served[request.site] = request.id
 
@@ -602,7 +620,7 @@ class Keyring:
         rows = list(map(written_fields, members))
         stored = json.dumps({"members": rows}).replace("}, {", "},\n{").encode()
         write_atomic(self.directory / "members.json", stored, mode=0o600)
-        self._register = stored, tuple(members)
+        self._cached_registry = stored, tuple(members)
 
     def _locked(self) -> AbstractContextManager[None]:
         """Lock the directory for one writer: two would assign the same serial numbers."""
@@ -612,10 +630,10 @@ class Keyring:
 def _revoke_tls_certificates(members: Sequence[IssuedIdentity], authorities: Pki, *, now: int) -> None:
     # A name has at most one valid certificate, because `issue` rejects a second.
     revoked = {member.id for member in members if member.revoked}
-    live = {member.id for member in members if not member.revoked}
+    unrevoked = {member.id for member in members if not member.revoked}
     # After a crash in `issue`, a member may have no TLS certificate.
-    certified = [each.name for each in authorities.ledger.values()]
-    names = (revoked - live).intersection(certified)
+    certified = [entry.name for entry in authorities.ledger.values()]
+    names = (revoked - unrevoked).intersection(certified)
     authorities.revoke(*names, now=now)
     authorities.write_crl(now=now)
 
@@ -623,7 +641,9 @@ def _revoke_tls_certificates(members: Sequence[IssuedIdentity], authorities: Pki
 def _revoked_serials(members: Sequence[IssuedIdentity], listed: set[int], *, now: int) -> tuple[int, ...]:
     """Return the serial numbers of a new revocation list: the ``listed`` ones, and those of revoked members."""
     # The entry of an invitation replaces those of its devices.
-    invitations = {serial for serial in listed if serial >= SERIALS and not serial % SERIALS}
+    invitations = {
+        serial for serial in listed if serial >= SERIALS_PER_INVITATION and not serial % SERIALS_PER_INVITATION
+    }
     covered = RevokedSerials(invitations)
     serials = {serial for serial in listed if serial not in covered}
     for member in members:

@@ -10,32 +10,32 @@ from fleetfed.shared import config
 from fleetfed.shared.data.text_table import TextTable, open_text
 from fleetfed.shared.errors import ConfigError
 
-COLUMNS: Final = ("id", "role", "site", "upstream", "owner", "days", "hosts")
+MEMBER_COLUMNS: Final = ("id", "role", "site", "upstream", "owner", "days", "hosts")
 
 
 def read_members(path: Path, defaults: dict[str, object]) -> list[NewMember]:
     """Read one member per line of a CSV table.
 
     Args:
-        path: the table; its first line names columns out of `COLUMNS`, including ``id``.
+        path: the table. Its first line names columns from `MEMBER_COLUMNS`, and must include ``id``.
         defaults: values for missing columns and empty cells.
 
     Raises:
-        ConfigError: it cannot be read, or a line is a duplicate or invalid; the message has the line and what to do. A
-            list is accepted in full or not at all.
+        ConfigError: the table cannot be read, or a line is invalid or a duplicate. The message names the line and the
+            remedy. A list is accepted in full or not at all.
     """
     try:
         with path.open("rb") as file, open_text(file) as text:
-            return _members(TextTable(str(path), text, key="id"), defaults)
+            return _parse_members(TextTable(str(path), text, key="id"), defaults)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror or error}") from error
 
 
-def _members(table: TextTable, defaults: dict[str, object]) -> list[NewMember]:
+def _parse_members(table: TextTable, defaults: dict[str, object]) -> list[NewMember]:
     names = [name.lower() for name in table.names]
     for name in filter(None, names):
-        if name not in COLUMNS:
-            raise ConfigError(f"{table.where}: unknown column {name!r}; valid columns are {', '.join(COLUMNS)}")
+        if name not in MEMBER_COLUMNS:
+            raise ConfigError(f"{table.where}: unknown column {name!r}; valid columns are {', '.join(MEMBER_COLUMNS)}")
         if names.count(name) > 1:
             raise ConfigError(f"{table.where}: two columns are named {name!r}; rename or remove one")
     members: list[NewMember] = []
@@ -59,15 +59,15 @@ def _members(table: TextTable, defaults: dict[str, object]) -> list[NewMember]:
             member = config.build(NewMember, {**defaults, **values}, where=f"{table.where}: line {line}")
             member.check()
         except ConfigError as error:
-            place = f"{table.where}: line {line}"
-            raise ConfigError(str(error) if str(error).startswith(place) else f"{place}: {error}") from error
+            location = f"{table.where}: line {line}"
+            raise ConfigError(str(error) if str(error).startswith(location) else f"{location}: {error}") from error
         if member.id in lines:
             raise table.error(
                 line, f"{member.id} already appears on line {lines[member.id]}; change or remove one of the two lines"
             )
         lines[member.id] = line
         members.append(member)
-    # Empty example lines may be skipped, a member may not.
+    # The table may skip empty example lines, but it must not skip a member.
     if table.notes:
         raise ConfigError(f"{table.where}: {table.notes[0]}; fix that line")
     if not members:

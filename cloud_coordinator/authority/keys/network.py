@@ -10,7 +10,7 @@ from fleetfed.shared import config, toml_text
 from fleetfed.shared.wire.codec import written_fields
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
-NETWORK: Final = "network.toml"
+NETWORK_FILE: Final = "network.toml"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,7 +35,7 @@ class Network:
 
     Attributes:
         hub: The URL of the enrollment service.
-        brokers: The brokers by site. That of the cloud site also serves every site that has none.
+        brokers: The brokers by site. The cloud site's broker also serves every site that has none.
     """
 
     hub: str = ""
@@ -48,11 +48,11 @@ class Network:
         Raises:
             ConfigError: The file is invalid.
         """
-        return config.load(cls, directory / NETWORK) if (directory / NETWORK).exists() else cls()
+        return config.load(cls, directory / NETWORK_FILE) if (directory / NETWORK_FILE).exists() else cls()
 
     def to_toml(self) -> bytes:
         """Return the content of the file."""
-        brokers = {site: written_fields(each) for site, each in self.brokers.items()}
+        brokers = {site: written_fields(broker) for site, broker in self.brokers.items()}
         return toml_text.dumps(written_fields(self) | {"brokers": brokers}).encode()
 
     def broker_site(self, site: str) -> str:

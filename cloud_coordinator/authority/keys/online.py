@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.delivered import owners_part
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import ConfigError, TooOldError
 from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.identity import TRUST_DIRECTORY, Identity
@@ -23,15 +23,14 @@ from fleetfed.shared.trust.metadata import decode_stored, parse_files
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.trust.tuf import Metadata, Root, Snapshot, Targets, Timestamp
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.trust import MAX_BUNDLE, TrustBundle
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, TrustBundle
 
 _P = TypeVar("_P", Metadata[Snapshot], Metadata[Timestamp])
 
-TIMESTAMP_LIFETIME: Final = DAY
-SNAPSHOT_LIFETIME: Final = 7 * DAY
-_CLOCK_SKEW: Final = 60_000
-_RETRY: Final = 600_000
-"""Milliseconds until the next attempt after a failed one."""
+TIMESTAMP_LIFETIME_MS: Final = DAY_MS
+SNAPSHOT_LIFETIME_MS: Final = 7 * DAY_MS
+_MAX_CLOCK_SKEW_MS: Final = 60_000
+_RETRY_DELAY_MS: Final = 600_000
 
 
 class OnlineTrust:
@@ -54,8 +53,8 @@ class OnlineTrust:
         self._revocations = revocations
         self._directory = directory / TRUST_DIRECTORY
         self._initial = identity.bundle
-        # The next timestamp must continue the stored one, also if the identity brings newer targets.
-        self._parts, self._unknown = decode_stored(store.bundle or store.bundle_at_start or identity.bundle)
+        # The next timestamp must follow the stored one, even if the identity has newer targets.
+        self._parts, self._unknown_field = decode_stored(store.bundle or store.bundle_at_start or identity.bundle)
         self.due = 0
         """When `renew` must be called, in unix milliseconds."""
 
@@ -66,7 +65,7 @@ class OnlineTrust:
 
     def is_due(self, now: int) -> bool:
         """Return whether `renew` must be called now, or the clock was set back since the deadline was set."""
-        return not self.due - TIMESTAMP_LIFETIME <= now < self.due
+        return not self.due - TIMESTAMP_LIFETIME_MS <= now < self.due
 
     def start(self, *, now: int) -> bool:
         """Load the metadata from the identity directory, which an operator may have replaced, and sign it.
@@ -84,8 +83,10 @@ class OnlineTrust:
             RemoteProtocolError: it does not parse.
         """
         offered = _decode(data)
-        held = self._parts
-        return _version(offered.targets) > _version(held.targets) or len(offered.roots) > len(held.roots)
+        current = self._parts
+        return _targets_version(offered.targets) > _targets_version(current.targets) or len(offered.roots) > len(
+            current.roots
+        )
 
     def offer(self, data: bytes, *, now: int) -> bool:
         """Accept metadata from the owners, sign it as current, and activate it.
@@ -100,7 +101,7 @@ class OnlineTrust:
         """
         new = owners_part(_decode(data), known_roots=self._parts.roots)
         if unknown := parse_files(new.files)[2]:
-            raise tuf.bad(f"the coordinator is too old to understand {unknown}. Upgrade it first")
+            raise tuf.metadata_error(f"the coordinator is too old to understand {unknown}. Upgrade it first")
         return self._sign(new, now, fresh=True)
 
     def renew(self, *, now: int) -> bool:
@@ -110,10 +111,10 @@ class OnlineTrust:
             RemoteProtocolError: the owners' part has expired, or this version does not understand the bundle.
             ConfigError: the identity directory lacks keys that the root lists.
         """
-        self.due = now + _RETRY
-        if self._unknown:
+        self.due = now + _RETRY_DELAY_MS
+        if self._unknown_field:
             # Signing only the known fields would drop this one for the whole fleet.
-            raise TooOldError(self._unknown)
+            raise TooOldError(self._unknown_field)
         return self._sign(self._parts, now, fresh=False)
 
     def _sign(self, parts: TrustBundle, now: int, *, fresh: bool) -> bool:
@@ -121,34 +122,44 @@ class OnlineTrust:
         timestamp_key = self._key(root, Timestamp.type)
         snapshot_key = self._key(root, Snapshot.type)
         # Metadata signed by a removed key is void, including its version.
-        before = _signed_by(timestamp_key, self._timestamp())
+        timestamp_before = _signed_by(timestamp_key, self._timestamp())
         snapshot_before = _signed_by(snapshot_key, self._snapshot())
-        if fresh or snapshot_before is None or _needs_renewal(snapshot_before, SNAPSHOT_LIFETIME, now):
-            listed = {tuf.TARGETS_META: parts.targets}
-            made = authoring.snapshot(_next(snapshot_before, now), now + SNAPSHOT_LIFETIME, listed)
-            tuf.sign(made, snapshot_key)
-            snapshot = made.to_bytes()
-        elif before is None or _needs_renewal(before, TIMESTAMP_LIFETIME, now) or self._names_another_list():
+        if fresh or snapshot_before is None or _needs_renewal(snapshot_before, SNAPSHOT_LIFETIME_MS, now):
+            listed = {tuf.TARGETS_METADATA_FILE: parts.targets}
+            new_snapshot = authoring.snapshot(_next_version(snapshot_before, now), now + SNAPSHOT_LIFETIME_MS, listed)
+            tuf.sign(new_snapshot, snapshot_key)
+            snapshot = new_snapshot.to_bytes()
+        elif (
+            timestamp_before is None
+            or _needs_renewal(timestamp_before, TIMESTAMP_LIFETIME_MS, now)
+            or self._names_another_list()
+        ):
             snapshot = parts.snapshot
         else:
-            self.due = tuf.millis(before.signed.expires) - TIMESTAMP_LIFETIME // 2
+            self.due = tuf.to_unix_ms(timestamp_before.signed.expires) - TIMESTAMP_LIFETIME_MS // 2
             return False
-        stamp = authoring.timestamp(
-            _next(before, now), now + TIMESTAMP_LIFETIME, snapshot, issued=now, revocations=self._revocations()
+        new_timestamp = authoring.timestamp(
+            _next_version(timestamp_before, now),
+            now + TIMESTAMP_LIFETIME_MS,
+            snapshot,
+            issued=now,
+            revocations=self._revocations(),
         )
-        tuf.sign(stamp, timestamp_key)
-        signed = replace(parts, snapshot=snapshot, timestamp=stamp.to_bytes())
+        tuf.sign(new_timestamp, timestamp_key)
+        signed = replace(parts, snapshot=snapshot, timestamp=new_timestamp.to_bytes())
         data = codec.encode(signed)
-        if len(data) > MAX_BUNDLE:
-            raise tuf.bad(f"the trust metadata is {len(data)} bytes, but the limit is {MAX_BUNDLE} bytes")
-        self.store.take(data, now=now)
+        if len(data) > MAX_BUNDLE_BYTES:
+            raise tuf.metadata_error(
+                f"the trust metadata is {len(data)} bytes, but the limit is {MAX_BUNDLE_BYTES} bytes"
+            )
+        self.store.apply_bundle(data, now=now)
         self._parts = signed
-        self._unknown = ""
-        self.due = now + TIMESTAMP_LIFETIME // 2
+        self._unknown_field = ""
+        self.due = now + TIMESTAMP_LIFETIME_MS // 2
         return True
 
     def _names_another_list(self) -> bool:
-        """Return whether the timestamp names another revocation list than the current one, as after a restore."""
+        """Return whether the timestamp names a revocation list other than the current one, as after a restore."""
         trust = self.store.trust
         return trust is not None and trust.revocations != self._revocations()
 
@@ -159,10 +170,10 @@ class OnlineTrust:
         return tuf.parse(Snapshot, self._parts.snapshot) if self._parts.snapshot else None
 
     def _key(self, root: Root, role: str) -> SigningKey:
-        wanted = tuf.keys_of(root, role)
+        role_keys = tuf.keys_of(root, role)
         for path in sorted(self._directory.glob("*.key")):
             key = SigningKey.load(path)
-            if key.id in wanted:
+            if key.id in role_keys:
                 return key
         raise ConfigError(
             f"{self._directory} contains none of the {role} keys listed in the root metadata; copy the current key "
@@ -171,10 +182,10 @@ class OnlineTrust:
 
 
 def _decode(data: bytes) -> TrustBundle:
-    return codec.decode(TrustBundle, data, limit=MAX_BUNDLE)
+    return codec.decode(TrustBundle, data, limit=MAX_BUNDLE_BYTES)
 
 
-def _version(targets: bytes) -> int:
+def _targets_version(targets: bytes) -> int:
     return tuf.parse(Targets, targets).signed.version
 
 
@@ -183,9 +194,9 @@ def _signed_by(key: SigningKey, part: _P | None) -> _P | None:
 
 
 def _needs_renewal(part: Metadata[Snapshot] | Metadata[Timestamp], lifetime: int, now: int) -> bool:
-    """Return whether half of the validity is over, or a clock that was ahead made it too long."""
-    return not lifetime // 2 < tuf.millis(part.signed.expires) - now <= lifetime + _CLOCK_SKEW
+    """Return whether half of the lifetime is over, or the expiry is too late because a clock was ahead."""
+    return not lifetime // 2 < tuf.to_unix_ms(part.signed.expires) - now <= lifetime + _MAX_CLOCK_SKEW_MS
 
 
-def _next(before: Metadata[Snapshot] | Metadata[Timestamp] | None, now: int) -> int:
-    return max(before.signed.version + 1 if before is not None else 1, now // 1000)
+def _next_version(previous: Metadata[Snapshot] | Metadata[Timestamp] | None, now: int) -> int:
+    return max(previous.signed.version + 1 if previous is not None else 1, now // 1000)

@@ -25,11 +25,11 @@ from typing import Final, Self
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.authoring import Signers
 from fleetfed.cloud_coordinator.authority.keys.trust_files import render_authorities, render_policy
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import files, tuf
-from fleetfed.shared.trust.expiry import METADATA_DAYS
+from fleetfed.shared.trust.expiry import METADATA_LIFETIME_DAYS
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.tuf import Ed25519Key, Metadata, Root, Snapshot, Targets, Timestamp
@@ -39,9 +39,9 @@ from fleetfed.shared.wire.trust import TrustBundle
 
 _log = logging.getLogger(__name__)
 
-ROLES: Final = (Root.type, Targets.type, Snapshot.type, Timestamp.type)
-OFFLINE: Final = (Root.type, Targets.type)
-_NAMED: Final = (files.POLICY, files.AUTHORITIES)
+TUF_ROLES: Final = (Root.type, Targets.type, Snapshot.type, Timestamp.type)
+OFFLINE_ROLES: Final = (Root.type, Targets.type)
+_TARGET_FILES: Final = (files.POLICY_FILE, files.AUTHORITIES_FILE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,7 +68,7 @@ class MissingSignatures:
 
 
 class Owners:
-    """The directory of the owners' metadata and keys; `create` makes it, the constructor opens it.
+    """The directory of the owners' metadata and keys. `create` makes one, and the constructor opens one.
 
     Raises:
         ConfigError: the directory does not exist.
@@ -90,8 +90,8 @@ class Owners:
                 "backup"
             )
         self.roots = tuple((directory / "roots" / f"{number}.json").read_bytes() for number in numbers)
-        self.root = _parsed(Root, self.roots[-1], directory)
-        self.targets = _parsed(Targets, self._read("targets.json"), directory)
+        self.root = _parse_metadata(Root, self.roots[-1], directory)
+        self.targets = _parse_metadata(Targets, self._read("targets.json"), directory)
 
     @classmethod
     def create(
@@ -116,54 +116,56 @@ class Owners:
             passphrase: encrypts the offline keys, unless it is empty.
 
         Raises:
-            ConfigError: there is metadata already, or a threshold that cannot be met.
+            ConfigError: the directory already has metadata, or a threshold cannot be met.
         """
         if (directory / "roots").exists():
             raise ConfigError(f"{directory} already has trust metadata, which is never overwritten")
-        for role, (threshold, count) in zip(OFFLINE, (root, targets), strict=True):
+        for role, (threshold, count) in zip(OFFLINE_ROLES, (root, targets), strict=True):
             if not 1 <= threshold <= count:
                 raise ConfigError(
                     f"{role}: the threshold ({threshold}) must be between 1 and the number of keys ({count})"
                 )
-        names = {role: [role] for role in ROLES}
-        for role, (_, count) in zip(OFFLINE, (root, targets), strict=True):
+        names = {role: [role] for role in TUF_ROLES}
+        for role, (_, count) in zip(OFFLINE_ROLES, (root, targets), strict=True):
             names[role] = [f"{role}-{number}" for number in range(1, count + 1)]
         thresholds = {Root.type: root[0], Targets.type: targets[0]}
         private = {}
         signers = {}
-        for role in ROLES:
+        for role in TUF_ROLES:
             private[role] = {name: _new_key(directory, name, passphrase) for name in names[role]}
             public = [Ed25519Key.of(key.public, name) for name, key in private[role].items()]
             signers[role] = Signers(keys=public, threshold=thresholds.get(role, 1))
-        first = authoring.root(1, now + METADATA_DAYS * DAY, signers)
-        tuf.sign(first, *private[Root.type].values())
-        named = _files(policy, online.authorities)
-        word = authoring.targets(1, now + METADATA_DAYS * DAY, named, rounds=_public(online.coordinators))
-        tuf.sign(word, *private[Targets.type].values())
-        for path, data in named.items():
+        root_metadata = authoring.root(1, now + METADATA_LIFETIME_DAYS * DAY_MS, signers)
+        tuf.sign(root_metadata, *private[Root.type].values())
+        target_files = _render_target_files(policy, online.authorities)
+        targets_metadata = authoring.targets(
+            1, now + METADATA_LIFETIME_DAYS * DAY_MS, target_files, rounds=_public_keys(online.coordinators)
+        )
+        tuf.sign(targets_metadata, *private[Targets.type].values())
+        for path, data in target_files.items():
             write_atomic(directory / path, data)
-        write_atomic(directory / "targets.json", word.to_bytes())
+        write_atomic(directory / "targets.json", targets_metadata.to_bytes())
         # This file comes last because opening the directory reads it first.
-        write_atomic(directory / "roots" / "1.json", first.to_bytes())
+        write_atomic(directory / "roots" / "1.json", root_metadata.to_bytes())
         return cls(directory)
 
-    # --- What is active -----------------------------------------------------------------------------------------------
+    # --- Active metadata ----------------------------------------------------------------------------------------------
 
     @property
     def policy(self) -> Policy:
         """Return the current policy."""
-        return files.parse_policy(self._read(files.POLICY).decode(), where=str(self.directory / files.POLICY))
+        return files.parse_policy(self._read(files.POLICY_FILE).decode(), where=str(self.directory / files.POLICY_FILE))
 
     @property
     def next_policy(self) -> Policy:
         """Return the staged policy, or the current one if none is staged."""
-        return files.parse_policy(self._staged_or(files.POLICY).decode())
+        return files.parse_policy(self._read_staged_or_active(files.POLICY_FILE).decode())
 
     @property
     def authorities(self) -> tuple[Authority, ...]:
         """Return the keys whose certificates count under the current targets."""
-        text = self._read(files.AUTHORITIES).decode()
-        return files.parse_signed(files.build_authorities, text, where=str(self.directory / files.AUTHORITIES))[0]
+        text = self._read(files.AUTHORITIES_FILE).decode()
+        return files.parse_signed(files.build_authorities, text, where=str(self.directory / files.AUTHORITIES_FILE))[0]
 
     @property
     def online_keys(self) -> list[Path]:
@@ -177,10 +179,10 @@ class Owners:
 
     def bundle(self) -> bytes:
         """Return the owners' part of a bundle; the coordinator signs the rest."""
-        named = {path: self._read(path) for path in self.targets.signed.targets}
-        return codec.encode(TrustBundle(roots=self.roots, targets=self._read("targets.json"), files=named))
+        target_files = {path: self._read(path) for path in self.targets.signed.targets}
+        return codec.encode(TrustBundle(roots=self.roots, targets=self._read("targets.json"), files=target_files))
 
-    # --- What is to change --------------------------------------------------------------------------------------------
+    # --- Staged metadata ----------------------------------------------------------------------------------------------
 
     def stage_targets(
         self,
@@ -188,9 +190,9 @@ class Owners:
         now: int,
         policy: Policy | None = None,
         online: OnlineServices | None = None,
-        days: int = METADATA_DAYS,
+        days: int = METADATA_LIFETIME_DAYS,
     ) -> None:
-        """Stage the next targets; values that are not given come from the staged targets, or from the current ones.
+        """Stage the next targets. Omitted values come from the staged targets, or else from the current ones.
 
         Args:
             now: unix milliseconds.
@@ -198,29 +200,31 @@ class Owners:
             online: the online services to list.
             days: validity.
         """
-        before = self.staged(Targets) or self.targets
-        named = {path: self._staged_or(path) for path in _NAMED}
+        previous = self.staged(Targets) or self.targets
+        target_files = {path: self._read_staged_or_active(path) for path in _TARGET_FILES}
         if policy is not None:
             policy = replace(policy, version=self.policy.version + 1)
-            named[files.POLICY] = render_policy(policy).encode()
+            target_files[files.POLICY_FILE] = render_policy(policy).encode()
         if online is not None:
-            named[files.AUTHORITIES] = render_authorities(dict(online.authorities)).encode()
-            rounds = _public(online.coordinators)
+            target_files[files.AUTHORITIES_FILE] = render_authorities(dict(online.authorities)).encode()
+            rounds = _public_keys(online.coordinators)
         else:
-            rounds = list(tuf.keys_of(before.signed, tuf.ROUNDS).values())
+            rounds = list(tuf.keys_of(previous.signed, tuf.ROUNDS_ROLE).values())
         version = self.targets.signed.version + 1
-        word = authoring.targets(version, now + days * DAY, named, rounds=rounds)
-        for path, data in named.items():
+        targets = authoring.targets(version, now + days * DAY_MS, target_files, rounds=rounds)
+        for path, data in target_files.items():
             write_atomic(self.directory / "staged" / path, data)
-        write_atomic(self.directory / "staged" / "targets.json", word.to_bytes())
+        write_atomic(self.directory / "staged" / "targets.json", targets.to_bytes())
 
-    def lists(self, online: OnlineServices) -> bool:
+    def lists_services(self, online: OnlineServices) -> bool:
         """Return whether the staged targets, or else the current ones, list exactly these services."""
-        word = self.staged(Targets) or self.targets
-        ids = {key.keyid for key in _public(online.coordinators)}
-        listed = {key.keyid for key in tuf.keys_of(word.signed, tuf.ROUNDS).values()}
-        same = self._staged_or(files.AUTHORITIES) == render_authorities(dict(online.authorities)).encode()
-        return ids == listed and same
+        targets = self.staged(Targets) or self.targets
+        ids = {key.keyid for key in _public_keys(online.coordinators)}
+        listed = {key.keyid for key in tuf.keys_of(targets.signed, tuf.ROUNDS_ROLE).values()}
+        same_authorities = (
+            self._read_staged_or_active(files.AUTHORITIES_FILE) == render_authorities(dict(online.authorities)).encode()
+        )
+        return ids == listed and same_authorities
 
     def changes_services(self) -> bool:
         """Return whether staged targets list other online services than the current ones."""
@@ -229,7 +233,7 @@ class Owners:
             return False
         if staged.signed.delegations != self.targets.signed.delegations:
             return True
-        return self._staged_or(files.AUTHORITIES) != self._read(files.AUTHORITIES)
+        return self._read_staged_or_active(files.AUTHORITIES_FILE) != self._read(files.AUTHORITIES_FILE)
 
     def stage_root(
         self,
@@ -237,7 +241,7 @@ class Owners:
         now: int,
         rotate: str = "",
         remove: Sequence[str] = (),
-        days: int = METADATA_DAYS,
+        days: int = METADATA_LIFETIME_DAYS,
         successor: SigningKey | None = None,
         passphrase: str = "",
     ) -> list[str]:
@@ -254,38 +258,41 @@ class Owners:
         Raises:
             ConfigError: the role or a key does not exist, a key is not active yet, or ``successor`` does not fit.
         """
-        before = (self.staged(Root) or self.root).signed
-        if successor is not None and (rotate not in OFFLINE or len(remove) != 1):
+        previous = (self.staged(Root) or self.root).signed
+        if successor is not None and (rotate not in OFFLINE_ROLES or len(remove) != 1):
             raise ConfigError("--new-key replaces exactly one root or targets key; name that key with --old-key")
-        if successor is not None and successor.id.hex() in before.keys:
+        if successor is not None and successor.id.hex() in previous.keys:
             raise ConfigError(f"the root already lists the key {successor.id.hex()}; use a new key")
         roles = {}
-        made = []
-        for role in ROLES:
-            held = list(tuf.keys_of(before, role).values())
+        new_names = []
+        for role in TUF_ROLES:
+            role_keys = list(tuf.keys_of(previous, role).values())
             if role == rotate:
-                gone = [key for key in held if not remove or key.name in remove]
-                if unknown := sorted(set(remove) - {key.name for key in held}):
+                removed = [key for key in role_keys if not remove or key.name in remove]
+                if unknown := sorted(set(remove) - {key.name for key in role_keys}):
                     raise ConfigError(
-                        f"the {role} role has no key {unknown[0]!r}; its keys are {', '.join(k.name for k in held)}"
+                        f"the {role} role has no key {unknown[0]!r}; "
+                        f"its keys are {', '.join(key.name for key in role_keys)}"
                     )
-                if waiting := [key.name for key in gone if key.keyid not in self.root.signed.keys]:
+                if waiting := [key.name for key in removed if key.keyid not in self.root.signed.keys]:
                     # Its successor would get the same name, and overwrite its file.
                     raise ConfigError(
                         f"the new key {waiting[0]} is still waiting for signatures. Run `fleetfed keys sign`, or "
                         "`fleetfed keys sign --discard` to start again."
                     )
-                new = [self._renamed(key, before.version + 1, successor, passphrase) for key in gone]
-                made += [key.name for key in new]
-                held = [key for key in held if key not in gone] + new
-            roles[role] = Signers(keys=held, threshold=before.roles[role].threshold)
-        if rotate and rotate not in ROLES:
-            raise ConfigError(f"the role {rotate!r} is not one of: {', '.join(ROLES)}")
+                replacements = [
+                    self._replacement_key(key, previous.version + 1, successor, passphrase) for key in removed
+                ]
+                new_names += [key.name for key in replacements]
+                role_keys = [key for key in role_keys if key not in removed] + replacements
+            roles[role] = Signers(keys=role_keys, threshold=previous.roles[role].threshold)
+        if rotate and rotate not in TUF_ROLES:
+            raise ConfigError(f"the role {rotate!r} is not one of: {', '.join(TUF_ROLES)}")
         version = self.root.signed.version + 1
         write_atomic(
-            self.directory / "staged" / "root.json", authoring.root(version, now + days * DAY, roles).to_bytes()
+            self.directory / "staged" / "root.json", authoring.root(version, now + days * DAY_MS, roles).to_bytes()
         )
-        return made
+        return new_names
 
     def stage_renewal(self, role: str, *, now: int, days: int | None = None) -> int:
         """Stage the root or the targets with a new expiry; return that expiry in unix milliseconds.
@@ -294,18 +301,18 @@ class Owners:
         including those that key holders have not returned yet.
         """
         staged = self.staged(Root) if role == Root.type else self.staged(Targets)
-        if staged is not None and (expires := tuf.millis(staged.signed.expires)) > now:
+        if staged is not None and (expires := tuf.to_unix_ms(staged.signed.expires)) > now:
             if days:
                 _log.warning("--valid-for does not apply to staged metadata. Run `fleetfed keys sign --discard` first")
             return expires
         stage = self.stage_root if role == Root.type else self.stage_targets
-        stage(now=now, days=days or METADATA_DAYS)
-        return now + (days or METADATA_DAYS) * DAY
+        stage(now=now, days=days or METADATA_LIFETIME_DAYS)
+        return now + (days or METADATA_LIFETIME_DAYS) * DAY_MS
 
     def staged(self, cls: type[tuf.S]) -> Metadata[tuf.S] | None:
         """Return the staged metadata; None if there is none."""
         path = self.directory / "staged" / f"{cls.type}.json"
-        return _parsed(cls, path.read_bytes(), self.directory) if path.exists() else None
+        return _parse_metadata(cls, path.read_bytes(), self.directory) if path.exists() else None
 
     def discard(self) -> None:
         """Delete the staged metadata."""
@@ -318,23 +325,28 @@ class Owners:
             the signatures that are still missing.
 
         Raises:
-            ConfigError: a key cannot be unlocked, and the others are too few. Their signatures are kept.
+            ConfigError: a key cannot be unlocked, and the other keys do not meet the threshold. Their signatures are
+                kept.
         """
-        locked: list[ConfigError] = []
-        at_hand = {key.id: key for key in (*_keys_in(self.directory).values(), *keys)}
+        unlock_errors: list[ConfigError] = []
+        available_keys = {key.id: key for key in (*_keys_in(self.directory).values(), *keys)}
         root = self.staged(Root)
-        word = self.staged(Targets)
+        targets = self.staged(Targets)
         if root is not None:
-            locked += _sign_rightful(root, (self.root.signed, root.signed), Root.type, list(at_hand.values()))
+            unlock_errors += _sign_with_role_keys(
+                root, (self.root.signed, root.signed), Root.type, list(available_keys.values())
+            )
             write_atomic(self.directory / "staged" / "root.json", root.to_bytes())
-        if word is not None:
-            by = root.signed if root is not None else self.root.signed
-            locked += _sign_rightful(word, (by,), Targets.type, list(at_hand.values()))
-            write_atomic(self.directory / "staged" / "targets.json", word.to_bytes())
+        if targets is not None:
+            verifying_root = root.signed if root is not None else self.root.signed
+            unlock_errors += _sign_with_role_keys(
+                targets, (verifying_root,), Targets.type, list(available_keys.values())
+            )
+            write_atomic(self.directory / "staged" / "targets.json", targets.to_bytes())
         missing = self.missing()
-        if missing and locked:
-            raise ConfigError(f"{locked[0]}. The change stays staged. Continue with `fleetfed keys sign`.")
-        for error in locked:
+        if missing and unlock_errors:
+            raise ConfigError(f"{unlock_errors[0]}. The change stays staged. Continue with `fleetfed keys sign`.")
+        for error in unlock_errors:
             _log.warning("%s. The other keys were enough", error)
         if not missing:
             self._activate()
@@ -343,39 +355,46 @@ class Owners:
     def missing(self) -> list[MissingSignatures]:
         """Return the signatures that staged metadata still needs."""
         root = self.staged(Root)
-        word = self.staged(Targets)
-        found: list[MissingSignatures | None] = []
+        targets = self.staged(Targets)
+        shortfalls: list[MissingSignatures | None] = []
         if root is not None:
-            found += [_missing(root, by, Root.type) for by in (self.root.signed, root.signed)]
-        if word is not None:
-            found.append(_missing(word, root.signed if root is not None else self.root.signed, Targets.type))
+            shortfalls += [
+                _missing_signatures(root, verifying_root, Root.type)
+                for verifying_root in (self.root.signed, root.signed)
+            ]
+        if targets is not None:
+            shortfalls.append(
+                _missing_signatures(targets, root.signed if root is not None else self.root.signed, Targets.type)
+            )
         elif root is not None:
             # A root that removes targets keys voids the current targets, unless other keys signed them too.
-            found.append(_missing(self.targets, root.signed, Targets.type))
-        return list(dict.fromkeys(each for each in found if each is not None))
+            shortfalls.append(_missing_signatures(self.targets, root.signed, Targets.type))
+        return list(dict.fromkeys(shortfall for shortfall in shortfalls if shortfall is not None))
 
     def _activate(self) -> None:
         root = self.staged(Root)
-        word = self.staged(Targets)
+        targets = self.staged(Targets)
         # Targets are replaced before the root: if the directory is opened in between, the targets are valid under both
         # roots, or must be signed again. Listed files are written before the metadata that lists them.
-        if word is not None:
-            for path in _NAMED:
+        if targets is not None:
+            for path in _TARGET_FILES:
                 write_atomic(self.directory / path, (self.directory / "staged" / path).read_bytes())
-            write_atomic(self.directory / "targets.json", word.to_bytes())
+            write_atomic(self.directory / "targets.json", targets.to_bytes())
         if root is not None:
             write_atomic(self.directory / "roots" / f"{root.signed.version}.json", root.to_bytes())
         self.discard()
         self._open()
 
-    # --- Small things -------------------------------------------------------------------------------------------------
+    # --- Helpers ------------------------------------------------------------------------------------------------------
 
-    def _renamed(self, key: Ed25519Key, version: int, successor: SigningKey | None, passphrase: str) -> Ed25519Key:
+    def _replacement_key(
+        self, key: Ed25519Key, version: int, successor: SigningKey | None, passphrase: str
+    ) -> Ed25519Key:
         name = f"{key.name.split('.')[0]}.{version}"
         # The old file stays until it is moved away, because the old key has to sign once more.
         return Ed25519Key.of((successor or _new_key(self.directory, name, passphrase)).public, name)
 
-    def _staged_or(self, path: str) -> bytes:
+    def _read_staged_or_active(self, path: str) -> bytes:
         staged = self.directory / "staged" / path
         return staged.read_bytes() if staged.exists() else self._read(path)
 
@@ -386,21 +405,21 @@ class Owners:
             raise StorageError(f"{self.directory / path}: {error.strerror}; restore it from a backup") from error
 
 
-def _parsed(cls: type[tuf.S], data: bytes, directory: Path) -> Metadata[tuf.S]:
+def _parse_metadata(cls: type[tuf.S], data: bytes, directory: Path) -> Metadata[tuf.S]:
     try:
         return tuf.parse(cls, data)
     except RemoteProtocolError as error:
         raise StorageError(f"{directory}: {error}; restore it from a backup") from error
 
 
-def _public(named: Mapping[str, bytes]) -> list[Ed25519Key]:
-    return [Ed25519Key.of(public, name) for name, public in named.items()]
+def _public_keys(keys_by_name: Mapping[str, bytes]) -> list[Ed25519Key]:
+    return [Ed25519Key.of(public, name) for name, public in keys_by_name.items()]
 
 
-def _files(policy: Policy, authorities: Mapping[str, Authority]) -> dict[str, bytes]:
+def _render_target_files(policy: Policy, authorities: Mapping[str, Authority]) -> dict[str, bytes]:
     return {
-        files.POLICY: render_policy(policy).encode(),
-        files.AUTHORITIES: render_authorities(dict(authorities)).encode(),
+        files.POLICY_FILE: render_policy(policy).encode(),
+        files.AUTHORITIES_FILE: render_authorities(dict(authorities)).encode(),
     }
 
 
@@ -409,7 +428,7 @@ def _keys_in(directory: Path) -> dict[str, SigningKey]:
 
 
 def _new_key(directory: Path, name: str, passphrase: str) -> SigningKey:
-    offline = name.startswith(OFFLINE)
+    offline = name.startswith(OFFLINE_ROLES)
     key = SigningKey.generate()
     if offline and passphrase:
         key = key.encrypted(passphrase)
@@ -417,13 +436,13 @@ def _new_key(directory: Path, name: str, passphrase: str) -> SigningKey:
     return key
 
 
-def _sign_rightful(
-    metadata: Metadata[tuf.S], by: Sequence[Root], role: str, keys: Sequence[SigningKey]
+def _sign_with_role_keys(
+    metadata: Metadata[tuf.S], roots: Sequence[Root], role: str, keys: Sequence[SigningKey]
 ) -> list[ConfigError]:
     """Sign with each key of the role; return the errors of the keys that cannot be unlocked."""
     errors = []
-    rightful = {key for root in by for key in tuf.keys_of(root, role)}
-    for key in (key for key in keys if key.id in rightful):
+    role_key_ids = {key for root in roots for key in tuf.keys_of(root, role)}
+    for key in (key for key in keys if key.id in role_key_ids):
         try:
             tuf.sign(metadata, key)
         except ConfigError as error:
@@ -431,9 +450,9 @@ def _sign_rightful(
     return errors
 
 
-def _missing(metadata: Metadata[tuf.S], by: Root, role: str) -> MissingSignatures | None:
-    result = by.get_verification_result(role, metadata.signed_bytes, metadata.signatures)
+def _missing_signatures(metadata: Metadata[tuf.S], root: Root, role: str) -> MissingSignatures | None:
+    result = root.get_verification_result(role, metadata.signed_bytes, metadata.signatures)
     if result:
         return None
-    names = tuple(str(key.unrecognized_fields.get(tuf.NAME, name)) for name, key in result.unsigned.items())
+    names = tuple(str(key.unrecognized_fields.get(tuf.KEY_NAME_FIELD, name)) for name, key in result.unsigned.items())
     return MissingSignatures(role, result.missing, names)

@@ -14,22 +14,23 @@ from fleetfed.shared.assignments import parse_value, split_assignment
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust import files
-from fleetfed.shared.trust.policy import MINIMUM_COHORT, OtherCards, Policy
+from fleetfed.shared.trust.policy import DEFAULT_MINIMUM_COHORT, OtherCards, Policy
 from fleetfed.shared.wire.blobs import publishable_card
 from fleetfed.shared.wire.messages import Mode
 
-_LISTS: Final = frozenset({"modes", "cards", "models", "privacy.mechanisms"})
-_WORDS: Final = frozenset({"cards", "models"})
+_LIST_SETTINGS: Final = frozenset({"modes", "cards", "models", "privacy.mechanisms"})
+_HEX_SETTINGS: Final = frozenset({"cards", "models"})
 """Settings whose values are never numbers, although hex digits may look like one."""
 
 
 def first_policy(
-    *, model: Path | None = None, minimum_cohort: int = MINIMUM_COHORT, allow_plain: bool = False
+    *, model: Path | None = None, minimum_cohort: int = DEFAULT_MINIMUM_COHORT, allow_plain: bool = False
 ) -> Policy:
     """Return the policy of a new fleet.
 
     Args:
-        model: the .tflite whose architecture is pinned; with None, each member keeps the first one that it gets.
+        model: the .tflite whose architecture is pinned. If None, each member pins the first architecture that it
+            receives.
         minimum_cohort: minimum number of devices in a masked sum. 1 allows only plain rounds.
         allow_plain: whether rounds without secure aggregation are allowed.
 
@@ -68,7 +69,7 @@ def with_model(policy: Policy, model: Path) -> Policy:
 def with_settings(policy: Policy, assignments: Iterable[str]) -> Policy:
     """Return a policy with settings such as ``same_work=false``, ``modes=plain,secure`` or ``privacy.max_epsilon=8``.
 
-    ``privacy=none`` removes the floor of differential privacy.
+    ``privacy=none`` removes the minimum requirement for differential privacy.
 
     Raises:
         ConfigError: a name is unknown, or a value is invalid.
@@ -88,8 +89,8 @@ def with_settings(policy: Policy, assignments: Iterable[str]) -> Policy:
             table.pop(name, None)
             continue
         words = [word.strip(" \"'") for word in text.strip("[]").split(",")]
-        values = [word if name in _WORDS else parse_value(word) for word in words if word]
-        value = values if name in _LISTS else parse_value(text)
+        values = [word if name in _HEX_SETTINGS else parse_value(word) for word in words if word]
+        value = values if name in _LIST_SETTINGS else parse_value(text)
         if name.startswith("privacy."):
             table.setdefault("privacy", {})[name.removeprefix("privacy.")] = value
         else:

@@ -17,7 +17,7 @@ from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.tuf import Snapshot, Timestamp
 from fleetfed.shared.wire.revocations import short_list
 
-OFFLINE_AUTHORITY = "authority"
+OFFLINE_AUTHORITY_NAME = "authority"
 
 
 def trust_directory(keyring: Keyring) -> Path:
@@ -34,12 +34,16 @@ def owners_of(keyring: Keyring) -> Owners:
     return Owners(trust_directory(keyring))
 
 
-def online_of(keyring: Keyring) -> OnlineServices:
+def online_services_of(keyring: Keyring) -> OnlineServices:
     """Return the online services that the registry lists."""
-    coordinators = {each.id: each.public_key for each in keyring.online(MemberRole.COORDINATOR)}
+    coordinators = {
+        certificate.id: certificate.public_key for certificate in keyring.service_certificates(MemberRole.COORDINATOR)
+    }
     offline, *services = keyring.authorities()
-    names = {each.public_key: each.id for each in keyring.online(MemberRole.ENROLLER)}
-    authorities = {OFFLINE_AUTHORITY: offline} | {names[each.public_key]: each for each in services}
+    names = {
+        certificate.public_key: certificate.id for certificate in keyring.service_certificates(MemberRole.ENROLLER)
+    }
+    authorities = {OFFLINE_AUTHORITY_NAME: offline} | {names[authority.public_key]: authority for authority in services}
     return OnlineServices(coordinators=coordinators, authorities=authorities)
 
 
@@ -64,12 +68,12 @@ def make_trust(
     Raises:
         ConfigError: the fleet has trust metadata already, or a threshold cannot be met.
     """
-    first = replace(policy or Policy(), version=1)
+    first_policy = replace(policy or Policy(), version=1)
     owners = Owners.create(
         trust_directory(keyring),
-        online_of(keyring),
+        online_services_of(keyring),
         now=now,
-        policy=first,
+        policy=first_policy,
         root=root,
         targets=targets,
         passphrase=passphrase,
@@ -90,18 +94,22 @@ def update_trust(keyring: Keyring, members: Iterable[IssuedIdentity], *, now: in
         signatures that are missing until the current online services are listed.
     """
     owners = owners_of(keyring)
-    online = online_of(keyring)
+    online = online_services_of(keyring)
     missing = []
-    new = list(members)
-    if not owners.lists(online):
+    to_provision = list(members)
+    if not owners.lists_services(online):
         owners.stage_targets(now=now, online=online)
         missing = owners.sign()
         if not missing:
             # All other members receive the change from the coordinator.
-            new += [each for each in keyring.members if each.role is MemberRole.COORDINATOR and each not in new]
+            to_provision += [
+                member
+                for member in keyring.members
+                if member.role is MemberRole.COORDINATOR and member not in to_provision
+            ]
     elif owners.changes_services():
         missing = owners.missing()
-    provision_identities(keyring, owners, new)
+    provision_identities(keyring, owners, to_provision)
     return missing
 
 
@@ -132,7 +140,9 @@ def provision_identities(keyring: Keyring, owners: Owners, members: Iterable[Iss
             write_atomic(trust / REVOCATIONS_FILE, device_list if member.role is MemberRole.DEVICE else full_list)
         # An invited coordinator has taken its private keys out of this directory.
         if member.role is MemberRole.COORDINATOR and (directory / KEY_FILE).exists():
-            wanted = {key for role in (Snapshot.type, Timestamp.type) for key in tuf.keys_of(owners.root.signed, role)}
+            online_key_ids = {
+                key for role in (Snapshot.type, Timestamp.type) for key in tuf.keys_of(owners.root.signed, role)
+            }
             for path in owners.online_keys:
-                if SigningKey.load(path).id in wanted:
+                if SigningKey.load(path).id in online_key_ids:
                     write_atomic(trust / path.name, path.read_bytes(), mode=0o600)

@@ -17,9 +17,9 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.tuf import Metadata, Root, Targets
-from fleetfed.shared.wire.trust import MAX_BUNDLE
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES
 
-_LIMIT: Final = 4 * MAX_BUNDLE
+_MAX_EXPORT_BYTES: Final = 4 * MAX_BUNDLE_BYTES
 
 
 class _Request(TypedDict):
@@ -41,9 +41,9 @@ def export(owners: Owners, path: Path) -> list[MissingSignatures]:
     if root is None and targets is None:
         raise ConfigError("no trust metadata is staged, so there is nothing to sign")
     request: _Request = {"root": json.loads(owners.roots[-1]), "next": {}, "files": {}}
-    for each in (root, targets):
-        if each is not None:
-            request["next"][each.signed.type] = json.loads(each.to_bytes())
+    for part in (root, targets):
+        if part is not None:
+            request["next"][part.signed.type] = json.loads(part.to_bytes())
     if targets is not None:
         for name in targets.signed.targets:
             request["files"][name] = (owners.directory / "staged" / name).read_text()
@@ -58,9 +58,9 @@ def sign_file(path: Path, keys: Sequence[SigningKey]) -> list[str]:
         ConfigError: the file was not made by `export`, or a key is not entitled to sign it.
     """
     request = _read(path)
-    before = _part(Root, request["root"], path)
-    root = _next(Root, request, path)
-    targets = _next(Targets, request, path)
+    current_root = _parse_part(Root, request["root"], path)
+    root = _staged_part(Root, request, path)
+    targets = _staged_part(Targets, request, path)
     if targets is not None:
         for name, target in targets.signed.targets.items():
             try:
@@ -69,22 +69,27 @@ def sign_file(path: Path, keys: Sequence[SigningKey]) -> list[str]:
                 raise ConfigError(
                     f"{path}: the displayed content does not match what would be signed: {error.detail}"
                 ) from error
-    by = root.signed if root is not None else before.signed
-    # A new root needs signatures by the keys of the previous root and its own; all else by those of the latest root.
+    latest_root = root.signed if root is not None else current_root.signed
+    # A new root must be signed by its own keys and those of the previous root. All other metadata must be signed by the
+    # keys of the latest root.
     signed_parts = []
     for key in keys:
-        done = []
-        if root is not None and any(key.id in tuf.keys_of(each, Root.type) for each in (before.signed, root.signed)):
+        signed_by_key = []
+        if root is not None and any(
+            key.id in tuf.keys_of(signing_root, Root.type) for signing_root in (current_root.signed, root.signed)
+        ):
             tuf.sign(root, key)
-            done.append(f"root {root.signed.version}, which expires on {root.signed.expires:%Y-%m-%d}")
-        if targets is not None and key.id in tuf.keys_of(by, Targets.type):
+            signed_by_key.append(f"root {root.signed.version}, which expires on {root.signed.expires:%Y-%m-%d}")
+        if targets is not None and key.id in tuf.keys_of(latest_root, Targets.type):
             tuf.sign(targets, key)
-            done.append(f"targets {targets.signed.version}, which expires on {targets.signed.expires:%Y-%m-%d}")
-        if not done:
+            signed_by_key.append(
+                f"targets {targets.signed.version}, which expires on {targets.signed.expires:%Y-%m-%d}"
+            )
+        if not signed_by_key:
             raise ConfigError(
                 f"{path}: key {key.id.hex()} is not authorized to sign any of this metadata; use a different key"
             )
-        signed_parts += done
+        signed_parts += signed_by_key
     for part in (root, targets):
         if part is not None:
             request["next"][part.signed.type] = json.loads(part.to_bytes())
@@ -92,43 +97,44 @@ def sign_file(path: Path, keys: Sequence[SigningKey]) -> list[str]:
     return signed_parts
 
 
-def take_back(owners: Owners, path: Path) -> list[MissingSignatures]:
+def import_signatures(owners: Owners, path: Path) -> list[MissingSignatures]:
     """Add the signatures in ``path`` to the staged metadata; return the signatures that are still missing.
 
     Raises:
         ConfigError: the file was not made by `export`, or not from the metadata that is staged now.
     """
     request = _read(path)
-    for part in (_merged(owners, Root, request, path), _merged(owners, Targets, request, path)):
+    for part in (_merge_signatures(owners, Root, request, path), _merge_signatures(owners, Targets, request, path)):
         if part is not None:
             write_atomic(owners.directory / "staged" / f"{part.signed.type}.json", part.to_bytes())
     return owners.sign()
 
 
-def _merged(owners: Owners, cls: type[tuf.S], request: _Request, path: Path) -> Metadata[tuf.S] | None:
-    came = _next(cls, request, path)
+def _merge_signatures(owners: Owners, cls: type[tuf.S], request: _Request, path: Path) -> Metadata[tuf.S] | None:
+    imported = _staged_part(cls, request, path)
     staged = owners.staged(cls)
-    if came is None:
+    if imported is None:
         return None
-    if staged is None or came.signed_bytes != staged.signed_bytes:
+    if staged is None or imported.signed_bytes != staged.signed_bytes:
         raise ConfigError(
             f"{path}: its {cls.type} metadata no longer matches the staged version; export a new file and have it "
             "signed"
         )
-    staged.signatures |= came.signatures
+    staged.signatures |= imported.signatures
     return staged
 
 
 def policy_in(path: Path) -> str:
     """Return the policy in an exported file; empty if it has none."""
-    return str(_read(path)["files"].get(files.POLICY, ""))
+    return str(_read(path)["files"].get(files.POLICY_FILE, ""))
 
 
 def _read(path: Path) -> _Request:
     try:
-        if path.stat().st_size > _LIMIT:
+        if path.stat().st_size > _MAX_EXPORT_BYTES:
             raise ConfigError(
-                f"{path} is larger than {_LIMIT} bytes, so it was not written by `fleetfed keys sign --export`"
+                f"{path} is larger than {_MAX_EXPORT_BYTES} bytes, "
+                "so it was not written by `fleetfed keys sign --export`"
             )
         request: _Request = json.loads(path.read_text("utf-8-sig"))
         tables = request["root"], request["next"], request["files"]
@@ -136,17 +142,17 @@ def _read(path: Path) -> _Request:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
     except (ValueError, KeyError, TypeError) as error:
         raise ConfigError(f"{path} was not written by `fleetfed keys sign --export`: {error}") from error
-    if not all(isinstance(each, dict) for each in tables):
+    if not all(isinstance(table, dict) for table in tables):
         raise ConfigError(f"{path} was not written by `fleetfed keys sign --export`")
     return request
 
 
-def _next(cls: type[tuf.S], request: _Request, path: Path) -> Metadata[tuf.S] | None:
+def _staged_part(cls: type[tuf.S], request: _Request, path: Path) -> Metadata[tuf.S] | None:
     table = request["next"].get(cls.type)
-    return None if table is None else _part(cls, table, path)
+    return None if table is None else _parse_part(cls, table, path)
 
 
-def _part(cls: type[tuf.S], table: object, path: Path) -> Metadata[tuf.S]:
+def _parse_part(cls: type[tuf.S], table: object, path: Path) -> Metadata[tuf.S]:
     try:
         return tuf.parse(cls, json.dumps(table).encode())
     except RemoteProtocolError as error:

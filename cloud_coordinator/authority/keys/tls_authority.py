@@ -21,12 +21,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from fleetfed.shared.clock import to_datetime
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.trust.expiry import LIFELONG_DAYS
+from fleetfed.shared.trust.expiry import UNLIMITED_LIFETIME_DAYS
 
-_BACKDATED: Final = timedelta(days=20 * 365)
-"""Certificates and lists start in the past, so that a machine with a stale clock accepts them. A fixed date would not
-do: of two lists, OpenSSL uses the one that starts later."""
-_DEVICE: Final = "device"
+_BACKDATING_PERIOD: Final = timedelta(days=20 * 365)
+"""Certificates and lists start in the past, so that a machine with a stale clock accepts them. A fixed start date would
+not work, because OpenSSL uses the later of two lists."""
+_DEVICE_ORGANIZATIONAL_UNIT: Final = "device"
 
 ClientKey = ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey
 
@@ -49,7 +49,15 @@ class TlsAuthority:
 
     @classmethod
     def create(
-        cls, certificate: Path, key: Path, fleet: str, name: str, *, now: int, days: int = LIFELONG_DAYS, devices: bool
+        cls,
+        certificate: Path,
+        key: Path,
+        fleet: str,
+        name: str,
+        *,
+        now: int,
+        days: int = UNLIMITED_LIFETIME_DAYS,
+        devices: bool,
     ) -> Self:
         """Create an authority and write its two files, the key last.
 
@@ -71,7 +79,7 @@ class TlsAuthority:
             .add_extension(_key_usage(signs_certificates=True), critical=True)
         )
         if devices:
-            allowed = x509.NameConstraints([x509.DirectoryName(_name(fleet, _DEVICE))], None)
+            allowed = x509.NameConstraints([x509.DirectoryName(_name(fleet, _DEVICE_ORGANIZATIONAL_UNIT))], None)
             builder = builder.add_extension(allowed, critical=True).add_extension(
                 x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False
             )
@@ -128,7 +136,7 @@ class TlsAuthority:
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
-            .add_extension(self._identifier(), critical=False)
+            .add_extension(self._key_identifier(), critical=False)
         )
         if hosts:
             builder = builder.add_extension(
@@ -142,23 +150,23 @@ class TlsAuthority:
         builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(self._certificate.subject)
-            .last_update(at - _BACKDATED)
+            .last_update(at - _BACKDATING_PERIOD)
             .next_update(self._certificate.not_valid_after_utc)
             .add_extension(x509.CRLNumber(now), critical=False)
-            .add_extension(self._identifier(), critical=False)
+            .add_extension(self._key_identifier(), critical=False)
         )
-        for each in revoked:
+        for certificate in revoked:
             builder = builder.add_revoked_certificate(
                 x509.RevokedCertificateBuilder()
-                .serial_number(each.serial)
-                .revocation_date(to_datetime(each.at))
+                .serial_number(certificate.serial)
+                .revocation_date(to_datetime(certificate.at))
                 .build()
             )
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
-    def _identifier(self) -> x509.AuthorityKeyIdentifier:
-        own = self._certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
+    def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
+        subject_key_identifier = self._certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(subject_key_identifier)
 
 
 def read_request(der: bytes) -> tuple[ClientKey, bytes]:
@@ -170,7 +178,7 @@ def read_request(der: bytes) -> tuple[ClientKey, bytes]:
     try:
         request = x509.load_der_x509_csr(der)
         key = request.public_key()
-        proven = request.is_signature_valid
+        is_self_signed = request.is_signature_valid
     except (ValueError, UnsupportedAlgorithm) as error:
         raise RemoteProtocolError(RejectReason.MALFORMED, f"the TLS certificate request is invalid: {error}") from error
     if not isinstance(key, ed25519.Ed25519PublicKey) and not (
@@ -179,7 +187,7 @@ def read_request(der: bytes) -> tuple[ClientKey, bytes]:
         raise RemoteProtocolError(
             RejectReason.MALFORMED, "the TLS certificate request must use an Ed25519 or P-256 key"
         )
-    if not proven:
+    if not is_self_signed:
         raise RemoteProtocolError(
             RejectReason.BAD_SIGNATURE, "the TLS certificate request is not signed by the key that it contains"
         )
@@ -206,7 +214,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(at - _BACKDATED)
+        .not_valid_before(at - _BACKDATING_PERIOD)
         .not_valid_after(until)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )

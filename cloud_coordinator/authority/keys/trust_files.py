@@ -13,14 +13,18 @@ def render_policy(policy: Policy) -> str:
     table = {name: value for name, value in written_fields(policy).items() if value is not None}
     if policy.privacy is not None:
         table["privacy"] = written_fields(policy.privacy)
-    hashes = {name: [each.hex() for each in table[name]] for name in ("cards", "models")}
+    hashes = {name: [digest.hex() for digest in table[name]] for name in ("cards", "models")}
     return toml_text.dumps(table | hashes)
 
 
-def render_authorities(listed: dict[str, Authority]) -> str:
+def render_authorities(authorities: dict[str, Authority]) -> str:
     """Return the text of ``authorities.toml``."""
     entries = [
-        {"name": name, "key": each.public_key.hex(), "roles": [role.name.lower() for role in sorted(each.roles)]}
-        for name, each in listed.items()
+        {
+            "name": name,
+            "key": authority.public_key.hex(),
+            "roles": [role.name.lower() for role in sorted(authority.roles)],
+        }
+        for name, authority in authorities.items()
     ]
     return toml_text.dumps({"authority": entries})

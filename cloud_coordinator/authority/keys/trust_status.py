@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
-from fleetfed.cloud_coordinator.authority.keys.owners import OFFLINE, Owners
+from fleetfed.cloud_coordinator.authority.keys.owners import OFFLINE_ROLES, Owners
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.control.replies import TrustStatus
 from fleetfed.shared.trust import tuf
-from fleetfed.shared.trust.expiry import NOTICE, Expiry
-from fleetfed.shared.trust.store import WARN_BEFORE
+from fleetfed.shared.trust.expiry import EXPIRY_NOTICE_MS, Expiry
+from fleetfed.shared.trust.store import NOTICE_MS_BY_ROLE
 from fleetfed.shared.trust.tuf import Root, Targets
 from fleetfed.shared.wire.envelope import key_id
 
@@ -51,57 +51,57 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, n
     Raises:
         StorageError: the registry, or a file of an external CA, is corrupt.
     """
-    found = []
+    rows = []
     for cls, part in ((Root, owners.root), (Targets, owners.targets)):
-        expires = tuf.millis(part.signed.expires)
-        warning = "fleetfed keys renew-metadata" if expires - now <= WARN_BEFORE[cls.type] else ""
-        found.append(_row(owners, cls.type, part.signed.version, expires, now, warning))
+        expires = tuf.to_unix_ms(part.signed.expires)
+        warning = "fleetfed keys renew-metadata" if expires - now <= NOTICE_MS_BY_ROLE[cls.type] else ""
+        rows.append(_row(owners, cls.type, part.signed.version, expires, now, warning))
     if live is not None:
         versions = live.versions
         expiries = live.expiries
         for role in (tuf.Snapshot.type, tuf.Timestamp.type):
             if role in expiries:
                 expires = expiries[role]
-                warning = "" if expires - now > WARN_BEFORE[role] else "check that the coordinator is running"
-                found.append(_row(owners, role, versions[role], expires, now, warning))
-        behind = [role for role in OFFLINE if versions.get(role, 0) < _version(owners, role)]
+                warning = "" if expires - now > NOTICE_MS_BY_ROLE[role] else "check that the coordinator is running"
+                rows.append(_row(owners, role, versions[role], expires, now, warning))
+        behind = [role for role in OFFLINE_ROLES if versions.get(role, 0) < _version(owners, role)]
         if behind:
-            found = [_with_action(row, "fleetfed keys publish") if row.role in behind else row for row in found]
+            rows = [_with_action(row, "fleetfed keys publish") if row.role in behind else row for row in rows]
     for missing in owners.missing():
         needs = f"fleetfed keys sign: {missing.needs} more of {', '.join(missing.by)}"
-        found = [_with_action(row, needs) if row.role == missing.role else row for row in found]
-    return found + _certificates(owners, keyring, now)
+        rows = [_with_action(row, needs) if row.role == missing.role else row for row in rows]
+    return rows + _certificate_rows(owners, keyring, now)
 
 
-def _certificates(owners: Owners, keyring: Keyring, now: int) -> list[RoleStatus]:
+def _certificate_rows(owners: Owners, keyring: Keyring, now: int) -> list[RoleStatus]:
     roles = {member.serial: member.role.value for member in keyring.members}
     expiries = keyring.expiries()
     unlisted = set()
     listed = {
-        MemberRole.COORDINATOR: set(tuf.keys_of(owners.targets.signed, tuf.ROUNDS)),
-        MemberRole.ENROLLER: {key_id(each.public_key) for each in owners.authorities},
+        MemberRole.COORDINATOR: set(tuf.keys_of(owners.targets.signed, tuf.ROUNDS_ROLE)),
+        MemberRole.ENROLLER: {key_id(authority.public_key) for authority in owners.authorities},
     }
     for role, keys in listed.items():
-        for service in keyring.online(role):
+        for service in keyring.service_certificates(role):
             if (expiry := Expiry(name=service.id, at=service.not_after, serial=service.serial)) not in expiries:
                 expiries.append(expiry)
             if service.key_id not in keys:
                 unlisted.add(service.serial)
-    found = []
-    for each in expiries:
+    rows = []
+    for expiry_entry in expiries:
         row = RoleStatus(
-            role=roles.get(each.serial, "ca"),
+            role=roles.get(expiry_entry.serial, "ca"),
             version=0,
-            keys=(each.name,),
+            keys=(expiry_entry.name,),
             signatures="-",
-            expires=each.at,
-            days=(each.at - now) / DAY,
-            warning=each.command if each.at - now <= NOTICE else "",
+            expires=expiry_entry.at,
+            days=(expiry_entry.at - now) / DAY_MS,
+            warning=expiry_entry.command if expiry_entry.at - now <= EXPIRY_NOTICE_MS else "",
         )
-        if each.serial in unlisted:
+        if expiry_entry.serial in unlisted:
             row = _with_action(row, "not listed in targets; run `fleetfed keys sign`")
-        found.append(row)
-    return found
+        rows.append(row)
+    return rows
 
 
 def _row(owners: Owners, role: str, version: int, expires: int, now: int, warning: str) -> RoleStatus:
@@ -113,7 +113,7 @@ def _row(owners: Owners, role: str, version: int, expires: int, now: int, warnin
         keys=keys,
         signatures=f"{threshold} of {len(keys)}",
         expires=expires,
-        days=(expires - now) / DAY,
+        days=(expires - now) / DAY_MS,
         warning=warning,
     )
 
@@ -122,5 +122,5 @@ def _version(owners: Owners, role: str) -> int:
     return owners.root.signed.version if role == Root.type else owners.targets.signed.version
 
 
-def _with_action(row: RoleStatus, what: str) -> RoleStatus:
-    return replace(row, warning=f"{row.warning}; {what}" if row.warning else what)
+def _with_action(row: RoleStatus, action: str) -> RoleStatus:
+    return replace(row, warning=f"{row.warning}; {action}" if row.warning else action)

@@ -1,4 +1,4 @@
-"""A request on its way through the command handler, and the signed form of one."""
+"""A request that the command handler is processing, and its signed variant."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
-from fleetfed.cloud_coordinator.coordinator.storage.store import RESTORED
-from fleetfed.shared.control.errors import CLOCK, CommandError
+from fleetfed.cloud_coordinator.coordinator.storage.store import RESTORE_TIME_DOCUMENT
+from fleetfed.shared.control.errors import CLOCK_ERROR_LABEL, CommandError
 from fleetfed.shared.control.tables import Reply, Table, to_table
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.wire.envelope import MessageId, MessageKind
 from fleetfed.shared.wire.messages import Request, Response
 from fleetfed.shared.wire.topics import MemberKind, Verb
 
-_MAX_LIFETIME: Final = 24 * 3600 * 1000
+_MAX_COMMAND_LIFETIME_MS: Final = 24 * 3600 * 1000
 
 
 @dataclass(kw_only=True)
 class Call(ABC):
-    """A request with its sender and the way back.
+    """A request, its sender, and the means to respond to it.
 
     Attributes:
         key: Identifies the request and its copies.
-        keep_until: How long the response to a change is stored, in unix milliseconds.
+        keep_until: The time until which the response to a change is stored, in unix milliseconds.
         about: Additions to the audit log's entry.
     """
 
@@ -61,15 +61,17 @@ class SignedCall(Call):
 
     def admit(self, *, changes: bool) -> Certificate:
         """Require that a change expires within a day, and that it was signed after the last restore."""
-        if changes and (not self.keep_until or self.keep_until - self.context.clock() > _MAX_LIFETIME):
+        if changes and (not self.keep_until or self.keep_until - self.context.clock() > _MAX_COMMAND_LIFETIME_MS):
             raise CommandError("no_expiry", "a command that changes state must expire within 24 hours")
         if changes and self._predates_restore():
-            raise CommandError(CLOCK, "the command was signed before the coordinator was restored. Send it again.")
+            raise CommandError(
+                CLOCK_ERROR_LABEL, "the command was signed before the coordinator was restored. Send it again."
+            )
         return self.sender
 
     def _predates_restore(self) -> bool:
         """Return whether a restore may have erased the response that would show this request to be a replay."""
-        stored = self.context.store.document(RESTORED)
+        stored = self.context.store.document(RESTORE_TIME_DOCUMENT)
         if stored is None:
             return False
         restored_at = int.from_bytes(stored, "big")

@@ -23,7 +23,7 @@ from fleetfed.cloud_coordinator.coordinator.members.expiries import expiry_warni
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.cloud_coordinator.coordinator.shared_state import RunningTask
 from fleetfed.shared.control.replies import TaskList, TaskRow
-from fleetfed.shared.wire.tasks import DEFAULT
+from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
 
 def command_handler(coordinator: Coordinator, restart: Callable[[], None] = lambda: None) -> CommandHandler:
@@ -82,7 +82,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
             *models.warnings(),
             fleet.too_old_gateways(),
             *expiry_warnings(shared.store, shared.verifier, fleet.presences, now=clock()),
-            *(warning for each in coordinator.observers for warning in each.warnings()),
+            *(warning for observer in coordinator.observers for warning in observer.warnings()),
             machine.measurement_rejected,
             *deadline_advice(fleet.reachable_indexes(), machine.run.config, failing=machine.failures > 0, now=clock()),
             *releases.warnings(),
@@ -147,7 +147,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
 
 def _task_row(task: RunningTask) -> TaskRow:
     return TaskRow(
-        name=task.name or DEFAULT,
+        name=task.name or DEFAULT_TASK_NAME,
         state=task.machine.state.value,
         round=task.machine.last_round,
         version=task.registry.versions.latest_number,

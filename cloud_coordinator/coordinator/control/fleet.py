@@ -30,8 +30,8 @@ from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.messages import MemberState
 from fleetfed.shared.wire.presence import format_mismatch
 
-_MAX_MEMBERS: Final = 100
-"""The most devices that are shown with their gateway; ``fleet.devices`` returns all."""
+_MAX_DEVICES_SHOWN_PER_GATEWAY: Final = 100
+"""``fleet.devices`` returns all of them."""
 
 
 @dataclass(kw_only=True)
@@ -48,10 +48,10 @@ class FleetCommands:
     def gateways(self, query: commands.ListGateways) -> GatewayPage:
         """Return a page of gateways, and totals of the whole fleet."""
         fleet = self.fleet
-        limit = min(query.limit, report.MAX_ROWS)
+        limit = min(query.limit, report.MAX_PAGE_ROWS)
         names = fleet.presences.keys() | fleet.device_counts.keys()
-        left = sorted(name for name in names if name > query.after)
-        gateways = tuple(self._gateway(name) for name in left[:limit])
+        remaining = sorted(name for name in names if name > query.after)
+        gateways = tuple(self._gateway(name) for name in remaining[:limit])
         devices = 0
         devices_ready = 0
         for name, count in fleet.device_counts.items():
@@ -63,7 +63,7 @@ class FleetCommands:
             status = replace(self.status.current(), history=(), audit="")
         return GatewayPage(
             gateways=gateways,
-            next=left[limit - 1] if len(left) > limit else "",
+            next=remaining[limit - 1] if len(remaining) > limit else "",
             gateways_total=len(names),
             quarantined=self._quarantine_rows(),
             devices=devices,
@@ -72,7 +72,7 @@ class FleetCommands:
         )
 
     def _quarantine_rows(self) -> tuple[QuarantineRow, ...]:
-        entries = sorted(self.quarantine.devices.items())[: report.MAX_ROWS]
+        entries = sorted(self.quarantine.devices.items())[: report.MAX_PAGE_ROWS]
         return tuple(
             QuarantineRow(device=device, reason=entry.reason, since=entry.since, round=entry.round, by=entry.by)
             for device, entry in entries
@@ -82,13 +82,15 @@ class FleetCommands:
         """Return a page of the devices that match a query."""
         lists = dict(self.fleet.lists)
         quarantined = self.quarantine.devices
-        away = {name for name in lists if self.fleet.state(name) not in (MemberState.READY, MemberState.SLEEPING)}
+        offline_gateways = {
+            name for name in lists if self.fleet.state(name) not in (MemberState.READY, MemberState.SLEEPING)
+        }
         # A large fleet takes a second, during which rounds must continue.
         return await asyncio.to_thread(
             list_devices,
             lists,
             query,
-            away=away,
+            offline_gateways=offline_gateways,
             quarantined=quarantined,
             now=self.clock(),
             releases=self.registry.releases.named,
@@ -103,13 +105,13 @@ class FleetCommands:
             return GatewayDetails(
                 **vars(self._gateway(name)),
                 kind="gateway",
-                members=listed.devices[:_MAX_MEMBERS],
-                truncated=listed.truncated or len(listed.devices) > _MAX_MEMBERS,
+                members=listed.devices[:_MAX_DEVICES_SHOWN_PER_GATEWAY],
+                truncated=listed.truncated or len(listed.devices) > _MAX_DEVICES_SHOWN_PER_GATEWAY,
             )
         gateway, summary = fleet.device(name) or ("", None)
         facts: Table = {}
-        for known in filter(None, (self.store.device(name), summary)):
-            facts |= to_table(known)
+        for source in filter(None, (self.store.device(name), summary)):
+            facts |= to_table(source)
         if not facts:
             raise CommandError(
                 "no_such_member",

@@ -20,9 +20,9 @@ from fleetfed.cloud_coordinator.coordinator.engine.redaction import without_coun
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
 from fleetfed.shared.audit.log import AuditEntry
-from fleetfed.shared.control.access import NOT_ALLOWED, check_access, controls_fleet
+from fleetfed.shared.control.access import NOT_ALLOWED_LABEL, check_access, controls_fleet
 from fleetfed.shared.control.commands import OPERATIONS, Change, GetStatus, Operation, PublishRevocations, Query
-from fleetfed.shared.control.errors import CLOCK, UNKNOWN_COMMAND, CommandError
+from fleetfed.shared.control.errors import CLOCK_ERROR_LABEL, UNKNOWN_COMMAND_LABEL, CommandError
 from fleetfed.shared.control.tables import Reply
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, UnreadableStateError
 from fleetfed.shared.mqtt.profiles import QUOTAS
@@ -99,7 +99,7 @@ class CommandHandler:
                 with self.context.outbox.transaction():
                     self._store(call, response)
             # A key publisher asks for the status before each revocation, see `ControlClient.revocations`.
-            if not issubclass(kind, Query) or (rejection.label == NOT_ALLOWED and kind is not GetStatus):
+            if not issubclass(kind, Query) or (rejection.label == NOT_ALLOWED_LABEL and kind is not GetStatus):
                 self._log(call, request, rejected=rejection.label)
             call.send(response)
 
@@ -116,7 +116,7 @@ class CommandHandler:
         return record.site if record is not None else self.fleet.site_of(device)
 
     def _open(self, operator: str, message: bytes) -> tuple[Request, SignedHeader, Certificate]:
-        if len(message) > limits.MAX_SMALL_MESSAGE:
+        if len(message) > limits.MAX_SMALL_MESSAGE_BYTES:
             raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the request is too large ({len(message)} bytes)")
         try:
             return self.context.verifier.open(
@@ -128,7 +128,7 @@ class CommandHandler:
                 header = parse_header(message)
                 stored = self.context.store.response(header.fields.message_id)
                 response = stored or sign_response(
-                    self.context, header.fields.message_id, CommandError(CLOCK, error.detail)
+                    self.context, header.fields.message_id, CommandError(CLOCK_ERROR_LABEL, error.detail)
                 )
                 self.context.outbox.send_to(MemberKind.OPERATOR, operator, Verb.RESPONSE, response)
             raise
@@ -154,7 +154,7 @@ class CommandHandler:
 
     def _store(self, call: Call, response: bytes) -> None:
         """Keep the response for copies of the request."""
-        self.context.store.answer(
+        self.context.store.add_response(
             call.key, operator=call.operator, expires=call.keep_until, response=response, now=self.context.clock()
         )
 
@@ -176,5 +176,5 @@ class CommandHandler:
 
 def _decode(request: Request) -> Operation[Any]:
     if request.command not in OPERATIONS:
-        raise CommandError(UNKNOWN_COMMAND, f"the command {request.command} is unknown. Upgrade the coordinator.")
+        raise CommandError(UNKNOWN_COMMAND_LABEL, f"the command {request.command} is unknown. Upgrade the coordinator.")
     return OPERATIONS[request.command].from_arguments(request.arguments)

@@ -12,7 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.engine.redaction import without_coun
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.shared.control.json_messages import EventKind, JsonEvent, encode
 from fleetfed.shared.control.replies import ReleaseRow, RoundRow, RoundStatus
-from fleetfed.shared.wire.tasks import DEFAULT
+from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 from fleetfed.shared.wire.topics import JsonTopic
 
 
@@ -23,9 +23,9 @@ class JsonFeed:
         self._context = context
         self._status = status
         self._releases = releases
-        self._task = context.task or DEFAULT
+        self._task = context.task or DEFAULT_TASK_NAME
         self._retained = b""
-        self._round = max((each.number for each in status.archive.history), default=0)
+        self._round = max((record.number for record in status.archive.history), default=0)
         self._warnings: tuple[str, ...] = ()
         self._release_log = releases.registry.releases
         self._release_states = set(map(_state, releases.rows().releases))
@@ -42,12 +42,12 @@ class JsonFeed:
             self._retained = payload
             self._send(JsonTopic.STATUS, payload)
         event = partial(JsonEvent, task=self._task, time=self._context.clock())
-        for each in (
+        for new_event in (
             *(event(event=EventKind.ROUND, round=row) for row in self._new_rounds(status)),
             *(event(event=EventKind.RELEASE, release=row) for row in self._new_releases()),
             *(event(event=EventKind.WARNING, warning=text) for text in self._new_warnings(status)),
         ):
-            self._send(JsonTopic.EVENT, encode(each))
+            self._send(JsonTopic.EVENT, encode(new_event))
 
     def clear(self) -> None:
         """Delete the retained status of a removed task, and publish nothing more."""
@@ -63,19 +63,19 @@ class JsonFeed:
         if (log := self._releases.registry.releases) is self._release_log:
             return []
         rows = without_counts(self._releases.rows()).releases
-        before = self._release_states
+        previous_states = self._release_states
         self._release_log, self._release_states = log, set(map(_state, rows))
-        return [row for row in reversed(rows) if _state(row) not in before]
+        return [row for row in reversed(rows) if _state(row) not in previous_states]
 
     def _new_warnings(self, status: RoundStatus) -> list[str]:
-        before = self._warnings
+        previous_warnings = self._warnings
         self._warnings = (*status.warnings, *status.trust.warnings, *status.policy_gaps)
-        return [each for each in self._warnings if each not in before]
+        return [warning for warning in self._warnings if warning not in previous_warnings]
 
-    def _send(self, what: JsonTopic, payload: bytes) -> None:
-        topic = self._context.outbox.topics.json(self._task, what)
+    def _send(self, kind: JsonTopic, payload: bytes) -> None:
+        topic = self._context.outbox.topics.json(self._task, kind)
         self._context.outbox.send(
-            Outgoing(topic=topic, payload=payload, retain=what is JsonTopic.STATUS, verbatim=True)
+            Outgoing(topic=topic, payload=payload, retain=kind is JsonTopic.STATUS, verbatim=True)
         )
 
 

@@ -1,7 +1,7 @@
 """The broker logins that may change a task's rounds with JSON requests.
 
-A JSON request carries no certificate. The signed command that allows a login therefore deposits one, and every request
-is checked against it.
+A JSON request carries no certificate. The signed command that allows a login therefore stores one, and every request is
+checked against it.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
-from fleetfed.cloud_coordinator.coordinator.storage.store import JSON_LOGINS
-from fleetfed.shared.control.access import NOT_ALLOWED, controls_fleet
+from fleetfed.cloud_coordinator.coordinator.storage.store import JSON_LOGIN_DOCUMENT_PREFIX
+from fleetfed.shared.control.access import NOT_ALLOWED_LABEL, controls_fleet
 from fleetfed.shared.control.commands import AllowJson, DenyJson
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import Empty
@@ -32,28 +32,28 @@ class JsonLogins:
             raise CommandError("invalid", f"the certificate does not make {command.id} an operator of the whole fleet")
 
         def apply() -> Empty:
-            self.context.store.put_document(JSON_LOGINS + command.id, command.certificate)
+            self.context.store.put_document(JSON_LOGIN_DOCUMENT_PREFIX + command.id, command.certificate)
             return Empty()
 
         return apply
 
     def deny(self, command: DenyJson) -> Callable[[], Empty]:
         """Return the function that deletes a login's certificate."""
-        if self.context.store.document(JSON_LOGINS + command.id) is None:
+        if self.context.store.document(JSON_LOGIN_DOCUMENT_PREFIX + command.id) is None:
             raise CommandError("no_such_login", f"{command.id} has no permission to withdraw. Check the id and --task.")
 
         def apply() -> Empty:
-            self.context.store.delete_document(JSON_LOGINS + command.id)
+            self.context.store.delete_document(JSON_LOGIN_DOCUMENT_PREFIX + command.id)
             return Empty()
 
         return apply
 
     def certificate(self, login: str) -> Certificate:
         """Return the certificate of an allowed login, unless it has expired or is revoked."""
-        if (stored := self.context.store.document(JSON_LOGINS + login)) is None:
+        if (stored := self.context.store.document(JSON_LOGIN_DOCUMENT_PREFIX + login)) is None:
             option = f" --task {self.context.task}" if self.context.task else ""
             raise CommandError(
-                NOT_ALLOWED,
+                NOT_ALLOWED_LABEL,
                 f"{login} may not change rounds with JSON requests. An operator of the whole fleet allows that for "
                 f"its own login with `fleetfed round allow-json{option}`.",
             )

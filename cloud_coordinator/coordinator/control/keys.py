@@ -67,12 +67,13 @@ class KeyCommands:
 
         return apply
 
-    def _check_retained(self, what: str, size: int) -> None:
+    def _check_retained(self, document: str, size: int) -> None:
         """Reject a document that the broker could not retain: it would be active here, and reach no member."""
         if size > self.largest_retained:
             raise CommandError(
                 RejectReason.TOO_LARGE.value,
-                f"{what} needs {size} bytes, but the `profile` and `chunk_kib` settings in [broker] limit a retained "
+                f"{document} needs {size} bytes, but the `profile` and `chunk_kib` settings in "
+                "[broker] limit a retained "
                 f"message to {self.largest_retained:.0f} bytes. Nothing has changed.",
             )
 

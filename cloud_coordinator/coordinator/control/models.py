@@ -20,7 +20,7 @@ from fleetfed.cloud_coordinator.coordinator.engine.executor import InstructionEx
 from fleetfed.cloud_coordinator.coordinator.engine.status import how_to_continue
 from fleetfed.cloud_coordinator.coordinator.machine.events import ModelStored
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
-from fleetfed.cloud_coordinator.coordinator.publishing.lag import READING, Lag
+from fleetfed.cloud_coordinator.coordinator.publishing.lag import READING_BROKER_MESSAGE, Lag
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
@@ -35,13 +35,12 @@ from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageErro
 from fleetfed.shared.model.chance import is_near_chance, likely_causes
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.metric import CHANCE, Metric, Score
+from fleetfed.shared.wire.metric import CHANCE_ACCURACY_KEY, Metric, Score
 
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-_MAX_SITES: Final = 40
-"""The number of sites whose metrics fit into one response."""
+_MAX_SITES_PER_RESPONSE: Final = 40
 
 
 @dataclass(kw_only=True)
@@ -63,23 +62,27 @@ class ModelCommands:
     def __post_init__(self) -> None:
         self._configured_hash = b"" if self.config.model is None else _sha256(self.config.model.file)
         self._file_was_used = False
-        self._lost_names: dict[int, str] = {}
-        if warning := self._unused_file():
+        self._lost_names_warnings: dict[int, str] = {}
+        if warning := self._unused_file_warning():
             _log.warning("%s", warning)
 
     def warnings(self) -> list[str]:
         """Return warnings about the configured model file and about the latest version."""
-        lost = self._lost_names.get(self.versions.latest_number, "")
+        lost_names = self._lost_names_warnings.get(self.versions.latest_number, "")
         forgetting = agreement_warnings(self.versions.latest.metrics) if self.versions.latest else []
-        return [each for each in (self._unused_file(), lost, self._guessing_start(), *forgetting) if each]
+        return [
+            warning
+            for warning in (self._unused_file_warning(), lost_names, self._near_chance_warning(), *forgetting)
+            if warning
+        ]
 
-    def _guessing_start(self) -> str:
-        """Warn if training began with a trained head that only guessed. Later scores rise with a wrong input too."""
+    def _near_chance_warning(self) -> str:
+        """Warn if a trained head scored near chance at the start. Later scores rise even if the input is wrong."""
         start = self.store.version(self.store.history(self.versions.latest_number).since)
-        if start is None or CHANCE not in start.metrics:
+        if start is None or CHANCE_ACCURACY_KEY not in start.metrics:
             return ""
         score = Score.of(start.metrics, Metric.ACCURACY)
-        if score is None or not is_near_chance(score.value, start.metrics[CHANCE]):
+        if score is None or not is_near_chance(score.value, start.metrics[CHANCE_ACCURACY_KEY]):
             return ""
         try:
             causes = likely_causes(self.versions.card(start))
@@ -92,18 +95,20 @@ class ModelCommands:
 
     def metrics(self, command: commands.ShowMetrics) -> MetricReport:
         """Return the metrics of the last round."""
-        found = stored_report(self.store)
+        stored = stored_report(self.store)
         if not command.site:
-            page = list(found.sites.items())[command.skip : command.skip + _MAX_SITES]
-            return replace(found, sites={name: replace(each, per_class={}, matrix=()) for name, each in page})
-        if command.site not in found.sites:
+            page = list(stored.sites.items())[command.skip : command.skip + _MAX_SITES_PER_RESPONSE]
+            return replace(
+                stored, sites={name: replace(measurement, per_class={}, matrix=()) for name, measurement in page}
+            )
+        if command.site not in stored.sites:
             raise CommandError(
                 "no_such_site",
                 f"the last round has no metrics for site {command.site!r}. A site needs at least minimum_cohort "
                 "contributors (five in plain mode), and DP rounds have no metrics per site. "
                 "`fleetfed model metrics` lists the sites.",
             )
-        return MetricReport(class_names=found.class_names, holdout=found.sites[command.site])
+        return MetricReport(class_names=stored.class_names, holdout=stored.sites[command.site])
 
     async def publish(self, command: commands.PublishModel, operator: str) -> Callable[[], PublishedVersion]:
         """Make an uploaded model the next version."""
@@ -126,7 +131,7 @@ class ModelCommands:
 
     def page(self, command: commands.ListVersions) -> VersionPage:
         """Return versions, latest first."""
-        records = self.store.versions(limit=min(command.limit, report.MAX_ROWS), below=command.below or None)
+        records = self.store.versions(limit=min(command.limit, report.MAX_PAGE_ROWS), below=command.below or None)
         return VersionPage(versions=tuple(map(report.version_row, records)))
 
     def show(self, command: commands.ShowVersion) -> VersionDetails:
@@ -169,28 +174,28 @@ class ModelCommands:
                 self.blobs.get(blob)
             with self.blobs.path(blob).open("rb") as file:
                 file.seek(command.offset)
-                return FilePart(data=file.read(limits.COMMAND_PART), size=file.seek(0, os.SEEK_END))
+                return FilePart(data=file.read(limits.COMMAND_PART_BYTES), size=file.seek(0, os.SEEK_END))
 
         return await in_thread(read)
 
-    async def _add(self, make: Callable[[], VersionRecord], what: str) -> Callable[[], PublishedVersion]:
+    async def _add(self, make: Callable[[], VersionRecord], command_name: str) -> Callable[[], PublishedVersion]:
         record = await in_thread(make)
-        lost = await in_thread(lambda: self._loses_names(record))
+        lost_names = await in_thread(lambda: self._lost_names_warning(record))
         # A round may have opened, or a catch-up ended, while the model was processed in a thread.
-        check_no_round(self.machine, what)
-        if self.lag.behind not in ("", READING) or record.parent != self.versions.latest_number:
+        check_no_round(self.machine, command_name)
+        if self.lag.behind not in ("", READING_BROKER_MESSAGE) or record.parent != self.versions.latest_number:
             raise CommandError(
                 "catching_up",
-                f"`{what}` cannot run while the coordinator is catching up with the fleet. See `fleetfed "
+                f"`{command_name}` cannot run while the coordinator is catching up with the fleet. See `fleetfed "
                 "round status`.",
             )
 
         def apply() -> PublishedVersion:
             self.registry.add_published(record)
             self.guard.restart(record)
-            if lost:
-                self._lost_names = {record.version: lost}
-                _log.warning("%s", lost)
+            if lost_names:
+                self._lost_names_warnings = {record.version: lost_names}
+                _log.warning("%s", lost_names)
             self.executor.handle(ModelStored(record.version, rollback=record.origin is Origin.ROLLBACK))
             paused = how_to_continue(self.machine)
             return PublishedVersion(
@@ -203,11 +208,11 @@ class ModelCommands:
 
         return apply
 
-    def _loses_names(self, record: VersionRecord) -> str:
+    def _lost_names_warning(self, record: VersionRecord) -> str:
         # A card that is corrupt or not understood must not prevent its own replacement.
         with suppress(ConfigError, StorageError):
-            named = self.versions.recent and self.versions.card(self.versions.recent[0]).class_names
-            if named and (card := self.versions.card(record)).classes and not card.class_names:
+            previous_names = self.versions.recent and self.versions.card(self.versions.recent[0]).class_names
+            if previous_names and (card := self.versions.card(record)).classes and not card.class_names:
                 return (
                     f"version {record.version} has no class names, unlike the one before it. It gives applications "
                     "class indices, and devices with string labels cannot train. To keep the names, repeat "
@@ -215,10 +220,10 @@ class ModelCommands:
                 )
         return ""
 
-    def _unused_file(self) -> str:
+    def _unused_file_warning(self) -> str:
         if self.config.model is None or not self._configured_hash:
             return ""
-        # Every status asks, and a file that was a version once needs no second query.
+        # Every status calls this. Once the file is known to have been a version, no further query is needed.
         if not self._file_was_used:
             self._file_was_used = self.store.has_file(self._configured_hash)
         if self._file_was_used:
@@ -238,8 +243,8 @@ def find_version(store: CoordinatorStore, number: int | None) -> VersionRecord:
     """
     record = store.version(number) if number else store.latest_version()
     if record is None:
-        what = f"version {number}" if number else "model yet"
-        raise CommandError("no_such_version", f"there is no {what}. See `fleetfed model list`.")
+        missing = f"version {number}" if number else "model yet"
+        raise CommandError("no_such_version", f"there is no {missing}. See `fleetfed model list`.")
     return record
 
 

@@ -21,10 +21,10 @@ from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import QuarantineChange, Quarantined, Withdrawals
 from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.tasks import DEFAULT
+from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 from fleetfed.shared.wire.topics import check_id
 
-_WITHDRAWN: Final = "withdrawn; last version without it: "
+_WITHDRAWN_REASON_PREFIX: Final = "withdrawn; last version without it: "
 
 
 @dataclass(kw_only=True)
@@ -52,9 +52,11 @@ class QuarantineCommands:
             self.quarantine.change(self.quarantine.current.add(device, self._entry(reason, operator)))
             self.membership.update()
             _, listed = self.fleet.device(device) or ("", None)
-            short = tuple(site for site in self.status.short_sites() if listed is not None and site.site == listed.site)
-            known = listed is not None or self.store.device(device) is not None
-            return Quarantined(device=device, quarantined=True, reason=reason, known=known, below_cohort=short)
+            short_sites = tuple(
+                site for site in self.status.short_sites() if listed is not None and site.site == listed.site
+            )
+            is_known = listed is not None or self.store.device(device) is not None
+            return Quarantined(device=device, quarantined=True, reason=reason, known=is_known, below_cohort=short_sites)
 
         return apply
 
@@ -80,16 +82,18 @@ class QuarantineCommands:
         entry = self.quarantine.devices.get(command.id)
         if entry is None:
             self._check_new(device)
-        again = self.is_withdrawn(device)
+        was_withdrawn = self.is_withdrawn(device)
         # A task that was removed during the first withdrawal may be back.
-        if entry and again and not any(task.store.device(device) for task in self.tasks):
+        if entry and was_withdrawn and not any(task.store.device(device) for task in self.tasks):
             raise CommandError("already_withdrawn", f"{device} is already {entry.reason}")
         for task in self.tasks:
-            check_no_round(task.machine, "fleet withdraw", (task.name or DEFAULT) if len(self.tasks) > 1 else "")
+            check_no_round(
+                task.machine, "fleet withdraw", (task.name or DEFAULT_TASK_NAME) if len(self.tasks) > 1 else ""
+            )
 
         def apply() -> Withdrawals:
             others = {
-                task.name or DEFAULT: withdraw(task.store, device)
+                task.name or DEFAULT_TASK_NAME: withdraw(task.store, device)
                 for task in self.tasks
                 if task.store is not self.store
             }
@@ -97,8 +101,8 @@ class QuarantineCommands:
             for task in self.tasks:
                 task.fleet.owners.pop(device, None)
             # The record is gone, so this reason is the only place to look the version up again.
-            entry = self._entry(f"{_WITHDRAWN}{result.last_version_without or 'no record'}", operator)
-            if not again:
+            entry = self._entry(f"{_WITHDRAWN_REASON_PREFIX}{result.last_version_without or 'no record'}", operator)
+            if not was_withdrawn:
                 self.quarantine.change(self.quarantine.current.remove(device).add(device, entry))
             self.membership.update()
             return result
@@ -108,7 +112,7 @@ class QuarantineCommands:
     def is_withdrawn(self, device: str) -> bool:
         """Return whether a device is quarantined because it was withdrawn."""
         entry = self.quarantine.devices.get(device)
-        return entry is not None and entry.reason.startswith(_WITHDRAWN)
+        return entry is not None and entry.reason.startswith(_WITHDRAWN_REASON_PREFIX)
 
     def _entry(self, reason: str, operator: str) -> QuarantinedDevice:
         return QuarantinedDevice(reason=reason, since=self.clock(), round=self.machine.last_round, by=operator)
@@ -119,7 +123,7 @@ class QuarantineCommands:
             check_id(device)
         except LocalProtocolError as error:
             raise CommandError("invalid", str(error)) from error
-        if len(self.quarantine.devices) >= limits.MAX_QUARANTINED:
+        if len(self.quarantine.devices) >= limits.MAX_QUARANTINED_DEVICES:
             raise CommandError(
                 "quarantine_full",
                 f"the quarantine list is full ({len(self.quarantine.devices)} devices). Revoke some of these devices, "

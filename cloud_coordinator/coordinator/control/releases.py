@@ -16,14 +16,14 @@ from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistr
 from fleetfed.cloud_coordinator.coordinator.release.rollout import rollout_of, verdict_of
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord
-from fleetfed.cloud_coordinator.coordinator.training.metrics import MAX_NOISE
+from fleetfed.cloud_coordinator.coordinator.training.metrics import MAX_SCORE_NOISE
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
-from fleetfed.cloud_coordinator.coordinator.training.votes import CANNOT_END
+from fleetfed.cloud_coordinator.coordinator.training.votes import CANNOT_END_RUN_MESSAGE
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ComparisonRow, RejectedCandidate, ReleaseList, ReleaseRow
 from fleetfed.shared.errors import ConfigError, StorageError
-from fleetfed.shared.wire.metric import MONITOR, NOISE, Score
+from fleetfed.shared.wire.metric import MONITOR_KEY, NOISE_KEY, Score
 
 
 @dataclass(kw_only=True)
@@ -56,25 +56,26 @@ class ReleaseCommands:
     def warnings(self) -> list[str]:
         """Return warnings about releases that are overdue or not compared, and about scores that cannot end a run."""
         run = self.machine.run.config
-        warnings = self._other_model() or [self._not_compared(), self._overdue()]
-        last = next((each for each in reversed(self.history) if each.version), None)
+        warnings = self._other_model_warnings() or [self._not_compared_warning(), self._overdue_warning()]
+        last = next((record for record in reversed(self.history) if record.version), None)
         score = None if last is None else Score.of(last.report)
         is_unconfirmed = score is not None and not score.confirmed
-        if last is not None and is_unconfirmed and last.report.get(NOISE, 0) > MAX_NOISE:
+        if last is not None and is_unconfirmed and last.report.get(NOISE_KEY, 0) > MAX_SCORE_NOISE:
             warnings.append(
                 "held-out scores have too much DP noise to decide the target or early stopping. Use more "
                 "devices in each round or a larger epsilon, or configure a [validation] set"
             )
         elif is_unconfirmed and (run.target or run.early_stopping):
-            warnings.append(CANNOT_END)
-        elif last is not None and MONITOR in last.report and score is None:
+            warnings.append(CANNOT_END_RUN_MESSAGE)
+        elif last is not None and MONITOR_KEY in last.report and score is None:
             warnings.append(
-                f"round {last.number} did not measure {last.report[MONITOR]}, so no score decides releases, the target "
+                f"round {last.number} did not measure {last.report[MONITOR_KEY]}, so no score decides releases, "
+                "the target "
                 "or early stopping. Configure a [validation] set, or see docs/how-to/metrics.md"
             )
         return [warning for warning in warnings if warning]
 
-    def _promotable(self) -> int:
+    def _promotable_version(self) -> int:
         """Return the version to suggest for a release: the latest, if possible with a score; 0 if it is unusable."""
         log = self.registry.releases
         if log.rejected and log.rejected[-1].is_unusable:
@@ -83,10 +84,10 @@ class ReleaseCommands:
             if record.version >= log.restarted and Score.of(record.metrics) is not None:
                 # After a rollback of the software, the card may be unreadable. The status must then still work.
                 with suppress(ConfigError, StorageError):
-                    return 0 if self.registry.guessing(record) else record.version
+                    return 0 if self.registry.guessing_reason(record) else record.version
         return self.versions.latest_number
 
-    def _overdue(self) -> str:
+    def _overdue_warning(self) -> str:
         """Return a warning if the release is far behind although the gate rejects nothing, as after failed canaries."""
         log = self.registry.releases
         released = self.registry.released_version
@@ -98,7 +99,7 @@ class ReleaseCommands:
             f"See `{self.registry.command('release list')}`"
         )
 
-    def _not_compared(self) -> str:
+    def _not_compared_warning(self) -> str:
         """Return a warning if the latest release has replaced another one without a comparison."""
         records = self.registry.releases.records
         if len(records) < 2 or records[-1].reason or records[-1].decision is None or records[-1].decision.scores:
@@ -112,7 +113,7 @@ class ReleaseCommands:
         version = records[-1].release.version
         return f"releases are not compared, so version {version} may be worse than the release before it. {advice}"
 
-    def _other_model(self) -> list[str]:
+    def _other_model_warnings(self) -> list[str]:
         """Return warnings if the fleet trains a different model than applications use."""
         log = self.registry.releases
         latest = self.versions.latest
@@ -122,8 +123,8 @@ class ReleaseCommands:
             "applications do not use the model that is being trained. It is released automatically only if a "
             "comparison shows that it is as good as the active release"
         )
-        rolled_back = {each.release.version for each in log.records if each.stage is ReleaseStage.WITHDRAWN}
-        if (version := self._promotable()) and version not in rolled_back:
+        rolled_back = {record.release.version for record in log.records if record.stage is ReleaseStage.WITHDRAWN}
+        if (version := self._promotable_version()) and version not in rolled_back:
             warning += f". To release it now, run `{self.registry.promote_command(version)}`"
         warnings = [warning]
         for release in log.named:
@@ -166,23 +167,23 @@ class ReleaseCommands:
 
     def roll_back(self, command: commands.RollBackRelease) -> Callable[[], ReleaseList]:
         """Make devices use the previous release again, if it is usable and the policy allows its architecture."""
-        after = self.registry.releases.roll_back(ReleaseStage.WITHDRAWN, command.reason[:300], self.clock())
-        if after is None:
+        rolled_back = self.registry.releases.roll_back(ReleaseStage.WITHDRAWN, command.reason[:300], self.clock())
+        if rolled_back is None:
             raise CommandError(
                 "nothing_before",
                 "there is no earlier release to roll back to. Choose a version from `fleetfed model list`, and "
                 "release it with `fleetfed release promote VERSION`.",
             )
         if self.registry.releases.last(ReleaseStage.CANARY) is None:
-            (release,) = after.named
+            (release,) = rolled_back.named
             self.versions.check_card(release.card, f"version {release.version}")
-        if obstacle := self.registry.rollback_obstacle():
+        if blocker := self.registry.rollback_blocker():
             raise CommandError(
                 "nothing_before",
-                f"cannot roll back, because {obstacle}. Choose a version from `fleetfed model list`. To release this "
-                f"one anyway, run `{self.registry.promote_command(after.named[0].version)}`.",
+                f"cannot roll back, because {blocker}. Choose a version from `fleetfed model list`. To release this "
+                f"one anyway, run `{self.registry.promote_command(rolled_back.named[0].version)}`.",
             )
-        return lambda: self._apply(after)
+        return lambda: self._apply(rolled_back)
 
     def hold(self, command: commands.HoldReleases) -> Callable[[], ReleaseList]:
         """Suspend or resume automatic releases."""
@@ -195,14 +196,20 @@ class ReleaseCommands:
     def _check_site(self, site: str) -> None:
         """Reject an unknown site, unless a device list is missing (as after a restart) or truncated."""
         lists = self.fleet.lists
-        if not lists or self.fleet.device_counts.keys() - lists.keys() or any(v.truncated for v in lists.values()):
+        if (
+            not lists
+            or self.fleet.device_counts.keys() - lists.keys()
+            or any(device_list.truncated for device_list in lists.values())
+        ):
             return
-        known = {device.site for each in lists.values() for device in each.devices}
-        if site not in known:
-            known |= {count.site for count in self.fleet.device_counts.values()}
-            known |= {device.site for device in self.store.devices()}
-        if site not in known:
-            raise CommandError("no_such_site", f"there is no site {site!r}. Known sites: {', '.join(sorted(known))}")
+        known_sites = {device.site for device_list in lists.values() for device in device_list.devices}
+        if site not in known_sites:
+            known_sites |= {count.site for count in self.fleet.device_counts.values()}
+            known_sites |= {device.site for device in self.store.devices()}
+        if site not in known_sites:
+            raise CommandError(
+                "no_such_site", f"there is no site {site!r}. Known sites: {', '.join(sorted(known_sites))}"
+            )
 
     def _row(self, record: ReleaseRecord) -> ReleaseRow:
         release = record.release

@@ -21,9 +21,9 @@ from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privac
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS, StatisticsSum
+from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS_DOCUMENT, StatisticsSum
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
-from fleetfed.cloud_coordinator.coordinator.training.votes import CANNOT_END
+from fleetfed.cloud_coordinator.coordinator.training.votes import CANNOT_END_RUN_MESSAGE
 from fleetfed.shared import config
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.errors import CommandError
@@ -42,19 +42,19 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Plan
 
-_MAX_IDS: Final = 1000
-"""The number of ids of maximum length that fit into one response."""
-_MAX_WORDS: Final = 10_000
-_BETWEEN_ROUNDS: Final = frozenset({State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED})
+_MAX_IDS_PER_RESPONSE: Final = 1000
+"""This many ids of maximum length fit into one response."""
+_MAX_WORDS_PER_RESPONSE: Final = 10_000
+_STATES_BETWEEN_ROUNDS: Final = frozenset({State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED})
 
 
-def check_no_round(machine: CoordinatorMachine, what: str, task: str = "") -> None:
-    """Raise `CommandError` if a round is open. The message names the command ``what``, and ``task`` if given."""
-    if machine.state not in _BETWEEN_ROUNDS:
-        where, option = (f" in the task {task}", f" --task {task}") if task else ("", "")
+def check_no_round(machine: CoordinatorMachine, command_name: str, task: str = "") -> None:
+    """Raise `CommandError` if a round is open. The message names the command, and ``task`` if given."""
+    if machine.state not in _STATES_BETWEEN_ROUNDS:
+        in_task, option = (f" in the task {task}", f" --task {task}") if task else ("", "")
         raise CommandError(
             "round_open",
-            f"`{what}` cannot run while a round is open{where}. "
+            f"`{command_name}` cannot run while a round is open{in_task}. "
             f"Run `fleetfed round pause{option}` and wait for the round to end, or run `fleetfed round abort{option}`.",
         )
 
@@ -65,7 +65,7 @@ class RoundCommands:
 
     Attributes:
         defaults: The configured settings of rounds.
-        policy: Returns the active policy. Settings are raised to it, except those that a command names.
+        policy: Returns the active policy. Settings are raised to meet it, except those that a command names.
     """
 
     defaults: RoundConfig
@@ -86,9 +86,9 @@ class RoundCommands:
         plan = await self._check_plan(settings, turns_off=turns_off)
         # A round may have opened during the check.
         check_no_round(self.machine, "round start")
-        warnings = self._why_scores_cannot_end(settings)
+        warnings = self._stopping_criteria_warnings(settings)
         warnings += self.planner.fleet_size_warnings(settings, self.clock())
-        warnings += self._limits_of_guarantee(settings, plan)
+        warnings += self._privacy_warnings(settings, plan)
 
         def apply() -> RunStarted:
             if turns_off:
@@ -97,7 +97,7 @@ class RoundCommands:
 
         return apply
 
-    def _limits_of_guarantee(self, settings: RoundConfig, plan: Plan | None) -> tuple[str, ...]:
+    def _privacy_warnings(self, settings: RoundConfig, plan: Plan | None) -> tuple[str, ...]:
         """Return warnings if no epsilon will cover the model, and about the end of a schedule's budget."""
         budget = self.planner.modes.budget
         coverage = budget.account().coverage
@@ -110,7 +110,7 @@ class RoundCommands:
             warnings.append(end_of_budget)
         return tuple(warnings)
 
-    def _why_scores_cannot_end(self, settings: RoundConfig) -> tuple[str, ...]:
+    def _stopping_criteria_warnings(self, settings: RoundConfig) -> tuple[str, ...]:
         """Return a warning if a run's target or early stopping cannot take effect in the current fleet."""
         if not (settings.target or settings.early_stopping) or self.versions.evaluator is not None:
             return ()
@@ -121,14 +121,14 @@ class RoundCommands:
             )
         # Each direct gateway sends one sum. Those of a DP round count as one.
         sums = len(self.machine.fleet.gateways | self.machine.fleet.sleeping) if settings.privacy is None else 1
-        return (CANNOT_END,) if max(sums, 1) < settings.aggregation.minimum_sums else ()
+        return (CANNOT_END_RUN_MESSAGE,) if max(sums, 1) < settings.aggregation.minimum_sums else ()
 
     async def check(self, command: commands.CheckSettings) -> RoundSettings:
         """Return the settings unless the policy forbids them. They need not fit the current model."""
         settings = self._settings(command.settings)
         try:
             with contextlib.suppress(ConfigError):
-                # Nothing starts, and the rejection of dropped DP must not hide one by the policy.
+                # Nothing starts here, so an error about turning DP off must not hide a policy violation.
                 await self._check_plan(settings, turns_off=True)
         except CommandError as error:
             if error.label == RejectReason.BELOW_POLICY:
@@ -151,11 +151,11 @@ class RoundCommands:
 
     def statistics(self, command: commands.GetStatistics) -> StatisticsPage:
         """Return a part of the result of the latest statistics round."""
-        found = self.store.decoded_document(STATISTICS, StatisticsSum, what="statistics")
-        if found is None or found.round != command.round:
+        stored = self.store.decoded_document(STATISTICS_DOCUMENT, StatisticsSum, description="statistics")
+        if stored is None or stored.round != command.round:
             raise CommandError("no_such_round", f"round {command.round} is not the latest statistics round. Ask again.")
-        words = np.frombuffer(found.words, dtype="<u8")
-        return StatisticsPage(words=tuple(words[command.skip :][:_MAX_WORDS].tolist()), total=len(words))
+        words = np.frombuffer(stored.words, dtype="<u8")
+        return StatisticsPage(words=tuple(words[command.skip :][:_MAX_WORDS_PER_RESPONSE].tolist()), total=len(words))
 
     async def _request(self, event: events.MeasurementRequested) -> Callable[[], EvaluationStarted]:
         machine = self.machine
@@ -202,7 +202,7 @@ class RoundCommands:
         open_round = self.machine.round
         if open_round is not None:
             below = min(below or open_round.number, open_round.number)
-        records = self.store.rounds(limit=min(command.limit, report.MAX_ROWS), below=below)
+        records = self.store.rounds(limit=min(command.limit, report.MAX_PAGE_ROWS), below=below)
         return RoundPage(rounds=tuple(map(history_row, records)))
 
     def contributors(self, command: commands.ListContributors) -> ContributorPage:
@@ -213,8 +213,10 @@ class RoundCommands:
             raise CommandError(
                 "no_such_round", f"round {number} produced no version, or is no longer kept (see storage.keep_rounds)"
             )
-        devices = sorted(member.device for each in self.store.exchanges(number) for member in each.contributors)
-        return ContributorPage(devices=tuple(devices[command.skip : command.skip + _MAX_IDS]), total=len(devices))
+        devices = sorted(member.device for exchange in self.store.exchanges(number) for member in exchange.contributors)
+        return ContributorPage(
+            devices=tuple(devices[command.skip : command.skip + _MAX_IDS_PER_RESPONSE]), total=len(devices)
+        )
 
     def _settings(self, overrides: Table) -> RoundConfig:
         """Return the configured settings with an operator's overrides."""
@@ -239,7 +241,7 @@ class RoundCommands:
             return self.planner.draft(settings, request, number=self.machine.last_round + 1, now=self.clock()).plan
         except RemoteProtocolError as error:
             # Every device would decline such a plan, so the operator gets the error instead.
-            raise CommandError(error.reason.value, aborts.why_no_plan(error)) from error
+            raise CommandError(error.reason.value, aborts.explain_plan_failure(error)) from error
         except PrivacyBudgetError as error:
             raise CommandError("privacy_budget", str(error)) from error
 

@@ -13,7 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.control.models import in_thread
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.storage.task_names import TASKS, added_tasks, task_names
+from fleetfed.cloud_coordinator.coordinator.storage.task_names import TASKS_DOCUMENT, added_tasks, task_names
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import make_evaluator
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel, Versions, read_model
 from fleetfed.shared.control.commands import AddTask, RemoveTask
@@ -22,7 +22,7 @@ from fleetfed.shared.control.replies import Empty, TaskList
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.policy import Policy
-from fleetfed.shared.wire.tasks import DEFAULT, check_names
+from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME, check_names
 
 
 @dataclass(kw_only=True)
@@ -54,27 +54,32 @@ class TaskCommands:
                 return Empty
             raise CommandError("task_exists", f"the task {command.name} already exists")
         check_names((*names, command.name))
-        own = self.config.for_task(command.name)
+        task_config = self.config.for_task(command.name)
         try:
             if upload := command.upload:
-                await in_thread(lambda: self._check_model(own, read_model(*self.uploads(operator).files(upload))))
+                await in_thread(
+                    lambda: self._check_model(task_config, read_model(*self.uploads(operator).files(upload)))
+                )
             # A task whose storage fails would keep the coordinator from starting again.
-            blobs = open_blobs(own.state / "blobs", own.storage.blobs, own.storage.blobs_options)
-            with closing(CoordinatorStore(own.database_url, blobs)) as store:
-                kept = store.latest_version()
+            blobs = open_blobs(
+                task_config.state / "blobs", task_config.storage.blobs, task_config.storage.blobs_options
+            )
+            with closing(CoordinatorStore(task_config.database_url, blobs)) as store:
+                existing_version = store.latest_version()
         except (StorageError, OSError) as error:
             raise CommandError("storage", f"the task's storage cannot be opened: {error}") from error
-        if upload and kept:
+        if upload and existing_version:
             raise CommandError(
                 "task_has_model",
-                f"the removed task {command.name} still has its version {kept.version}. To resume it, omit the model. "
+                f"the removed task {command.name} still has its version {existing_version.version}. To resume it, "
+                "omit the model. "
                 f"You can then replace that version with `fleetfed model publish FILE --task {command.name}`.",
             )
         return lambda: self._store(added_tasks(self.store) | {command.name})
 
     def remove(self, command: RemoveTask) -> Callable[[], Empty]:
         """Stop serving a task. Its database and its files stay."""
-        if command.name == DEFAULT:
+        if command.name == DEFAULT_TASK_NAME:
             raise CommandError("invalid", "the default task cannot be removed. To stop it, run `fleetfed round pause`.")
         if command.name in self.config.tasks:
             remedy = f"Remove [tasks.{command.name}] there, and restart the coordinator."
@@ -91,6 +96,6 @@ class TaskCommands:
             Versions(config, blobs, evaluator=make_evaluator(config), policy=self.policy).of_file(source, now=0)
 
     def _store(self, added: set[str]) -> Empty:
-        self.store.put_document(TASKS, " ".join(sorted(added)).encode())
+        self.store.put_document(TASKS_DOCUMENT, " ".join(sorted(added)).encode())
         self.restart()
         return Empty()

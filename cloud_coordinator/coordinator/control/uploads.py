@@ -22,9 +22,9 @@ class Uploads:
         Raises:
             CommandError: The part does not fit, or the disk is full.
         """
-        if part.size > limits.MAX_BLOB:
+        if part.size > limits.MAX_BLOB_BYTES:
             raise CommandError(
-                "invalid", f"the {part.name} file is {part.size} bytes, but the limit is {limits.MAX_BLOB} bytes"
+                "invalid", f"the {part.name} file is {part.size} bytes, but the limit is {limits.MAX_BLOB_BYTES} bytes"
             )
         if part.offset + len(part.data) > part.size:
             raise CommandError(
@@ -62,7 +62,7 @@ class Uploads:
 
 
 def _hash(*files: Path) -> str:
-    found = hashlib.sha256()
+    hasher = hashlib.sha256()
     for path in filter(Path.exists, files):
-        found.update(path.read_bytes())
-    return found.hexdigest()
+        hasher.update(path.read_bytes())
+    return hasher.hexdigest()

@@ -1,4 +1,4 @@
-"""Run slow work beside the coordinator's event loop, and report its first failure."""
+"""Run slow work in background tasks of the coordinator's event loop, and report its first failure."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ class Background:
         """Run work that handles its own events in a task, which `idle` waits for."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_done)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Exception) and self.failed is not None and not self.failed.done():

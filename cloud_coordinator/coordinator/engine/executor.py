@@ -22,7 +22,7 @@ from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
 from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.round.exchanges import Exchanges
 from fleetfed.cloud_coordinator.coordinator.round.stages import Rounds
-from fleetfed.cloud_coordinator.coordinator.storage.store import RUN
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN_DOCUMENT
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.shared.wire import codec
 
@@ -62,9 +62,9 @@ class InstructionExecutor:
             case events.OpenRound():
                 return [self.rounds.open(instruction, now)]
             case events.PublishPlan():
-                self.publisher.plan()
+                self.publisher.publish_plan()
             case events.PublishEnd():
-                self.publisher.end()
+                self.publisher.publish_end()
             case events.StoreCommit():
                 if self.machine.run.config.aggregation.minimum_owners > 1:
                     owners = {member.device: member.owner for member in instruction.proposal.members}
@@ -83,9 +83,9 @@ class InstructionExecutor:
             case events.StoreAbort(reason=reason):
                 return self.rounds.abort(reason, now)
             case events.PublishModel():
-                self.publisher.model()
+                self.publisher.publish_model()
             case events.StoreRun():
-                self.context.store.put_document(RUN, codec.encode(self.machine.run))
+                self.context.store.put_document(RUN_DOCUMENT, codec.encode(self.machine.run))
             case events.PublishStatus():
                 self.status.due = now
             case _:

@@ -20,12 +20,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(kw_only=True, eq=False)
 class Responder:
-    """The sender of the coordinator's answers to proposals and reveals.
-
-    Attributes:
-        rejected: The number of rejected messages, by reason.
-        chunk: The largest chunk, in bytes.
-    """
+    """The sender of the coordinator's answers to proposals and reveals."""
 
     context: Context
     machine: CoordinatorMachine

@@ -36,9 +36,9 @@ class Membership:
     def update(self) -> None:
         """Update everything that depends on presence, device counts or device lists, after one of them changed."""
         self.fleet.update_progress(self.machine.last_round)
-        before = self.lag.outdated
+        was_outdated = self.lag.outdated
         self.lag.outdated = self.fleet.newer_database(self.versions.latest_number)
-        if self.lag.outdated and not before and not self.lag.behind:
+        if self.lag.outdated and not was_outdated and not self.lag.behind:
             _log.warning("the coordinator is waiting for %s", self.lag.outdated)
         ahead = bool(self.lag.behind) or not self.lag.opens_rounds
         summary = replace(self.fleet.summary(), ahead=ahead)
@@ -53,10 +53,10 @@ class Membership:
 
     def apply_revocations(self) -> None:
         """Remove the members that the verifier's list has revoked since the last call."""
-        before = self._revoked
-        after = frozenset(self.shared.verifier.revocations.serials)
-        self._revoked = after
-        if after - before:
-            self.executor.handle(events.CertificatesRevoked(len(after - before)))
+        previous_serials = self._revoked
+        serials = frozenset(self.shared.verifier.revocations.serials)
+        self._revoked = serials
+        if serials - previous_serials:
+            self.executor.handle(events.CertificatesRevoked(len(serials - previous_serials)))
         if self.fleet.revoke(self.shared.verifier.revoked):
             self.update()

@@ -1,7 +1,7 @@
 """Turn received packets into verified events, or into counted rejections with a reason.
 
 No packet makes `CoordinatorReceiver.message` raise. A message that was answered before gets the stored answer again,
-also after its round (`docs/reference/protocol.md`, "General rules", 3).
+even after its round (`docs/reference/protocol.md`, "General rules", 3).
 
 Each complete proposal or reveal is handled in its own task, so the packets behind it do not wait. Until that task ends,
 the gateway's repetitions are ignored. The gateway repeats only the header of a long message.
@@ -47,16 +47,16 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_KINDS: Final = {
+_MESSAGE_KIND_BY_VERB: Final = {
     Verb.PROPOSE: MessageKind.PROPOSE,
     Verb.REVEAL: MessageKind.REVEAL,
 }
-_THREAD_FROM_BYTES: Final = 256 * limits.KIB
-"""Size of a body in bytes from which it is decoded in a thread."""
-_LONG_LIST: Final = 16 * limits.KIB
-"""Decompressed size in bytes from which a device list waits for its turn: decoding it takes milliseconds."""
-_BUDGET: Final = 4096 * limits.KIB * limits.KIB
-"""Most bytes of incomplete messages of one kind, and of those being handled; beyond it, gateways send again later."""
+_MIN_THREADED_DECODE_BYTES: Final = 256 * limits.KIB
+_MIN_DEFERRED_LIST_BYTES: Final = 16 * limits.KIB
+"""A device list with at least this decompressed size is queued, because decoding it takes milliseconds."""
+_MAX_BUFFERED_BYTES: Final = 4096 * limits.KIB * limits.KIB
+"""This limits the incomplete messages of each kind, and also the messages that are being handled. Beyond it, gateways
+must send again later."""
 
 
 @dataclass(slots=True)
@@ -65,7 +65,7 @@ class _InProgress:
 
     Attributes:
         size: Its size in bytes.
-        presences: The presences that its gateway has sent since. They wait, so that none overtakes the message.
+        presences: The presences that its gateway has sent since. They wait, so that none is handled before the message.
     """
 
     task: asyncio.Task[None]
@@ -93,17 +93,17 @@ class CoordinatorReceiver:
 
     def __post_init__(self) -> None:
         self._in_progress: dict[tuple[str, Verb], _InProgress] = {}
-        self._lists: dict[MemberTopic, bytes] = {}
+        self._deferred_lists: dict[MemberTopic, bytes] = {}
         self._stopped = False
         self._reassemblers = {
             verb: MessageReassembler(
                 kind,
                 self.context.verifier,
                 admit=partial(self._admit, verb),
-                budget=_BUDGET,
-                recall=lambda member, header: True if self._answered(member, header) else None,
+                budget_bytes=_MAX_BUFFERED_BYTES,
+                recall=lambda member, header: True if self._answered_exchange(member, header) else None,
             )
-            for verb, kind in _KINDS.items()
+            for verb, kind in _MESSAGE_KIND_BY_VERB.items()
         }
         self._server = SiteServer(
             self.context.verifier,
@@ -124,8 +124,8 @@ class CoordinatorReceiver:
     def stop(self) -> None:
         """Abandon the proposals and reveals that are being handled, and all later ones. Gateways will repeat them."""
         self._stopped = True
-        for each in self._in_progress.values():
-            each.task.cancel()
+        for in_progress in self._in_progress.values():
+            in_progress.task.cancel()
 
     async def message(self, topic: str, payload: bytes, *, live: bool = False) -> None:
         """Handle one packet; return when its effects are durable, or left to a task of the executor.
@@ -137,8 +137,8 @@ class CoordinatorReceiver:
         """
         try:
             parsed = parse(topic)
-            ours = isinstance(parsed, MemberTopic) and parsed.direction is Direction.UP
-            if not ours or parsed.site != CLOUD_SITE or parsed.fleet != self.context.outbox.topics.fleet:
+            is_upstream = isinstance(parsed, MemberTopic) and parsed.direction is Direction.UP
+            if not is_upstream or parsed.site != CLOUD_SITE or parsed.fleet != self.context.outbox.topics.fleet:
                 raise RemoteProtocolError(
                     RejectReason.MALFORMED, f"received a message on an unexpected topic ({topic})"
                 )
@@ -146,11 +146,13 @@ class CoordinatorReceiver:
             self._check_limits(parsed, payload)
             await self._route(parsed, payload, live=live)
         except RemoteProtocolError as error:
-            self._count(topic, error)
-        for waiting, rejected in self._server.limits.due(self.context.clock()):
-            await self.message(self.context.outbox.topics.up(waiting.kind, waiting.member, waiting.verb), rejected)
+            self._count_rejection(topic, error)
+        for waiting, deferred_payload in self._server.limits.due(self.context.clock()):
+            await self.message(
+                self.context.outbox.topics.up(waiting.kind, waiting.member, waiting.verb), deferred_payload
+            )
 
-    def _count(self, topic: str, error: RemoteProtocolError) -> None:
+    def _count_rejection(self, topic: str, error: RemoteProtocolError) -> None:
         self.context.rejected.add(error.reason)
         _log.warning("%s: message rejected: %s", topic, error, extra={"reason": str(error.reason)})
 
@@ -160,8 +162,8 @@ class CoordinatorReceiver:
             self._server.limits.check(topic, payload, self.context.clock())
         except RemoteProtocolError:
             # The rejected packet may be the gateway's final presence, so rounds must not wait for this gateway.
-            gone = topic.kind is MemberKind.GATEWAY and topic.verb is Verb.STATE
-            if gone and self.fleet.update_presence(topic.member, None):
+            is_presence = topic.kind is MemberKind.GATEWAY and topic.verb is Verb.STATE
+            if is_presence and self.fleet.update_presence(topic.member, None):
                 self.membership.update()
             raise
 
@@ -169,13 +171,13 @@ class CoordinatorReceiver:
         member = topic.member
         match topic.kind, topic.verb:
             case MemberKind.GATEWAY, Verb.STATE:
-                self._presence(member, self._server.presence(topic, payload, live=live))
+                self._on_presence(member, self._server.presence(topic, payload, live=live))
             case MemberKind.GATEWAY, (Verb.DEVICE_COUNT | Verb.DEVICES) if not payload:
                 pass
             case MemberKind.GATEWAY, Verb.DEVICE_COUNT:
-                self._device_count(topic, payload)
+                self._on_device_count(topic, payload)
             case MemberKind.GATEWAY, Verb.DEVICES:
-                self._device_list(topic, payload)
+                self._on_device_list(topic, payload)
             case MemberKind.GATEWAY, Verb.NEED:
                 need = self._server.need(topic, payload)
                 count = self.publisher.need(need, self.context.clock())
@@ -183,7 +185,7 @@ class CoordinatorReceiver:
                     "%s requested %d missing chunks, and %d were published again", member, len(need.missing), count
                 )
             case MemberKind.GATEWAY, (Verb.PROPOSE | Verb.REVEAL):
-                await self._chunk(member, topic.verb, payload)
+                await self._on_chunk(member, topic.verb, payload)
             case MemberKind.OPERATOR, Verb.REQUEST:
                 await self.control(member, payload)
             case _:
@@ -195,7 +197,7 @@ class CoordinatorReceiver:
     def _send_time(self, to: MemberTopic, message_id: MessageId, header: Digest) -> None:
         self.responder.send_receipt(MessageReference(gateway=to.member, message_id=message_id, header=header))
 
-    def _presence(self, gateway: str, presence: Presence | None) -> None:
+    def _on_presence(self, gateway: str, presence: Presence | None) -> None:
         if (proposal := self._in_progress.get((gateway, Verb.PROPOSE))) is not None:
             proposal.presences.append(presence)
             return
@@ -204,7 +206,7 @@ class CoordinatorReceiver:
         if presence is not None and presence.state is MemberState.READY:
             self.responder.resend_open_commit(gateway)
 
-    def _device_count(self, topic: MemberTopic, payload: bytes) -> None:
+    def _on_device_count(self, topic: MemberTopic, payload: bytes) -> None:
         try:
             device_count, certificate = self._server.device_count(topic, payload)
         except RemoteProtocolError as error:
@@ -215,26 +217,26 @@ class CoordinatorReceiver:
         if self.fleet.update_device_count(topic.member, device_count, certificate.serial):
             self.membership.update()
 
-    def _device_list(self, topic: MemberTopic, payload: bytes) -> None:
+    def _on_device_list(self, topic: MemberTopic, payload: bytes) -> None:
         fields = self._server.check_device_list(topic, payload)
         # Sites send their lists at about the same time, and an operator's command must not wait for all of them.
-        if fields.raw_size < _LONG_LIST:
-            self._lists.pop(topic, None)
+        if fields.raw_size < _MIN_DEFERRED_LIST_BYTES:
+            self._deferred_lists.pop(topic, None)
             self._read_list(topic, payload)
             return
-        if not self._lists:
+        if not self._deferred_lists:
             self.executor.background.spawn(self._read_lists())
-        self._lists[topic] = payload
+        self._deferred_lists[topic] = payload
 
     async def _read_lists(self) -> None:
-        while self._lists:
-            topic = next(iter(self._lists))
+        while self._deferred_lists:
+            topic = next(iter(self._deferred_lists))
             try:
                 # This verifies the list again, because its gateway may have been revoked while it waited.
-                self._read_list(topic, self._lists.pop(topic))
+                self._read_list(topic, self._deferred_lists.pop(topic))
             except RemoteProtocolError as error:
-                self._count(self.context.outbox.topics.up(topic.kind, topic.member, topic.verb), error)
-            if self._lists:
+                self._count_rejection(self.context.outbox.topics.up(topic.kind, topic.member, topic.verb), error)
+            if self._deferred_lists:
                 # A command takes several turns of the event loop.
                 await asyncio.sleep(0.005)
 
@@ -242,34 +244,34 @@ class CoordinatorReceiver:
         self.fleet.update_devices(topic.member, self._server.device_list(topic, payload))
         self.membership.update()
 
-    async def _chunk(self, member: str, verb: Verb, frame: bytes) -> None:
+    async def _on_chunk(self, member: str, verb: Verb, frame: bytes) -> None:
         reassembler = self._reassemblers[verb]
         match reassembler.feed(member, frame, self.context.clock()):
             case RepeatedMessage(header):
                 self._answer_again(member, header)
             case IncompleteMessage(header, held):
-                named = _named(member, header)
-                self.responder.send_receipt(named, reason=RejectReason.INCOMPLETE, held=held)
+                reference = _reference_to(member, header)
+                self.responder.send_receipt(reference, reason=RejectReason.INCOMPLETE, held=held)
             case RejectedMessage(reason, detail, None):
                 raise RemoteProtocolError(reason, detail)
             case RejectedMessage(reason, detail, SignedHeader() as header):
-                self.responder.reject(_named(member, header), reason, detail)
+                self.responder.reject(_reference_to(member, header), reason, detail)
             case CompleteMessage(header, body) if not self._stopped:
                 task = self.executor.background.spawn(self._handle(member, verb, header, body))
                 self._in_progress[member, verb] = _InProgress(task, header.message_size)
 
     async def _handle(self, member: str, verb: Verb, header: SignedHeader, body: memoryview) -> None:
-        handlers = {Verb.PROPOSE: self._propose, Verb.REVEAL: self._reveal}
+        handlers = {Verb.PROPOSE: self._on_proposal, Verb.REVEAL: self._on_reveal}
         try:
             await handlers[verb](member, header, body)
         except RemoteProtocolError as error:
-            self.responder.reject(_named(member, header), error.reason, error.detail)
+            self.responder.reject(_reference_to(member, header), error.reason, error.detail)
         self._reassemblers[verb].done(member)
         if (handled := self._in_progress.pop((member, verb), None)) is not None:
             for presence in handled.presences:
-                self._presence(member, presence)
+                self._on_presence(member, presence)
 
-    def _answered(self, gateway: str, header: SignedHeader) -> ExchangeRecord | None:
+    def _answered_exchange(self, gateway: str, header: SignedHeader) -> ExchangeRecord | None:
         """Return the exchange with a gateway in which this message was answered before, if there is one."""
         # A gateway may name any number, even one that is too large for the database.
         if header.fields.round > self.machine.last_round:
@@ -279,7 +281,7 @@ class CoordinatorReceiver:
 
     def _answer_again(self, gateway: str, header: SignedHeader) -> None:
         """Send the stored answer to a message that was answered before."""
-        stored = self._answered(gateway, header)
+        stored = self._answered_exchange(gateway, header)
         assert stored is not None
         if header.hash == stored.proposal_header:
             self.responder.resend_commit(stored)
@@ -288,13 +290,15 @@ class CoordinatorReceiver:
 
     def _admit(self, verb: Verb, header: SignedHeader, certificate: Certificate, now: int) -> bool:
         """Check a message by its header, before memory is allocated for its body."""
-        if self._answered(certificate.id, header):
+        if self._answered_exchange(certificate.id, header):
             return False
-        most = self._max_body(certificate.id, verb, self._open_plan(header))
+        max_size = self._max_body(certificate.id, verb, self._open_plan(header))
         size = max(header.fields.body_size, header.fields.raw_size)
-        if size > most:
-            raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the message is {size} bytes, but the limit is {most}")
-        if sum(each.size for each in self._in_progress.values()) > _BUDGET:
+        if size > max_size:
+            raise RemoteProtocolError(
+                RejectReason.TOO_LARGE, f"the message is {size} bytes, but the limit is {max_size}"
+            )
+        if sum(in_progress.size for in_progress in self._in_progress.values()) > _MAX_BUFFERED_BYTES:
             raise RemoteProtocolError(RejectReason.OVERLOADED, "too many messages are waiting for the workers")
         return True
 
@@ -321,9 +325,9 @@ class CoordinatorReceiver:
             )
         return current
 
-    async def _propose(self, gateway: str, header: SignedHeader, body: memoryview) -> None:
+    async def _on_proposal(self, gateway: str, header: SignedHeader, body: memoryview) -> None:
         current = self._open_plan(header)
-        message = _named(gateway, header)
+        message = _reference_to(gateway, header)
         verifier = self.context.verifier
         now = self.context.clock()
         proposal = await current.on_proposal(message, header, body, verifier=verifier, now=now)
@@ -331,11 +335,11 @@ class CoordinatorReceiver:
         foreign = self.fleet.sites_of_others(gateway)
         self.executor.handle(leave_out(proposal, RejectReason.WRONG_SITE, lambda member: member.site in foreign))
 
-    async def _reveal(self, gateway: str, header: SignedHeader, body: memoryview) -> None:
+    async def _on_reveal(self, gateway: str, header: SignedHeader, body: memoryview) -> None:
         reveal = await _decode(Reveal, header, body)
         current = self._open_plan(header)
         event = RevealVerified(
-            message=_named(gateway, header),
+            message=_reference_to(gateway, header),
             plan=Digest(reveal.plan),
             commit=Digest(reveal.commit),
             count=reveal.count,
@@ -349,11 +353,11 @@ class CoordinatorReceiver:
         self.executor.handle(await current.on_reveal(event, reveal))
 
 
-def _named(gateway: str, header: SignedHeader) -> MessageReference:
+def _reference_to(gateway: str, header: SignedHeader) -> MessageReference:
     return MessageReference(gateway=gateway, message_id=header.fields.message_id, header=header.hash)
 
 
 async def _decode(cls: type[T], header: SignedHeader, body: memoryview) -> T:
-    if header.fields.raw_size < _THREAD_FROM_BYTES:
+    if header.fields.raw_size < _MIN_THREADED_DECODE_BYTES:
         return decode_signed(cls, header.fields, body)
     return await asyncio.to_thread(decode_signed, cls, header.fields, body)

@@ -29,11 +29,11 @@ from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import ShortSite, Status
 from fleetfed.shared.wire.topics import Broadcast
 
-_WATCHED: Final = 12
-"""Number of rounds in the published status, which every subscriber gets at every change."""
-_STATUS_EVERY: Final = 500
-"""Milliseconds between two statuses that differ in a round's progress alone."""
-_ADD_LABELS: Final = (
+_STATUS_HISTORY_ROUNDS: Final = 12
+"""Every subscriber receives these rounds again whenever the status changes."""
+_STATUS_INTERVAL_MS: Final = 500
+"""The interval between two statuses that differ only in a round's progress."""
+_ADD_LABELS_MESSAGE: Final = (
     "a classifier trains only on labeled readings, so label a stretch on more devices. One of normal operation is "
     "enough (docs/how-to/sensors.md#label-a-stretch). `fleetfed-device status` shows what a device lacks"
 )
@@ -61,7 +61,7 @@ class StatusPublisher:
     def publish_soon(self) -> None:
         """Schedule the next status, so that a burst of changes is published once."""
         if self.due is None:
-            self.due = self.context.clock() + _STATUS_EVERY
+            self.due = self.context.clock() + _STATUS_INTERVAL_MS
             self.context.wake()
 
     def publish_next(self) -> None:
@@ -91,22 +91,22 @@ class StatusPublisher:
             accepted=progress.accepted,
             expected=progress.expected,
             deadline=machine.round.expires if machine.round is not None else 0,
-            history=tuple(map(published_row, tuple(self.history)[-_WATCHED:])),
+            history=tuple(map(published_row, tuple(self.history)[-_STATUS_HISTORY_ROUNDS:])),
             waiting_for=self._waiting_for()[:2000],
             # A gateway's device count may still name members that it waited for when the round closed.
             missing=self.fleet.missing(number if machine.state is State.COLLECTING else 0, machine.waits_until()),
             next_round=machine.next_round,
-            made=machine.made,
+            made=machine.versions_made,
             rounds=machine.run.config.rounds,
-            below_cohort=self.short_sites()[: limits.MAX_MISSING],
+            below_cohort=self.short_sites()[: limits.MAX_LISTED_MISSING_MEMBERS],
             pausing=machine.round is not None and machine.run.desired_state is DesiredState.PAUSE,
             audit=self.audit.anchor.decode(),
         )
 
     def _waiting_for(self) -> str:
-        reasons = [self.problem() or what_is_missing(self.machine, self.fleet)]
+        reasons = [self.problem() or describe_wait(self.machine, self.fleet)]
         if self.machine.state is State.WAITING and (reasons[0] or self.short_sites()) and self._may_lack_labels():
-            reasons.append(_ADD_LABELS)
+            reasons.append(_ADD_LABELS_MESSAGE)
         return "; ".join(filter(None, reasons))
 
     def _may_lack_labels(self) -> bool:
@@ -151,7 +151,7 @@ def how_to_continue(machine: CoordinatorMachine) -> str:
     return "`fleetfed round resume` continues with the same settings, and `fleetfed round start` applies new ones"
 
 
-def what_is_missing(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
+def describe_wait(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
     """Return the members or the command that the next round is waiting for, or an empty string."""
     if machine.state is State.PAUSED:
         return f"an operator: {how_to_continue(machine)}"
@@ -160,16 +160,18 @@ def what_is_missing(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
     if not machine.fleet.gateways:
         return "a gateway: none is ready"
     ready = machine.fleet.devices
-    needed = machine.needed
+    needed = machine.devices_needed
     settings = machine.run.config
     if ready >= needed:
         return ""
-    wanted = settings.start_when
-    why = f"start_when = {wanted}" + (f", minus {wanted - needed} revoked or absent" if needed < wanted else "")
-    setting, minimum = max(settings.minimum_contributors.items(), key=lambda each: each[1])
-    if machine.fleet.possible < minimum and minimum > wanted:
+    start_when = settings.start_when
+    reason = f"start_when = {start_when}" + (
+        f", minus {start_when - needed} revoked or absent" if needed < start_when else ""
+    )
+    setting, minimum = max(settings.minimum_contributors.items(), key=lambda requirement: requirement[1])
+    if machine.fleet.possible < minimum and minimum > start_when:
         away = machine.fleet.possible - ready
-        why = f"a version needs {setting} = {minimum}" + (f", and {away} may return" if away else "")
-    problems = aborts.tally(fleet.problems())
+        reason = f"a version needs {setting} = {minimum}" + (f", and {away} may return" if away else "")
+    problems = aborts.format_counts(fleet.problems())
     not_ready = f"; not ready: {problems}, see `fleetfed fleet devices`" if problems else ""
-    return f"devices: {ready} of {needed} are ready or asleep ({why}){not_ready}"
+    return f"devices: {ready} of {needed} are ready or asleep ({reason}){not_ready}"

@@ -23,7 +23,7 @@ from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import DataQuery
-from fleetfed.shared.wire.metric import Best, Metric, Score
+from fleetfed.shared.wire.metric import BestScore, Metric, Score
 
 # --- The operator's request -------------------------------------------------------------------------------------------
 
@@ -91,7 +91,7 @@ class RunRequest:
     revoked: int = 0
     diverged: bool = False
     measurement: MeasurementRequested | None = None
-    best: Best = field(default_factory=Best)
+    best: BestScore = field(default_factory=BestScore)
     repeats_at: int = field(default=0, metadata=SPARSE)
 
 
@@ -207,11 +207,11 @@ class OpenRejected:
 
     Attributes:
         reason: The cause and the fix, as a message for operators.
-        passing: Whether the cause may be transient.
+        transient: Whether the cause may be transient.
     """
 
     reason: str
-    passing: bool = False
+    transient: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -53,11 +53,11 @@ class ProposalVerified:
 
     Attributes:
         message: The proposal.
-        signed: The same, byte for byte as received.
+        signed: The proposal, byte for byte as received.
         plan: The plan that it names.
-        members: Good headers, in the proposal's order.
+        members: The valid headers, in the proposal's order.
         excluded: The reason for each bad header, by its hash in hex.
-        sites: The site of each bad header that its leaf gateway could not know to be bad, by its hash in hex.
+        sites: The site of each invalid header that its leaf gateway could not have detected, by its hash in hex.
         declined, rejected: The subtree's counts, by reason.
         processor: The processor milliseconds of the subtree's gateways, by site.
         keys: The key of each good header's mask, by the header's hash, in secure mode; never stored.
@@ -84,7 +84,7 @@ class RevealVerified:
         plan, commit: The hashes that it names.
         count: Number of contributors that it claims.
         sum: Its sum, or None unless that is valid.
-        stored: The same as bytes, from which a restart reads it.
+        stored: The sum as bytes, which are read again after a restart.
         failed: The `RejectReason` for which it does not count, or empty if it does.
         rejection: Whether the gateway rejected its commit. That is allowed, so its receipt is positive.
     """

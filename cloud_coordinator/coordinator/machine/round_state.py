@@ -114,18 +114,18 @@ class Round:
         self.rules = rules
         self.trains = trains
         self.exchanges: dict[str, Exchange] = {}
-        self.holder: dict[str, str] = {}
+        self.gateway_by_device: dict[str, str] = {}
         self.seeds: set[bytes] = set()
 
     @property
     def committed(self) -> int:
         """Number of devices in all commits."""
-        return len(self.holder)
+        return len(self.gateway_by_device)
 
     @property
     def revealed(self) -> int:
         """Number of contributors in the partial sums received so far."""
-        return sum(each.contributors for each in self.exchanges.values())
+        return sum(exchange.contributors for exchange in self.exchanges.values())
 
     def pending(self, present: Iterable[str]) -> set[str]:
         """Return the gateways that have not finished their part.
@@ -137,7 +137,7 @@ class Round:
         return unfinished | (self.awaited.union(present) - self.exchanges.keys())
 
     @property
-    def enough(self) -> bool:
+    def has_quorum(self) -> bool:
         """Whether the received sums have enough contributors for a version."""
         return self.revealed >= self.minimum
 
@@ -145,8 +145,8 @@ class Round:
         """Return why a proposal is rejected, or None if it should be committed or answered again."""
         if event.plan != self.plan:
             return RejectReason.WRONG_PLAN
-        known = self.exchanges.get(event.message.gateway)
-        if known is not None and known.proposal != event.message.header:
+        exchange = self.exchanges.get(event.message.gateway)
+        if exchange is not None and exchange.proposal != event.message.header:
             return RejectReason.CONFLICT
         return None
 
@@ -156,12 +156,12 @@ class Round:
         assert gateway not in self.exchanges
         excluded = dict(event.excluded)
         members: list[UpdateHeader] = []
-        named: set[MessageId] = set()
+        message_ids: set[MessageId] = set()
         devices: set[str] = set()
         seeds: set[bytes] = set()
         for member in event.members:
             # Senders choose their message ids, and the commit names members by them alone, so they must be unique.
-            if member.device in self.holder or member.device in devices or member.message_id in named:
+            if member.device in self.gateway_by_device or member.device in devices or member.message_id in message_ids:
                 excluded[member.header.hex()] = RejectReason.DUPLICATE
             elif member.seed and (member.seed in self.seeds or member.seed in seeds):
                 excluded[member.header.hex()] = RejectReason.REUSED_SEED
@@ -169,14 +169,14 @@ class Round:
                 excluded[member.header.hex()] = RejectReason.COHORT_FULL
             else:
                 devices.add(member.device)
-                named.add(member.message_id)
+                message_ids.add(member.message_id)
                 seeds.add(member.seed)
                 members.append(member)
         # A header that a proposal lists twice is a member, so its repetition must not mark it as left out.
         for member in members:
             excluded.pop(member.header.hex(), None)
         members = self._apply_site_rules(event, members, excluded)
-        self.holder |= {member.device: gateway for member in members}
+        self.gateway_by_device |= {member.device: gateway for member in members}
         self.seeds |= {member.seed for member in members if member.seed}
         self.exchanges[gateway] = Exchange(proposal=event.message.header, members=len(members))
         return tuple(members), excluded
@@ -192,34 +192,34 @@ class Round:
         by_site: dict[str, list[UpdateHeader]] = {}
         for member in members:
             by_site.setdefault(member.site, []).append(member)
-        broken = {site: self.rules.judge(own, left_out[site]) for site, own in by_site.items()}
+        violations = {site: self.rules.judge(site_members, left_out[site]) for site, site_members in by_site.items()}
         for member in members:
-            reason = broken[member.site]
+            reason = violations[member.site]
             if reason is not None:
                 excluded[member.header.hex()] = reason
-        return [member for member in members if broken[member.site] is None]
+        return [member for member in members if violations[member.site] is None]
 
     def judge_reveal(self, event: RevealVerified) -> RejectReason | None:
         """Return why a reveal is rejected, or None if it should be stored or answered again."""
         if event.plan != self.plan:
             return RejectReason.WRONG_PLAN
-        known = self.exchanges.get(event.message.gateway)
-        if known is None or known.commit is None or known.commit != event.commit or not known.members:
+        exchange = self.exchanges.get(event.message.gateway)
+        if exchange is None or exchange.commit is None or exchange.commit != event.commit or not exchange.members:
             return RejectReason.NOT_PROPOSED
-        if known.reveal is not None:
-            return None if known.reveal == event.message.header else RejectReason.CONFLICT
-        if event.failed or event.count == known.members:
+        if exchange.reveal is not None:
+            return None if exchange.reveal == event.message.header else RejectReason.CONFLICT
+        if event.failed or event.count == exchange.members:
             return None
         return RejectReason.OUT_OF_RANGE
 
     def validate(self) -> None:
         """Assert the invariants."""
-        held: dict[str, int] = {}
-        for gateway in self.holder.values():
-            held[gateway] = held.get(gateway, 0) + 1
+        members_by_gateway: dict[str, int] = {}
+        for gateway in self.gateway_by_device.values():
+            members_by_gateway[gateway] = members_by_gateway.get(gateway, 0) + 1
         for gateway, exchange in self.exchanges.items():
-            assert exchange.members == held.get(gateway, 0), (gateway, exchange, held)
+            assert exchange.members == members_by_gateway.get(gateway, 0), (gateway, exchange, members_by_gateway)
             assert exchange.reveal is None or exchange.commit is not None, (gateway, exchange)
             assert 0 <= exchange.contributors <= (exchange.members if exchange.reveal else 0), (gateway, exchange)
-        assert set(held) <= set(self.exchanges), held
-        assert max(held.values(), default=0) <= self.cohort_cap, held
+        assert set(members_by_gateway) <= set(self.exchanges), members_by_gateway
+        assert max(members_by_gateway.values(), default=0) <= self.cohort_cap, members_by_gateway

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-RECONNECT: Final = 15_000
-"""Milliseconds that rounds wait for a device to reconnect before they open without it."""
+RECONNECT_GRACE_MS: Final = 15_000
+"""Rounds wait this long for a device to reconnect before they open without it."""
 
 
 class DeviceRequirement:
-    """The number of devices that a round needs, minus those that have been offline for `RECONNECT`."""
+    """The number of devices that a round needs, minus those that have been offline for `RECONNECT_GRACE_MS`."""
 
     def __init__(self) -> None:
         self._known = 0
-        self._most = 0
+        self._max_known = 0
         self._excused = 0
         self._since: int | None = None
 
@@ -26,34 +26,34 @@ class DeviceRequirement:
             now: The current time, in unix milliseconds.
         """
         self._known = known
-        self._most = max(self._most, known)
-        away = max(0, self._most - present)
+        self._max_known = max(self._max_known, known)
+        away = max(0, self._max_known - present)
         if away <= self._excused:
             self._excused = away
             self._since = None
         elif self._since is None or now < self._since:
             self._since = now
-        elif now >= self._since + RECONNECT:
+        elif now >= self._since + RECONNECT_GRACE_MS:
             self._excused = away
             self._since = None
 
-    def needed(self, wanted: int, *, revoked: int = 0) -> int:
+    def needed(self, start_when: int, *, revoked: int = 0) -> int:
         """Return how many devices must be ready or asleep.
 
         A device that was revoked, or that has been offline for a while, lowers the number by at most one. So a round
         does not open just because a gateway knows only a few devices so far.
 
         Args:
-            wanted: The setting `start_when`.
+            start_when: The setting `start_when`.
             revoked: Certificates that were revoked since it was set.
         """
         # Revoked devices disappear from the known ones as well, and must not be subtracted twice.
-        forgotten = min(revoked, self._most - self._known)
-        known = self._most - forgotten
+        forgotten = min(revoked, self._max_known - self._known)
+        known = self._max_known - forgotten
         excused = max(0, self._excused - forgotten)
-        left = max(wanted - revoked, min(wanted, known))
-        return max(1, left - excused, min(left, known - excused))
+        remaining = max(start_when - revoked, min(start_when, known))
+        return max(1, remaining - excused, min(remaining, known - excused))
 
     def next_deadline(self) -> int | None:
         """Return when the requirement drops because devices are offline, in unix milliseconds, or None."""
-        return None if self._since is None else self._since + RECONNECT
+        return None if self._since is None else self._since + RECONNECT_GRACE_MS

@@ -60,29 +60,29 @@ from fleetfed.cloud_coordinator.coordinator.machine.round_state import Round
 from fleetfed.cloud_coordinator.coordinator.machine.start_threshold import DeviceRequirement
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.clock import format_time
-from fleetfed.shared.control.states import NOT_OPENED, State
+from fleetfed.shared.control.states import NOT_OPENED_WARNING_PREFIX, State
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
-from fleetfed.shared.node.attendance import Attendance
+from fleetfed.shared.node.absence import AbsenceTracker
 from fleetfed.shared.system.on_demand import Workload
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
-from fleetfed.shared.wire.metric import Best, Score
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY, Policy
+from fleetfed.shared.wire.metric import BestScore, Score
 
-_RETRY_FIRST: Final = 1_000
-_MAX_RETRY: Final = 60_000
-"""Milliseconds between rounds that fail: a fleet without eligible devices must not be asked without a pause."""
-_MAX_PAUSE: Final = 3_600_000
-"""Most milliseconds between rounds that keep running out of time."""
+_INITIAL_RETRY_DELAY_MS: Final = 1_000
+_MAX_RETRY_DELAY_MS: Final = 60_000
+"""Failed rounds back off, so that a fleet without eligible devices is not asked continuously."""
+_MAX_TIMEOUT_BACKOFF_MS: Final = 3_600_000
+"""The longest pause between rounds that keep running out of time."""
 
-_SET_BACK: Final = 60_000
-"""Milliseconds that the clock may be set back to before an open round's start without ending that round."""
+_MAX_CLOCK_SETBACK_MS: Final = 60_000
+"""An open round is aborted if the clock is set back to more than this before its start."""
 
-_SETTLE: Final = 250
-"""Milliseconds to wait after a gateway connects for the first time. After a start gateways connect one by one, and a
-round that opened with the first one would be over before the second is there."""
+_GATEWAY_SETTLE_MS: Final = 250
+"""The wait after a gateway connects for the first time. After a start, gateways connect one by one. A round that opened
+with the first would be over before the second connects."""
 
 
-_BETWEEN_ROUNDS: Final = (State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED)
+_STATES_BETWEEN_ROUNDS: Final = (State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED)
 
 
 class CoordinatorMachine(Machine[State, Event, Instruction]):
@@ -92,7 +92,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         run: The operator's request.
         has_model: Whether there is a version.
         last_round: Number of the last round, 0 for none.
-        made: Versions that this run's rounds have made.
+        versions_made: Versions that this run's rounds have made.
         score: The score of the last of them, or None if it was not measured.
         round_: The open round.
         closed: When the last round of this run ended, in unix milliseconds, or 0.
@@ -108,9 +108,9 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         State.NO_MODEL: {State.IDLE, State.WAITING, State.PAUSED},
         State.IDLE: {State.WAITING, State.PAUSED},
         State.WAITING: {State.OPENING, State.NO_MODEL, State.IDLE, State.PAUSED, State.FINISHED},
-        State.OPENING: {State.COLLECTING, *_BETWEEN_ROUNDS},
-        State.COLLECTING: {State.STEPPING, *_BETWEEN_ROUNDS},
-        State.STEPPING: {*_BETWEEN_ROUNDS},
+        State.OPENING: {State.COLLECTING, *_STATES_BETWEEN_ROUNDS},
+        State.COLLECTING: {State.STEPPING, *_STATES_BETWEEN_ROUNDS},
+        State.STEPPING: {*_STATES_BETWEEN_ROUNDS},
         State.PAUSED: {State.WAITING, State.FINISHED},
         State.FINISHED: {State.WAITING, State.PAUSED},
     }
@@ -121,20 +121,20 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         run: RunRequest,
         has_model: bool,
         last_round: int = 0,
-        made: int = 0,
+        versions_made: int = 0,
         score: Score | None = None,
         round_: Round | None = None,
         closed: int = 0,
-        policy: Callable[[], Policy] = lambda: UNRESTRICTED,
+        policy: Callable[[], Policy] = lambda: UNRESTRICTED_POLICY,
     ) -> None:
         self.run = run
         self.round = round_
         self.last_round = last_round
-        self.made = made
+        self.versions_made = versions_made
         self.measurement_requested = 0
         self.measurement_rejected = ""
         self.fleet = FleetChanged(gateways=frozenset(), devices=0)
-        self._attendance = Attendance()
+        self._absences = AbsenceTracker()
         self._requirement = DeviceRequirement()
         self._has_model = has_model
         self._score = score
@@ -161,7 +161,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     @property
     def next_round(self) -> int:
-        """When the next round opens, in unix milliseconds, or 0 unless only the schedule delays it."""
+        """When the next round opens, in unix milliseconds, if only the schedule delays it. Otherwise 0."""
         if self.state is State.FINISHED:
             return self.run.repeats_at
         return self._opens_at if self.state is State.WAITING and self._fleet_is_ready() else 0
@@ -169,7 +169,11 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     @property
     def _opens_at(self) -> int:
         """The earliest time of the next round; a measurement does not wait for the interval."""
-        return min(self._not_before, self._waiting_since + _SETTLE) if self.run.measurement else self._not_before
+        return (
+            min(self._not_before, self._waiting_since + _GATEWAY_SETTLE_MS)
+            if self.run.measurement
+            else self._not_before
+        )
 
     @property
     def _is_finished(self) -> bool:
@@ -180,29 +184,33 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _is_complete(self) -> bool:
         """Whether the run has made its rounds, reached its target or stopped early."""
         config = self.run.config
-        return self.reached or 0 < config.rounds <= self.made or self.run.best.is_final(config.early_stopping)
+        return (
+            self.has_reached_target
+            or 0 < config.rounds <= self.versions_made
+            or self.run.best.is_final(config.early_stopping)
+        )
 
     @property
     def has_rounds_left(self) -> bool:
         """Whether the run's limit allows another round, now or when it repeats."""
         config = self.run.config
-        return bool(config.repeat) or not 0 < config.rounds <= self.made
+        return bool(config.repeat) or not 0 < config.rounds <= self.versions_made
 
     @property
-    def reached(self) -> bool:
+    def has_reached_target(self) -> bool:
         """Whether the latest version of this run has reached the target."""
         return self._score is not None and self._score.reaches(self.run.config.target)
 
     @property
-    def needed(self) -> int:
+    def devices_needed(self) -> int:
         """Number of devices that must be ready or asleep before a round opens.
 
-        With the devices that may return, they must be enough for a version.
+        Together with the devices that may return, they must be enough for a version.
         """
         config = self.run.config
         fleet = self.fleet
-        wanted = 1 if self.run.measurement else self._requirement.needed(config.start_when, revoked=self.run.revoked)
-        return max(wanted, max(config.minimum_contributors.values()) - fleet.resting - fleet.lost)
+        required = 1 if self.run.measurement else self._requirement.needed(config.start_when, revoked=self.run.revoked)
+        return max(required, max(config.minimum_contributors.values()) - fleet.resting - fleet.lost)
 
     @property
     def awaited(self) -> set[str]:
@@ -213,15 +221,15 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         if self.round is None:
             return set()
         pending = self.round.pending(self.fleet.gateways)
-        awaited = set(filter(self._attendance.awaits, pending)) - self.fleet.shut_down.difference(self.round.exchanges)
-        return awaited if awaited or self.round.enough else pending
+        awaited = set(filter(self._absences.awaits, pending)) - self.fleet.shut_down.difference(self.round.exchanges)
+        return awaited if awaited or self.round.has_quorum else pending
 
     def validate(self) -> None:
         """Assert every invariant."""
         assert (self.round is not None) == (self.state in (State.COLLECTING, State.STEPPING)), self.state
         assert self._has_model or self.state is State.NO_MODEL or self.run.measurement
         assert self.state is not State.WAITING or self.run.desired_state is DesiredState.ROUNDS or self.run.measurement
-        assert self.state is not State.STEPPING or (self.round is not None and self.round.enough)
+        assert self.state is not State.STEPPING or (self.round is not None and self.round.has_quorum)
         if self.round is not None:
             assert self.round.number == self.last_round
             self.round.validate()
@@ -230,7 +238,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         """Return whether a round is open, or is due and waits for the fleet."""
         if self.round is not None:
             return Workload.BUSY
-        due = self.state is State.WAITING and self._opens_at <= now + _SETTLE
+        due = self.state is State.WAITING and self._opens_at <= now + _GATEWAY_SETTLE_MS
         return Workload.EXPECTED if due else Workload.NONE
 
     def waits_until(self) -> dict[str, int]:
@@ -326,7 +334,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._requirement.update(known=fleet.known, present=fleet.devices + fleet.resting, now=now)
 
     def _fleet_is_ready(self) -> bool:
-        enough = bool(self.fleet.gateways) and self.fleet.devices >= self.needed
+        enough = bool(self.fleet.gateways) and self.fleet.devices >= self.devices_needed
         return enough and not self.fleet.ahead
 
     def _idle(self, now: int) -> list[Instruction]:
@@ -341,9 +349,9 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             return [*stored, PublishStatus()]
         self.state = State.OPENING
         self.last_round += 1
-        asked = self.run.measurement
-        config = asked.apply(self.run.config) if asked else self.run.config
-        return [*stored, OpenRound(number=self.last_round, config=config, awaited=self._invited(), request=asked)]
+        request = self.run.measurement
+        config = request.apply(self.run.config) if request else self.run.config
+        return [*stored, OpenRound(number=self.last_round, config=config, awaited=self._invited(), request=request)]
 
     def _follow_policy(self) -> list[Instruction]:
         """Raise the settings before a round. An open round keeps its own, because a restart restores it from them."""
@@ -362,7 +370,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _invited(self) -> frozenset[str]:
         """Return the gateways that a round opened now waits for, even if they disconnect during it."""
         present = self.fleet.gateways | self.fleet.sleeping
-        return frozenset(filter(self._attendance.awaits, present)) or present
+        return frozenset(filter(self._absences.awaits, present)) or present
 
     def _adjust_for_clock_change(self, now: int) -> None:
         """Keep the remaining wait instead of the absolute time if the clock was set back."""
@@ -373,15 +381,15 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _retry_soon(self, now: int) -> None:
         """Open the next round without delay: the operator may have fixed the cause of the last failures."""
         self._failures = self._timeouts = 0
-        self._not_before = min(self._not_before, now + _SETTLE)
+        self._not_before = min(self._not_before, now + _GATEWAY_SETTLE_MS)
         self._waiting_since = now
 
     def _schedule_next(self, now: int, seconds: float) -> list[Instruction]:
         """Schedule the next round after a pause, or after a growing delay if the last ones failed."""
-        wait = round(seconds * 1000)
+        wait_ms = round(seconds * 1000)
         if self._failures:
-            wait = max(wait, min(_RETRY_FIRST << min(self._failures - 1, 10), _MAX_RETRY))
-        self._not_before = now + wait
+            wait_ms = max(wait_ms, min(_INITIAL_RETRY_DELAY_MS << min(self._failures - 1, 10), _MAX_RETRY_DELAY_MS))
+        self._not_before = now + wait_ms
         self._waiting_since = now
         return self._idle(now)
 
@@ -391,23 +399,23 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             return self._idle(now)
         if self.state is not State.COLLECTING or self.round is None:
             return []
-        if now < self.round.opened - _SET_BACK:
+        if now < self.round.opened - _MAX_CLOCK_SETBACK_MS:
             return self._abort_future_round(self.round, now)
         return self._close(self.round, now) if now >= self.round.expires else []
 
     def _update_fleet(self, event: FleetChanged, now: int) -> list[Instruction]:
         for gateway in event.gateways - self.fleet.gateways:
-            self._attendance.member_returned(gateway)
+            self._absences.member_returned(gateway)
         if self._failures and event.devices > self.fleet.devices:
             # More devices may be what the last attempts lacked. No interval follows a round that did not open.
-            interval = 0 if self.run.problem else round(1000 * self.run.config.interval)
-            self._not_before = min(self._not_before, self._waiting_since + max(interval, _RETRY_FIRST))
+            interval_ms = 0 if self.run.problem else round(1000 * self.run.config.interval)
+            self._not_before = min(self._not_before, self._waiting_since + max(interval_ms, _INITIAL_RETRY_DELAY_MS))
         self.fleet = event
         self._update_requirement(now)
         self._adjust_for_clock_change(now)
         if not event.gateways <= self._seen_gateways:
             self._seen_gateways |= event.gateways
-            self._not_before = max(self._not_before, now + _SETTLE)
+            self._not_before = max(self._not_before, now + _GATEWAY_SETTLE_MS)
             self._waiting_since = now
         if self.state is State.COLLECTING and self.round is not None:
             self.round.awaited -= event.stopped - self.round.exchanges.keys()
@@ -426,37 +434,37 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         # An operator who rolls back wants to inspect that version first. A finished run must not start again just
         # because the model that reached its target is no longer the latest one.
         pauses = self.run.desired_state is DesiredState.ROUNDS and (event.rollback or self._is_finished)
-        before = self.run
+        previous_run = self.run
         if pauses:
             self.run = replace(self.run, desired_state=DesiredState.PAUSE)
         # The scores belong to the model that was replaced.
-        self._score, self.run = None, replace(self.run, best=Best())
-        return [*([StoreRun()] if self.run != before else []), PublishModel(), *self._idle(now)]
+        self._score, self.run = None, replace(self.run, best=BestScore())
+        return [*([StoreRun()] if self.run != previous_run else []), PublishModel(), *self._idle(now)]
 
     def _stop_diverged(self, event: ModelDiverged, now: int) -> list[Instruction]:
         self.run = replace(
             self.run, desired_state=DesiredState.PAUSE, problem=f"{event.reason}. {event.advice}", diverged=True
         )
-        done: list[Instruction] = [StoreRun()]
+        instructions: list[Instruction] = [StoreRun()]
         if event.restored:
             self._score = None
-            done.append(PublishModel())
-        return [*done, *(self._idle(now) if self.round is None else self._abort(event.reason, now))]
+            instructions.append(PublishModel())
+        return [*instructions, *(self._idle(now) if self.round is None else self._abort(event.reason, now))]
 
     # --- The operator's request ---------------------------------------------------------------------------------------
 
     def _start_run(self, config: RoundConfig, now: int) -> list[Instruction]:
         assert self.round is None
-        before = self.run.config
+        previous_config = self.run.config
         # The same start_when as before still counts the devices that were revoked since it was set.
-        revoked = self.run.revoked if config.start_when == before.start_when else 0
+        revoked = self.run.revoked if config.start_when == previous_config.start_when else 0
         if (config.training, config.deadline, config.expires) != (
-            before.training,
-            before.deadline,
-            before.expires,
+            previous_config.training,
+            previous_config.deadline,
+            previous_config.expires,
         ):
             # A gateway that was too slow for other settings may be fast enough for these.
-            self._attendance.await_everyone()
+            self._absences.await_everyone()
         self.run = RunRequest(
             desired_state=DesiredState.ROUNDS,
             config=config,
@@ -464,7 +472,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             revoked=revoked,
             measurement=self.run.measurement,
         )
-        self.made = 0
+        self.versions_made = 0
         self._score = None
         self._retry_soon(now)
         return [StoreRun(), *self._idle(now)]
@@ -473,8 +481,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         """Let a finished run start again after the open round; a paused one waits for its operator."""
         if not self._is_finished:
             return []
-        self.run = replace(self.run, first_round=self.last_round + 1, best=Best(), repeats_at=0)
-        self.made = 0
+        self.run = replace(self.run, first_round=self.last_round + 1, best=BestScore(), repeats_at=0)
+        self.versions_made = 0
         self._score = None
         return [StoreRun()]
 
@@ -503,14 +511,14 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         # No plan was published under this number, so the next round reuses it.
         self.last_round -= 1
         if self.run.measurement:
-            self.measurement_rejected = f"{NOT_OPENED}: {event.reason}"
+            self.measurement_rejected = f"{NOT_OPENED_WARNING_PREFIX}: {event.reason}"
             return self._end_measurement(now)
         self._failures += 1
         # A persistent problem makes every further attempt fail too, so an operator has to investigate.
-        desired_state = self.run.desired_state if event.passing else DesiredState.PAUSE
-        before = self.run
+        desired_state = self.run.desired_state if event.transient else DesiredState.PAUSE
+        previous_run = self.run
         self.run = replace(self.run, desired_state=desired_state, problem=event.reason)
-        stored = [StoreRun()] if self.run != before else []
+        stored = [StoreRun()] if self.run != previous_run else []
         return [*stored, *self._schedule_next(now, 0)]
 
     def _resume_round(self, round_: Round, now: int) -> list[Instruction]:
@@ -526,7 +534,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     def _commit(self, event: ProposalVerified) -> list[Instruction]:
         if self.round is None or self.state is not State.COLLECTING:
-            return [_late(event.message)]
+            return [_late_rejection(event.message)]
         reason = self.round.judge_proposal(event)
         if reason is not None:
             return [SendRejection(message=event.message, reason=reason)]
@@ -537,7 +545,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     def _add_partial_sum(self, event: RevealVerified, now: int) -> list[Instruction]:
         if self.round is None or self.state is not State.COLLECTING:
-            return [_late(event.message)]
+            return [_late_rejection(event.message)]
         reason = self.round.judge_reveal(event)
         if reason is not None:
             return [SendRejection(message=event.message, reason=reason)]
@@ -558,27 +566,29 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     def _close(self, round_: Round, now: int) -> list[Instruction]:
         """Update the model with the partial sums that have arrived, or abort if there are too few."""
-        self._record_attendance(round_, now)
-        if round_.enough:
+        self._record_absences(round_, now)
+        if round_.has_quorum:
             self.state = State.STEPPING
             return [StartStep(round_.number), PublishStatus()]
         if not round_.exchanges:
             return self._abort(f"{RejectReason.EXPIRED}: no gateway answered in time", now)
-        have = round_.revealed
-        need = round_.minimum
-        return self._abort(f"{RejectReason.BELOW_MINIMUM}: only {have} of {need} required contributors", now)
+        contributors = round_.revealed
+        required = round_.minimum
+        return self._abort(
+            f"{RejectReason.BELOW_MINIMUM}: only {contributors} of {required} required contributors", now
+        )
 
     def _count_version(self, event: StepStored, now: int) -> list[Instruction]:
         assert self.round is not None
-        self.made += 1
+        self.versions_made += 1
         self._score = event.score
         self._failures = self._timeouts = 0
-        before = self.run
+        previous_run = self.run
         if self.run.config.early_stopping:
             self.run = replace(self.run, best=self.run.best.after(event.score, event.version))
         if self._is_complete:
             self._end_run(now, evaluate=event.evaluate_if_last)
-        stored = [StoreRun()] if self.run != before else []
+        stored = [StoreRun()] if self.run != previous_run else []
         return [*stored, PublishModel(), PublishEnd(), *self._schedule_next(now, self.run.config.interval)]
 
     def _end_run(self, now: int, *, evaluate: bool) -> None:
@@ -595,14 +605,14 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             self.run = replace(self.run, measurement=request)
             self.measurement_requested = now
 
-    def _record_attendance(self, round_: Round, now: int) -> None:
+    def _record_absences(self, round_: Round, now: int) -> None:
         """Record which gateways answered and which the round waited for until it expired."""
         silent = round_.pending(self.fleet.gateways)
         answered = round_.exchanges.keys() - silent
         # If no gateway answered, the coordinator itself may have been cut off, and no gateway held up another.
         if answered:
             missed = self.awaited if now >= round_.expires else set()
-            self._attendance.record_round(answered=answered, silent=silent, missed=missed)
+            self._absences.record_round(answered=answered, silent=silent, missed=missed)
 
     def _abort(self, reason: str, now: int) -> list[Instruction]:
         assert self.round is not None
@@ -611,12 +621,16 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             return [StoreAbort(number, reason), PublishEnd(), *self._end_measurement(now)]
         self._failures += 1
         config = self.run.config
-        pause = 0.0
+        pause_seconds = 0.0
         if self.round.exchanges and now - self.round.opened >= 1000 * config.deadline:
             # Devices may have trained in vain, so the pause grows with the length of the rounds.
-            pause = min(config.deadline * (2 ** min(self._timeouts, 20) - 1), _MAX_PAUSE / 1000)
+            pause_seconds = min(config.deadline * (2 ** min(self._timeouts, 20) - 1), _MAX_TIMEOUT_BACKOFF_MS / 1000)
             self._timeouts += 1
-        return [StoreAbort(number, reason), PublishEnd(), *self._schedule_next(now, max(config.interval, pause))]
+        return [
+            StoreAbort(number, reason),
+            PublishEnd(),
+            *self._schedule_next(now, max(config.interval, pause_seconds)),
+        ]
 
     def _abort_future_round(self, round_: Round, now: int) -> list[Instruction]:
         """Abort a round that was opened before the clock was set back: it would last until that time comes again."""
@@ -627,5 +641,5 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         )
 
 
-def _late(message: MessageReference) -> SendRejection:
+def _late_rejection(message: MessageReference) -> SendRejection:
     return SendRejection(message=message, reason=RejectReason.LATE, detail="this round is not open")

@@ -11,17 +11,17 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.members.list_index import ListIndex
 from fleetfed.cloud_coordinator.coordinator.members.sorted_lists import SortedLists
-from fleetfed.cloud_coordinator.coordinator.settings.rounds import LONGEST, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import MAX_SETTING_SECONDS, RoundConfig
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
-from fleetfed.shared.wire.messages import TRAINING_MARGIN, MemberState
+from fleetfed.shared.wire.messages import STRAGGLER_WAIT_FACTOR, MemberState
 
-_NAMED: Final = 5
+_MAX_DEADLINE_WARNINGS: Final = 5
 
 
 @dataclass(slots=True)
 class _AnswerTimes:
-    """The milliseconds that each device of a site takes to answer a round that opens just as it leaves.
+    """How long each device of a site takes to answer a round that opens just as it leaves, in milliseconds.
 
     Attributes:
         working: The number of devices that are ready, and were not late for their last round.
@@ -52,22 +52,23 @@ def deadline_advice(indexes: Iterable[ListIndex], config: RoundConfig, *, failin
             groups[f"site {site}", cohort].append(times)
             if config.quorum_minimum > cohort:
                 groups["the fleet", config.quorum_minimum].append(times)
-    found = []
+    warnings = []
     for (name, needed), group in sorted(groups.items()):
         if not failing and sum(times.working for times in group) >= needed:
             continue
         seconds = _seconds_to_collect(needed, group, now)
-        if config.deadline < seconds <= LONGEST / TRAINING_MARGIN:
-            enough = 60 * math.ceil(TRAINING_MARGIN * seconds / 60)
-            found.append(
-                f"{name} needs about {enough} s to collect {needed} updates, but the deadline is "
-                f"{config.deadline:g} s. Unless devices have failed, use `fleetfed round start --deadline {enough}`"
+        if config.deadline < seconds <= MAX_SETTING_SECONDS / STRAGGLER_WAIT_FACTOR:
+            suggested_deadline = 60 * math.ceil(STRAGGLER_WAIT_FACTOR * seconds / 60)
+            warnings.append(
+                f"{name} needs about {suggested_deadline} s to collect {needed} updates, but the deadline is "
+                f"{config.deadline:g} s. Unless devices have failed, "
+                f"use `fleetfed round start --deadline {suggested_deadline}`"
             )
-    return found[:_NAMED]
+    return warnings[:_MAX_DEADLINE_WARNINGS]
 
 
 def _seconds_to_collect(updates: int, group: Iterable[_AnswerTimes], now: int) -> float:
-    """Return how long these sites take to send so many updates; infinity if they have too few devices."""
+    """Return how long these sites take to send this many updates; infinity if they have too few devices."""
     milliseconds = SortedLists()
     for times in group:
         milliseconds.add(times.fixed)
@@ -77,25 +78,25 @@ def _seconds_to_collect(updates: int, group: Iterable[_AnswerTimes], now: int) -
     return milliseconds.at(updates - 1) / 1000
 
 
-def _times_by_site(listed: DeviceList, config: RoundConfig, now: int) -> dict[str, _AnswerTimes]:
-    """Return the answer times of the devices that rounds can invite. They hold until another device is overdue."""
-    deadline = round(1000 * config.deadline)
+def _times_by_site(device_list: DeviceList, config: RoundConfig, now: int) -> dict[str, _AnswerTimes]:
+    """Return the answer times of the devices that rounds can invite, valid until another one is overdue."""
+    deadline_ms = round(1000 * config.deadline)
     sites: defaultdict[str, _AnswerTimes] = defaultdict(_AnswerTimes)
-    for device in listed.devices:
+    for device in device_list.devices:
         if not device.takes_part or not config.selection.labels.items() <= device.labels.items():
             continue
         times = sites[device.site]
         is_ready = device.state is MemberState.READY
         if is_ready and not _is_late(device):
             times.working += 1
-        usual = device.absence + device.work_time
+        usual_ms = device.absence + device.work_time
         if not is_ready and now - device.since >= device.absence:
             times.growing.append(device.work_time - device.since)
-        elif is_ready and _is_late(device) and usual <= deadline:
+        elif is_ready and _is_late(device) and usual_ms <= deadline_ms:
             # A device whose work is always canceled cannot measure it.
-            times.fixed.append(2 * deadline)
+            times.fixed.append(2 * deadline_ms)
         else:
-            times.fixed.append(usual)
+            times.fixed.append(usual_ms)
     for times in sites.values():
         times.fixed.sort()
         times.growing.sort()

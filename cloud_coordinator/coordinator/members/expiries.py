@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.shared.trust.expiry import NOTICE, Expiry
+from fleetfed.shared.trust.expiry import EXPIRY_NOTICE_MS, Expiry
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Presence
 
-_DOCUMENT: Final = "expiries"
-_NAMED: Final = 5
+_EXPIRIES_DOCUMENT: Final = "expiries"
+_MAX_EXPIRY_WARNINGS: Final = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,17 +26,28 @@ class _SavedExpiries:
 
 def save_expiries(store: CoordinatorStore, dates: tuple[Expiry, ...]) -> None:
     """Replace the published dates."""
-    store.put_document(_DOCUMENT, codec.encode(_SavedExpiries(dates=dates)))
+    store.put_document(_EXPIRIES_DOCUMENT, codec.encode(_SavedExpiries(dates=dates)))
 
 
 def expiry_warnings(
     store: CoordinatorStore, verifier: Verifier, gateways: Mapping[str, Presence], *, now: int
 ) -> list[str]:
     """Return warnings for the published dates, and for the certificates that the direct ``gateways`` use."""
-    saved = store.decoded_document(_DOCUMENT, _SavedExpiries, what="list of expiry dates") or _SavedExpiries()
-    used = (Expiry(name=name, at=each.until, serial=each.serial) for name, each in gateways.items() if each.until)
-    due = (each for each in {*saved.dates, *used} if each.at - now <= NOTICE and not verifier.is_revoked(each.serial))
-    found = [each.warning(now) for each in sorted(due, key=lambda each: (each.at, each.name))]
-    if len(found) > _NAMED:
-        found[_NAMED:] = ["more certificates expire soon; `fleetfed keys status` lists them all"]
-    return found
+    saved = (
+        store.decoded_document(_EXPIRIES_DOCUMENT, _SavedExpiries, description="list of expiry dates")
+        or _SavedExpiries()
+    )
+    in_use = (
+        Expiry(name=name, at=presence.until, serial=presence.serial)
+        for name, presence in gateways.items()
+        if presence.until
+    )
+    due = (
+        expiry
+        for expiry in {*saved.dates, *in_use}
+        if expiry.at - now <= EXPIRY_NOTICE_MS and not verifier.is_revoked(expiry.serial)
+    )
+    warnings = [expiry.warning(now) for expiry in sorted(due, key=lambda expiry: (expiry.at, expiry.name))]
+    if len(warnings) > _MAX_EXPIRY_WARNINGS:
+        warnings[_MAX_EXPIRY_WARNINGS:] = ["more certificates expire soon; `fleetfed keys status` lists them all"]
+    return warnings

@@ -12,7 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.members.list_index import ListIndex
 from fleetfed.cloud_coordinator.coordinator.members.sorted_lists import SortedLists
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.node.attendance import may_return, missing_below
+from fleetfed.shared.node.absence import may_return, missing_below
 from fleetfed.shared.node.identity_conflict import IdentityConflict
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
@@ -21,19 +21,19 @@ from fleetfed.shared.wire.messages import DeviceCount, MemberState, MissingAnswe
 from fleetfed.shared.wire.selection import is_selected, site_fraction
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
-_PROBLEMS: Final = 5
-_MAX_TIERS: Final = 8
-_PRESENT: Final = frozenset({MemberState.READY, MemberState.SLEEPING})
+_MAX_REPORTED_PROBLEMS: Final = 5
+_MAX_GATEWAY_TIERS: Final = 8
+_PRESENT_STATES: Final = frozenset({MemberState.READY, MemberState.SLEEPING})
 
-MAX_GATEWAYS: Final = 10_000
-"""Most direct gateways that are tracked: presence is unsigned, so anybody with access could invent more."""
-MAX_DEVICES: Final = 200_000
-"""Most devices that are tracked by name: each takes some 700 bytes."""
+MAX_TRACKED_GATEWAYS: Final = 10_000
+"""Presence is unsigned, so anybody with access could invent any number of direct gateways."""
+MAX_TRACKED_DEVICES: Final = 200_000
+"""Each device that is tracked by name takes about 700 bytes."""
 
-_JURY: Final = 3
-"""Fewest members whose clocks together count more than the coordinator's."""
-_DOUBT: Final = 60_000
-"""Milliseconds by which clocks may differ and still agree."""
+_MIN_CLOCKS_TO_OUTVOTE: Final = 3
+"""With fewer members, the coordinator's clock is not questioned."""
+_CLOCK_TOLERANCE_MS: Final = 60_000
+"""Clocks that differ by at most this much are considered to agree."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,34 +64,36 @@ class KnownFleet:
         self.progress = Progress()
         self.owners: dict[str, str] = {}
         self.owner_changes = Counter[str]()
-        self._contests: dict[str, IdentityConflict] = {}
+        self._identity_conflicts: dict[str, IdentityConflict] = {}
         self._serials: dict[str, int] = {}
         self._expelled: set[str] = set()
 
     def update_presence(self, gateway: str, presence: Presence | None, *, now: int = 0) -> bool:
         """Record a gateway's presence, None for a cleared one; return whether anything changed."""
-        before = self.presences.get(gateway)
+        previous = self.presences.get(gateway)
         if presence is None:
-            self._contests.pop(gateway, None)
+            self._identity_conflicts.pop(gateway, None)
             return self.presences.pop(gateway, None) is not None
-        if before is None and len(self.presences) >= MAX_GATEWAYS:
+        if previous is None and len(self.presences) >= MAX_TRACKED_GATEWAYS:
             return False
-        if presence.is_stale_will(before) or presence == before:
+        if presence.is_stale_will(previous) or presence == previous:
             return False
         self.presences[gateway] = presence
-        self._contests[gateway] = self._contests.get(gateway, IdentityConflict()).record(presence.session, now)
+        self._identity_conflicts[gateway] = self._identity_conflicts.get(gateway, IdentityConflict()).record(
+            presence.session, now
+        )
         return True
 
     def contested_at(self, gateway: str) -> int:
         """Return when two processes last used a gateway's identity at once, in unix milliseconds; 0 for never."""
-        return self._contests.get(gateway, IdentityConflict()).at
+        return self._identity_conflicts.get(gateway, IdentityConflict()).at
 
     def update_device_count(self, gateway: str, device_count: DeviceCount, serial: int = 0) -> bool:
         """Record a gateway's verified device count and its certificate's serial; return whether anything changed."""
         self._expelled.discard(gateway)
         if self.device_counts.get(gateway) == device_count:
             return False
-        if gateway not in self.device_counts and len(self.device_counts) >= MAX_GATEWAYS:
+        if gateway not in self.device_counts and len(self.device_counts) >= MAX_TRACKED_GATEWAYS:
             return False
         self.device_counts[gateway] = device_count
         self._serials[gateway] = serial
@@ -101,11 +103,11 @@ class KnownFleet:
         """Record a gateway's verified device list.
 
         Raises:
-            RemoteProtocolError: `OVERLOADED`: the fleet would have more than `MAX_DEVICES` devices.
+            RemoteProtocolError: `OVERLOADED`: the fleet would have more than `MAX_TRACKED_DEVICES` devices.
         """
-        others = sum(len(each.devices) for name, each in self.lists.items() if name != gateway)
-        if others + len(devices.devices) > MAX_DEVICES:
-            detail = f"the fleet would exceed {MAX_DEVICES} devices ({others} are already listed)"
+        others = sum(len(device_list.devices) for name, device_list in self.lists.items() if name != gateway)
+        if others + len(devices.devices) > MAX_TRACKED_DEVICES:
+            detail = f"the fleet would exceed {MAX_TRACKED_DEVICES} devices ({others} are already listed)"
             raise RemoteProtocolError(RejectReason.OVERLOADED, detail)
         self.lists[gateway] = devices
         self.indexes[gateway] = ListIndex(devices)
@@ -130,13 +132,13 @@ class KnownFleet:
         self._serials.pop(gateway, None)
         self.lists.pop(gateway, None)
         self.indexes.pop(gateway, None)
-        known = self.device_counts.pop(gateway, None) is not None or gateway in self.presences
+        was_known = self.device_counts.pop(gateway, None) is not None or gateway in self.presences
         if gateway in self._expelled:
             return False
         # A gateway that is not known yet is recorded as well: brokers deliver retained messages in any order.
-        if known or len(self._expelled) < MAX_GATEWAYS:
+        if was_known or len(self._expelled) < MAX_TRACKED_GATEWAYS:
             self._expelled.add(gateway)
-        return known
+        return was_known
 
     def state(self, gateway: str) -> MemberState:
         """Return a gateway's presence state: lost if it never sent any, disconnected if it was revoked."""
@@ -152,11 +154,11 @@ class KnownFleet:
             gateways[self.state(name)].add(name)
         revoked = gateways[MemberState.DISCONNECTED] & self._expelled
 
-        devices = resting = lost = known = highest_level = 0
+        devices = resting = lost = known_devices = highest_level = 0
         for name, count in self.device_counts.items():
-            known += count.devices
+            known_devices += count.devices
             highest_level = max(highest_level, count.level)
-            if self.state(name) in _PRESENT:
+            if self.state(name) in _PRESENT_STATES:
                 devices += count.ready + count.sleeping
                 resting += count.resting
                 lost += count.lost
@@ -170,11 +172,11 @@ class KnownFleet:
             devices=min(devices, limits.MAX_TALLY),
             resting=min(resting, limits.MAX_TALLY),
             lost=min(lost, limits.MAX_TALLY),
-            known=min(known, limits.MAX_TALLY),
-            tiers=min(1 + highest_level, _MAX_TIERS),
+            known=min(known_devices, limits.MAX_TALLY),
+            tiers=min(1 + highest_level, _MAX_GATEWAY_TIERS),
         )
 
-    def clock_doubt(self, now: int) -> str:
+    def clock_warning(self, now: int) -> str:
         """Return a warning if most members' clocks agree with each other but not with the coordinator's."""
         offsets = SortedLists()
         for name, presence in self.presences.items():
@@ -182,24 +184,27 @@ class KnownFleet:
                 offsets.add([presence.clock_offset])
         for index in self.indexes.values():
             offsets.add(index.clock_offsets)
-        if len(offsets) < _JURY:
+        if len(offsets) < _MIN_CLOCKS_TO_OUTVOTE:
             return ""
         # Check the usual case first, because one extreme offset slows the search for the median.
         if 2 * _count_near(offsets, 0) > len(offsets):
             return ""
-        middle = offsets.at(len(offsets) // 2)
-        agree = _count_near(offsets, middle)
-        if abs(middle) <= _DOUBT or 2 * agree <= len(offsets):
+        median = offsets.at(len(offsets) // 2)
+        agreeing = _count_near(offsets, median)
+        if abs(median) <= _CLOCK_TOLERANCE_MS or 2 * agreeing <= len(offsets):
             return ""
         return (
-            f"this coordinator's clock reads {format_time(now)}, but the clocks of {agree} of {len(offsets)} members "
-            f"read {format_time(now + middle)}: correct this clock, for example with NTP (timedatectl set-ntp true)"
+            f"this coordinator's clock reads {format_time(now)}, "
+            f"but the clocks of {agreeing} of {len(offsets)} members "
+            f"read {format_time(now + median)}: correct this clock, for example with NTP (timedatectl set-ntp true)"
         )
 
     def too_old_gateways(self) -> str:
         """Return a warning if direct gateways do not know a field that they must understand."""
-        names = sorted(name for name, each in self.presences.items() if each.too_old and name not in self._expelled)
-        listed = ", ".join(names[:_PROBLEMS])
+        names = sorted(
+            name for name, presence in self.presences.items() if presence.too_old and name not in self._expelled
+        )
+        listed = ", ".join(names[:_MAX_REPORTED_PROBLEMS])
         return listed and f"gateways are too old for the policy, model or plan: {listed}. See `fleetfed fleet list`"
 
     def newer_database(self, version: int) -> str:
@@ -213,22 +218,22 @@ class KnownFleet:
             for name, device_count in self.device_counts.items()
             if self.state(name) is MemberState.READY
         )
-        middle = served[len(served) // 2] if served else 0
-        if middle <= version:
+        median = served[len(served) // 2] if served else 0
+        if median <= version:
             return ""
         return (
-            f"the fleet's newer model: gateways have version {middle} of the model, but the coordinator's latest is "
+            f"the fleet's newer model: gateways have version {median} of the model, but the coordinator's latest is "
             f"{version}. If this persists, stop the coordinator and see `fleetfed coordinator catch-up --help`"
         )
 
     def update_progress(self, round: int) -> None:
         """Update the last round's progress from the device counts."""
-        before = self.progress if self.progress.round == round else Progress()
+        previous = self.progress if self.progress.round == round else Progress()
         current = [device_count for device_count in self.device_counts.values() if device_count.round == round]
         self.progress = Progress(
             round=round,
-            accepted=max(before.accepted, _total(device_count.answered for device_count in current)),
-            expected=max(before.expected, _total(device_count.expected for device_count in current)),
+            accepted=max(previous.accepted, _total(device_count.answered for device_count in current)),
+            expected=max(previous.expected, _total(device_count.expected for device_count in current)),
         )
 
     def missing(self, round: int, gateways: Mapping[str, int]) -> tuple[MissingAnswer, ...]:
@@ -239,7 +244,7 @@ class KnownFleet:
             gateways: The direct gateways among them, and until when the round waits for each, or 0 for not at all.
         """
         lost = (name for name in self.presences if self.state(name) is MemberState.LOST)
-        own = [
+        direct = [
             MissingAnswer(member=name, site=CLOUD_SITE, until=until)
             for name, until in (dict.fromkeys(lost, 0) | dict(gateways)).items()
         ]
@@ -248,41 +253,50 @@ class KnownFleet:
             for name, device_count in self.device_counts.items()
             if self.state(name) is MemberState.READY
         }
-        return missing_below(own, below, round=round)
+        return missing_below(direct, below, round=round)
 
     def reachable(self) -> list[DeviceSummary]:
         """Return the listed devices of the gateways that are ready or asleep."""
-        return [device for name, each in self.lists.items() if self.state(name) in _PRESENT for device in each.devices]
+        return [
+            device
+            for name, device_list in self.lists.items()
+            if self.state(name) in _PRESENT_STATES
+            for device in device_list.devices
+        ]
 
     def reachable_indexes(self) -> list[ListIndex]:
         """Return the indexes of the gateways that are ready or asleep."""
-        return [index for name, index in self.indexes.items() if self.state(name) in _PRESENT]
+        return [index for name, index in self.indexes.items() if self.state(name) in _PRESENT_STATES]
 
-    def available(self, deadline: float, now: int) -> tuple[list[DeviceSummary], int]:
-        """Return the listed devices that can answer within ``deadline`` milliseconds, and the number of unlisted ones.
+    def available(self, deadline_ms: float, now: int) -> tuple[list[DeviceSummary], int]:
+        """Return the listed devices that can answer within ``deadline_ms``, and the number of unlisted ones.
 
         Devices are unlisted if there are too many, or if their list has not arrived.
         """
         listed = self.reachable()
-        unlisted = max(0, self.summary().devices - sum(each.state in _PRESENT for each in listed))
-        return [each for each in listed if is_available(each, deadline, now)], unlisted
+        unlisted = max(0, self.summary().devices - sum(device.state in _PRESENT_STATES for device in listed))
+        return [device for device in listed if is_available(device, deadline_ms, now)], unlisted
 
-    def selects(self, plan: Plan, plan_hash: Digest, quarantined: Container[str] = ()) -> float:
+    def expected_responses(self, plan: Plan, plan_hash: Digest, quarantined: Container[str] = ()) -> float:
         """Return how many of the devices that the gateways will invite to a round are likely to answer.
 
         These are the ready devices that did not miss the last rounds. If they are too few for any draw, all available
         devices count. Unlisted devices are estimated.
         """
-        known, unlisted = self.available(plan.deadline - plan.opened, plan.opened)
+        candidates, unlisted = self.available(plan.deadline - plan.opened, plan.opened)
         absent = frozenset[str]().union(*map(self.absent, self.device_counts))
         # Secure rounds wait for the cohort that they invite. In plain rounds, devices with other labels decline.
         labels = plan.eligibility.labels.items() if plan.fewest_per_site > 1 else frozenset[tuple[str, str]]()
-        known = [each for each in known if each.id not in quarantined and labels <= each.labels.items()]
-        likely = [each for each in known if each.state is MemberState.READY and each.id not in absent]
+        candidates = [
+            device for device in candidates if device.id not in quarantined and labels <= device.labels.items()
+        ]
+        likely = [device for device in candidates if device.state is MemberState.READY and device.id not in absent]
         sites: defaultdict[str, tuple[dict[str, str], dict[str, str]]] = defaultdict(lambda: ({}, {}))
-        for each in known if plan.fewest_per_site > 1 or len(likely) + unlisted < plan.quorum.minimum else likely:
+        for device in (
+            candidates if plan.fewest_per_site > 1 or len(likely) + unlisted < plan.quorum.minimum else likely
+        ):
             # Only gateways judge owners, because they notice when a device's certificate is replaced.
-            sites[each.site][each.state is not MemberState.READY][each.id] = each.id
+            sites[device.site][device.state is not MemberState.READY][device.id] = device.id
         count = unlisted * plan.eligibility.fraction
         for site, (ready, others) in sites.items():
             fraction = site_fraction(plan, plan_hash, site, ready=ready, others=others)
@@ -293,45 +307,49 @@ class KnownFleet:
         """Return some of the absent members below a gateway: they missed the last rounds and are not awaited."""
         device_count = self.device_counts.get(gateway)
         return frozenset(
-            () if device_count is None else (each.member for each in device_count.missing if not each.until)
+            () if device_count is None else (missing.member for missing in device_count.missing if not missing.until)
         )
 
     def problems(self) -> dict[str, int]:
         """Return the most frequent reasons why connected devices are not ready, with their counts."""
-        found = Counter[str]()
+        counts = Counter[str]()
         for index in self.indexes.values():
-            found.update(index.problems)
-        return dict(found.most_common(_PROBLEMS))
+            counts.update(index.problems)
+        return dict(counts.most_common(_MAX_REPORTED_PROBLEMS))
 
     def device(self, name: str) -> tuple[str, DeviceSummary] | None:
         """Return a device and the direct gateway that lists it; None if no gateway does."""
-        found = ((gateway, device) for gateway, each in self.lists.items() for device in each.devices)
-        return next(((gateway, device) for gateway, device in found if device.id == name), None)
+        listed = ((gateway, device) for gateway, device_list in self.lists.items() for device in device_list.devices)
+        return next(((gateway, device) for gateway, device in listed if device.id == name), None)
 
     def sites_of_others(self, gateway: str) -> frozenset[str]:
         """Return the sites that, by their certificates, the other connected direct gateways serve."""
         served = {count.site for name, count in self.device_counts.items() if self.state(name) is MemberState.READY}
-        if (own := self.device_counts.get(gateway)) is not None:
-            served.discard(own.site)
+        if (own_count := self.device_counts.get(gateway)) is not None:
+            served.discard(own_count.site)
         return frozenset(served)
 
     def present_elsewhere(self, gateway: str, devices: Collection[str]) -> set[str]:
         """Return those of ``devices`` that are ready or asleep below another connected direct gateway."""
-        wanted = set(devices)
-        found = set[str]()
+        device_ids = set(devices)
+        present = set[str]()
         for name, listed in self.lists.items():
-            if wanted and name != gateway and self.state(name) is MemberState.READY:
-                found.update(each.id for each in listed.devices if each.id in wanted and each.state in _PRESENT)
-        return found
+            if device_ids and name != gateway and self.state(name) is MemberState.READY:
+                present.update(
+                    device.id
+                    for device in listed.devices
+                    if device.id in device_ids and device.state in _PRESENT_STATES
+                )
+        return present
 
     def site_of(self, name: str) -> str | None:
         """Return a device's site, as its gateway reports it; None if no gateway lists the device."""
-        return found[1].site if (found := self.device(name)) else None
+        return listed[1].site if (listed := self.device(name)) else None
 
 
-def is_available(device: DeviceSummary, deadline: float, now: int) -> bool:
-    """Return whether a device is ready or asleep, or may return within ``deadline`` milliseconds."""
-    return device.state in _PRESENT or (device.takes_part and may_return(now - device.since, deadline))
+def is_available(device: DeviceSummary, deadline_ms: float, now: int) -> bool:
+    """Return whether a device is ready or asleep, or may return within ``deadline_ms`` milliseconds."""
+    return device.state in _PRESENT_STATES or (device.takes_part and may_return(now - device.since, deadline_ms))
 
 
 def _total(counts: Iterable[int]) -> int:
@@ -340,4 +358,4 @@ def _total(counts: Iterable[int]) -> int:
 
 
 def _count_near(offsets: SortedLists, offset: int) -> int:
-    return offsets.count_up_to(offset + _DOUBT) - offsets.count_up_to(offset - _DOUBT - 1)
+    return offsets.count_up_to(offset + _CLOCK_TOLERANCE_MS) - offsets.count_up_to(offset - _CLOCK_TOLERANCE_MS - 1)

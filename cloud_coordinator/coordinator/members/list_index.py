@@ -1,4 +1,4 @@
-"""Keep what a status needs to know about a device list, so that no status visits the devices. Pure."""
+"""Index a device list, so that building a status need not iterate over the devices. Pure."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ class ListIndex:
         clock_offsets: The devices' clock offsets in milliseconds, sorted.
     """
 
-    def __init__(self, listed: DeviceList) -> None:
-        self._listed = listed
+    def __init__(self, device_list: DeviceList) -> None:
+        self._device_list = device_list
         self._results: dict[str, tuple[object, Any]] = {}
-        self.problems = Counter(device.problem for device in listed.devices if device.problem)
-        self.clock_offsets = sorted(device.clock_offset for device in listed.devices)
-        away = [device for device in listed.devices if device.state is not MemberState.READY]
+        self.problems = Counter(device.problem for device in device_list.devices if device.problem)
+        self.clock_offsets = sorted(device.clock_offset for device in device_list.devices)
+        away = [device for device in device_list.devices if device.state is not MemberState.READY]
         self._departures = sorted(device.since for device in away)
         self._expected_returns = sorted(device.since + device.absence for device in away)
 
-    def away_since(self, time: float) -> int:
-        """Return how many devices have not been ready since ``time``, in unix milliseconds, or longer."""
-        return bisect_right(self._departures, time)
+    def away_since(self, time_ms: float) -> int:
+        """Return how many devices have not been ready since ``time_ms`` (unix time) or earlier."""
+        return bisect_right(self._departures, time_ms)
 
     def overdue(self, now: int) -> int:
         """Return how many devices have been away for at least as long as their last absence."""
@@ -47,6 +47,6 @@ class ListIndex:
             depends_on: Everything except the list that can change the result.
         """
         if name not in self._results or self._results[name][0] != depends_on:
-            self._results[name] = (depends_on, compute(self._listed))
+            self._results[name] = (depends_on, compute(self._device_list))
         result: T = self._results[name][1]
         return result

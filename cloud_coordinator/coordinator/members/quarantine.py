@@ -11,14 +11,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Final
 
-from fleetfed.cloud_coordinator.coordinator.settings.rounds import STRIKE_WINDOW
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import STRIKE_WINDOW_ROUNDS
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Count, Id, Millis, Text
 
-QUARANTINE: Final = "quarantine"
-"""Name of the stored document with the quarantined devices."""
-_BAD_SEAL: Final = "it signed an update whose sealed box cannot be opened or contains another device's seed"
+QUARANTINE_DOCUMENT: Final = "quarantine"
+_BAD_SEAL_MESSAGE: Final = "it signed an update whose sealed box cannot be opened or contains another device's seed"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +43,7 @@ class QuarantinedDevice:
     reason: Text
     since: Millis
     round: Count
-    by: Annotated[str, Length(0, limits.MAX_ID)] = ""
+    by: Annotated[str, Length(0, limits.MAX_ID_CHARACTERS)] = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,8 +55,10 @@ class Quarantine:
         quarantined: Quarantined devices.
     """
 
-    strikes: Annotated[dict[Id, tuple[Strike, ...]], Length(0, limits.MAX_COHORT)] = field(default_factory=dict)
-    quarantined: Annotated[dict[Id, QuarantinedDevice], Length(0, limits.MAX_QUARANTINED)] = field(default_factory=dict)
+    strikes: Annotated[dict[Id, tuple[Strike, ...]], Length(0, limits.MAX_COHORT_DEVICES)] = field(default_factory=dict)
+    quarantined: Annotated[dict[Id, QuarantinedDevice], Length(0, limits.MAX_QUARANTINED_DEVICES)] = field(
+        default_factory=dict
+    )
 
     def add_outliers(
         self, outliers: Mapping[str, tuple[float, str]], *, round: int, now: int, limit: int
@@ -70,41 +71,41 @@ class Quarantine:
             now: The current time, in unix milliseconds.
             limit: The number of strikes after which a device is quarantined, or 0 for never.
         """
-        oldest = round - STRIKE_WINDOW
+        oldest = round - STRIKE_WINDOW_ROUNDS
         strikes = {
-            device: kept
-            for device, each in self.strikes.items()
-            if (kept := tuple(s for s in each if s.round > oldest))
+            device: recent
+            for device, device_strikes in self.strikes.items()
+            if (recent := tuple(strike for strike in device_strikes if strike.round > oldest))
         }
         quarantined = dict(self.quarantined)
         for device, (score, gateway) in sorted(outliers.items()):
             strikes[device] = (*strikes.get(device, ()), Strike(round=round, score=score, gateway=gateway))
             count = len(strikes[device])
-            if not 0 < limit <= count or device in quarantined or len(quarantined) >= limits.MAX_QUARANTINED:
+            if not 0 < limit <= count or device in quarantined or len(quarantined) >= limits.MAX_QUARANTINED_DEVICES:
                 continue
             scores = ", ".join(f"{strike.score:.1f}" for strike in strikes[device][-5:])
-            reason = f"an outlier in {count} of the last {STRIKE_WINDOW} rounds (scores {scores})"
+            reason = f"an outlier in {count} of the last {STRIKE_WINDOW_ROUNDS} rounds (scores {scores})"
             quarantined[device] = QuarantinedDevice(reason=reason, since=now, round=round)
         return replace(self, strikes=strikes, quarantined=quarantined)
 
     def add(self, device: str, entry: QuarantinedDevice) -> Quarantine:
         """Return the quarantine with one more device, or unchanged if it is full."""
-        if device not in self.quarantined and len(self.quarantined) >= limits.MAX_QUARANTINED:
+        if device not in self.quarantined and len(self.quarantined) >= limits.MAX_QUARANTINED_DEVICES:
             return self
         return replace(self, quarantined={**self.quarantined, device: entry})
 
     def add_bad_seals(self, devices: Iterable[str], *, round: int, now: int, limit: int) -> Quarantine:
         """Return the quarantine with devices whose sealed keys do not open: one such strike is enough."""
-        entry = QuarantinedDevice(reason=_BAD_SEAL, since=now, round=round)
-        after = self
+        entry = QuarantinedDevice(reason=_BAD_SEAL_MESSAGE, since=now, round=round)
+        updated = self
         for device in sorted(set(devices) - self.quarantined.keys()) if limit else ():
-            after = after.add(device, entry)
-        return after
+            updated = updated.add(device, entry)
+        return updated
 
     def remove(self, device: str) -> Quarantine:
         """Return the quarantine without a device, whose earlier strikes no longer count."""
         return replace(
             self,
-            strikes={name: each for name, each in self.strikes.items() if name != device},
-            quarantined={name: each for name, each in self.quarantined.items() if name != device},
+            strikes={name: strikes for name, strikes in self.strikes.items() if name != device},
+            quarantined={name: entry for name, entry in self.quarantined.items() if name != device},
         )

@@ -7,14 +7,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.members.quarantine import QUARANTINE, Quarantine, QuarantinedDevice
+from fleetfed.cloud_coordinator.coordinator.members.quarantine import QUARANTINE_DOCUMENT, Quarantine, QuarantinedDevice
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.wire import codec
 
 _log = logging.getLogger(__name__)
 
-_STRIKES: Final = "strikes"
-"""Name of a task's stored document."""
+_STRIKES_DOCUMENT: Final = "strikes"
+"""Each task stores its own."""
 
 
 class _Document:
@@ -23,7 +23,7 @@ class _Document:
     def __init__(self, store: CoordinatorStore, name: str) -> None:
         self._store = store
         self._name = name
-        self.value = store.decoded_document(name, Quarantine, what="quarantine list") or Quarantine()
+        self.value = store.decoded_document(name, Quarantine, description="quarantine list") or Quarantine()
 
     def put(self, value: Quarantine) -> None:
         if value != self.value:
@@ -35,12 +35,12 @@ class FleetQuarantine:
     """The quarantined devices, which are kept in the fleet's main database ``store``."""
 
     def __init__(self, store: CoordinatorStore) -> None:
-        self._devices = _Document(store, QUARANTINE)
+        self._devices = _Document(store, QUARANTINE_DOCUMENT)
         self._strikes: list[_Document] = []
 
     def for_task(self, store: CoordinatorStore) -> QuarantineList:
         """Return the quarantine of the task that has this database."""
-        self._strikes.append(_Document(store, _STRIKES))
+        self._strikes.append(_Document(store, _STRIKES_DOCUMENT))
         return QuarantineList(self, self._strikes[-1])
 
     @property
@@ -77,7 +77,7 @@ class QuarantineList:
         """The quarantined devices, by id."""
         return self._fleet.devices
 
-    def change(self, after: Quarantine) -> None:
+    def change(self, quarantine: Quarantine) -> None:
         """Store a changed quarantine. It takes effect with the next plan."""
-        self._strikes.put(Quarantine(strikes=after.strikes))
-        self._fleet.change(after.quarantined)
+        self._strikes.put(Quarantine(strikes=quarantine.strikes))
+        self._fleet.change(quarantine.quarantined)

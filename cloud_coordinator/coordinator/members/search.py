@@ -5,7 +5,8 @@ An invalid sum does not show who spoiled it, and a round reveals only one sum. S
 1. Some devices are left out. If the sum fails without them, they return and others are left out.
 2. Once a sum is valid, half of those devices return on trial. They stay if the sums stay valid. Otherwise they are left
    out again, and are tried in halves.
-3. A device that cannot be narrowed down further is a suspect. It gets another trial after `RETRY_AFTER` valid sums.
+3. A device that cannot be narrowed down further is a suspect. It gets another trial after `RETRY_AFTER_VALID_SUMS`
+valid sums.
 
 A suspect is not proven guilty: a gateway can spoil exactly the sums that contain it.
 """
@@ -21,10 +22,10 @@ from typing import Final
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import digest
 
-RETRY_AFTER: Final = 20
-"""Further valid sums after which suspects return on trial, or a search without suspects ends."""
-_LONGEST_TRIAL: Final = 16
-_MAX_LEFT_OUT: Final = limits.MAX_QUARANTINED // 2
+RETRY_AFTER_VALID_SUMS: Final = 20
+"""After this many further valid sums, suspects return on trial, or a search without suspects ends."""
+_MAX_TRIAL_SUMS: Final = 16
+_MAX_LEFT_OUT_DEVICES: Final = limits.MAX_QUARANTINED_DEVICES // 2
 """A plan names the devices on its quarantine list, which has a limited length."""
 
 Unit = tuple[str, ...]
@@ -51,8 +52,13 @@ class Roster:
         sites: defaultdict[str, list[str]] = defaultdict(list)
         for device, (site, _) in sorted(self.devices.items()):
             sites[site].append(device)
-        whole = {device: tuple(own) for own in sites.values() if len(own) <= self.cohort for device in own}
-        return {whole.get(device, (device,)) for device in devices}
+        whole_site_units = {
+            device: tuple(site_devices)
+            for site_devices in sites.values()
+            if len(site_devices) <= self.cohort
+            for device in site_devices
+        }
+        return {whole_site_units.get(device, (device,)) for device in devices}
 
     def spare(self, units: Iterable[Unit]) -> Group:
         """Return those units, in order, that can be left out together.
@@ -66,11 +72,11 @@ class Roster:
         for unit in units:
             if present := [self.devices[device] for device in unit if device in self.devices]:
                 site = present[0][0]
-                rest = sites[site] - Counter(owner for _, owner in present)
-                is_enough = rest.total() >= self.cohort and len(rest) >= self.owners
-                if not (is_enough if rest else sum(map(bool, sites.values())) > 1):
+                remaining = sites[site] - Counter(owner for _, owner in present)
+                is_enough = remaining.total() >= self.cohort and len(remaining) >= self.owners
+                if not (is_enough if remaining else sum(map(bool, sites.values())) > 1):
                     continue
-                sites[site] = rest
+                sites[site] = remaining
             spared.append(unit)
         return tuple(spared)
 
@@ -99,11 +105,12 @@ class Search:
 
     @property
     def _is_trying(self) -> bool:
-        """Whether enough sums were valid without any group that the next failure can be blamed on a trial.
+        """Whether a trial is running, because enough sums were valid with all groups left out.
 
-        Each suspect doubles that number, because many suspects are a sign that the fault is elsewhere.
+        The next failure can then be blamed on the trial. Each suspect doubles the number of valid sums needed, because
+        many suspects are a sign that the fault is elsewhere.
         """
-        return self.valid >= min(self.trial_length << len(self.suspects), _LONGEST_TRIAL)
+        return self.valid >= min(self.trial_length << len(self.suspects), _MAX_TRIAL_SUMS)
 
     def left_out(self, roster: Roster) -> list[str]:
         """Return the devices that the next round leaves out. A site that has shrunk gets back those that it needs."""
@@ -112,12 +119,12 @@ class Search:
 
     def after_valid_sum(self) -> Search | None:
         """Return the search after a valid sum, or None if it is over."""
-        after = replace(self, valid=self.valid + 1)
+        updated = replace(self, valid=self.valid + 1)
         if not self._is_trying:
-            return after
-        if self.passed + 1 < (self.trial_length if self.groups else RETRY_AFTER):
-            return replace(after, passed=self.passed + 1)
-        return after.readmit()
+            return updated
+        if self.passed + 1 < (self.trial_length if self.groups else RETRY_AFTER_VALID_SUMS):
+            return replace(updated, passed=self.passed + 1)
+        return updated.readmit()
 
     def readmit(self) -> Search | None:
         """Let the first group return, or else retry the suspects. Return None if nobody is left out."""
@@ -128,14 +135,14 @@ class Search:
 
     def after_invalid_sum(self, members: Collection[str], roster: Roster) -> Search:
         """Return the search after an invalid sum of these devices."""
-        after = replace(self, valid=0, passed=0)
+        updated = replace(self, valid=0, passed=0)
         on_trial = self.groups[0] if self._is_trying and self.groups else ()
         if blamed := tuple(unit for unit in on_trial if any(device in members for device in unit)):
-            return replace(after, groups=self.groups[1:])._narrow(blamed)
+            return replace(updated, groups=self.groups[1:])._narrow(blamed)
         if self.valid:
             # The fault is among devices that were in valid sums, so it does not show in every round.
-            after = replace(after, trial_length=min(2 * self.trial_length, _LONGEST_TRIAL))
-        return after._leave_out_others(members, roster)
+            updated = replace(updated, trial_length=min(2 * self.trial_length, _MAX_TRIAL_SUMS))
+        return updated._leave_out_others(members, roster)
 
     def _narrow(self, units: Group) -> Search:
         if len(units) == 1:
@@ -145,19 +152,19 @@ class Search:
 
     def _leave_out_others(self, members: Collection[str], roster: Roster) -> Search:
         # Devices that were left out remain candidates, because there may be several faulty ones.
-        units = roster.units({*members, *(each for each in self.left_out(roster) if each in roster.devices)})
+        units = roster.units({*members, *(device for device in self.left_out(roster) if device in roster.devices)})
         sweep = self.sweep
         tried = set(self.tried)
         if not roster.spare(unit for unit in units if unit[0] not in tried):
             sweep = sweep + 1
             tried = set()
 
-        def turn(unit: Unit) -> tuple[bool, bytes, Unit]:
+        def sort_key(unit: Unit) -> tuple[bool, bytes, Unit]:
             return unit[0] in tried, digest(f"{sweep} {unit[0]}".encode()) if sweep else b"", unit
 
         # One sweep finds one faulty device. Several must be out at once, so later sweeps shuffle and leave out more.
-        most = min(len(units) - len(units) // (2 + sweep), _MAX_LEFT_OUT)
-        chosen = roster.spare(sorted(units, key=turn))[:most]
+        max_units = min(len(units) - len(units) // (2 + sweep), _MAX_LEFT_OUT_DEVICES)
+        chosen = roster.spare(sorted(units, key=sort_key))[:max_units]
         if not chosen:
             return self
         return replace(self, groups=(), suspects=(), sweep=sweep, tried=tuple(sorted(tried.union(*chosen))))._narrow(

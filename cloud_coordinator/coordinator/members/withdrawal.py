@@ -10,19 +10,19 @@ from fleetfed.shared.control.replies import Withdrawal
 
 
 def withdraw(store: CoordinatorStore, device: str) -> Withdrawal:
-    """Delete a device's record in the surrounding transaction, and return what it said.
+    """Delete a device's record in the surrounding transaction, and return a summary of that record.
 
     No round may be open, because that round could record the device again.
     """
     record = store.device(device)
-    first = store.round(record.first_round) if record else None
-    before = store.version(first.base) if first else None
+    first_round = store.round(record.first_round) if record else None
+    base_version = store.version(first_round.base) if first_round else None
     store.forget_device(device)
-    lost = store.first_lost_round()
+    first_lost_round = store.first_lost_round()
     return Withdrawal(
         device=device,
         contributions=record.contributions if record else 0,
-        last_version_without=before.version if before else 0,
-        kept=before is not None and before.file is not None,
-        uncertain=lost is not None and (first is None or lost < first.number),
+        last_version_without=base_version.version if base_version else 0,
+        kept=base_version is not None and base_version.file is not None,
+        uncertain=first_lost_round is not None and (first_round is None or first_lost_round < first_round.number),
     )

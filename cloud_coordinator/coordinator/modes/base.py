@@ -28,8 +28,8 @@ from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import Digest, SignedHeader
 from fleetfed.shared.wire.messages import Plan, Reveal
 
-_VERIFY_SECONDS: Final = 0.7e-6
-"""Estimated processor seconds to verify one byte of a proposal."""
+_VERIFY_SECONDS_PER_BYTE: Final = 0.7e-6
+"""The estimated processor time to verify a proposal."""
 
 
 class RoundUpdates(ABC):
@@ -82,16 +82,16 @@ class RoundUpdates(ABC):
             RemoteProtocolError: It is rejected, and nothing has changed.
         """
         signed = header.encode() + body
-        before = verifier.snapshot()
-        task = partial(verify_proposal, signed, message, current=self.header_rules(), verifier=before, now=now)
-        found = await self.workers.run(task, seconds=header.fields.raw_size * _VERIFY_SECONDS)
-        # Operators were answered meanwhile, and what they revoked must not be committed.
-        if before.authorities != verifier.authorities:
+        snapshot = verifier.snapshot()
+        task = partial(verify_proposal, signed, message, current=self.header_rules(), verifier=snapshot, now=now)
+        proposal = await self.workers.run(task, seconds=header.fields.raw_size * _VERIFY_SECONDS_PER_BYTE)
+        # Commands were executed in the meantime, and any certificates that they revoked must not be committed.
+        if snapshot.authorities != verifier.authorities:
             raise RemoteProtocolError(
                 RejectReason.OVERLOADED, "the authorities changed while the proposal was verified"
             )
-        found = leave_out(found, RejectReason.REVOKED, lambda member: verifier.is_revoked(member.serial))
-        return replace(found, signed=signed)
+        proposal = leave_out(proposal, RejectReason.REVOKED, lambda member: verifier.is_revoked(member.serial))
+        return replace(proposal, signed=signed)
 
     @abstractmethod
     def on_commit(self, proposal: ProposalVerified) -> None:

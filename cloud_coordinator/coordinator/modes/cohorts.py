@@ -14,16 +14,16 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet, is_available
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.shared.node.attendance import longest_absence, may_return
+from fleetfed.shared.node.absence import max_absence_ms, may_return
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.messages import MemberState, Mode, ShortSite
 
-_HERE: Final = "here"
-_QUARANTINED: Final = "quarantined"
-_NAMED: Final = 5
-"""Most quarantined devices of a site that are named; the others are only counted."""
-_RECHECK: Final = 10_000
-"""Milliseconds between two checks for devices that have stayed away too long to be available."""
+_AVAILABLE_STATE: Final = "here"
+_QUARANTINED_STATE: Final = "quarantined"
+_MAX_NAMED_DEVICES_PER_SITE: Final = 5
+"""Any further quarantined devices of a site are only counted."""
+_AVAILABILITY_CHECK_INTERVAL_MS: Final = 10_000
+"""The interval between checks for devices that have stayed away too long to be available."""
 
 
 def find_short_sites(
@@ -41,8 +41,8 @@ def find_short_sites(
     """
     if config.aggregation.mode is not Mode.SECURE:
         return ()
-    now -= now % _RECHECK
-    short: list[ShortSite] = []
+    now -= now % _AVAILABILITY_CHECK_INTERVAL_MS
+    short_sites: list[ShortSite] = []
     for gateway, index in fleet.indexes.items():
         inputs = _Inputs(
             is_away=fleet.state(gateway) is not MemberState.READY,
@@ -50,16 +50,16 @@ def find_short_sites(
             quarantined=quarantined,
             config=config,
             owner_changes=fleet.owner_changes[gateway],
-            gone=index.away_since(now - longest_absence(1000 * config.deadline)),
+            gone=index.away_since(now - max_absence_ms(1000 * config.deadline)),
         )
         check = partial(_check_list, inputs=inputs, owner_of=fleet.owners, now=now)
-        short += index.cached("short sites", check, depends_on=inputs)
-    return tuple(sorted(short, key=lambda each: (not each.quarantined, -each.devices, each.site)))
+        short_sites += index.cached("short sites", check, depends_on=inputs)
+    return tuple(sorted(short_sites, key=lambda site: (not site.quarantined, -site.devices, site.site)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Inputs:
-    """All values except its device list that determine whether a gateway's sites have enough devices.
+    """Everything, except its device list, that determines whether a gateway's sites have enough devices.
 
     Attributes:
         is_away: Whether the gateway is not connected.
@@ -78,14 +78,14 @@ class _Inputs:
     gone: int
 
 
-def _check_list(listed: DeviceList, inputs: _Inputs, owner_of: Mapping[str, str], now: int) -> list[ShortSite]:
+def _check_list(device_list: DeviceList, inputs: _Inputs, owner_of: Mapping[str, str], now: int) -> list[ShortSite]:
     """Return a gateway's sites that are too small; ``owner_of`` has the owner of each device, where it is known."""
-    if listed.truncated:
+    if device_list.truncated:
         return []
     sites: defaultdict[str, defaultdict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
-    for device in listed.devices:
+    for device in device_list.devices:
         if device.id in inputs.quarantined:
-            state = _QUARANTINED
+            state = _QUARANTINED_STATE
         elif inputs.is_away:
             state = MemberState.LOST.value
         elif not is_available(device, 1000 * inputs.config.deadline, now):
@@ -97,7 +97,7 @@ def _check_list(listed: DeviceList, inputs: _Inputs, owner_of: Mapping[str, str]
         elif not inputs.config.selection.labels.items() <= device.labels.items():
             state = "labels"
         else:
-            state = _HERE
+            state = _AVAILABLE_STATE
         sites[device.site][state].append(device.id)
     judged = (_check_site(site, devices, inputs.config, owner_of) for site, devices in sites.items())
     return [site for site in judged if site is not None]
@@ -114,18 +114,18 @@ def _check_site(
         config: The configuration of the rounds.
         owner_of: The owner of each device, where it is known.
     """
-    here = devices.get(_HERE, ())
+    available = devices.get(_AVAILABLE_STATE, ())
     # A device whose owner is not known yet may have a distinct owner, so it counts as one.
-    owners = len({owner_of.get(device, device) for device in here})
-    if len(here) >= config.aggregation.minimum_cohort and owners >= config.aggregation.minimum_owners:
+    owners = len({owner_of.get(device, device) for device in available})
+    if len(available) >= config.aggregation.minimum_cohort and owners >= config.aggregation.minimum_owners:
         return None
-    reasons = {state: len(each) for state, each in devices.items() if state != _HERE}
+    reasons = {state: len(device_ids) for state, device_ids in devices.items() if state != _AVAILABLE_STATE}
     return ShortSite(
         site=site,
-        devices=len(here),
+        devices=len(available),
         needed=config.aggregation.minimum_cohort,
         owners=owners,
         owners_needed=config.aggregation.minimum_owners,
         reasons=dict(sorted(reasons.items())),
-        quarantined=tuple(sorted(devices.get(_QUARANTINED, ()))[:_NAMED]),
+        quarantined=tuple(sorted(devices.get(_QUARANTINED_STATE, ()))[:_MAX_NAMED_DEVICES_PER_SITE]),
     )

@@ -23,9 +23,9 @@ from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader, decode_message, digest, parse_header
 from fleetfed.shared.wire.messages import Plan, Proposal
 from fleetfed.shared.wire.selection import check_invited, site_limit
-from fleetfed.shared.wire.update import PLAIN, UpdateExtension, model_hash
+from fleetfed.shared.wire.update import PLAIN_MODE_CODE, UpdateExtension, model_hash
 
-_LEAF_MAY_ADMIT: Final = frozenset(
+_REASONS_LEAF_CANNOT_CHECK: Final = frozenset(
     {
         RejectReason.REVOKED,
         RejectReason.EXPIRED,
@@ -34,8 +34,8 @@ _LEAF_MAY_ADMIT: Final = frozenset(
         RejectReason.NOT_SELECTED,
     }
 )
-"""Reasons that a leaf gateway cannot check, or not yet. It rejects all others itself, so an update with one of those
-came from elsewhere in the tree, and does not count against the site that it names."""
+"""A leaf gateway rejects updates for all other reasons itself. An update that fails for another reason therefore came
+from elsewhere in the tree, and does not count against the site that it names."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,7 +76,7 @@ class PlainHeaderRules(HeaderRules):
     def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
         """Check that an update is not masked."""
         del header
-        if (extension.mode, extension.boxes) != (PLAIN, ()):
+        if (extension.mode, extension.boxes) != (PLAIN_MODE_CODE, ()):
             detail = f"the update has mode {extension.mode}, but the plan is plain"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
 
@@ -111,9 +111,9 @@ def verify_proposal(
         try:
             member, key = _verify_header(raw, current=current, verifier=verifier, now=now)
         except RemoteProtocolError as error:
-            name, site = _claims(raw)
+            name, site = _claimed_hash_and_site(raw)
             excluded[name] = error.reason
-            if site is not None and error.reason in _LEAF_MAY_ADMIT:
+            if site is not None and error.reason in _REASONS_LEAF_CANNOT_CHECK:
                 sites[name] = site
         else:
             if waited := proposal.waited.get(member.device):
@@ -136,15 +136,15 @@ def verify_proposal(
 
 
 def leave_out(
-    found: ProposalVerified, reason: RejectReason, is_bad: Callable[[UpdateHeader], bool]
+    proposal: ProposalVerified, reason: RejectReason, is_bad: Callable[[UpdateHeader], bool]
 ) -> ProposalVerified:
     """Return a proposal without its bad members. They count against their sites."""
-    bad = {member.header.hex(): member.site for member in found.members if is_bad(member)}
+    bad = {member.header.hex(): member.site for member in proposal.members if is_bad(member)}
     return replace(
-        found,
-        members=tuple(member for member in found.members if not is_bad(member)),
-        excluded=found.excluded | dict.fromkeys(bad, reason),
-        sites=found.sites | bad,
+        proposal,
+        members=tuple(member for member in proposal.members if not is_bad(member)),
+        excluded=proposal.excluded | dict.fromkeys(bad, reason),
+        sites=proposal.sites | bad,
     )
 
 
@@ -170,9 +170,9 @@ def _verify_header(raw: bytes, *, current: HeaderRules, verifier: Verifier, now:
         raise RemoteProtocolError(RejectReason.WRONG_MODEL)
     layout = current.layout
     shape = (extension.bits, extension.lane_bits, extension.dimension, extension.meta_words)
-    wanted = (*widths(plan), layout.dimension, layout.meta_words)
-    if shape != wanted:
-        detail = f"the update has the shape {shape}, but the plan requires {wanted}"
+    expected_shape = (*widths(plan), layout.dimension, layout.meta_words)
+    if shape != expected_shape:
+        detail = f"the update has the shape {shape}, but the plan requires {expected_shape}"
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
     current.check_shape(header, extension)
     eligibility = plan.eligibility
@@ -195,7 +195,7 @@ def _verify_header(raw: bytes, *, current: HeaderRules, verifier: Verifier, now:
     return member, key
 
 
-def _claims(raw: bytes) -> tuple[str, str | None]:
+def _claimed_hash_and_site(raw: bytes) -> tuple[str, str | None]:
     """Return the hash in hex by which a receipt names a bad header, and its site, if it can be parsed."""
     try:
         header = parse_header(raw)

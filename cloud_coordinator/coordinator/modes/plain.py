@@ -10,7 +10,7 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import ProposalVerified, RevealVerified
 from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
 from fleetfed.cloud_coordinator.coordinator.modes.headers import PlainHeaderRules
-from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
+from fleetfed.cloud_coordinator.coordinator.storage.store import decode_stored_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.shared.aggregate.accumulator import PartialSum, decode_words, max_words_body
@@ -18,10 +18,9 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Proposal, Reveal
 
-_OVERHEAD: Final = 1024
-"""Most bytes of a reveal besides its words."""
-_THREAD_FROM: Final = 256 * limits.KIB
-"""Size of a sum in bytes from which it is decoded in a thread."""
+_MAX_REVEAL_OVERHEAD_BYTES: Final = 1024
+"""The size of a reveal without its words."""
+_MIN_THREADED_DECODE_BYTES: Final = 256 * limits.KIB
 
 
 class PlainUpdates(RoundUpdates):
@@ -50,13 +49,13 @@ class PlainUpdates(RoundUpdates):
     def max_reveal(self, gateway: str) -> int:
         """Return the size of a full cohort's sum that does not compress."""
         del gateway
-        return max_words_body(self.ring, self.plan.quorum.cohort_cap) + _OVERHEAD
+        return max_words_body(self.ring, self.plan.quorum.cohort_cap) + _MAX_REVEAL_OVERHEAD_BYTES
 
     async def on_reveal(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
         """Decode the sum, and check every value."""
         if reveal.reason is not None:
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "a gateway cannot reject a commit in a plain round")
-        if len(reveal.words) < _THREAD_FROM:
+        if len(reveal.words) < _MIN_THREADED_DECODE_BYTES:
             partial = decode_words(reveal.words, self.ring, count=reveal.count)
         else:
             partial = await asyncio.to_thread(decode_words, reveal.words, self.ring, count=reveal.count)
@@ -76,11 +75,11 @@ class PlainUpdates(RoundUpdates):
 
     def outliers(self, exchanges: Sequence[ExchangeRecord]) -> dict[str, tuple[float, str]]:
         """Return the outliers that the proposals name."""
-        committed = {member.device for each in exchanges for member in each.members}
+        committed = {member.device for exchange in exchanges for member in exchange.members}
         return {
-            name: (score, each.gateway)
-            for each in exchanges
-            for name, score in own_message(each.proposal, Proposal)[0].outliers.items()
+            name: (score, exchange.gateway)
+            for exchange in exchanges
+            for name, score in decode_stored_message(exchange.proposal, Proposal)[0].outliers.items()
             # A gateway can name any device, even one in another gateway's commit.
             if name not in committed
         }

@@ -22,7 +22,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import Prop
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import SiteRules
 from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
 from fleetfed.cloud_coordinator.coordinator.modes.seeds import MaskedHeaderRules
-from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, decode_stored_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.cloud_coordinator.coordinator.workers import Workers
@@ -45,11 +45,10 @@ from fleetfed.shared.wire.messages import Plan, Proposal, Reveal
 _log = logging.getLogger(__name__)
 
 
-_THREAD_FROM: Final = 1 << 20
-"""Size in bytes from which a sum is checked in a thread."""
-_MASK_SECONDS: Final = 5e-9
-"""Estimated processor seconds to generate and add one word of a mask."""
-_OVERHEAD: Final = 4096
+_MIN_THREADED_CHECK_BYTES: Final = 1 << 20
+_MASK_SECONDS_PER_WORD: Final = 5e-9
+"""The estimated processor time to generate and add a mask."""
+_MAX_REVEAL_OVERHEAD_BYTES: Final = 4096
 
 
 class MaskedUpdates(RoundUpdates):
@@ -114,7 +113,7 @@ class MaskedUpdates(RoundUpdates):
         record = self._store.exchange(self.plan.round, gateway)
         if record is None or not record.members:
             raise RemoteProtocolError(RejectReason.NOT_PROPOSED, "no updates were committed for this gateway")
-        return masked_size(self.ring) + _OVERHEAD
+        return masked_size(self.ring) + _MAX_REVEAL_OVERHEAD_BYTES
 
     async def on_reveal(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
         """Unmask and check the sum of a reveal. An invalid sum makes the event a failed one."""
@@ -126,9 +125,13 @@ class MaskedUpdates(RoundUpdates):
             # The first copy was unmasked after this one was admitted. The machine repeats its receipt.
             return event
         if reveal.reason is not None:
-            return self._rejected(event, reveal)
+            return self._on_commit_rejected(event, reveal)
         part = await self._unmask(reveal.words, record)
-        failed = _fault(part) if len(reveal.words) < _THREAD_FROM else await asyncio.to_thread(_fault, part)
+        failed = (
+            _invalid_sum_reason(part)
+            if len(reveal.words) < _MIN_THREADED_CHECK_BYTES
+            else await asyncio.to_thread(_invalid_sum_reason, part)
+        )
         # The round may have ended in the meantime.
         self._open_secret()
         if failed:
@@ -138,7 +141,7 @@ class MaskedUpdates(RoundUpdates):
         # The words are stored as they are, because noise can exceed the range of the lanes.
         return self._complete(replace(event, sum=part, stored=bytes(encode_masked(part))))
 
-    def _rejected(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
+    def _on_commit_rejected(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
         """Record that a gateway rejected its commit, and stop waiting for its sum."""
         if reveal.count or reveal.words:
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "the reveal rejects the commit but contains a sum")
@@ -162,7 +165,9 @@ class MaskedUpdates(RoundUpdates):
         n_words = self.ring.layout.n_words
         self._open_secret()
         keys = [self._keys[record.gateway][member.header] for member in record.members]
-        masks = await self.workers.run(partial(sum_masks, keys, n_words), seconds=len(keys) * n_words * _MASK_SECONDS)
+        masks = await self.workers.run(
+            partial(sum_masks, keys, n_words), seconds=len(keys) * n_words * _MASK_SECONDS_PER_WORD
+        )
         unmasked = masked.words - masks
         self.ring.meta.clear_blinded_holdout(unmasked[self.ring.layout.value_words :])
         return PartialSum(self.ring, unmasked, masked.count)
@@ -190,18 +195,18 @@ class MaskedUpdates(RoundUpdates):
         """Open the seeds of the committed updates, keep the keys of their masks, and return their hashes."""
         rules = self.header_rules()
         members = {member.header for member in exchange.members}
-        headers = map(parse_header, own_message(exchange.proposal, Proposal)[0].headers)
+        headers = map(parse_header, decode_stored_message(exchange.proposal, Proposal)[0].headers)
         opened = {header.hash: rules.open_seed(header) for header in headers if header.hash in members}
         if exchange.reveal_header is None:
             self._keys[exchange.gateway] = {name: key for name, (_, key) in opened.items()}
         return {seed for seed, _ in opened.values()}
 
 
-def _fault(part: PartialSum) -> str:
+def _invalid_sum_reason(part: PartialSum) -> str:
     """Return the `RejectReason` of an invalid unmasked sum, or an empty string for a valid one."""
     try:
         check_partial(part)
     except RemoteProtocolError as error:
-        # Garbage can set the count word to 0, which must not pass for a site with too few devices.
+        # Garbage can set the count word to 0, which must not be mistaken for a site with too few devices.
         return (error.reason if error.reason is RejectReason.WRAPPED else RejectReason.OUT_OF_RANGE).value
     return ""

@@ -1,7 +1,7 @@
 """Decrypt the mask seeds that update headers carry for the coordinator.
 
-Each seed is opened once, and never stored. Its hash stays in memory to show that two updates share a seed (a copied SD
-card, a broken random generator). So does the key of its mask, until the sum is unmasked.
+Each seed is opened once, and never stored. Its hash stays in memory, to detect two updates that share a seed (a copied
+SD card, a broken random generator). The key of its mask stays in memory until the sum is unmasked.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.masking import binding_of, body_size, mask_key, open_seed
 from fleetfed.shared.wire.envelope import SignedHeader, digest
 from fleetfed.shared.wire.masking import SecureAggregation
-from fleetfed.shared.wire.update import SECURE, UpdateExtension
+from fleetfed.shared.wire.update import SECURE_MODE_CODE, UpdateExtension
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,9 +34,9 @@ class MaskedHeaderRules(HeaderRules):
         fields = header.fields
         shape = (extension.mode, len(extension.boxes), fields.body_size, fields.raw_size)
         size = body_size(self.layout.n_words)
-        wanted = (SECURE, 2, size, size)
-        if shape != wanted or fields.compressed:
-            detail = f"the update is masked as {shape}, but the plan requires {wanted}"
+        expected_shape = (SECURE_MODE_CODE, 2, size, size)
+        if shape != expected_shape or fields.compressed:
+            detail = f"the update is masked as {shape}, but the plan requires {expected_shape}"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
 
     def open_seed(self, header: SignedHeader) -> tuple[bytes, bytes]:

@@ -11,7 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.modes.plain import PlainUpdates
 from fleetfed.cloud_coordinator.coordinator.modes.secure import MaskedUpdates
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY
+from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY_KEY
 from fleetfed.cloud_coordinator.coordinator.training.noise import EligibleFleet
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
@@ -59,7 +59,7 @@ class Modes:
             self.budget.spend(plan, plan.privacy)
         report: dict[str, object] = {"mode": plan.mode.value}
         if statement := self.budget.statement(plan.round):
-            report[PRIVACY] = asdict(statement)
+            report[PRIVACY_KEY] = asdict(statement)
         return report
 
     def updates(self, plan: Plan, plan_hash: Digest, secret: SealSecret | None) -> RoundUpdates:

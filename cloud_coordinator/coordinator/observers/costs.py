@@ -25,11 +25,11 @@ from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.topics import CLOUD_SITE
 from fleetfed.shared.wire.update import Usage
 
-SERVERS: Final = "(servers)"
+SERVERS_OWNER: Final = "(servers)"
 """The owner of the processor time of gateways and coordinator."""
-OTHER_SITES: Final = "(other gateways)"
+OTHER_GATEWAYS_SITE: Final = "(other gateways)"
 """The site of gateways without updates of their own in a round, such as those of upper tiers."""
-_HOUR: Final = 3600
+_SECONDS_PER_HOUR: Final = 3600
 
 
 @dataclass(kw_only=True, eq=False)
@@ -44,47 +44,47 @@ class CostObserver(Observer):
         """Store the round's costs, and the gains of the last two versions."""
         record = result.record
         store = self.context.store
-        sizes = not result.updates.hides_sizes
-        used = round_costs(
-            result.exchanges, processor=self._processor.take(), counted=record.participants > 0, sizes=sizes
+        keep_sizes = not result.updates.hides_sizes
+        costs = round_costs(
+            result.exchanges, processor=self._processor.take(), counted=record.participants > 0, keep_sizes=keep_sizes
         )
-        store.add_costs(record.number, used, keep=self.context.config.costs.keep_rounds)
+        store.add_costs(record.number, costs, keep=self.context.config.costs.keep_rounds)
         # Devices measure a version in the round after it was made.
-        for after, before in pairwise(self.versions.recent[:3] if result.reports else ()):
-            gained = gain(before.metrics, after.metrics, self.versions.card(self.versions.recent[0]).metric)
-            if after.round and gained is not None:
-                store.share_gain(after.round, gained / after.contributors)
+        for newer, older in pairwise(self.versions.recent[:3] if result.reports else ()):
+            gained = gain(older.metrics, newer.metrics, self.versions.card(self.versions.recent[0]).metric)
+            if newer.round and gained is not None:
+                store.store_gain(newer.round, gained / newer.contributors)
         return Findings()
 
 
 def round_costs(
-    exchanges: Iterable[ExchangeRecord], *, processor: int, counted: bool, sizes: bool
+    exchanges: Iterable[ExchangeRecord], *, processor: int, counted: bool, keep_sizes: bool
 ) -> dict[tuple[str, str], Counter[str]]:
-    """Return the costs of a round by site and owner, with the names of `tables.COSTS`.
+    """Return the costs of a round by site and owner, with the names of `tables.COST_COLUMNS`.
 
     Args:
         exchanges: The exchanges of the round.
         processor: The coordinator's CPU time since the previous round, in milliseconds.
         counted: Whether the round has used its sum.
-        sizes: Whether the sizes of updates may be kept.
+        keep_sizes: Whether the sizes of updates may be kept.
     """
-    found: defaultdict[tuple[str, str], Counter[str]] = defaultdict(Counter)
-    found[CLOUD_SITE, SERVERS]["server_processor"] = processor
+    costs: defaultdict[tuple[str, str], Counter[str]] = defaultdict(Counter)
+    costs[CLOUD_SITE, SERVERS_OWNER]["server_processor"] = processor
     for exchange in exchanges:
         groups = _by_row(exchange.members)
         # A gateway can name any site, so only its members' sites get their own rows.
         sites = {site for site, _ in groups}
-        for site, used in exchange.processor.items():
-            found[site if site in sites else OTHER_SITES, SERVERS]["server_processor"] += used
+        for site, processor_ms in exchange.processor.items():
+            costs[site if site in sites else OTHER_GATEWAYS_SITE, SERVERS_OWNER]["server_processor"] += processor_ms
         for row, members in groups.items():
             usages = [member.usage for member in members if member.usage is not None]
-            found[row].update(dict(zip(Usage._fields, map(sum, zip(*usages, strict=True)), strict=False)))
-            found[row].update(
-                sent=sum(member.size for member in members) * sizes, unmeasured=len(members) - len(usages)
+            costs[row].update(dict(zip(Usage._fields, map(sum, zip(*usages, strict=True)), strict=False)))
+            costs[row].update(
+                sent=sum(member.size for member in members) * keep_sizes, unmeasured=len(members) - len(usages)
             )
         for row, members in _by_row(exchange.contributors if counted else ()).items():
-            found[row]["updates"] += len(members)
-    return found
+            costs[row]["updates"] += len(members)
+    return costs
 
 
 def _by_row(members: Iterable[UpdateHeader]) -> dict[tuple[str, str], list[UpdateHeader]]:
@@ -102,15 +102,15 @@ def gain(before: Mapping[str, float], after: Mapping[str, float], metric: Metric
     return None
 
 
-def priced(sums: Mapping[str, Any], config: CostConfig) -> CostRow:
+def price_costs(sums: Mapping[str, Any], config: CostConfig) -> CostRow:
     """Return summed costs as a row for operators, with energy and money. Money is None if no price is set."""
     device, server, training = (sums[name] / 1000 for name in ("processor", "server_processor", "training"))
-    watt_hours = (device * config.device_watts + server * config.server_watts) / _HOUR
+    watt_hours = (device * config.device_watts + server * config.server_watts) / _SECONDS_PER_HOUR
     items = (
         (config.per_gigabyte, (sums["sent"] + sums["received"]) / 1e9),
         (config.per_kwh, watt_hours / 1000),
-        (config.per_device_hour, training / _HOUR),
-        (config.per_server_hour, server / _HOUR),
+        (config.per_device_hour, training / _SECONDS_PER_HOUR),
+        (config.per_server_hour, server / _SECONDS_PER_HOUR),
     )
     return CostRow(
         updates=sums["updates"],

@@ -14,9 +14,9 @@ from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Obse
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
-from fleetfed.cloud_coordinator.coordinator.training.drift import DRIFT, DataProfile, DriftLog, profile_analytics
+from fleetfed.cloud_coordinator.coordinator.training.drift import DRIFT_KEY, DataProfile, DriftLog, profile_analytics
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
-from fleetfed.cloud_coordinator.coordinator.training.votes import TOO_FEW_SUMS
+from fleetfed.cloud_coordinator.coordinator.training.votes import TOO_FEW_SUMS_MESSAGE
 from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire import codec
@@ -40,9 +40,11 @@ class DriftObserver(Observer):
     history: Sequence[RoundRecord]
 
     def __post_init__(self) -> None:
-        self._stored = self.context.store.decoded_document(DRIFT, DriftLog, what="data profile") or DriftLog()
+        self._stored = (
+            self.context.store.decoded_document(DRIFT_KEY, DriftLog, description="data profile") or DriftLog()
+        )
         # An unconfirmed profile must not become the baseline for confirmed ones.
-        self._doubted = DriftLog()
+        self._unconfirmed = DriftLog()
 
     @property
     def log(self) -> DriftLog:
@@ -70,34 +72,34 @@ class DriftObserver(Observer):
             return Findings()
         confirmed = Report.PROFILE not in reports.agreed.unconfirmed
         raised = False
-        after = self._current(self._stored if confirmed else self._doubted).observe(
+        updated = self._current(self._stored if confirmed else self._unconfirmed).observe(
             DataProfile.of(profile, version=result.record.version, population=self.machine.fleet.known),
             reports.metrics.card,
             config,
             active=self.registry.released_version or self.registry.versions.latest_number,
-            kept=[each.version for each in self.registry.releases.needed],
+            kept_versions=[release.version for release in self.registry.releases.needed],
         )
-        assert after.last is not None
+        assert updated.last is not None
         if reports.of_fleet and confirmed:
-            raised = self._store(after)
+            raised = self._store(updated)
         elif reports.of_fleet:
-            self._doubted = after
-            if after.alarm:
+            self._unconfirmed = updated
+            if updated.alarm:
                 _log.warning("round %d: %s", result.record.number, self._unconfirmed_warning())
         return Findings(
-            report={DRIFT: asdict(after.last) | {"changes": list(after.last.changes), "alarm": self.log.alarm}},
-            followed=[events.DataDrifted()] if raised and config.retrain else [],
+            report={DRIFT_KEY: asdict(updated.last) | {"changes": list(updated.last.changes), "alarm": self.log.alarm}},
+            follow_up_events=[events.DataDrifted()] if raised and config.retrain else [],
         )
 
-    def _store(self, after: DriftLog) -> bool:
+    def _store(self, updated: DriftLog) -> bool:
         """Store the drift log, and return whether it raises a new alarm."""
-        before = self.log
-        self._stored = after
-        self._doubted = DriftLog()
-        self.context.store.put_document(DRIFT, codec.encode(after))
-        if raised := after.alarm and not before.alarm:
-            _log.warning("round %d: %s", self.machine.last_round, after.warning)
-            # Scores on the old data say nothing about versions for the new data.
+        previous = self.log
+        self._stored = updated
+        self._unconfirmed = DriftLog()
+        self.context.store.put_document(DRIFT_KEY, codec.encode(updated))
+        if raised := updated.alarm and not previous.alarm:
+            _log.warning("round %d: %s", self.machine.last_round, updated.warning)
+            # Scores on the old data cannot be compared with scores on the new data.
             self.guard.restart(self.registry.versions.recent[0])
         return raised
 
@@ -106,8 +108,8 @@ class DriftObserver(Observer):
         return [self.log.warning, self._unconfirmed_warning()]
 
     def _unconfirmed_warning(self) -> str:
-        warning = self._current(self._doubted).warning
-        return warning and f"unconfirmed: {warning}, but no drift alarm was raised. {TOO_FEW_SUMS}"
+        warning = self._current(self._unconfirmed).warning
+        return warning and f"unconfirmed: {warning}, but no drift alarm was raised. {TOO_FEW_SUMS_MESSAGE}"
 
     def next_deadline(self) -> int | None:
         """Return when a finished run is evaluated, at its end and after each interval, or None."""

@@ -16,11 +16,11 @@ from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.metric import Metric
 
-_DOCUMENT: Final = "error_rates"
-_USUAL_VERSIONS: Final = 20
-"""With only a few, the reference would follow a gradual rise."""
+_ERROR_RATES_DOCUMENT: Final = "error_rates"
+_REFERENCE_WINDOW_VERSIONS: Final = 20
+"""With only a few versions, the reference would follow a gradual rise."""
 _DOUBLED_VERSIONS_TO_WARN: Final = 4
-_MIN_FLOOR_RATE: Final = 0.01
+_MIN_ERROR_RATE_FLOOR: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,11 +48,11 @@ class ErrorRates:
 
     def after(self, rate: float, examples: int) -> ErrorRates:
         """Add the rate of one more version, on this many examples."""
-        # A few errors double by chance.
-        floor = max(_MIN_FLOOR_RATE, examples**-0.5)
+        # A small number of errors can double by chance.
+        floor = max(_MIN_ERROR_RATE_FLOOR, examples**-0.5)
         if rate + floor > 2 * (self.reference + floor):
             return replace(self, latest=rate, doubled=self.doubled + 1)
-        return replace(self, latest=rate, doubled=0, usual=(*self.usual, rate)[-_USUAL_VERSIONS:])
+        return replace(self, latest=rate, doubled=0, usual=(*self.usual, rate)[-_REFERENCE_WINDOW_VERSIONS:])
 
 
 @dataclass(kw_only=True, eq=False)
@@ -63,13 +63,16 @@ class ErrorRateObserver(Observer):
     machine: CoordinatorMachine
 
     def __post_init__(self) -> None:
-        self._rates = self.context.store.decoded_document(_DOCUMENT, ErrorRates, what="error rates") or ErrorRates()
+        self._rates = (
+            self.context.store.decoded_document(_ERROR_RATES_DOCUMENT, ErrorRates, description="error rates")
+            or ErrorRates()
+        )
 
     def record(self, result: ClosedRound) -> Findings:
         """Add the error rate that a training round has measured."""
-        if result.made is None or result.plan.train.metric is not Metric.ACCURACY:
+        if result.new_version is None or result.plan.train.metric is not Metric.ACCURACY:
             return Findings()
-        meta = result.made.meta
+        meta = result.new_version.meta
         if meta.holdout_score is None:
             return Findings()
         rates = self._rates
@@ -80,7 +83,7 @@ class ErrorRateObserver(Observer):
         if was_reported or rates.since != result.plan.train.since:
             rates = ErrorRates(since=result.plan.train.since)
         self._rates = replace(rates.after(1 - meta.holdout_score, meta.holdout_examples), run=run)
-        self.context.store.put_document(_DOCUMENT, codec.encode(self._rates))
+        self.context.store.put_document(_ERROR_RATES_DOCUMENT, codec.encode(self._rates))
         return Findings()
 
     def warnings(self) -> Iterator[str]:

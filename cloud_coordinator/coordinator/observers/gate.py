@@ -22,11 +22,11 @@ from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery
 from fleetfed.shared.wire.messages import Release
-from fleetfed.shared.wire.metric import BALANCED_ACCURACY, UNCONFIRMED, Metric, Score
+from fleetfed.shared.wire.metric import BALANCED_ACCURACY_KEY, UNCONFIRMED_KEY, Metric, Score
 
 _log = logging.getLogger(__name__)
 
-_COMPARISON: Final = "comparison"
+_COMPARISON_REPORT_KEY: Final = "comparison"
 """The key of the devices' `PairedScores` in a round's report."""
 _MAX_FAILED_COMPARISONS: Final = 2
 """One aborted round may have another cause. After two, a round tries without the comparison."""
@@ -80,13 +80,13 @@ class GateObserver(Observer):
             scores = await asyncio.to_thread(self._validation_scores, candidate, log.active.release, monitor)
         elif release := self._scorable_release(candidate, result.config):
             scores = self._held_out_scores(candidate, result)
-            asked = result.plan.compare
-            compared_with = scores.release_version if scores else asked and asked.version
+            comparison_query = result.plan.compare
+            compared_with = scores.release_version if scores else comparison_query and comparison_query.version
             if compared_with != release.version:
                 # The releases have changed since the plan, so a later round must compare.
                 return
         # Without a comparison, only training may replace a release, and only by a later version of the same model.
-        if scores is None and not (result.made and log.continues_release(candidate)):
+        if scores is None and not (result.new_version and log.continues_release(candidate)):
             return
         self._decision = self._decide(candidate, scores, result)
         self._releases_at_decision = log.named
@@ -96,7 +96,7 @@ class GateObserver(Observer):
 
     def _decide(self, candidate: VersionRecord, scores: PairedScores | None, result: ClosedRound) -> Decision:
         log = self.registry.releases
-        flaw = self.registry.guessing(candidate)
+        flaw = self.registry.guessing_reason(candidate)
         # Early stopping may choose an older version than the guard has just judged.
         is_low = result.is_low and candidate.version >= result.plan.model_version
         if not flaw and scores is None and is_low:
@@ -119,12 +119,12 @@ class GateObserver(Observer):
                 log = log.reject(decision)
             else:
                 log = log.add(self._new_release, now=self.context.clock(), decision=decision)
-        if result.made is None:
+        if result.new_version is None:
             self.registry.change_releases(log)
         else:
             self.registry.amend_releases(log)
         scores = _scores_of_round(result)
-        return Findings() if scores is None else Findings(report={_COMPARISON: asdict(scores)})
+        return Findings() if scores is None else Findings(report={_COMPARISON_REPORT_KEY: asdict(scores)})
 
     def warnings(self) -> Iterator[str]:
         """Warn if the gate keeps rejecting candidates, or if the latest one is unusable."""
@@ -151,28 +151,30 @@ class GateObserver(Observer):
         """Return the version that the round has scored, if a release is due."""
         config = result.config
         monitor = reports.metrics.monitor
-        if result.made is None:
+        if result.new_version is None:
             request = self.machine.run.measurement
             is_watching = request is not None and request.watch and not self._is_validated(reports.base, monitor)
             return reports.base if is_watching and self._is_due(reports.base, is_last=True) else None
-        latest = result.made.record
+        latest = result.new_version.record
         score = Score.of(latest.metrics | reports.measured, monitor)
-        is_last = self.machine.made + 1 == config.rounds or (score is not None and score.reaches(config.target))
+        is_last = self.machine.versions_made + 1 == config.rounds or (
+            score is not None and score.reaches(config.target)
+        )
         # Devices score a version in the round that starts from it.
         candidate = latest if self._is_validated(latest, monitor) else reports.base
         best = self.machine.run.best.after(score, latest.version)
         if best.is_final(config.early_stopping):
             is_last = True
-            kept = self.context.store.version(best.version)
-            if kept is not None and kept.file is not None:
-                candidate = kept
+            best_record = self.context.store.version(best.version)
+            if best_record is not None and best_record.file is not None:
+                candidate = best_record
         return candidate if self._is_due(candidate, is_last=is_last) else None
 
     def _may_be_last(self, config: RoundConfig) -> bool:
         """Return whether the next round may score a run's last or best version. Only confirmed scores end it early."""
-        is_unconfirmed = any(version.metrics.get(UNCONFIRMED) for version in self.registry.versions.recent[:2])
+        is_unconfirmed = any(version.metrics.get(UNCONFIRMED_KEY) for version in self.registry.versions.recent[:2])
         may_end_early = bool(config.target or config.early_stopping) and not is_unconfirmed
-        return may_end_early or self.machine.made + 1 == config.rounds
+        return may_end_early or self.machine.versions_made + 1 == config.rounds
 
     def _is_due(self, candidate: VersionRecord, *, is_last: bool) -> bool:
         log = self.registry.releases
@@ -205,8 +207,8 @@ class GateObserver(Observer):
         self._metrics_of = {release.sha256: released, candidate.sha256: candidate.metrics}
         if monitor not in released:
             return None
-        is_balanced = monitor is Metric.ACCURACY and BALANCED_ACCURACY in released.keys() & candidate.metrics.keys()
-        name = BALANCED_ACCURACY if is_balanced else monitor
+        is_balanced = monitor is Metric.ACCURACY and BALANCED_ACCURACY_KEY in released.keys() & candidate.metrics.keys()
+        name = BALANCED_ACCURACY_KEY if is_balanced else monitor
         scores = PairedScores(
             metric=monitor,
             candidate=candidate.metrics[name],
@@ -230,7 +232,7 @@ class GateObserver(Observer):
             return _scores_of_round(result)
         # Early stopping has chosen a version that an earlier round has compared.
         for record in self.context.store.rounds(limit=result.record.number - candidate.round):
-            stored = record.report.get(_COMPARISON)
+            stored = record.report.get(_COMPARISON_REPORT_KEY)
             if record.version and record.base == candidate.version and stored:
                 return PairedScores(**stored | {"metric": Metric(stored["metric"])})
         return None

@@ -25,19 +25,17 @@ from fleetfed.shared.wire import codec, limits
 
 _log = logging.getLogger(__name__)
 
-_SEARCHES: Final = "searches"
-"""Name of the stored document."""
-_FLEET: Final = "*"
-"""Stands for all gateways, in the search for a device that ruins versions."""
-_INVALID: Final = (RejectReason.OUT_OF_RANGE, RejectReason.WRAPPED)
-"""How garbage shows. In narrow lanes, it looks like an overflow."""
-_NAMED: Final = 10
-"""Most suspects that one warning names."""
+_SEARCHES_DOCUMENT: Final = "searches"
+_WHOLE_FLEET_KEY: Final = "*"
+"""Replaces a gateway's id in the search for a device that ruins versions."""
+_INVALID_SUM_REASONS: Final = (RejectReason.OUT_OF_RANGE, RejectReason.WRAPPED)
+"""In narrow lanes, a garbage sum looks like an overflow."""
+_MAX_SUSPECTS_PER_WARNING: Final = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Searches:
-    """The running searches, by direct gateway or `_FLEET`."""
+    """The running searches, by direct gateway or `_WHOLE_FLEET_KEY`."""
 
     gateways: dict[str, Search] = field(default_factory=dict)
 
@@ -50,47 +48,49 @@ class InvalidSumObserver(Observer):
         self._fleet = fleet
         self._quarantine = quarantine
         self._clock = context.clock
-        stored = self._store.decoded_document(_SEARCHES, Searches, what="search for faulty devices")
+        stored = self._store.decoded_document(_SEARCHES_DOCUMENT, Searches, description="search for faulty devices")
         self._searches = (stored or Searches()).gateways
         self._wrapped: set[str] = set()
 
     def left_out(self, config: RoundConfig) -> Collection[str]:
         """Return the devices that the searches exclude, as far as the plan's quarantine list has room."""
-        wanted: list[str] = []
+        excluded: list[str] = []
         for gateway, search in self._searches.items():
             devices = search.left_out(self._roster(gateway, config))
-            if gateway == _FLEET:
-                wanted += devices if config.allows_search else ()
+            if gateway == _WHOLE_FLEET_KEY:
+                excluded += devices if config.allows_search else ()
                 continue
             # A gateway may list any device, and its search never ends if it is revoked and another takes its place.
             foreign = self._fleet.present_elsewhere(gateway, devices)
-            wanted += (device for device in devices if device not in foreign)
-        wanted = list(dict.fromkeys(wanted))
-        if not wanted:
+            excluded += (device for device in devices if device not in foreign)
+        excluded = list(dict.fromkeys(excluded))
+        if not excluded:
             return ()
         listed, unlisted = self._fleet.available(1000 * config.deadline, self._clock())
         # With too few devices, rounds would not open or would abort, even if the fault is gone.
-        if config.selection.fraction * (len(listed) + unlisted - len(wanted)) < config.quorum_minimum:
+        if config.selection.fraction * (len(listed) + unlisted - len(excluded)) < config.quorum_minimum:
             return ()
-        return wanted[: limits.MAX_QUARANTINED - len(self._quarantine.devices)]
+        return excluded[: limits.MAX_QUARANTINED_DEVICES - len(self._quarantine.devices)]
 
     def record(self, result: ClosedRound) -> Findings:
         """Advance the search of each gateway that answered."""
-        advanced = self._searches | {each.gateway: self._advance(each, result.config) for each in result.exchanges}
-        advanced[_FLEET] = self._advance_fleet(result)
-        after = {gateway: search for gateway, search in advanced.items() if search is not None}
-        self._wrapped = {each.gateway for each in result.exchanges if each.failed == RejectReason.WRAPPED}
-        if after != self._searches:
-            known = set(self.warnings())
-            self._searches = after
-            self._store.put_document(_SEARCHES, codec.encode(Searches(gateways=after)))
-            for warning in sorted(set(self.warnings()) - known):
+        advanced = self._searches | {
+            exchange.gateway: self._advance(exchange, result.config) for exchange in result.exchanges
+        }
+        advanced[_WHOLE_FLEET_KEY] = self._advance_fleet(result)
+        running = {gateway: search for gateway, search in advanced.items() if search is not None}
+        self._wrapped = {exchange.gateway for exchange in result.exchanges if exchange.failed == RejectReason.WRAPPED}
+        if running != self._searches:
+            previous_warnings = set(self.warnings())
+            self._searches = running
+            self._store.put_document(_SEARCHES_DOCUMENT, codec.encode(Searches(gateways=running)))
+            for warning in sorted(set(self.warnings()) - previous_warnings):
                 _log.warning("round %d: %s", result.record.number, warning)
         return Findings()
 
     def is_searching_fleet(self) -> bool:
         """Return whether the search for a device that ruins versions is running."""
-        return _FLEET in self._searches
+        return _WHOLE_FLEET_KEY in self._searches
 
     def suspects(self) -> dict[str, list[str]]:
         """Return each gateway's suspects that are not quarantined, once a sum is valid without them."""
@@ -105,7 +105,9 @@ class InvalidSumObserver(Observer):
         for gateway, suspects in sorted(self.suspects().items()):
             search = self._searches[gateway]
             if suspects:
-                names = ", ".join(suspects[:_NAMED]) + (" and others" if len(suspects) > _NAMED else "")
+                names = ", ".join(suspects[:_MAX_SUSPECTS_PER_WARNING]) + (
+                    " and others" if len(suspects) > _MAX_SUSPECTS_PER_WARNING else ""
+                )
                 state = f"Sums are valid without {names}. Inspect or quarantine each suspect"
             elif search.groups or (search.suspects and not search.valid):
                 state = "Rounds leave out some of its devices to find the cause"
@@ -113,18 +115,20 @@ class InvalidSumObserver(Observer):
                 state = "No device can be left out without going below the cohort. Add devices to the site"
             else:
                 continue
-            what = (
-                "a sum of the fleet ruined a version" if gateway == _FLEET else f"a masked sum of {gateway} was invalid"
+            problem = (
+                "a sum of the fleet ruined a version"
+                if gateway == _WHOLE_FLEET_KEY
+                else f"a masked sum of {gateway} was invalid"
             )
-            yield f"{what}. {state}. See docs/runbooks/masked-sums-fail.md"
+            yield f"{problem}. {state}. See docs/runbooks/masked-sums-fail.md"
 
     def _advance(self, exchange: ExchangeRecord, config: RoundConfig) -> Search | None:
         search = self._searches.get(exchange.gateway)
         members = {member.device for member in exchange.members}
         if search is None and exchange.failed == RejectReason.WRAPPED and exchange.gateway not in self._wrapped:
-            # More honest devices may have come than the lanes hold. The next plan has room for them.
+            # More honest devices may have contributed than the lanes hold. The next plan has room for them.
             return None
-        if exchange.failed in _INVALID:
+        if exchange.failed in _INVALID_SUM_REASONS:
             return (search or Search()).after_invalid_sum(members, self._roster(exchange.gateway, config))
         if search is None:
             return None
@@ -136,34 +140,34 @@ class InvalidSumObserver(Observer):
         return _after_valid_sum(search, members, self._roster(exchange.gateway, config))
 
     def _advance_fleet(self, result: ClosedRound) -> Search | None:
-        search = self._searches.get(_FLEET)
+        search = self._searches.get(_WHOLE_FLEET_KEY)
         config = result.config
         if not result.record.trains:
             return search
         if not config.allows_search:
             return None
-        members = {member.device for each in result.exchanges for member in each.contributors}
-        if result.record.reason.startswith(aborts.RUINED):
-            return (search or Search()).after_invalid_sum(members, self._roster(_FLEET, config))
+        members = {member.device for exchange in result.exchanges for member in exchange.contributors}
+        if result.record.reason.startswith(aborts.RUINED_REASON_PREFIX):
+            return (search or Search()).after_invalid_sum(members, self._roster(_WHOLE_FLEET_KEY, config))
         if search is None:
             return None
-        if result.made is not None:
-            return _after_valid_sum(search, members, self._roster(_FLEET, config))
+        if result.new_version is not None:
+            return _after_valid_sum(search, members, self._roster(_WHOLE_FLEET_KEY, config))
         # Too few of the remaining devices may have answered.
         return search.readmit() if result.record.reason.startswith(RejectReason.BELOW_MINIMUM) else search
 
     def _roster(self, gateway: str, config: RoundConfig) -> Roster:
         devices: dict[str, tuple[str, str]] = {}
-        for name in self._fleet.lists if gateway == _FLEET else (gateway,):
+        for name in self._fleet.lists if gateway == _WHOLE_FLEET_KEY else (gateway,):
             listed = self._fleet.lists.get(name)
-            away = self._fleet.absent(name).union(self._quarantine.devices)
+            unavailable = self._fleet.absent(name).union(self._quarantine.devices)
             devices |= {
                 # A device whose owner is not known yet may have a distinct owner.
-                each.id: (each.site, self._fleet.owners.get(each.id, each.id))
-                for each in (listed.devices if listed else ())
-                if is_available(each, 1000 * config.deadline, self._clock())
-                and each.id not in away
-                and config.selection.labels.items() <= each.labels.items()
+                device.id: (device.site, self._fleet.owners.get(device.id, device.id))
+                for device in (listed.devices if listed else ())
+                if is_available(device, 1000 * config.deadline, self._clock())
+                and device.id not in unavailable
+                and config.selection.labels.items() <= device.labels.items()
             }
         return Roster(
             devices=devices, cohort=config.aggregation.minimum_cohort, owners=config.aggregation.minimum_owners

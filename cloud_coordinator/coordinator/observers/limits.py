@@ -1,4 +1,4 @@
-"""Record what limited each round's updates, and warn about limits that last."""
+"""Record what limited each round's updates, and warn about persistent limits."""
 
 from __future__ import annotations
 
@@ -33,24 +33,27 @@ class LimitObserver(Observer):
 
     def record(self, result: ClosedRound) -> Findings:
         """Add the limits to the row of a round that made a version."""
-        if result.made is None:
+        if result.new_version is None:
             return Findings()
         card = self.versions.card(self.versions.recent[0])
-        found = [*result.made.limits, *update_limits(result.plan.train, result.made.meta, result.config, card)]
+        limits = [
+            *result.new_version.limits,
+            *update_limits(result.plan.train, result.new_version.meta, result.config, card),
+        ]
         if result.updates.outliers(result.exchanges):
-            found.append(Limit.OUTLIERS)
-        if any(not each.by for each in self.quarantine.current.quarantined.values()):
-            found.append(Limit.QUARANTINE)
-        for warning in sorted(set(limit_warnings([*self._earlier(), found])) - set(self.warnings())):
+            limits.append(Limit.OUTLIERS)
+        if any(not entry.by for entry in self.quarantine.current.quarantined.values()):
+            limits.append(Limit.QUARANTINE)
+        for warning in sorted(set(limit_warnings([*self._earlier_limits(), limits])) - set(self.warnings())):
             _log.warning("round %d: %s", result.record.number, warning)
         if any(self.releases.warnings()):
-            found.append(Limit.RELEASE)
-        return Findings(report={"limits": [each.value for each in found]} if found else {})
+            limits.append(Limit.RELEASE)
+        return Findings(report={"limits": [limit.value for limit in limits]} if limits else {})
 
     def warnings(self) -> list[str]:
         """Return the warnings about the recent rounds."""
-        return limit_warnings(self._earlier())
+        return limit_warnings(self._earlier_limits())
 
-    def _earlier(self) -> list[set[str]]:
+    def _earlier_limits(self) -> list[set[str]]:
         # The release gate has a more precise warning of its own.
-        return [set(each.report.get("limits", ())) - {Limit.RELEASE} for each in self.history if each.version]
+        return [set(record.report.get("limits", ())) - {Limit.RELEASE} for record in self.history if record.version]

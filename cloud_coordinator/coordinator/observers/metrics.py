@@ -10,12 +10,11 @@ from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
-from fleetfed.cloud_coordinator.coordinator.training.metrics import METRICS, site_label, stored_report
+from fleetfed.cloud_coordinator.coordinator.training.metrics import METRICS_DOCUMENT, site_label, stored_report
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.metric import baseline_warnings
 
-_NAMED: Final = 10
-"""Most sites that the warning names."""
+_MAX_SITES_PER_WARNING: Final = 10
 
 
 @dataclass(kw_only=True, eq=False)
@@ -36,25 +35,31 @@ class MetricsObserver(Observer):
             return Findings()
         store = self.context.store
         version = reports.base.version
-        if result.made is not None:
-            validation = result.made.validation
+        if result.new_version is not None:
+            validation = result.new_version.validation
         else:
-            known = stored_report(store).validation
-            validation = known if known and known.version == version else None
-        names = {each.gateway: sorted({member.site for member in each.contributors}) for each in result.exchanges}
-        sites = {site_label(names[gateway]): each for gateway, each in result.sum.by_gateway().items()}
-        store.put_document(METRICS, codec.encode(reports.metrics.report(version, reports.pooled, sites, validation)))
+            previous = stored_report(store).validation
+            validation = previous if previous and previous.version == version else None
+        names = {
+            exchange.gateway: sorted({member.site for member in exchange.contributors}) for exchange in result.exchanges
+        }
+        sites = {site_label(names[gateway]): meta for gateway, meta in result.sum.by_gateway().items()}
+        store.put_document(
+            METRICS_DOCUMENT, codec.encode(reports.metrics.report(version, reports.pooled, sites, validation))
+        )
         is_validated = self.context.config.validation is not None or self.context.config.evaluator
         self._unscored = (
-            [] if is_validated else sorted(name for name, each in sites.items() if not each.holdout_examples)
+            [] if is_validated else sorted(name for name, meta in sites.items() if not meta.holdout_examples)
         )
         return Findings()
 
     def warnings(self) -> Iterator[str]:
         """Warn if the model misses its baseline. Without a validation set, name the sites that have no score."""
-        yield from baseline_warnings({each.version: each.report for each in self.history})
+        yield from baseline_warnings({record.version: record.report for record in self.history})
         if self._unscored:
-            names = ", ".join(self._unscored[:_NAMED]) + (" and others" if len(self._unscored) > _NAMED else "")
+            names = ", ".join(self._unscored[:_MAX_SITES_PER_WARNING]) + (
+                " and others" if len(self._unscored) > _MAX_SITES_PER_WARNING else ""
+            )
             yield (
                 f"no held-out score came from {names}. A masked sum has one only if all of its devices have held-out "
                 "examples. Without scores, versions are released unchecked. Set data.holdout on every device, or "

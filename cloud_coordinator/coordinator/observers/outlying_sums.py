@@ -9,36 +9,36 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.training.metrics import site_label
-from fleetfed.shared.aggregate.robust import MIN_INPUTS, OUTLYING_SUM
+from fleetfed.shared.aggregate.robust import MIN_ROBUST_INPUTS, SUM_OUTLIER_FACTOR
 from fleetfed.shared.wire.messages import Robust
 
 _log = logging.getLogger(__name__)
 
-_SHOWN: Final = 20
-"""Rounds for which a warning stays in the status."""
-_MAX_WARNINGS: Final = 10
-"""Most warnings in the status."""
+_WARNING_LIFETIME_ROUNDS: Final = 20
+_MAX_WARNINGS_IN_STATUS: Final = 10
 
 
 class OutlyingSumObserver(Observer):
     """Keeps the last warning about each site in memory. It changes no sum, because an odd site may be honest."""
 
     def __init__(self) -> None:
-        self._last: dict[str, tuple[int, str]] = {}
+        self._last_warnings: dict[str, tuple[int, str]] = {}
 
     def record(self, result: ClosedRound) -> Findings:
         """Compare the sums of a round that made a version."""
         number = result.record.number
-        self._last = {name: each for name, each in self._last.items() if number - each[0] < _SHOWN}
-        for name, found in _compare(result) if result.made else ():
-            text = f"round {number}: {found}. See docs/how-to/robust-aggregation.md"
+        self._last_warnings = {
+            name: entry for name, entry in self._last_warnings.items() if number - entry[0] < _WARNING_LIFETIME_ROUNDS
+        }
+        for name, warning in _compare(result) if result.new_version else ():
+            text = f"round {number}: {warning}. See docs/how-to/robust-aggregation.md"
             _log.warning("%s", text)
-            self._last[name] = number, text
+            self._last_warnings[name] = number, text
         return Findings()
 
     def warnings(self) -> list[str]:
         """Return the warnings of the recent rounds."""
-        return [text for _, text in sorted(self._last.values())[-_MAX_WARNINGS:]]
+        return [text for _, text in sorted(self._last_warnings.values())[-_MAX_WARNINGS_IN_STATUS:]]
 
 
 def _compare(result: ClosedRound) -> Iterator[tuple[str, str]]:
@@ -46,9 +46,16 @@ def _compare(result: ClosedRound) -> Iterator[tuple[str, str]]:
     norms = result.sum.relative_norms()
     is_robust = result.sum.robust_mean() is not None
     if result.config.aggregation.robust is not Robust.NONE and not is_robust:
-        yield "", f"`robust` needs the sums of {MIN_INPUTS} direct gateways to resist a false one, but had {len(norms)}"
-    for each in result.exchanges:
-        if (times := norms.get(each.gateway, 0.0)) > OUTLYING_SUM:
-            site = site_label(sorted({member.site for member in each.members}))
-            what = f"the sum of site {site} (gateway {each.gateway}) stands out with {times:.3g} times the median norm"
-            yield each.gateway, f"{what}. {'The robust rule limited it' if is_robust else 'It was counted'}"
+        yield (
+            "",
+            f"`robust` needs the sums of {MIN_ROBUST_INPUTS} direct gateways to resist a false one, "
+            f"but had {len(norms)}",
+        )
+    for exchange in result.exchanges:
+        if (relative_norm := norms.get(exchange.gateway, 0.0)) > SUM_OUTLIER_FACTOR:
+            site = site_label(sorted({member.site for member in exchange.members}))
+            problem = (
+                f"the sum of site {site} (gateway {exchange.gateway}) stands out with {relative_norm:.3g} "
+                "times the median norm"
+            )
+            yield exchange.gateway, f"{problem}. {'The robust rule limited it' if is_robust else 'It was counted'}"

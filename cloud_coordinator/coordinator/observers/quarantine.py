@@ -12,7 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import Quara
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
+from fleetfed.cloud_coordinator.coordinator.storage.store import decode_stored_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import MessageKind, parse_header
@@ -36,17 +36,19 @@ class QuarantineObserver(Observer):
         number = result.record.number
         now = result.record.closed
         limit = result.config.quarantine_strikes
-        bad = [device for each in result.exchanges for device in self._bad_seals(each)]
-        after = self.quarantine.current.add_bad_seals(bad, round=number, now=now, limit=limit)
+        bad_seal_devices = [device for exchange in result.exchanges for device in self._bad_seals(exchange)]
+        updated = self.quarantine.current.add_bad_seals(bad_seal_devices, round=number, now=now, limit=limit)
         outliers = self._own_devices(result.updates.outliers(result.exchanges))
-        self.quarantine.change(after.add_outliers(outliers, round=number, now=now, limit=limit))
+        self.quarantine.change(updated.add_outliers(outliers, round=number, now=now, limit=limit))
         return Findings()
 
     def _own_devices(self, outliers: dict[str, tuple[float, str]]) -> dict[str, tuple[float, str]]:
         """Drop the reports about devices that another gateway lists, so that a gateway can harm only its own sites."""
         if not outliers:
             return outliers
-        listed = ((gateway, device.id) for gateway, each in self.fleet.lists.items() for device in each.devices)
+        listed = (
+            (gateway, device.id) for gateway, device_list in self.fleet.lists.items() for device in device_list.devices
+        )
         foreign = {device for gateway, device in listed if device in outliers and outliers[device][1] != gateway}
         return {device: report for device, report in outliers.items() if device not in foreign}
 
@@ -54,8 +56,8 @@ class QuarantineObserver(Observer):
         """Yield the devices that signed an update whose sealed key does not open."""
         if RejectReason.BAD_BOX not in exchange.excluded:
             return
-        commit, signed = own_message(exchange.commit, Commit)
-        for raw in own_message(exchange.proposal, Proposal)[0].headers:
+        commit, signed = decode_stored_message(exchange.commit, Commit)
+        for raw in decode_stored_message(exchange.proposal, Proposal)[0].headers:
             with contextlib.suppress(RemoteProtocolError):
                 header = parse_header(raw)
                 if commit.excluded.get(header.hash.hex()) == RejectReason.BAD_BOX:

@@ -12,9 +12,9 @@ from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.control.tables import Table, to_table
 
-_DOCUMENT: Final = "last_settings"
-_MAX_SETTINGS: Final = 6
-_MAX_CHARACTERS: Final = 80
+_LAST_SETTINGS_DOCUMENT: Final = "last_settings"
+_MAX_REPORTED_CHANGES: Final = 6
+_MAX_CHARACTERS_PER_CHANGE: Final = 80
 
 
 @dataclass(kw_only=True, eq=False)
@@ -31,17 +31,17 @@ class SettingsObserver(Observer):
         del settings["rounds"]
         # Defaults are not stored, so a setting that an upgrade adds is not a change.
         defaults = _flatten(to_table(RoundConfig()))
-        chosen = {name: value for name, value in settings.items() if value != defaults.get(name)}
-        stored = self.context.store.document(_DOCUMENT)
-        before = json.loads(stored) if stored else None
-        if chosen == before:
+        non_default = {name: value for name, value in settings.items() if value != defaults.get(name)}
+        stored = self.context.store.document(_LAST_SETTINGS_DOCUMENT)
+        previous = json.loads(stored) if stored else None
+        if non_default == previous:
             return Findings()
-        self.context.store.put_document(_DOCUMENT, json.dumps(chosen).encode())
-        if before is None:
+        self.context.store.put_document(_LAST_SETTINGS_DOCUMENT, json.dumps(non_default).encode())
+        if previous is None:
             return Findings()
-        names = sorted(name for name in {*chosen, *before} if chosen.get(name) != before.get(name))
-        changes = [f"{name} = {settings.get(name, 'null')}"[:_MAX_CHARACTERS] for name in names]
-        return Findings(report={"changed_settings": changes[:_MAX_SETTINGS]})
+        names = sorted(name for name in {*non_default, *previous} if non_default.get(name) != previous.get(name))
+        changes = [f"{name} = {settings.get(name, 'null')}"[:_MAX_CHARACTERS_PER_CHANGE] for name in names]
+        return Findings(report={"changed_settings": changes[:_MAX_REPORTED_CHANGES]})
 
 
 def _flatten(table: Table, prefix: str = "") -> dict[str, str]:

@@ -10,7 +10,7 @@ from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseStage, due, judge
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseStage, judge, trial_end_time
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.release.rollout import verdict_of
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
@@ -18,7 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.shared.system.on_demand import Workload
 
 _DEVICE_LIST_WAIT_MS: Final = 30_000
-"""Milliseconds after a start in which the gateways' device lists arrive."""
+"""After a start, the gateways' device lists arrive within this time."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -33,8 +33,9 @@ class TrialPeriodObserver(Observer):
     def __post_init__(self) -> None:
         self._config = self.context.config.release
         self._started = self.context.clock()
-        # By the time of the last decision. Finding an obstacle may unpack a model, which is too slow for each status.
-        self._obstacles: dict[int, str] = {}
+        # Cached by the time of the last decision. Finding a blocker may unpack a model, which is too slow for each
+        # status.
+        self._rollback_blockers: dict[int, str] = {}
 
     def record(self, result: ClosedRound) -> Findings:
         """Do nothing, because holdbacks arrive in the device lists."""
@@ -49,33 +50,33 @@ class TrialPeriodObserver(Observer):
             return
         if not verdict_of(active, self.fleet.indexes.values()).is_worse:
             return
-        if log.decided not in self._obstacles:
-            self._obstacles = {log.decided: self.registry.rollback_obstacle()}
-        if obstacle := self._obstacles[log.decided]:
+        if log.decided not in self._rollback_blockers:
+            self._rollback_blockers = {log.decided: self.registry.rollback_blocker()}
+        if blocker := self._rollback_blockers[log.decided]:
             yield (
-                f"release {active.release.version} is worse on devices, but was not rolled back, because {obstacle}. "
+                f"release {active.release.version} is worse on devices, but was not rolled back, because {blocker}. "
                 "Choose a version from `fleetfed model list`. To release the previous one anyway, run "
                 f"`{self.registry.promote_command(previous.release.version)}`"
             )
 
     def next_deadline(self) -> int | None:
         """Return when the trial period of the latest release ends."""
-        at = due(self.registry.releases, self._config)
+        due_at = trial_end_time(self.registry.releases, self._config)
         present = self.machine.fleet
         # After a start, and while no gateway is connected or asleep, nobody has reported yet.
-        if at is None or not self.fleet.lists or not (present.gateways or present.sleeping):
+        if due_at is None or not self.fleet.lists or not (present.gateways or present.sleeping):
             return None
-        return max(at, self._started + _DEVICE_LIST_WAIT_MS)
+        return max(due_at, self._started + _DEVICE_LIST_WAIT_MS)
 
     def timer(self, now: int) -> Sequence[events.Event]:
         """Promote the latest release or roll it back, depending on how many devices hold it back."""
-        obstacle = self.registry.rollback_obstacle()
-        self.registry.change_releases(judge(self.registry.releases, self.fleet.lists.values(), now, obstacle=obstacle))
+        blocker = self.registry.rollback_blocker()
+        self.registry.change_releases(judge(self.registry.releases, self.fleet.lists.values(), now, blocker=blocker))
         return ()
 
     def workload(self, now: int) -> Workload:
         """Return whether a pending decision keeps an on-demand coordinator running."""
-        at = due(self.registry.releases, self._config)
-        if at is None or now < at:
+        due_at = trial_end_time(self.registry.releases, self._config)
+        if due_at is None or now < due_at:
             return Workload.NONE
         return Workload.EXPECTED if self.next_deadline() is None else Workload.BUSY

@@ -27,7 +27,7 @@ import numpy as np
 from fleetfed.cloud_coordinator.coordinator.privacy.coverage import Coverage
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.privacy.cost import ORDERS, gaussian_precision, skellam_bounds
+from fleetfed.shared.privacy.cost import RENYI_ORDERS, gaussian_precision, skellam_bounds
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.extras import how_to_install
 from fleetfed.shared.wire import codec
@@ -35,12 +35,14 @@ from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.fields import Count, Positive
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
-UNIT: Final = "one device"
-RELATION: Final = "zero-out (REPLACE_SPECIAL): one device's update is replaced by zero; participation is public"
-_DIGITS: Final = 4
-_HOPELESS: Final = 100.0
+PRIVACY_UNIT: Final = "one device"
+NEIGHBORING_RELATION: Final = (
+    "zero-out (REPLACE_SPECIAL): one device's update is replaced by zero; participation is public"
+)
+_NOISE_MULTIPLIER_SIGNIFICANT_DIGITS: Final = 4
+_MAX_EXACT_SENSITIVITY_TO_NOISE_RATIO: Final = 100.0
 
-TRUSTED: Final = {
+TRUSTED_PARTIES: Final = {
     Mechanism.COORDINATOR: "the coordinator; in plain mode, also the device's gateway and the brokers in between",
     Mechanism.GATEWAYS: "the device's gateway or the coordinator: each protects against the other and outsiders",
     Mechanism.DEVICES: "the gateway or the coordinator (no collusion), and the assumed number of devices adding noise",
@@ -58,7 +60,7 @@ class Segment:
         rounds: Number of rounds opened so far.
         first, last: Numbers of the first and the last of them that ``signer`` planned; others may lie in between.
         signer: Key of the coordinator that planned them.
-        before: The most rounds that one device can have joined under earlier keys.
+        before: The maximum number of rounds that one device can have joined under earlier keys.
     """
 
     mechanism: Mechanism
@@ -147,11 +149,13 @@ def epsilon(segments: tuple[Segment, ...], delta: float) -> float:
         ConfigError: dp-accounting is not installed.
     """
     precision = math.fsum(_precision(segment) for segment in segments)
-    shared = [segment for segment in segments if segment.mechanism is Mechanism.DEVICES and segment.participations]
-    if not shared:
-        return _gaussian(math.sqrt(precision), delta)
-    # Both bounds hold, so the smaller one does.
-    return min(_renyi(shared, precision, which, delta) for which in (0, 1))
+    skellam_segments = [
+        segment for segment in segments if segment.mechanism is Mechanism.DEVICES and segment.participations
+    ]
+    if not skellam_segments:
+        return _gaussian_epsilon(math.sqrt(precision), delta)
+    # Both bounds are valid, so use the smaller one.
+    return min(_renyi_epsilon(skellam_segments, precision, bound_index, delta) for bound_index in (0, 1))
 
 
 def calibrate(segment: Segment, budget: float, delta: float) -> float:
@@ -179,12 +183,12 @@ def calibrate(segment: Segment, budget: float, delta: float) -> float:
     while high / low > 1 + 1e-9:
         middle = math.sqrt(low * high)
         low, high = (middle, high) if cost(middle) > budget else (low, middle)
-    places = _DIGITS - 1 - math.floor(math.log10(high))
+    places = _NOISE_MULTIPLIER_SIGNIFICANT_DIGITS - 1 - math.floor(math.log10(high))
     scale: float = 10.0**places
     return math.ceil(high * scale) / scale
 
 
-def costing(epsilon: float, delta: float) -> Segment:
+def segment_with_cost(epsilon: float, delta: float) -> Segment:
     """Return one Gaussian round that costs at least ``epsilon``, for rounds of which only the cost is known."""
     segment = Segment(
         mechanism=Mechanism.COORDINATOR,
@@ -201,7 +205,7 @@ def costing(epsilon: float, delta: float) -> Segment:
 
 def with_cost(account: Account, cost: float, delta: float) -> Account:
     """Return the account with further rounds, of which only the epsilon ``cost`` at ``delta`` is known."""
-    segments = (*account.segments, costing(cost, delta))
+    segments = (*account.segments, segment_with_cost(cost, delta))
     charged = account.coverage.charged
     if charged is not None:
         at_most = epsilon(tuple(segment.full() for segment in segments), charged.delta)
@@ -217,32 +221,32 @@ def statement(privacy: Privacy, account: Account) -> PrivacyStatement:
         privacy: The DP parameters of the last plan.
         account: The account, including that plan's round.
     """
-    *before, last = account.segments
+    *earlier, last = account.segments
     noisy = sum(segment.rounds for segment in account.segments)
     spent = account.epsilon(privacy.delta)
     return PrivacyStatement(
         epsilon=spent,
         epsilon_spent=spent,
         delta=privacy.delta,
-        unit=UNIT,
-        relation=RELATION,
+        unit=PRIVACY_UNIT,
+        relation=NEIGHBORING_RELATION,
         mechanism=privacy.mechanism.value,
         noise_multiplier=privacy.noise_multiplier,
         max_participations=privacy.max_participations,
         min_separation=privacy.min_separation,
-        epsilon_at_most=epsilon((*before, last.full()), privacy.delta),
+        epsilon_at_most=epsilon((*earlier, last.full()), privacy.delta),
         rounds=noisy,
         rounds_without_privacy=0,
-        honest=TRUSTED[privacy.mechanism],
+        honest=TRUSTED_PARTIES[privacy.mechanism],
     )
 
 
-def _gaussian(ratio: float, delta: float) -> float:
+def _gaussian_epsilon(ratio: float, delta: float) -> float:
     """Return the exact epsilon of Gaussian noise, by the ratio of sensitivity to deviation.
 
     Source: Balle and Wang 2018, theorem 8.
     """
-    if ratio > _HOPELESS:
+    if ratio > _MAX_EXACT_SENSITIVITY_TO_NOISE_RATIO:
         # The library's root finding overflows here; such an epsilon is useless anyway, so an upper bound is enough.
         return ratio * ratio / 2 + ratio * math.sqrt(2 * math.log(1 / delta))
     if not ratio:
@@ -257,14 +261,14 @@ def _precision(segment: Segment) -> float:
     return segment.participations * gaussian_precision(segment)
 
 
-def _renyi(segments: list[Segment], precision: float, which: int, delta: float) -> float:
+def _renyi_epsilon(segments: list[Segment], precision: float, bound_index: int, delta: float) -> float:
     dpa = _library()
-    accountant = _rdp().RdpAccountant(ORDERS, dpa.NeighboringRelation.REPLACE_SPECIAL)
+    accountant = _rdp().RdpAccountant(RENYI_ORDERS, dpa.NeighboringRelation.REPLACE_SPECIAL)
     events = [dpa.GaussianDpEvent(1 / math.sqrt(precision))] if precision else []
     for segment in segments:
         variance = (segment.noise_multiplier * segment.clip) ** 2
-        once = _skellam(segment.clip, segment.dimension, variance)[which]
-        events.append(dpa.SelfComposedDpEvent(once, segment.participations))
+        per_round = _skellam_events(segment.clip, segment.dimension, variance)[bound_index]
+        events.append(dpa.SelfComposedDpEvent(per_round, segment.participations))
     for event in events:
         if not accountant.supports(event):
             raise ConfigError(f"dp-accounting does not support {event}. Install the version that FleetFed requires.")
@@ -272,7 +276,7 @@ def _renyi(segments: list[Segment], precision: float, which: int, delta: float) 
     return float(accountant.get_epsilon(delta))
 
 
-def _skellam(l2: float, dimension: int, variance: float) -> tuple[Any, Any]:
+def _skellam_events(l2: float, dimension: int, variance: float) -> tuple[Any, Any]:
     """Return both bounds of one Skellam release; each is linear in the order, as a `ZCDpEvent` is."""
     dpa = _library()
     first, second = (dpa.ZCDpEvent(rho=rho, xi=xi) for rho, xi in skellam_bounds(l2, dimension, variance))

@@ -23,7 +23,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.training.noise import Cohort, EligibleFleet, NoiseTolerance
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.lanes import WORD_BITS
-from fleetfed.shared.aggregate.meta import PRIVATE_WORDS
+from fleetfed.shared.aggregate.meta import DP_META_WORDS
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import CorruptStateError, FleetFedError, TooOldError, UnreadableStateError
 from fleetfed.shared.model.card import ModelCard
@@ -33,10 +33,9 @@ from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import Manifest, Plan
 from fleetfed.shared.wire.privacy import Privacy
 
-ACCOUNT: Final = "privacy"
-"""Name of the stored document with the `Account`."""
-_SLACK: Final = 1e-6
-"""Relative tolerance for rounding errors in the comparison with the budget."""
+PRIVACY_ACCOUNT_DOCUMENT: Final = "privacy"
+_EPSILON_RELATIVE_TOLERANCE: Final = 1e-6
+"""Absorbs rounding errors in the comparison with the budget."""
 
 
 class PrivacyBudgetError(FleetFedError):
@@ -60,7 +59,7 @@ class PrivacyBudget:
     @staticmethod
     async def prepare(*config: RoundConfig) -> None:
         """Import the accounting library in a thread, if any of these settings needs it."""
-        if any(each.privacy is not None for each in config):
+        if any(settings.privacy is not None for settings in config):
             await asyncio.to_thread(accounting.load)
 
     @staticmethod
@@ -76,7 +75,7 @@ class PrivacyBudget:
             StorageError: It is corrupt.
             TooOldError: A newer version has written it.
         """
-        stored = self._store.document(ACCOUNT)
+        stored = self._store.document(PRIVACY_ACCOUNT_DOCUMENT)
         if stored is None:
             return Account()
         # One changed bit could make the account understate the spending.
@@ -93,7 +92,7 @@ class PrivacyBudget:
             raise UnreadableStateError.caused_by(error, "the stored privacy account") from error
 
     def _save(self, account: Account) -> None:
-        self._store.put_document(ACCOUNT, add_checksum(codec.encode(account)))
+        self._store.put_document(PRIVACY_ACCOUNT_DOCUMENT, add_checksum(codec.encode(account)))
 
     def make_private(
         self, plan: Plan, rounds: RoundConfig, card: ModelCard, *, tolerance: NoiseTolerance, fleet: EligibleFleet
@@ -108,8 +107,8 @@ class PrivacyBudget:
         """
         config = rounds.privacy
         assert config is not None
-        # The noise would be larger than the statistics of layers, which would also use up the norm of a delta. Of
-        # an analytics query, the budget covers only the counts.
+        # The noise would be larger than the layers' statistics, which would also use up a delta's norm. The budget
+        # covers only the counts of an analytics query.
         analytics = None if plan.counts is None else AnalyticsQuery(counts=plan.counts)
         plan = plan.with_train(training=replace(plan.train.training, live_statistics=False), analytics=analytics)
         cohort = Cohort.expected(rounds, fleet)
@@ -118,7 +117,7 @@ class PrivacyBudget:
             # The lanes still hold a full cohort, because an overflow would reveal a fact about the sum without noise.
             lane_bits = plan.train.quantization.lane_bits
             counts = 0 if plan.counts is None or rounds.aggregation.sizes_sketch else plan.counts.size
-            words = PRIVATE_WORDS + math.ceil(counts / (WORD_BITS // lane_bits))
+            words = DP_META_WORDS + math.ceil(counts / (WORD_BITS // lane_bits))
             sketch = choose_slots(card, budget=budget, lane_bits=lane_bits, meta_words=words, live=False)
             plan = self._with_noise(plan.with_train(sketch=sketch), config, tolerance, cohort)
         assert plan.privacy is not None
@@ -150,12 +149,12 @@ class PrivacyBudget:
         return fleet_size_warnings(privacy, fleet, fraction=fleet.selected_fraction(rounds), parameters=card.parameters)
 
     def _check(self, plan: Plan, privacy: Privacy, limit: float) -> None:
-        now = self.account()
-        then = now.after(self._segment(plan, privacy), plan.round)
-        cost = then.epsilon(privacy.delta)
-        if cost > limit * (1 + _SLACK):
+        current = self.account()
+        projected = current.after(self._segment(plan, privacy), plan.round)
+        cost = projected.epsilon(privacy.delta)
+        if cost > limit * (1 + _EPSILON_RELATIVE_TOLERANCE):
             raise PrivacyBudgetError(
-                f"the privacy budget is spent. The rounds so far cost epsilon {now.epsilon(privacy.delta):.4g} at "
+                f"the privacy budget is spent. The rounds so far cost epsilon {current.epsilon(privacy.delta):.4g} at "
                 f"delta {privacy.delta:g}. One more round would bring the total to {cost:.4g}, above the limit of "
                 f"{limit:g}. Stop training, or accept a weaker guarantee and raise rounds.privacy.epsilon."
             )
@@ -208,7 +207,7 @@ class PrivacyBudget:
             limits = self.limits(config)
             rounds_left = bisect.bisect_right(
                 range(1, rounds_left + 1),
-                limits["epsilon"] * (1 + _SLACK),
+                limits["epsilon"] * (1 + _EPSILON_RELATIVE_TOLERANCE),
                 key=lambda rounds: account.after(segment, plan.round, rounds=rounds).epsilon(limits["delta"]),
             )
         return schedule.describe_end(config, rounds_left)
@@ -248,7 +247,7 @@ class PrivacyBudget:
         if spent is None:
             return
         account = self._required_account()
-        if account.epsilon(metrics["delta"]) < spent * (1 - _SLACK):
+        if account.epsilon(metrics["delta"]) < spent * (1 - _EPSILON_RELATIVE_TOLERANCE):
             # The lost rounds had unknown parameters.
             account = accounting.with_cost(account, spent, metrics["delta"])
         noisy_rounds = round(metrics.get("rounds_with_privacy", 0))

@@ -15,7 +15,7 @@ _MAX_SEARCHED_DEVICES: Final = 10**9
 
 
 def noise_to_signal(privacy: Privacy, cohort: Cohort, *, parameters: int, rounds: float) -> float:
-    """Return the norm of the noise of ``rounds`` rounds, divided by that of their steps if all updates are parallel."""
+    """Return the norm of the noise over that of the steps in ``rounds`` rounds, if all updates are parallel."""
     return cohort.relative_noise(privacy) * math.sqrt(parameters / rounds)
 
 

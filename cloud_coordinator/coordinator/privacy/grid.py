@@ -14,15 +14,15 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
 from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Segment
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
-from fleetfed.shared.aggregate.lanes import MAX_BITS, choose_lane_bits, levels
+from fleetfed.shared.aggregate.lanes import MAX_QUANTIZATION_BITS, choose_lane_bits, levels
 from fleetfed.shared.privacy.clipping import rounded_norm
-from fleetfed.shared.privacy.counts import COUNTS_NORM
+from fleetfed.shared.privacy.counts import COUNTS_NORM_FRACTION
 from fleetfed.shared.privacy.mechanism import ring_noise
 from fleetfed.shared.wire.messages import Quantization
 from fleetfed.shared.wire.privacy import Privacy
 
-_PEAK: Final = 60.0
-"""Largest coordinate, in units of the rms of a delta at the clip, that is not clipped separately."""
+_MAX_PEAK_TO_RMS_RATIO: Final = 60.0
+"""A coordinate is clipped separately if it exceeds this multiple of the RMS of a delta at the clip."""
 
 
 def norm_levels(config: PrivacyConfig, dimension: int) -> float:
@@ -71,13 +71,17 @@ def quantization_of(
         privacy: The result of `privacy_of`.
         dimension, tensors: The model's number of parameters and of tensors.
         cohort_cap: The maximum number of contributors.
-        counts: Whether updates end with counts, of which a single one may have their whole norm.
+        counts: Whether updates end with counts. A single count may account for the whole norm of the counts.
     """
-    long = norm_levels(config, dimension)
-    needed = min(long, max(_PEAK * config.resolution, COUNTS_NORM * long * counts))
-    bits = next((bits for bits in range(2, MAX_BITS) if levels(bits) >= needed), MAX_BITS)
+    clip_levels = norm_levels(config, dimension)
+    needed_levels = min(
+        clip_levels, max(_MAX_PEAK_TO_RMS_RATIO * config.resolution, COUNTS_NORM_FRACTION * clip_levels * counts)
+    )
+    bits = next(
+        (bits for bits in range(2, MAX_QUANTIZATION_BITS) if levels(bits) >= needed_levels), MAX_QUANTIZATION_BITS
+    )
     noise = ring_noise(privacy)
     assert noise is not None
     lane_bits = choose_lane_bits(bits, cohort_cap, noise=noise.slack(cohort_cap))
-    v_max = min(max(levels(bits) * config.clip / long, 1e-30), 1e30)
+    v_max = min(max(levels(bits) * config.clip / clip_levels, 1e-30), 1e30)
     return Quantization(bits=bits, lane_bits=lane_bits, clips=(v_max,) * tensors, weight_cap=1)

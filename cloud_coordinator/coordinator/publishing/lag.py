@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-READING: Final = "a connection to the broker, and its retained messages"
+READING_BROKER_MESSAGE: Final = "a connection to the broker, and its retained messages"
 """What the catch-up waits for at every start."""
 
 

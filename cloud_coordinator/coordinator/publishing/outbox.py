@@ -70,8 +70,8 @@ class Outbox:
 
     def send(self, packet: Outgoing) -> None:
         """Send a packet once everything written so far is durable."""
-        of_rounds = (Broadcast.MODEL, Broadcast.QUARANTINE, Broadcast.PLAN)
-        if self.lag.behind and packet.topic in map(self.topics.broadcast, of_rounds):
+        round_broadcasts = (Broadcast.MODEL, Broadcast.QUARANTINE, Broadcast.PLAN)
+        if self.lag.behind and packet.topic in map(self.topics.broadcast, round_broadcasts):
             # These would replace the fleet's newer ones. The catch-up publishes everything when it is done.
             return
         self._outgoing.append(packet)

@@ -19,21 +19,20 @@ from functools import partial
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
-from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, decode_stored_message
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.blobs import part_count, part_size, wrap
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import BlobRef, Manifest, Need
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 
-MANIFEST: Final = "manifest"
-PREVIOUS: Final = "previous_manifest"
-PLAN: Final = "plan"
-PLAN_QUARANTINE: Final = "plan_quarantine"
-RESULTS: Final = "results"
+MANIFEST_DOCUMENT: Final = "manifest"
+PREVIOUS_MANIFEST_DOCUMENT: Final = "previous_manifest"
+PLAN_DOCUMENT: Final = "plan"
+PLAN_QUARANTINE_DOCUMENT: Final = "plan_quarantine"
+RESULTS_DOCUMENT: Final = "results"
 
-_AGAIN_AFTER: Final = 2_000
-"""Milliseconds in which a requested chunk is published at most once."""
+_MIN_CHUNK_REPUBLISH_INTERVAL_MS: Final = 2_000
 
 
 class Publisher:
@@ -58,15 +57,15 @@ class Publisher:
         on_manifest: Callable[[Manifest], None],
     ) -> None:
         self._on_manifest = on_manifest
-        self._largest = chunk
+        self._max_chunk_bytes = chunk
         self._topics = topics
         self._store = store
         self._blobs = blobs
         self._send = send
         self._served: dict[tuple[bytes, int], int] = {}
         self._published = store.published()
-        self._current = self._parsed(MANIFEST)
-        self._previous = self._parsed(PREVIOUS)
+        self._current = self._load_manifest(MANIFEST_DOCUMENT)
+        self._previous = self._load_manifest(PREVIOUS_MANIFEST_DOCUMENT)
 
     @property
     def manifest(self) -> Manifest | None:
@@ -78,74 +77,76 @@ class Publisher:
         """Whether the current manifest names chunks that are too large, because the chunk size was lowered since."""
         return self._current is not None and not all(map(self._fits, self._current.refs))
 
-    def fitted(self, manifest: Manifest) -> Manifest:
+    def fit_chunks(self, manifest: Manifest) -> Manifest:
         """Return the manifest with all objects in chunks that fit; a published object keeps its chunks if they do."""
 
         def fit(ref: BlobRef) -> BlobRef:
             ref = self._published.get(Digest(ref.digest), ref)
             if self._fits(ref):
                 return ref
-            return wrap(self._blobs.get(ref.digest), raw_size=ref.raw_size, chunk=self._largest).ref
+            return wrap(self._blobs.get(ref.digest), raw_size=ref.raw_size, chunk=self._max_chunk_bytes).ref
 
         return replace(
             manifest,
             card=fit(manifest.card),
             full=fit(manifest.full),
-            patches=tuple(replace(each, blob=fit(each.blob)) for each in manifest.patches),
-            releases=tuple(replace(each, card=fit(each.card), file=fit(each.file)) for each in manifest.releases),
+            patches=tuple(replace(patch, blob=fit(patch.blob)) for patch in manifest.patches),
+            releases=tuple(
+                replace(release, card=fit(release.card), file=fit(release.file)) for release in manifest.releases
+            ),
         )
 
     def _fits(self, ref: BlobRef) -> bool:
-        return part_size(ref, 0) <= self._largest
+        return part_size(ref, 0) <= self._max_chunk_bytes
 
     def store_manifest(self, message: bytes) -> None:
         """Store a signed manifest as the current one, and record its objects as published."""
         with self._store.transaction():
-            before = self._current
-            self._current = _Signed(message, _manifest(message))
-            self._store.put_document(MANIFEST, message)
+            previous = self._current
+            self._current = _SignedManifest(message, _decode_manifest(message))
+            self._store.put_document(MANIFEST_DOCUMENT, message)
             # Another manifest of the same version may name other releases; the version before stays available.
-            if before is not None and before.manifest.version != self._current.manifest.version:
-                self._store.put_document(PREVIOUS, before.message)
-                self._previous = before
+            if previous is not None and previous.manifest.version != self._current.manifest.version:
+                self._store.put_document(PREVIOUS_MANIFEST_DOCUMENT, previous.message)
+                self._previous = previous
             for ref in self._current.refs:
-                if (known := self._published.get(Digest(ref.digest))) != ref:
-                    if known is not None:
+                if (published := self._published.get(Digest(ref.digest))) != ref:
+                    if published is not None:
                         self._store.drop_published([Digest(ref.digest)])
                     self._store.add_published(ref)
                     self._published[Digest(ref.digest)] = ref
 
-    def model(self) -> None:
+    def publish_model(self) -> None:
         """Publish the current manifest after its new objects, and clear the chunks of obsolete ones."""
         if self._current is None:
             return
         old = set() if self._previous is None else {ref.digest for ref in self._previous.refs}
-        self._chunks(ref for ref in self._current.refs if ref.digest not in old)
+        self._publish_chunks(ref for ref in self._current.refs if ref.digest not in old)
         self._retain(Broadcast.MODEL, self._current.message)
         self._clear(old | {ref.digest for ref in self._current.refs})
         self._on_manifest(self._current.manifest)
 
-    def plan(self) -> None:
+    def publish_plan(self) -> None:
         """Publish the stored plan, or the end of the round that replaced it, after the plan's quarantine list."""
-        if listed := self._store.document(PLAN_QUARANTINE):
-            self._retain(Broadcast.QUARANTINE, listed)
-        self._document(PLAN, Broadcast.PLAN)
+        if quarantine_list := self._store.document(PLAN_QUARANTINE_DOCUMENT):
+            self._retain(Broadcast.QUARANTINE, quarantine_list)
+        self._retain_document(PLAN_DOCUMENT, Broadcast.PLAN)
 
-    def end(self) -> None:
+    def publish_end(self) -> None:
         """Publish the results of the last rounds, then the end of the last one in place of its plan."""
-        self._document(RESULTS, Broadcast.RESULTS)
-        self.plan()
+        self._retain_document(RESULTS_DOCUMENT, Broadcast.RESULTS)
+        self.publish_plan()
 
-    def everything(self) -> None:
+    def publish_all(self) -> None:
         """Publish all durable retained messages: a new process does not know which of them the broker has."""
         if self._current is not None:
             signed = (self._current,) if self._previous is None else (self._previous, self._current)
-            refs = {ref.digest: ref for each in signed for ref in each.refs}
-            self._chunks(refs.values())
+            refs = {ref.digest: ref for signed_manifest in signed for ref in signed_manifest.refs}
+            self._publish_chunks(refs.values())
             self._retain(Broadcast.MODEL, self._current.message)
             self._clear(set(refs))
             self._on_manifest(self._current.manifest)
-        self.end()
+        self.publish_end()
 
     def need(self, need: Need, now: int) -> int:
         """Republish the chunks that a member is missing, and return their number.
@@ -155,18 +156,22 @@ class Publisher:
         ref = self._published.get(Digest(need.digest))
         if ref is None or not self._blobs.has(ref.digest):
             return 0
-        self._served = {key: at for key, at in self._served.items() if now - at < _AGAIN_AFTER}
-        wanted = [i for i in need.missing if i < part_count(ref) and (ref.digest, i) not in self._served]
-        for index in wanted:
+        self._served = {
+            key: served_at
+            for key, served_at in self._served.items()
+            if now - served_at < _MIN_CHUNK_REPUBLISH_INTERVAL_MS
+        }
+        indexes = [i for i in need.missing if i < part_count(ref) and (ref.digest, i) not in self._served]
+        for index in indexes:
             self._served[ref.digest, index] = now
-            self._chunk(ref, index)
-        return len(wanted)
+            self._publish_chunk(ref, index)
+        return len(indexes)
 
-    def _parsed(self, name: str) -> _Signed | None:
+    def _load_manifest(self, name: str) -> _SignedManifest | None:
         message = self._store.document(name)
-        return None if message is None else _Signed(message, _manifest(message))
+        return None if message is None else _SignedManifest(message, _decode_manifest(message))
 
-    def _cleared(self, digest: Digest) -> None:
+    def _on_cleared(self, digest: Digest) -> None:
         # A rollback may have published the object again before the broker confirmed that its chunks were cleared.
         named = (ref for signed in (self._current, self._previous) if signed is not None for ref in signed.refs)
         if any(ref.digest == digest for ref in named):
@@ -174,20 +179,20 @@ class Publisher:
         self._published.pop(digest, None)
         self._store.drop_published([digest])
 
-    def _document(self, name: str, what: Broadcast) -> None:
+    def _retain_document(self, name: str, broadcast: Broadcast) -> None:
         message = self._store.document(name)
         if message is not None:
-            self._retain(what, message)
+            self._retain(broadcast, message)
 
-    def _retain(self, what: Broadcast, payload: bytes) -> None:
-        self._send(Outgoing(topic=self._topics.broadcast(what), payload=payload, retain=True))
+    def _retain(self, broadcast: Broadcast, payload: bytes) -> None:
+        self._send(Outgoing(topic=self._topics.broadcast(broadcast), payload=payload, retain=True))
 
-    def _chunks(self, refs: Iterable[BlobRef]) -> None:
+    def _publish_chunks(self, refs: Iterable[BlobRef]) -> None:
         for ref in filter(self._fits, refs):
             for index in range(part_count(ref)):
-                self._chunk(ref, index)
+                self._publish_chunk(ref, index)
 
-    def _chunk(self, ref: BlobRef, index: int) -> None:
+    def _publish_chunk(self, ref: BlobRef, index: int) -> None:
         topic = self._topics.blob(ref.digest, index)
         self._send(Outgoing(topic=topic, payload=partial(self._blobs.chunk, ref, index), retain=True))
 
@@ -198,12 +203,12 @@ class Publisher:
             count = part_count(ref)
             for index in range(count):
                 topic = self._topics.blob(digest, index)
-                done = partial(self._cleared, digest) if index == count - 1 else None
+                done = partial(self._on_cleared, digest) if index == count - 1 else None
                 self._send(Outgoing(topic=topic, payload=b"", retain=True, done=done))
 
 
 @dataclass(frozen=True, slots=True)
-class _Signed:
+class _SignedManifest:
     """A signed manifest and its decoded content."""
 
     message: bytes
@@ -220,5 +225,5 @@ def refs_of(manifest: Manifest) -> list[BlobRef]:
     return [manifest.card, *(patch.blob for patch in manifest.patches), manifest.full, *released]
 
 
-def _manifest(message: bytes) -> Manifest:
-    return own_message(message, Manifest)[0]
+def _decode_manifest(message: bytes) -> Manifest:
+    return decode_stored_message(message, Manifest)[0]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from fleetfed.cloud_coordinator.authority.keys.online import OnlineTrust
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.store import TrustFacts, TrustStore
@@ -45,7 +45,7 @@ class TrustPublisher:
         self._key = identity.certificate.key_id
         self._clock = clock
         self._publish = publish
-        self._warned = -DAY
+        self._last_warning_ms = -DAY_MS
         self.due: int | None = None
         """When to call `timer`, in unix milliseconds, or None."""
         self.store = TrustStore(state / "trust.bin", identity, verifier)
@@ -119,7 +119,7 @@ class TrustPublisher:
     def _log_warnings(self) -> None:
         """Log once a day which metadata expires soon."""
         now = self._clock()
-        if now - self._warned >= DAY:
-            self._warned = now
+        if now - self._last_warning_ms >= DAY_MS:
+            self._last_warning_ms = now
             for warning in self.store.status(now)["warnings"]:
                 _log.warning("%s", warning)

@@ -57,8 +57,8 @@ class LatestModel:
             raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
         if config.metrics is not None or policy.allows_counts(config.mechanism):
             return config
-        # They must not stop the model's training. The validation set still reports them.
-        return replace(config, metrics=tuple(each for each in self.card.metrics if each is Metric.PERPLEXITY))
+        # Forbidden metrics must not stop the model's training. The validation set still reports them.
+        return replace(config, metrics=tuple(metric for metric in self.card.metrics if metric is Metric.PERPLEXITY))
 
     def analytics(self, config: RoundConfig, *, trains: bool) -> AnalyticsQuery | None:
         """Return what the observers want the devices to measure, or None."""

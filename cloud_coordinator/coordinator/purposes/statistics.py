@@ -11,7 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.round.purpose import Finish, PurposeHandler
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS, StatisticsSum
+from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS_DOCUMENT, StatisticsSum
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import Outcome
@@ -36,7 +36,7 @@ class StatisticsRounds(PurposeHandler):
         def store() -> events.MeasurementStored:
             # Only the latest result is kept: it is as large as a small model.
             result = StatisticsSum(round=closed.record.number, words=words)
-            self.context.store.put_document(STATISTICS, codec.encode(result))
+            self.context.store.put_document(STATISTICS_DOCUMENT, codec.encode(result))
             return events.MeasurementStored()
 
         return Finish(closed.ended(Outcome.ANSWERED, {}, now=self.context.clock()), store)

@@ -26,14 +26,13 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersio
 from fleetfed.shared.control import aborts
 from fleetfed.shared.wire.messages import Outcome, TrainPurpose
 from fleetfed.shared.wire.metric import Score
-from fleetfed.shared.wire.selection import SPARE
+from fleetfed.shared.wire.selection import SPARE_DEVICES
 
 _log = logging.getLogger(__name__)
 
-_COLLECT_EVERY: Final = 10
-"""Versions between two collections of the blob store."""
-_LOOK_BACK: Final = 5
-"""Rounds in which to look for the time that devices need."""
+_BLOB_COLLECTION_INTERVAL_VERSIONS: Final = 10
+_TRAINING_TIME_LOOKBACK_ROUNDS: Final = 5
+"""This many recent rounds are searched for the time that devices need."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -75,9 +74,9 @@ class TrainingRounds(PurposeHandler):
         if selected >= selection.cohort_cap:
             return 0
         # Small sites are selected in whole cohorts, so the size of their common sum varies more.
-        step = config.aggregation.minimum_cohort + SPARE if fleet.tiers > 1 else 0
+        step = config.aggregation.minimum_cohort + SPARE_DEVICES if fleet.tiers > 1 else 0
         likely = min(fleet.possible, int(selected + step + 3 * (step * selected * (1 - selection.fraction)) ** 0.5))
-        return max([likely, *(len(each.members) for each in self.context.store.exchanges(number))])
+        return max([likely, *(len(exchange.members) for exchange in self.context.store.exchanges(number))])
 
     def _training_time(self, config: RoundConfig, history: History) -> float:
         """Return a plan's training time in seconds. It is 0 for no limit, or if no device has trained yet.
@@ -87,9 +86,11 @@ class TrainingRounds(PurposeHandler):
         """
         if config.training.seconds or not config.time_budget_factor:
             return config.training.seconds
-        for record in self.context.store.rounds(limit=_LOOK_BACK):
-            members = (each for exchange in self.context.store.exchanges(record.number) for each in exchange.members)
-            times = [each.signed_at - record.opened for each in members if each.signed_at]
+        for record in self.context.store.rounds(limit=_TRAINING_TIME_LOOKBACK_ROUNDS):
+            members = (
+                member for exchange in self.context.store.exchanges(record.number) for member in exchange.members
+            )
+            times = [member.signed_at - record.opened for member in members if member.signed_at]
             if times and record.base >= history.since and record.trains:
                 return default_training_time(config, times)
         return 0.0
@@ -99,9 +100,9 @@ class TrainingRounds(PurposeHandler):
         clock = self.context.clock
         registry = self.latest.registry
         number = closed.record.number
-        began = clock()
+        started_ms = clock()
         try:
-            made = await asyncio.to_thread(
+            new_version = await asyncio.to_thread(
                 registry.versions.of_round,
                 closed.sum.total(),
                 plan=closed.plan,
@@ -110,46 +111,52 @@ class TrainingRounds(PurposeHandler):
             )
         except StepError as error:
             return Finish(None, partial(events.StepFailed, str(error)))
-        reports = self.latest.reports(closed, made.meta)
-        made = replace(made, meta=reports.agreed)
+        reports = self.latest.reports(closed, new_version.meta)
+        new_version = replace(new_version, meta=reports.agreed)
         run = RunProgress(
-            first_round=self.machine.run.first_round, versions=self.machine.made, is_searching=self.is_searching()
+            first_round=self.machine.run.first_round,
+            versions=self.machine.versions_made,
+            is_searching=self.is_searching(),
         )
-        judgment = await self.guard.judge(made, number=number, config=closed.config, now=clock(), run=run)
+        judgment = await self.guard.judge(new_version, number=number, config=closed.config, now=clock(), run=run)
         closed = replace(closed, is_low=judgment.is_low)
         is_good = not judgment.divergence and not judgment.ruin
-        result = self._committed(closed, made, reports, began=began) if is_good else None
+        result = self._as_committed(closed, new_version, reports, started_ms=started_ms) if is_good else None
 
         def store() -> events.Event:
-            self.guard.keep(judgment.state)
+            self.guard.save(judgment.state)
             registry.add_metrics(reports.measured)
             if judgment.ruin:
-                return events.StepDiscarded(f"{aborts.RUINED}: {judgment.ruin}")
+                return events.StepDiscarded(f"{aborts.RUINED_REASON_PREFIX}: {judgment.ruin}")
             return self._stop(judgment) if result is None else self._store_version(result)
 
         return Finish(result, store)
 
-    def _committed(self, closed: ClosedRound, made: RoundVersion, reports: Reports, *, began: int) -> ClosedRound:
+    def _as_committed(
+        self, closed: ClosedRound, new_version: RoundVersion, reports: Reports, *, started_ms: int
+    ) -> ClosedRound:
         now = self.context.clock()
         record = closed.record
-        metrics = made.record.metrics | record.privacy_cost
-        version = replace(made.record, round=record.number, plan_hash=record.plan_hash, created=now, metrics=metrics)
+        metrics = new_version.record.metrics | record.privacy_cost
+        version = replace(
+            new_version.record, round=record.number, plan_hash=record.plan_hash, created=now, metrics=metrics
+        )
         row = reports.metrics.row(metrics | reports.measured, custom=bool(self.context.config.evaluator))
-        return replace(closed, reports=reports, made=replace(made, record=version)).ended(
+        return replace(closed, reports=reports, new_version=replace(new_version, record=version)).ended(
             Outcome.COMMITTED,
-            row | {"step_seconds": max(0, now - began) / 1000},
+            row | {"step_seconds": max(0, now - started_ms) / 1000},
             now=now,
             version=version.version,
-            weight=made.meta.weight,
+            weight=new_version.meta.weight,
             patch_bytes=0 if version.patch_ref is None else version.patch_ref.size,
         )
 
     def _store_version(self, result: ClosedRound) -> events.StepStored:
-        assert result.made is not None
+        assert result.new_version is not None
         record = result.record
-        version = result.made.record
+        version = result.new_version.record
         self.latest.registry.add_version(version)
-        if version.version % _COLLECT_EVERY == 0:
+        if version.version % _BLOB_COLLECTION_INTERVAL_VERSIONS == 0:
             self.context.store.after_commit(self._forget_old_files)
         values = ", ".join(f"{name} {value:.4g}" for name, value in version.metrics.items() if name in record.report)
         _log.info(
@@ -174,14 +181,14 @@ class TrainingRounds(PurposeHandler):
 
     def aborted(self, result: ClosedRound) -> Sequence[events.Event]:
         """Pause the rounds if they keep failing for the same reason, or if most devices diverged."""
-        if problem := aborts.lasting_failure(map(history_row, self.history), failures=self.machine.failures):
+        if problem := aborts.persistent_failure(map(history_row, self.history), failures=self.machine.failures):
             return [events.PauseRequested(problem)]
         if self.machine.run.diverged:
             return []
         judgment = self.guard.judge_abort(result.record, config=result.config, now=result.record.closed)
         if judgment is None:
             return []
-        self.guard.keep(judgment.state)
+        self.guard.save(judgment.state)
         return [self._stop(judgment)]
 
     def _stop(self, judgment: Judgment) -> events.ModelDiverged:

@@ -29,24 +29,24 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState, RunRequest
-from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN
-from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN_DOCUMENT
+from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES_DOCUMENT, ReleaseLog
 from fleetfed.cloud_coordinator.coordinator.settings.database_url import database_file, sqlite_url
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore, open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
-from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, fetch_files, open_audit_log
+from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST_FILE, fetch_files, open_audit_log
 from fleetfed.cloud_coordinator.coordinator.storage.store import (
-    JSON_LOGINS,
-    RESTORED,
-    RUN,
+    JSON_LOGIN_DOCUMENT_PREFIX,
+    RESTORE_TIME_DOCUMENT,
+    RUN_DOCUMENT,
     CoordinatorStore,
     copy_if_older,
     has_tables,
 )
-from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
+from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST_OUTCOME
 from fleetfed.cloud_coordinator.coordinator.storage.task_names import task_names
 from fleetfed.shared import schema
-from fleetfed.shared.audit.log import FILE_NAME, LOG, RESTORE, AuditEntry, signed_part
+from fleetfed.shared.audit.log import FILE_NAME_PATTERN, LOG_FILE_NAME, RESTORE_EVENT, AuditEntry, signed_part
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.schema import SchemaError
@@ -56,19 +56,19 @@ from fleetfed.shared.system.state_directory import check_format
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.store import read_intact
-from fleetfed.shared.version import FORMAT, VERSION, other_format
+from fleetfed.shared.version import FORMAT_VERSION, VERSION, format_mismatch_message
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.tasks import check_names
 
 _log = logging.getLogger(__name__)
 
-_ABOUT: Final = "backup.json"
-_DATABASE: Final = "coordinator.db"
-_TASK: Final = ".task.tar"
-"""Suffix of a named task's backup, which is a member of the fleet's."""
-_ATTEMPTS: Final = 3
-"""Snapshots to try: the running coordinator may delete an object of a snapshot before it is copied."""
+_METADATA_FILE: Final = "backup.json"
+_DATABASE_FILE: Final = "coordinator.db"
+_TASK_BACKUP_SUFFIX: Final = ".task.tar"
+"""A named task's backup is a member of the fleet's archive."""
+_MAX_SNAPSHOT_ATTEMPTS: Final = 3
+"""The running coordinator may delete an object of a snapshot before it is copied."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,7 +83,7 @@ class Backup:
         database: SHA-256 of the database file, in hex.
     """
 
-    format: int = FORMAT
+    format: int = FORMAT_VERSION
     software: str = VERSION
     fleet: str
     authority: str
@@ -106,24 +106,24 @@ def write_backup(config: CoordinatorConfig, file: Path, *, now: int, identity: I
     blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
     file.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=file.parent, prefix=f".{file.name}.") as scratch:
-        attempts = _ATTEMPTS
+        attempts = _MAX_SNAPSHOT_ATTEMPTS
         partial = Path(scratch, "backup.tar")
         while True:
             attempts -= 1
             try:
                 with tarfile.open(partial, "w") as archive:
-                    about = _write(archive, config, blobs, identity, Path(scratch, f"{attempts}.db"), now)
+                    metadata = _write(archive, config, blobs, identity, Path(scratch, f"{attempts}.db"), now)
                 break
             except StorageError:
                 if not attempts:
                     raise
-        _check_replaceable(file, about)
+        _check_replaceable(file, metadata)
         partial.chmod(0o600)
         with partial.open("rb") as written:
             os.fsync(written.fileno())
         partial.replace(file)
     DISK.sync(file.parent)
-    return about
+    return metadata
 
 
 def back_up_before_migration(config: CoordinatorConfig, identity: Identity, schema: int, *, now: int) -> None:
@@ -146,16 +146,16 @@ def _check_replaceable(file: Path, new: Backup) -> None:
         return
     try:
         with tarfile.open(file) as archive:
-            old = json.load(archive.extractfile(_ABOUT) or io.BytesIO())
+            old = json.load(archive.extractfile(_METADATA_FILE) or io.BytesIO())
         if old["authority"] != new.authority:
-            found = "is a backup of a different fleet"
+            problem = "is a backup of a different fleet"
         elif old["version"] > new.version:
-            found = f"holds version {old['version']}, but this database is only at version {new.version}"
+            problem = f"holds version {old['version']}, but this database is only at version {new.version}"
         else:
             return
     except (tarfile.TarError, EOFError, ValueError, KeyError, TypeError):
-        found = "is not a valid backup"
-    raise ConfigError(f"{file} was not replaced, because it {found}. Check --config, or choose a different file.")
+        problem = "is not a valid backup"
+    raise ConfigError(f"{file} was not replaced, because it {problem}. Check --config, or choose a different file.")
 
 
 def _write(
@@ -173,10 +173,10 @@ def _write(
         names = store.references()
         # Parts of the manifest before the latest may be gone since a repair; the coordinator runs without them.
         optional = set[bytes](store.published())
-        if releases := store.decoded_document(RELEASES, ReleaseLog, what="release log"):
+        if releases := store.decoded_document(RELEASES_DOCUMENT, ReleaseLog, description="release log"):
             optional |= releases.objects
         tasks = task_names(store, config.tasks)
-    about = Backup(
+    metadata = Backup(
         fleet=identity.certificate.fleet,
         authority=identity.authority_key.hex(),
         created=now,
@@ -192,29 +192,31 @@ def _write(
         member.mode = 0o600
         archive.addfile(member, io.BytesIO(content))
 
-    add(_ABOUT, json.dumps(asdict(about), indent=2).encode())
-    archive.add(copy, _DATABASE)
+    add(_METADATA_FILE, json.dumps(asdict(metadata), indent=2).encode())
+    archive.add(copy, _DATABASE_FILE)
     for name in sorted(names | optional):
         if name not in optional or blobs.has(name):
             add(f"blobs/{name.hex()}", blobs.get(name))
-    for file in sorted(name for name in files if name == TRUST or FILE_NAME.fullmatch(name)):
+    for file in sorted(name for name in files if name == TRUST_FILE or FILE_NAME_PATTERN.fullmatch(name)):
         add(file, files[file])
     for task in tasks:
         # A task that was just configured has no database yet.
-        if has_tables((own := config.for_task(task)).database_url):
-            write_backup(own, part := copy.with_name(f"{task}{_TASK}"), now=now, identity=identity)
+        if has_tables((task_config := config.for_task(task)).database_url):
+            write_backup(
+                task_config, part := copy.with_name(f"{task}{_TASK_BACKUP_SUFFIX}"), now=now, identity=identity
+            )
             archive.add(part, part.name)
-    return about
+    return metadata
 
 
 def _earlier_logs(directory: Path) -> list[Path]:
-    return [path for path in directory.glob("audit-*") if FILE_NAME.fullmatch(path.name)]
+    return [path for path in directory.glob("audit-*") if FILE_NAME_PATTERN.fullmatch(path.name)]
 
 
 def _local_files(state: Path) -> dict[str, bytes]:
-    files = signed_part(state / LOG) | {path: path.read_bytes() for path in _earlier_logs(state)}
-    if trust := read_intact(state / TRUST):
-        files[state / TRUST] = trust
+    files = signed_part(state / LOG_FILE_NAME) | {path: path.read_bytes() for path in _earlier_logs(state)}
+    if trust := read_intact(state / TRUST_FILE):
+        files[state / TRUST_FILE] = trust
     return {path.name: content for path, content in files.items()}
 
 
@@ -224,21 +226,22 @@ def _make_restorable(store: CoordinatorStore, now: int) -> int:
     with store.transaction():
         store.drop_files()
         if last is not None and not last.outcome:
-            ended = {"outcome": LOST, "reason": "it was open during the backup", "closed": now}
+            ended = {"outcome": LOST_OUTCOME, "reason": "it was open during the backup", "closed": now}
             store.update_round(replace(last, report=last.report | {"expected": 0}, **ended))  # type: ignore[arg-type]
             store.forget_words(last.number)
-            store.delete_document(PLAN)
-        run = store.decoded_document(RUN, RunRequest, what="run request")
+            store.delete_document(PLAN_DOCUMENT)
+        run = store.decoded_document(RUN_DOCUMENT, RunRequest, description="run request")
         if run is not None and run.desired_state is DesiredState.ROUNDS:
             problem = f"the backup of {format_time(now)} was restored; `fleetfed round start` continues"
             store.put_document(
-                RUN, codec.encode(replace(run, desired_state=DesiredState.PAUSE, problem=problem, measurement=None))
+                RUN_DOCUMENT,
+                codec.encode(replace(run, desired_state=DesiredState.PAUSE, problem=problem, measurement=None)),
             )
     return last.number if last else 0
 
 
 def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[Backup, Path | None]:
-    """Replace the database by that of a backup, and add its objects. An existing audit log stays: it is newer.
+    """Replace the database with a backup's, and add its objects. An existing audit log is newer, so it stays.
 
     All permissions for JSON requests end. Commands that were signed before ``now``, in unix milliseconds, are rejected.
 
@@ -255,8 +258,11 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
     with lock_directory(state), tempfile.TemporaryDirectory(dir=state, prefix=".restore.") as scratch:
         check_format(state, replaceable=None)
         unpacked = Path(scratch)
-        about = _unpack(file, unpacked, identity)
-        parts = {path.name.removesuffix(_TASK): path for path in sorted(unpacked.glob(f"*{_TASK}"))}
+        metadata = _unpack(file, unpacked, identity)
+        parts = {
+            path.name.removesuffix(_TASK_BACKUP_SUFFIX): path
+            for path in sorted(unpacked.glob(f"*{_TASK_BACKUP_SUFFIX}"))
+        }
         check_names(parts)
         for name, part in parts.items():
             _unpack(part, unpacked / "tasks" / name, identity)
@@ -265,27 +271,30 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
             for name in parts:
                 task = config.for_task(name)
                 source = unpacked / "tasks" / name
-                own_blobs, own_replaced = _prepare(task, source, now)
-                with closing(CoordinatorStore(task.database_url, own_blobs)) as own:
-                    _load(own, own_blobs, source, own_replaced, now)
+                task_blobs, task_replaced = _prepare(task, source, now)
+                with closing(CoordinatorStore(task.database_url, task_blobs)) as task_store:
+                    _load(task_store, task_blobs, source, task_replaced, now)
             fetch_files(state, store)
             _load(store, blobs, unpacked, replaced, now)
-            for names in ((TRUST,), (*(path.name for path in _earlier_logs(unpacked)), "audit.head", LOG)):
+            for names in (
+                (TRUST_FILE,),
+                (*(path.name for path in _earlier_logs(unpacked)), "audit.head", LOG_FILE_NAME),
+            ):
                 if not (state / names[-1]).exists():
                     for name in (name for name in names if (unpacked / name).exists()):
                         write_atomic(state / name, (unpacked / name).read_bytes())
-            facts = {"created": format_time(about.created), "version": about.version, "round": about.round}
+            facts = {"created": format_time(metadata.created), "version": metadata.version, "round": metadata.round}
             log = open_audit_log(state, identity, store)
-            log.append(AuditEntry(who=getpass.getuser(), what=RESTORE, about=facts), now=now)
-    return about, replaced
+            log.append(AuditEntry(who=getpass.getuser(), what=RESTORE_EVENT, about=facts), now=now)
+    return metadata, replaced
 
 
 def _load(store: CoordinatorStore, blobs: BlobStore, unpacked: Path, replaced: Path | None, now: int) -> None:
-    with _open_copy(unpacked / _DATABASE, blobs) as snapshot, snapshot.transaction():
+    with _open_copy(unpacked / _DATABASE_FILE, blobs) as snapshot, snapshot.transaction():
         # The backup lacks the permissions that were withdrawn since, and the commands that were answered since.
-        snapshot.delete_documents(JSON_LOGINS)
-        snapshot.put_document(RESTORED, now.to_bytes(8, "big"))
-    store.replace_content(sqlite_url(unpacked / _DATABASE))
+        snapshot.delete_documents(JSON_LOGIN_DOCUMENT_PREFIX)
+        snapshot.put_document(RESTORE_TIME_DOCUMENT, now.to_bytes(8, "big"))
+    store.replace_content(sqlite_url(unpacked / _DATABASE_FILE))
     # The directory's objects were set aside. An object store may still serve another coordinator.
     if replaced and not isinstance(blobs, ObjectStore):
         Ownership(store, blobs).claim()
@@ -332,29 +341,31 @@ def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
                 if member.isfile() and (content := archive.extractfile(member)):
                     with content, (directory / Path(member.name).name).open("wb") as copy:
                         shutil.copyfileobj(content, copy)
-        table = json.loads((target / _ABOUT).read_bytes())
-        if table["format"] != FORMAT:
-            written = other_format(f"{file}, written by FleetFed {table['software']},", table["format"])
+        table = json.loads((target / _METADATA_FILE).read_bytes())
+        if table["format"] != FORMAT_VERSION:
+            written = format_mismatch_message(f"{file}, written by FleetFed {table['software']},", table["format"])
             raise ConfigError(f"{written}. Restore it with the version that wrote it.")
-        about = schema.build(Backup, table)
-        if about.database != _sha256(target / _DATABASE):
+        metadata = schema.build(Backup, table)
+        if metadata.database != _sha256(target / _DATABASE_FILE):
             raise ValueError("the database does not match its SHA-256 hash")
         unpacked = BlobStore(target / "blobs")
-        with _open_copy(target / _DATABASE, unpacked) as store:
+        with _open_copy(target / _DATABASE_FILE, unpacked) as store:
             # A newer version that backs up an older schema leaves this to the restore.
-            _make_restorable(store, about.created)
+            _make_restorable(store, metadata.created)
             needed = store.references() - set(store.published())
-        found = {digest(path.read_bytes()) for path in (target / "blobs").iterdir()}
-        if needed - found or found != {bytes.fromhex(path.name) for path in (target / "blobs").iterdir()}:
+        present = {digest(path.read_bytes()) for path in (target / "blobs").iterdir()}
+        if needed - present or present != {bytes.fromhex(path.name) for path in (target / "blobs").iterdir()}:
             raise ValueError("a model file is missing or corrupt")
     except (tarfile.TarError, FileNotFoundError, EOFError, ValueError, KeyError, TypeError, SchemaError) as error:
         cause = str(error).splitlines()[0].rstrip(":")
         raise ConfigError(
             f"{file} is not a valid backup ({cause}). Use a different file created by `fleetfed coordinator backup`."
         ) from error
-    if (about.fleet, about.authority) != (identity.certificate.fleet, identity.authority_key.hex()):
-        raise ConfigError(f"{file} is a backup of a different fleet ({about.fleet}, authority {about.authority[:12]})")
-    return about
+    if (metadata.fleet, metadata.authority) != (identity.certificate.fleet, identity.authority_key.hex()):
+        raise ConfigError(
+            f"{file} is a backup of a different fleet ({metadata.fleet}, authority {metadata.authority[:12]})"
+        )
+    return metadata
 
 
 def _set_aside(config: CoordinatorConfig, blobs: BlobStore, directory: Path) -> Path | None:
@@ -369,7 +380,7 @@ def _set_aside(config: CoordinatorConfig, blobs: BlobStore, directory: Path) -> 
         return None
     shutil.copytree(config.state / "blobs", directory / "blobs", copy_function=_link_or_copy)
     if database is None:
-        with closing(CoordinatorStore(sqlite_url(directory / _DATABASE), blobs)) as store:
+        with closing(CoordinatorStore(sqlite_url(directory / _DATABASE_FILE), blobs)) as store:
             store.replace_content(config.database_url)
     else:
         for path in database.parent.glob(f"{database.name}*"):

@@ -21,9 +21,9 @@ from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.engine.membership import Membership
 from fleetfed.cloud_coordinator.coordinator.engine.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
-from fleetfed.cloud_coordinator.coordinator.publishing.lag import READING, Lag
+from fleetfed.cloud_coordinator.coordinator.publishing.lag import READING_BROKER_MESSAGE, Lag
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher, refs_of
-from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import Adoption
+from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import FastForward
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
@@ -49,12 +49,12 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_RETAINED: Final = (Broadcast.STATUS, Broadcast.TRUST, Broadcast.REVOKED, Broadcast.PLAN, Broadcast.MODEL)
-_BROKER: Final = ""
-"""The broker among the sources of a chunk; the others are ids of gateways."""
-_PATIENCE: Final = 5.0
-_MAX_PATIENCE: Final = 300.0
-"""Seconds to wait for a chunk. The wait doubles whenever all sources have missed it, since their links may be slow."""
+_RETAINED_BROADCASTS: Final = (Broadcast.STATUS, Broadcast.TRUST, Broadcast.REVOKED, Broadcast.PLAN, Broadcast.MODEL)
+_BROKER_SOURCE: Final = ""
+"""Identifies the broker as the source of a chunk. All other sources are gateway ids."""
+_INITIAL_FETCH_TIMEOUT_SECONDS: Final = 5.0
+_MAX_FETCH_TIMEOUT_SECONDS: Final = 300.0
+"""The wait for a chunk doubles whenever all sources have missed it, because their links may be slow."""
 
 
 class CatchUpStatus(TypedDict):
@@ -78,7 +78,7 @@ class CatchUp:
 
     context: Context
     lag: Lag
-    adoption: Adoption
+    adoption: FastForward
     machine: CoordinatorMachine
     membership: Membership
     registry: ModelRegistry
@@ -93,16 +93,16 @@ class CatchUp:
         self._read = asyncio.Event()
         self._changed = asyncio.Event()
         self._ahead: tuple[Manifest, bytes] | None = None
-        self._source = _BROKER
-        self._patience = _PATIENCE
-        self._wanted: tuple[BlobRef, int] | None = None
+        self._source = _BROKER_SOURCE
+        self._fetch_timeout_seconds = _INITIAL_FETCH_TIMEOUT_SECONDS
+        self._requested_chunk: tuple[BlobRef, int] | None = None
         self._chunk = b""
-        self.lag.behind = READING
+        self.lag.behind = READING_BROKER_MESSAGE
 
     @property
     def subscriptions(self) -> list[str]:
         """The topic filters to subscribe to before all others."""
-        return [*map(self.context.outbox.topics.broadcast, _RETAINED)]
+        return [*map(self.context.outbox.topics.broadcast, _RETAINED_BROADCASTS)]
 
     def is_for(self, topic: str) -> bool:
         """Return whether a message on this topic is for `message`."""
@@ -110,17 +110,19 @@ class CatchUp:
 
     async def run(self, session: TaskSession, connected: asyncio.Event) -> None:
         """Read the broker's messages, publish the coordinator's, and from then on fetch every model that is ahead."""
-        last = self.context.outbox.topics.broadcast(Broadcast.NODE)
+        presence_topic = self.context.outbox.topics.broadcast(Broadcast.NODE)
         await connected.wait()
         # MQTT does not signal the end of retained messages. This presence is retained and arrives after the others.
         with contextlib.suppress(TimeoutError, SessionLostError, BrokerRejectedError):
-            await session.subscribe([last])
-            async with asyncio.timeout(_PATIENCE):
+            await session.subscribe([presence_topic])
+            async with asyncio.timeout(_INITIAL_FETCH_TIMEOUT_SECONDS):
                 await self._read.wait()
         self.has_read = True
         self._continue()
         with contextlib.suppress(SessionLostError):
-            await session.unsubscribe([*map(self.context.outbox.topics.broadcast, _RETAINED), last])
+            await session.unsubscribe(
+                [*map(self.context.outbox.topics.broadcast, _RETAINED_BROADCASTS), presence_topic]
+            )
         while True:
             while self._ahead is None:
                 self._changed.clear()
@@ -143,7 +145,7 @@ class CatchUp:
             self.lag.behind = ""
         # A new process does not know which retained messages the broker has.
         self.shared.publish()
-        self.publisher.everything()
+        self.publisher.publish_all()
         self.status.publish()
         self.membership.update()
 
@@ -151,36 +153,36 @@ class CatchUp:
 
     async def message(self, topic: str, payload: bytes) -> None:
         """Handle a retained message of the coordinator's own site, or a gateway's copy of one; count a bad one."""
-        source = _BROKER
+        source = _BROKER_SOURCE
         try:
-            where = parse(topic)
-            if isinstance(where, MemberTopic):
-                source = where.member
-                if source != self._source or self._wanted is None:
-                    self._limits.check(where, b"", self.context.clock())
-                held = codec.decode(Held, payload, limit=limits.MAX_PACKET)
-                where = parse(held.topic)
-                payload = held.payload
-            match where:
-                case BroadcastTopic(what=Broadcast.NODE) if source == _BROKER:
+            parsed = parse(topic)
+            if isinstance(parsed, MemberTopic):
+                source = parsed.member
+                if source != self._source or self._requested_chunk is None:
+                    self._limits.check(parsed, b"", self.context.clock())
+                forwarded = codec.decode(Held, payload, limit=limits.MAX_PACKET_BYTES)
+                parsed = parse(forwarded.topic)
+                payload = forwarded.payload
+            match parsed:
+                case BroadcastTopic(what=Broadcast.NODE) if source == _BROKER_SOURCE:
                     self._read.set()
-                case BroadcastTopic(what=what) if payload:
-                    await self._compare(what, payload, source)
-                case BlobTopic() if self._wanted is not None and is_chunk(*self._wanted, payload):
+                case BroadcastTopic(what=broadcast) if payload:
+                    await self._compare(broadcast, payload, source)
+                case BlobTopic() if self._requested_chunk is not None and is_chunk(*self._requested_chunk, payload):
                     self._chunk = payload
                     self._changed.set()
         except RemoteProtocolError as error:
-            if source != _BROKER:
+            if source != _BROKER_SOURCE:
                 self.context.rejected.add(error.reason)
             _log.info("catch-up: ignored %s: %s", topic, error)
 
-    async def _compare(self, what: Broadcast, payload: bytes, source: str) -> None:
+    async def _compare(self, broadcast: Broadcast, payload: bytes, source: str) -> None:
         """Catch up with a message if it is newer than the database."""
-        match what:
+        match broadcast:
             case Broadcast.TRUST | Broadcast.REVOKED if self.context.task:
                 pass
-            case Broadcast.STATUS if source == _BROKER:
-                anchor = self._own(payload, Status, MessageKind.STATUS).audit.encode()
+            case Broadcast.STATUS if source == _BROKER_SOURCE:
+                anchor = self._open_own_message(payload, Status, MessageKind.STATUS).audit.encode()
                 try:
                     self.shared.write_audit(anchor=anchor)
                 except RemoteProtocolError as error:
@@ -198,10 +200,12 @@ class CatchUp:
                     self._note(f"took the fleet's newer revocation list {revocations.version}")
             case Broadcast.PLAN if (header := parse_header(payload).fields).round > self.machine.last_round:
                 is_plan = header.kind is MessageKind.PLAN
-                self._own(payload, Plan if is_plan else RoundEnd, header.kind if is_plan else MessageKind.ROUND_END)
+                self._open_own_message(
+                    payload, Plan if is_plan else RoundEnd, header.kind if is_plan else MessageKind.ROUND_END
+                )
                 self.report += filter(None, [await self.adoption.skip_rounds(header.round, payload)])
             case Broadcast.MODEL:
-                manifest = self._own(payload, Manifest, MessageKind.MANIFEST)
+                manifest = self._open_own_message(payload, Manifest, MessageKind.MANIFEST)
                 if self._is_ahead(manifest):
                     self.lag.behind = f"the fleet's version {manifest.version}"
                     self.membership.update()
@@ -214,7 +218,7 @@ class CatchUp:
         _log.warning("catch-up: %s", text)
         self.report.append(text)
 
-    def _own(self, message: bytes, cls: type[T], kind: MessageKind) -> T:
+    def _open_own_message(self, message: bytes, cls: type[T], kind: MessageKind) -> T:
         """Verify that this coordinator's key signed a message: another one may have been stolen and replaced since."""
         body, header, _ = self.context.verifier.open(message, cls, kind=kind, now=self.context.clock())
         if header.fields.sender != self.context.signer.certificate.key_id:
@@ -229,10 +233,10 @@ class CatchUp:
         decided = self.registry.releases.decided
         if self._ahead is not None:
             fetched = self._ahead[0]
-            return (manifest.version, _decided(manifest)) > (fetched.version, _decided(fetched))
+            return (manifest.version, _last_decision_time(manifest)) > (fetched.version, _last_decision_time(fetched))
         if latest is None or manifest.version != latest.version:
             return latest is None or manifest.version > latest.version
-        return manifest.sha256 != latest.sha256 or _decided(manifest) > decided
+        return manifest.sha256 != latest.sha256 or _last_decision_time(manifest) > decided
 
     # --- Objects ------------------------------------------------------------------------------------------------------
 
@@ -242,42 +246,44 @@ class CatchUp:
         for ref in (ref for ref in refs_of(manifest) if not blobs.has(ref.digest)):
             chunks = []
             for index in range(part_count(ref)):
-                self._wanted = (ref, index)
+                self._requested_chunk = (ref, index)
                 self._chunk = b""
                 for attempt in itertools.count():
-                    await self._ask(session, ref, index)
+                    await self._request_chunk(session, ref, index)
                     if self._chunk:
                         break
                     if self._ahead is not None and self._ahead[0] is not manifest:
                         return False
                     self._next_source(manifest, warn=not attempt)
                 chunks.append(self._chunk)
-            self._wanted = None
+            self._requested_chunk = None
             await asyncio.to_thread(blobs.put, b"".join(chunks))
         return True
 
-    async def _ask(self, session: TaskSession, ref: BlobRef, index: int) -> None:
-        """Ask the current source for one chunk; return when it or a newer manifest is here, or after a while."""
+    async def _request_chunk(self, session: TaskSession, ref: BlobRef, index: int) -> None:
+        """Request one chunk from the current source. Return when it or a newer manifest arrives, or on a timeout."""
         topic = self.context.outbox.topics.blob(ref.digest, index)
         source = self._source
         self._changed.clear()
         with contextlib.suppress(SessionLostError, BrokerRejectedError):
-            if source == _BROKER:
+            if source == _BROKER_SOURCE:
                 await session.subscribe([topic])
             else:
                 need = codec.encode(Need(digest=ref.digest, missing=(index,)))
                 self.context.outbox.send_to(MemberKind.GATEWAY, source, Verb.FETCH, need)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._patience):
+            async with asyncio.timeout(self._fetch_timeout_seconds):
                 await self._changed.wait()
-        if source == _BROKER:
+        if source == _BROKER_SOURCE:
             with contextlib.suppress(SessionLostError):
                 await session.unsubscribe([topic])
 
     def _next_source(self, manifest: Manifest, *, warn: bool) -> None:
-        self._source = min((each for each in self.machine.fleet.gateways if each > self._source), default=_BROKER)
-        if self._source == _BROKER:
-            self._patience = min(2 * self._patience, _MAX_PATIENCE)
+        self._source = min(
+            (gateway for gateway in self.machine.fleet.gateways if gateway > self._source), default=_BROKER_SOURCE
+        )
+        if self._source == _BROKER_SOURCE:
+            self._fetch_timeout_seconds = min(2 * self._fetch_timeout_seconds, _MAX_FETCH_TIMEOUT_SECONDS)
         self.lag.behind = (
             f"the files of the fleet's version {manifest.version}, from the broker or a gateway. If none has them, "
             f"stop the coordinator and run `fleetfed coordinator catch-up --version {manifest.version} --model FILE`"
@@ -287,5 +293,5 @@ class CatchUp:
             _log.warning("catch-up: waiting for %s", self.lag.behind)
 
 
-def _decided(manifest: Manifest) -> int:
+def _last_decision_time(manifest: Manifest) -> int:
     return max((release.decided for release in manifest.releases), default=0)

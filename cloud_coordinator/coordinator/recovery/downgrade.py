@@ -11,8 +11,12 @@ from dataclasses import replace
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState, RunRequest
-from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST, PLAN, PREVIOUS
-from fleetfed.cloud_coordinator.coordinator.storage.store import RUN
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import (
+    MANIFEST_DOCUMENT,
+    PLAN_DOCUMENT,
+    PREVIOUS_MANIFEST_DOCUMENT,
+)
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN_DOCUMENT
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.shared.errors import RemoteProtocolError, StorageError, TooOldError
 from fleetfed.shared.model.card import ModelCard
@@ -27,11 +31,11 @@ def discard_unknown(context: Context) -> None:
     """Discard the manifests, round settings and open round that are not understood. Call this before loading them."""
     store = context.store
     with store.transaction():
-        for name in (MANIFEST, PREVIOUS):
+        for name in (MANIFEST_DOCUMENT, PREVIOUS_MANIFEST_DOCUMENT):
             if reason := _why_too_old(store.document(name), lambda raw: decode_message(Manifest, raw)):
                 _log.warning("discarded a stored manifest: %s", reason)
                 store.delete_document(name)
-        reason = _why_too_old(store.document(RUN), lambda raw: codec.decode(RunRequest, raw, limit=len(raw)))
+        reason = _why_too_old(store.document(RUN_DOCUMENT), lambda raw: codec.decode(RunRequest, raw, limit=len(raw)))
         if reason:
             _pause(context, reason)
         for record in store.rounds(limit=1):
@@ -44,7 +48,7 @@ def _pause(context: Context, reason: str) -> None:
     problem = f"{reason}, or start rounds with other settings by `fleetfed round start`"
     _log.warning("rounds are paused: %s", problem)
     run = RunRequest(desired_state=DesiredState.PAUSE, config=context.config.rounds, problem=problem)
-    context.store.put_document(RUN, codec.encode(run))
+    context.store.put_document(RUN_DOCUMENT, codec.encode(run))
 
 
 def _why_not_resumed(context: Context, record: RoundRecord) -> str:
@@ -69,7 +73,9 @@ def _abort(context: Context, record: RoundRecord, reason: str) -> None:
     store.update_round(replace(record, outcome=Outcome.ABORTED, reason=reason, closed=now, report=report))
     store.forget_words(record.number)
     end = RoundEnd(round=record.number, plan=record.plan_hash, outcome=Outcome.ABORTED, reason=reason)
-    store.put_document(PLAN, context.signer.sign(MessageKind.ROUND_END, end, now=now, round=record.number).encode())
+    store.put_document(
+        PLAN_DOCUMENT, context.signer.sign(MessageKind.ROUND_END, end, now=now, round=record.number).encode()
+    )
 
 
 def _why_too_old(raw: bytes | None, decode: Callable[[bytes], object]) -> str:

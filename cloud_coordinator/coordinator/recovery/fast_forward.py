@@ -18,28 +18,27 @@ from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
-from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN, Publisher
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN_DOCUMENT, Publisher
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
-from fleetfed.cloud_coordinator.coordinator.storage.store import JSON_LOGINS
-from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST, PRIVACY, RoundRecord
+from fleetfed.cloud_coordinator.coordinator.storage.store import JSON_LOGIN_DOCUMENT_PREFIX
+from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST_OUTCOME, PRIVACY_KEY, RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel
-from fleetfed.shared.audit.log import CATCH_UP, AuditEntry
+from fleetfed.shared.audit.log import CATCH_UP_EVENT, AuditEntry
 from fleetfed.shared.wire.envelope import MessageKind, decode_message, parse_header
 from fleetfed.shared.wire.messages import Manifest, Outcome, Plan, RoundEnd
 
 _log = logging.getLogger(__name__)
 
-PAUSED: Final = (
+PAUSED_AFTER_CATCH_UP_MESSAGE: Final = (
     "the database was older than the fleet. Changes to quarantines, release holds and round settings since the backup "
     "are lost: check `fleetfed fleet quarantine` and `fleetfed release list`, then run `fleetfed round start`"
 )
-"""Why rounds are paused after a catch-up."""
 
 
 @dataclass(kw_only=True, eq=False)
-class Adoption:
+class FastForward:
     """The changes by which a restored database adopts the fleet's state."""
 
     context: Context
@@ -59,9 +58,9 @@ class Adoption:
         with self.context.outbox.transaction():
             if self.machine.round is not None:
                 self.executor.handle(events.AbortRequested("the fleet is ahead of this coordinator's database"))
-            self.executor.handle(events.PauseRequested(PAUSED))
+            self.executor.handle(events.PauseRequested(PAUSED_AFTER_CATCH_UP_MESSAGE))
             # A database that was copied back by hand may have permissions that were withdrawn since.
-            self.context.store.delete_documents(JSON_LOGINS)
+            self.context.store.delete_documents(JSON_LOGIN_DOCUMENT_PREFIX)
 
     async def skip_rounds(self, last: int, signed: bytes = b"") -> str:
         """Pause, and continue the round numbers after the fleet's last round. Return a summary.
@@ -100,15 +99,15 @@ class Adoption:
                 opened=now,
                 expires=now,
                 closed=now,
-                outcome=LOST,
+                outcome=LOST_OUTCOME,
                 reason=reason,
-                report={"expected": 0} | ({PRIVACY: asdict(spent)} if spent else {}),
+                report={"expected": 0} | ({PRIVACY_KEY: asdict(spent)} if spent else {}),
             )
             if plan is not None or not signed:
                 end = RoundEnd(round=last, plan=record.plan_hash, outcome=Outcome.ABORTED, reason=reason)
                 signed = self.context.signer.sign(MessageKind.ROUND_END, end, now=now, round=last).encode()
             self.context.store.open_round(record)
-            self.context.store.put_document(PLAN, signed)
+            self.context.store.put_document(PLAN_DOCUMENT, signed)
             self.history.append(record)
             self.executor.handle(events.RoundsSkipped(last))
             charged = f"; they are charged in full, and epsilon {spent.epsilon_spent:.4g} is now spent" if spent else ""
@@ -129,16 +128,16 @@ class Adoption:
         """
         manifest = decode_message(Manifest, signed)[0] if signed else None
         latest = self.registry.versions.latest
-        before = latest.version if latest else 0
+        database_version = latest.version if latest else 0
         now = self.context.clock()
-        record = await asyncio.to_thread(self.registry.versions.of_fleet, source, max(version, before), now)
+        record = await asyncio.to_thread(self.registry.versions.of_fleet, source, max(version, database_version), now)
         releases = self.registry.releases
         if manifest is not None:
             # The policy may name the card by the hash of exactly these bytes.
             record = replace(record, card_ref=manifest.card)
             if manifest.metrics.keys() & {"epsilon", "epsilon_spent"}:
                 await asyncio.to_thread(accounting.load)
-        if before == 1:
+        if database_version == 1:
             # A new database starts from the configured file, which must not reach the fleet's applications again.
             releases = replace(releases, records=())
         if manifest is None:
@@ -155,14 +154,17 @@ class Adoption:
             self.guard.restart(record)
             self.executor.handle(events.ModelStored(record.version))
             text = (
-                f"the fleet is at version {version}, but the database was at version {before}: continuing from the "
+                f"the fleet is at version {version}, but the database was at version {database_version}: "
+                "continuing from the "
                 f"file {record.sha256.hex()[:12]} as version {record.version}"
             )
-            return self._record(text, from_version=before, fleet_version=version, version=record.version)
+            return self._record(text, from_version=database_version, fleet_version=version, version=record.version)
 
     def _record(self, text: str, **about: int) -> str:
         self.shared.write_audit(
-            AuditEntry(who="fleetfed", what=CATCH_UP, about={**about, **({"task": self.task} if self.task else {})})
+            AuditEntry(
+                who="fleetfed", what=CATCH_UP_EVENT, about={**about, **({"task": self.task} if self.task else {})}
+            )
         )
         _log.warning("catch-up: %s", text)
         return text

@@ -7,10 +7,10 @@ import logging
 from contextlib import suppress
 from dataclasses import replace
 
-from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST, refs_of
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST_DOCUMENT, refs_of
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
-from fleetfed.cloud_coordinator.coordinator.training.versions import REACH, SourceModel
+from fleetfed.cloud_coordinator.coordinator.storage.store import decode_stored_message
+from fleetfed.cloud_coordinator.coordinator.training.versions import MAX_RECENT_VERSIONS, SourceModel
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.patch.delta import apply_patch
@@ -49,14 +49,14 @@ def repair(registry: ModelRegistry) -> None:
     blobs = registry.context.blobs
     versions = registry.versions
     corrupt = blobs.discard_corrupt()
-    stored = store.document(MANIFEST)
+    stored = store.document(MANIFEST_DOCUMENT)
     if stored is None and versions.recent:
         # `discard_unknown` has deleted a newer version's manifest.
         registry.store_manifest(registry.context.clock())
-        stored = store.document(MANIFEST)
+        stored = store.document(MANIFEST_DOCUMENT)
     if stored is None:
         return
-    manifest = own_message(stored, Manifest)[0]
+    manifest = decode_stored_message(stored, Manifest)[0]
     latest = versions.recent[0]
     if latest.file is None or latest.sha256 != manifest.sha256:
         raise CorruptStateError(f"version {latest.version} does not match its manifest")
@@ -70,12 +70,12 @@ def repair(registry: ModelRegistry) -> None:
     with store.transaction():
         if lost := [name for name in (*corrupt, latest.state) if name and not blobs.has(name)]:
             store.forget_objects(lost)
-            versions.recent = store.versions(limit=REACH)
+            versions.recent = store.versions(limit=MAX_RECENT_VERSIONS)
         if not all(blobs.has(ref.digest) for ref in refs_of(manifest)):
-            _publish_whole(registry)
+            _publish_full_file(registry)
 
 
-def _publish_whole(registry: ModelRegistry) -> None:
+def _publish_full_file(registry: ModelRegistry) -> None:
     """Compress the latest version and the releases again. A patch cannot be made again, so the manifest omits it."""
     store = registry.context.store
     blobs = registry.context.blobs
@@ -84,11 +84,13 @@ def _publish_whole(registry: ModelRegistry) -> None:
         if record := store.version(release.version):
             with suppress(ConfigError):
                 versions.release_of(record)
-    whole = versions.release_of(versions.recent[0])
+    full_release = versions.release_of(versions.recent[0])
     for ref in (ref for release in registry.releases.named for ref in (release.card, release.file)):
         if not blobs.has(ref.digest):
             raise CorruptStateError("a released model cannot be rebuilt", blobs.path(ref.digest))
-    versions.recent[0] = replace(versions.recent[0], full_ref=whole.file, card_ref=whole.card)
+    versions.recent[0] = replace(versions.recent[0], full_ref=full_release.file, card_ref=full_release.card)
     store.update_version(versions.recent[0])
     registry.store_manifest(registry.context.clock())
-    _log.warning("version %d is published again as a full file, because one of its objects was lost", whole.version)
+    _log.warning(
+        "version %d is published again as a full file, because one of its objects was lost", full_release.version
+    )

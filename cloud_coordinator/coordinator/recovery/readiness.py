@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage import migration, statements, tables
 from fleetfed.cloud_coordinator.coordinator.storage.bucket import Bucket
-from fleetfed.cloud_coordinator.coordinator.storage.task_names import TASKS
+from fleetfed.cloud_coordinator.coordinator.storage.task_names import TASKS_DOCUMENT
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import StoredOptimizer
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import make_evaluator
 from fleetfed.shared.errors import ConfigError, StorageError
@@ -21,14 +21,12 @@ from fleetfed.shared.mqtt import network
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.connection import BrokerConnection, ConnectError
 from fleetfed.shared.mqtt.meter import ByteMeter
-from fleetfed.shared.mqtt.slots import SEPARATOR
+from fleetfed.shared.mqtt.slots import SLOT_SEPARATOR
 
-_TIMEOUT: Final = 5
-"""Seconds to wait for a connection."""
-_SILENCE: Final = 1.0
-"""Seconds to wait for the broker to reject a certificate."""
-DATABASE_TIMEOUTS: Final = {"connect_timeout": _TIMEOUT, "tcp_user_timeout": 20_000}
-_PROBE: Final = ".probe"
+_CONNECT_TIMEOUT_SECONDS: Final = 5
+_CERTIFICATE_REJECTION_WAIT_SECONDS: Final = 1.0
+DATABASE_TIMEOUTS: Final = {"connect_timeout": _CONNECT_TIMEOUT_SECONDS, "tcp_user_timeout": 20_000}
+_PROBE_FILE: Final = ".probe"
 
 
 def check_settings(config: CoordinatorConfig) -> None:
@@ -65,21 +63,21 @@ def _present_certificate(config: ConnectionConfig) -> None:
     context = network.tls_context(config)
     assert context is not None
     with (
-        network.connect(config.host, config.port, via=config, timeout=_TIMEOUT) as plain,
+        network.connect(config.host, config.port, via=config, timeout=_CONNECT_TIMEOUT_SECONDS) as plain,
         context.wrap_socket(plain, server_hostname=config.host) as secure,
         contextlib.suppress(TimeoutError),
     ):
         # With TLS 1.3, a rejection arrives after the handshake. A broker that accepts the certificate stays silent.
-        secure.settimeout(_SILENCE)
+        secure.settimeout(_CERTIFICATE_REJECTION_WAIT_SECONDS)
         if not secure.recv(1):
             raise ConnectionError("it closed the connection, so the certificate may be revoked or expired")
 
 
 async def _log_in(config: ConnectionConfig) -> None:
     """Log in with a client id of its own, as an operator's processes do."""
-    own = replace(config, client_id=f"{config.client_id}{SEPARATOR}{secrets.token_hex(4)}")
+    probe_config = replace(config, client_id=f"{config.client_id}{SLOT_SEPARATOR}{secrets.token_hex(4)}")
     connection = BrokerConnection(
-        own,
+        probe_config,
         version5=False,
         will=None,
         meter=ByteMeter(),
@@ -88,7 +86,7 @@ async def _log_in(config: ConnectionConfig) -> None:
         clean=True,
     )
     await connection.open()
-    await connection.close(goodbye=True)
+    await connection.close(graceful=True)
 
 
 def check_storage(config: CoordinatorConfig) -> None:
@@ -108,8 +106,8 @@ def check_storage(config: CoordinatorConfig) -> None:
         )
     # Listing, writing and deleting are separate permissions.
     bucket.names()
-    bucket.write(_PROBE, b"")
-    bucket.remove(_PROBE)
+    bucket.write(_PROBE_FILE, b"")
+    bucket.remove(_PROBE_FILE)
     for name in sorted({*config.tasks, *added}):
         check_storage(config.for_task(name))
 
@@ -120,7 +118,7 @@ def _read_database(url: str) -> tuple[str, list[str]]:
         # An older schema is migrated at the takeover, when the active coordinator no longer uses it.
         if migration.read_schema(connection) is None:
             return "", []
-        added = connection.scalar(statements.DOCUMENT, {"key": TASKS}) or b""
+        added = connection.scalar(statements.SELECT_DOCUMENT_SQL, {"key": TASKS_DOCUMENT}) or b""
         # This changes no row, but fails on a replica or without the permission to write.
         connection.execute(sa.delete(tables.documents).where(sa.false()))
         latest = connection.scalar(

@@ -8,8 +8,8 @@ from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState, 
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY
-from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY_ROUNDS
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN_DOCUMENT, CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.metric import Score
@@ -35,27 +35,27 @@ def restore_machine(
     Raises:
         StorageError: The stored state is corrupt.
     """
-    run = store.decoded_document(RUN, RunRequest, what="run request") or RunRequest(config=defaults)
+    run = store.decoded_document(RUN_DOCUMENT, RunRequest, description="run request") or RunRequest(config=defaults)
     if run.desired_state is DesiredState.NOTHING and not run.measurement:
         # Only a measurement has stored these settings; no operator has chosen them.
         run = RunRequest(config=defaults)
-    rounds = store.rounds(limit=HISTORY)
+    rounds = store.rounds(limit=HISTORY_ROUNDS)
     last = rounds[0] if rounds else None
     round_ = None
     if last is None or last.outcome:
-        store.drop_seals(but=0)
+        store.drop_seals(except_round=0)
     else:
-        store.drop_seals(but=last.number)
+        store.drop_seals(except_round=last.number)
         config = run.config
         if not last.trains and run.measurement:
             config = run.measurement.apply(config)
         round_ = active.restore(last, config)
-    of_this_run = [each for each in rounds if each.number >= run.first_round]
+    of_this_run = [record for record in rounds if record.number >= run.first_round]
     return CoordinatorMachine(
         run=run,
         has_model=latest is not None,
         last_round=0 if last is None else last.number,
-        made=store.made_since(run.first_round),
+        versions_made=store.count_versions_since(run.first_round),
         score=_latest_score(of_this_run, latest),
         round_=round_,
         closed=_last_training_closed(of_this_run),
@@ -65,14 +65,14 @@ def restore_machine(
 
 def _latest_score(newest_first: list[RoundRecord], latest: VersionRecord | None) -> Score | None:
     """Return the score of the last version that these rounds made, unless an operator has replaced it since."""
-    made = [each for each in newest_first if each.version]
-    if made and latest and made[0].version == latest.version:
-        return Score.of(made[0].report)
+    with_version = [record for record in newest_first if record.version]
+    if with_version and latest and with_version[0].version == latest.version:
+        return Score.of(with_version[0].report)
     return None
 
 
 def _last_training_closed(newest_first: list[RoundRecord]) -> int:
-    for each in newest_first:
-        if each.trains:
-            return each.closed
+    for record in newest_first:
+        if record.trains:
+            return record.closed
     return 0

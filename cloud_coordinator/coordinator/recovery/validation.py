@@ -23,14 +23,16 @@ def revalidate(registry: ModelRegistry, guard: DivergenceGuard) -> None:
     if evaluator is None or latest is None or latest.file is None:
         return
     try:
-        found = dict(validate(evaluator, blobs.get(latest.file), versions.card(latest)).values)
-        same = all(math.isclose(found[name], latest.metrics.get(name, math.nan), rel_tol=1e-4) for name in found)
-        if same or not all(map(math.isfinite, found.values())):
+        metrics = dict(validate(evaluator, blobs.get(latest.file), versions.card(latest)).values)
+        is_unchanged = all(
+            math.isclose(metrics[name], latest.metrics.get(name, math.nan), rel_tol=1e-4) for name in metrics
+        )
+        if is_unchanged or not all(map(math.isfinite, metrics.values())):
             return
     except (ConfigError, StorageError, TooOldError) as error:
         _log.warning("the stored scores cannot be checked against the validation set: %s", error)
         return
     _log.info("the validation set has changed, so the latest version was evaluated again")
     with store.transaction():
-        registry.add_metrics(found)
+        registry.add_metrics(metrics)
         guard.restart(versions.recent[0])

@@ -10,12 +10,12 @@ import math
 from dataclasses import dataclass
 from typing import Annotated, Final
 
-from fleetfed.cloud_coordinator.coordinator.training.divergence import LARGE_FALL
+from fleetfed.cloud_coordinator.coordinator.training.divergence import LARGE_ACCURACY_DROP
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire.fields import Count
-from fleetfed.shared.wire.metric import PER_CLASS, Metric, worse_by
+from fleetfed.shared.wire.metric import PER_CLASS_METRICS, Metric, worse_by
 
-_ROUNDING_ERROR: Final = 1e-6
+_LOSS_ROUNDING_MARGIN: Final = 1e-6
 """A loss of exactly the tolerance must pass."""
 
 
@@ -41,7 +41,7 @@ class PairedScores:
     @property
     def is_far_better(self) -> bool:
         """Whether the release would be unusable as a successor of the candidate."""
-        return worse_by(self.candidate, self.release, self.metric) > LARGE_FALL
+        return worse_by(self.candidate, self.release, self.metric) > LARGE_ACCURACY_DROP
 
     @property
     def is_finite(self) -> bool:
@@ -51,7 +51,7 @@ class PairedScores:
     def __str__(self) -> str:
         examples = "the same held-out examples" if self.held_out else "the validation set"
         # Viewers read this text, and all digits of a ratio would reveal the devices' counts.
-        digits = ".2f" if self.held_out and self.metric in PER_CLASS else ".4g"
+        digits = ".2f" if self.held_out and self.metric in PER_CLASS_METRICS else ".4g"
         return (
             f"its {self.metric} is {self.candidate:{digits}}, but release {self.release_version} scores "
             f"{self.release:{digits}} on {examples}"
@@ -92,9 +92,9 @@ def decide(version: int, scores: PairedScores | None, *, flaw: str, lost: float,
     if scores is None:
         return Decision(version=version, lost=lost)
     allowed = max(0.0, tolerance - lost)
-    if scores.loss <= allowed + _ROUNDING_ERROR:
+    if scores.loss <= allowed + _LOSS_ROUNDING_MARGIN:
         return Decision(version=version, scores=scores, lost=max(0.0, lost + scores.loss))
     rejection = str(scores)
     if scores.loss <= tolerance:
         rejection += f", and earlier releases have used {lost:.2g} of the tolerance"
-    return Decision(version=version, scores=scores, rejection=rejection, is_unusable=scores.loss > LARGE_FALL)
+    return Decision(version=version, scores=scores, rejection=rejection, is_unusable=scores.loss > LARGE_ACCURACY_DROP)

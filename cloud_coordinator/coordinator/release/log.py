@@ -29,14 +29,13 @@ from fleetfed.shared.wire.selection import is_for
 
 _log = logging.getLogger(__name__)
 
-RELEASES: Final = "releases"
-"""Name of the stored document."""
-_MAX_ROWS: Final = 50
-_TOO_MANY: Final = 0.2
-"""Part of a release's devices that hold it back from which it counts as worse."""
-_JURY: Final = 3
-"""Fewest devices that hold a release back before it counts as worse."""
-_MAX_REJECTED: Final = 10
+RELEASES_DOCUMENT: Final = "releases"
+_MAX_RELEASE_RECORDS: Final = 50
+_MAX_HELD_BACK_FRACTION: Final = 0.2
+"""A release counts as worse if more than this fraction of its devices hold it back."""
+_MIN_DEVICES_HOLDING_BACK: Final = 3
+"""A release counts as worse only if at least this many devices, or all of them, hold it back."""
+_MAX_REJECTED_CANDIDATES: Final = 10
 
 
 class ReleaseStage(StrEnum):
@@ -47,7 +46,7 @@ class ReleaseStage(StrEnum):
     ACTIVE = "active"
     """All other devices have it."""
     REPLACED = "replaced"
-    """It was active until a later one was."""
+    """It was active until a later release became active."""
     SKIPPED = "skipped"
     """A later version was released before all devices had it, or no device was in its stage."""
     WORSE = "worse"
@@ -85,22 +84,22 @@ class ReleaseLog:
         records: The most recent releases.
         held: Whether only operators release versions.
         decided: Time of the last decision, in unix milliseconds.
-        restarted: The last version that an operator published or made by a rollback to another model than the active
-            release, or 0.
+        restarted: The last version that an operator published, or that rolled back to a model other than the active
+            release. It is 0 if there is none.
         rejected: The last candidates that the gate has rejected since the latest release.
         failed_comparisons: Training rounds in a row that asked for a comparison, and got too few updates.
     """
 
-    records: Annotated[tuple[ReleaseRecord, ...], Length(0, _MAX_ROWS)] = ()
+    records: Annotated[tuple[ReleaseRecord, ...], Length(0, _MAX_RELEASE_RECORDS)] = ()
     held: bool = False
     decided: Count = 0
     restarted: Count = 0
-    rejected: Annotated[tuple[Decision, ...], Length(0, _MAX_REJECTED)] = ()
+    rejected: Annotated[tuple[Decision, ...], Length(0, _MAX_REJECTED_CANDIDATES)] = ()
     failed_comparisons: Count = 0
 
     def last(self, stage: ReleaseStage) -> ReleaseRecord | None:
         """Return the latest release in a state."""
-        return next((each for each in reversed(self.records) if each.stage is stage), None)
+        return next((record for record in reversed(self.records) if record.stage is stage), None)
 
     @property
     def active(self) -> ReleaseRecord | None:
@@ -115,19 +114,19 @@ class ReleaseLog:
     @property
     def named(self) -> tuple[Release, ...]:
         """The releases that the manifest names: the canary one, then the active one."""
-        found = (self.last(ReleaseStage.CANARY), self.last(ReleaseStage.ACTIVE))
-        return tuple(each.release for each in found if each is not None)
+        records = (self.last(ReleaseStage.CANARY), self.last(ReleaseStage.ACTIVE))
+        return tuple(record.release for record in records if record is not None)
 
     @property
     def needed(self) -> tuple[Release, ...]:
         """The releases whose files are kept: those in the manifest, and the rollback target."""
-        before = self.last(ReleaseStage.REPLACED)
-        return self.named if before is None else (*self.named, before.release)
+        previous = self.last(ReleaseStage.REPLACED)
+        return self.named if previous is None else (*self.named, previous.release)
 
     @property
     def objects(self) -> set[bytes]:
         """The names of the objects of the `needed` releases."""
-        return {ref.digest for each in self.needed for ref in (each.card, each.file)}
+        return {ref.digest for release in self.needed for ref in (release.card, release.file)}
 
     @property
     def was_rolled_back(self) -> bool:
@@ -136,19 +135,19 @@ class ReleaseLog:
 
     def is_due(self, version: int, every: int) -> bool:
         """Return whether enough versions were made since the last release, or since the first model."""
-        return not self.held and version >= max((each.release.version for each in self.records), default=1) + every
+        return not self.held and version >= max((record.release.version for record in self.records), default=1) + every
 
     def continues_release(self, version: VersionRecord) -> bool:
         """Return whether a recent version was trained from the model that applications use, or they have none."""
-        used = self.active
-        if used is None:
+        active = self.active
+        if active is None:
             return True
-        return used.release.version >= self.restarted and used.release.card.digest == version.card_ref.digest
+        return active.release.version >= self.restarted and active.release.card.digest == version.card_ref.digest
 
     def reject(self, decision: Decision) -> ReleaseLog:
         """Record a candidate that has not passed the gate."""
         others = (earlier for earlier in self.rejected if earlier.version != decision.version)
-        return replace(self, rejected=(*others, decision)[-_MAX_REJECTED:])
+        return replace(self, rejected=(*others, decision)[-_MAX_REJECTED_CANDIDATES:])
 
     def rejection_of(self, version: int) -> Decision | None:
         """Return the decision about a recently rejected candidate, or None."""
@@ -157,34 +156,39 @@ class ReleaseLog:
     def add(self, release: Release, *, now: int, reason: str = "", decision: Decision | None = None) -> ReleaseLog:
         """Release a version, for the devices that the release names."""
         canary = release.is_canary
-        now = self._next(now)
+        now = self._next_decision_time(now)
         log = self._end(ReleaseStage.CANARY, ReleaseStage.SKIPPED)
         if not canary:
             log = log._end(ReleaseStage.ACTIVE, ReleaseStage.REPLACED)
         elif log != self:
             # Devices of the old stage that are not in the new one must receive a later decision.
-            log = log._again(ReleaseStage.ACTIVE, now, lost=self.lost)
+            log = log._reactivate(ReleaseStage.ACTIVE, now, lost=self.lost)
         # Later releases repeat a rollback, for the devices that were offline.
-        rollbacks = (release.rollback, *(each.release.rollback for each in self.records if not each.release.is_canary))
+        rollbacks = (
+            release.rollback,
+            *(earlier.release.rollback for earlier in self.records if not earlier.release.is_canary),
+        )
         record = ReleaseRecord(
-            release=replace(release, decided=now, rollback=max(each for each in rollbacks if each <= release.version)),
+            release=replace(
+                release, decided=now, rollback=max(rollback for rollback in rollbacks if rollback <= release.version)
+            ),
             stage=ReleaseStage.CANARY if canary else ReleaseStage.ACTIVE,
             decision=decision,
             lost=0.0 if decision is None else decision.lost,
             reason=reason,
         )
-        if len(log.records) >= _MAX_ROWS:
-            oldest = next(each for each in log.records if each.release not in log.needed)
-            log = replace(log, records=tuple(each for each in log.records if each is not oldest))
+        if len(log.records) >= _MAX_RELEASE_RECORDS:
+            oldest = next(earlier for earlier in log.records if earlier.release not in log.needed)
+            log = replace(log, records=tuple(earlier for earlier in log.records if earlier is not oldest))
         return replace(log, records=(*log.records, record), decided=now, rejected=())
 
     def keep_allowed(self, allows_card: Callable[[bytes], bool]) -> ReleaseLog:
         """Withdraw the earlier releases whose cards a new policy does not allow, so that no rollback leads to them."""
         records = (
-            replace(each, stage=ReleaseStage.WITHDRAWN, reason="the policy no longer allows its model card")
-            if each.stage is ReleaseStage.REPLACED and not allows_card(each.release.card.digest)
-            else each
-            for each in self.records
+            replace(record, stage=ReleaseStage.WITHDRAWN, reason="the policy no longer allows its model card")
+            if record.stage is ReleaseStage.REPLACED and not allows_card(record.release.card.digest)
+            else record
+            for record in self.records
         )
         return replace(self, records=tuple(records))
 
@@ -192,12 +196,14 @@ class ReleaseLog:
         """Promote the canary release to all devices."""
         canary = self.last(ReleaseStage.CANARY)
         assert canary is not None
-        now = self._next(now)
+        now = self._next_decision_time(now)
         everywhere = replace(canary.release, decided=now, fraction=1.0, labels={}, sites=())
         log = self._end(ReleaseStage.ACTIVE, ReleaseStage.REPLACED)
         lost = 0.0 if by_operator else canary.lost
         record = replace(canary, release=everywhere, stage=ReleaseStage.ACTIVE, judged=True, lost=lost)
-        return replace(log, records=tuple(record if each is canary else each for each in log.records), decided=now)
+        return replace(
+            log, records=tuple(record if existing is canary else existing for existing in log.records), decided=now
+        )
 
     def roll_back(self, stage: ReleaseStage, reason: str, now: int) -> ReleaseLog | None:
         """End the latest release; the one before it is active again. Return None if there is none before it.
@@ -207,17 +213,17 @@ class ReleaseLog:
             reason: The reason, as operators see it.
             now: The current time, in unix milliseconds.
         """
-        now = self._next(now)
+        now = self._next_decision_time(now)
         if self.last(ReleaseStage.CANARY) is not None:
             log = self._end(ReleaseStage.CANARY, stage, reason)
             # The devices of the stage must receive a decision that is later than the one that released it.
-            return log._again(ReleaseStage.ACTIVE, now)
+            return log._reactivate(ReleaseStage.ACTIVE, now)
         if self.last(ReleaseStage.REPLACED) is None:
             return None
-        log = self._end(ReleaseStage.ACTIVE, stage, reason)._again(ReleaseStage.REPLACED, now)
+        log = self._end(ReleaseStage.ACTIVE, stage, reason)._reactivate(ReleaseStage.REPLACED, now)
         return replace(log, rejected=())
 
-    def _again(self, stage: ReleaseStage, now: int, *, lost: float = 0.0) -> ReleaseLog:
+    def _reactivate(self, stage: ReleaseStage, now: int, *, lost: float = 0.0) -> ReleaseLog:
         """Reactivate the latest release in a state, with a new decision."""
         old = self.last(stage)
         if old is None:
@@ -225,16 +231,18 @@ class ReleaseLog:
         record = replace(
             old, stage=ReleaseStage.ACTIVE, release=replace(old.release, decided=now), judged=True, lost=lost
         )
-        return replace(self, records=tuple(record if each is old else each for each in self.records), decided=now)
+        return replace(
+            self, records=tuple(record if existing is old else existing for existing in self.records), decided=now
+        )
 
-    def _end(self, stage: ReleaseStage, after: ReleaseStage, reason: str = "") -> ReleaseLog:
+    def _end(self, stage: ReleaseStage, new_stage: ReleaseStage, reason: str = "") -> ReleaseLog:
         old = self.last(stage)
         if old is None:
             return self
-        record = replace(old, stage=after, reason=reason or old.reason)
-        return replace(self, records=tuple(record if each is old else each for each in self.records))
+        record = replace(old, stage=new_stage, reason=reason or old.reason)
+        return replace(self, records=tuple(record if existing is old else existing for existing in self.records))
 
-    def _next(self, now: int) -> int:
+    def _next_decision_time(self, now: int) -> int:
         # Devices follow the latest decision, even after this machine's clock was set back.
         return max(now, self.decided + 1)
 
@@ -256,13 +264,13 @@ class Verdict:
         """Count the devices in the gateways' lists."""
         devices = 0
         reasons = dict[str, int]()
-        for device in (device for each in lists for device in each.devices):
+        for device in (device for device_list in lists for device in device_list.devices):
             # An offline device has not seen the release, so its last report is about another one. A device that is not
             # ready cannot store or check it.
             cannot_judge = device.state in (MemberState.LOST, MemberState.DISCONNECTED, MemberState.NOT_READY)
             if not cannot_judge and is_for(release, device.id, site=device.site, labels=device.labels):
                 devices += 1
-                # A full disk says nothing about the model.
+                # A full disk is not evidence against the model.
                 if device.held_back not in ("", HeldBack.NOT_STORED):
                     reasons[device.held_back] = reasons.get(device.held_back, 0) + 1
         return cls(devices, reasons)
@@ -271,7 +279,7 @@ class Verdict:
     def is_worse(self) -> bool:
         """Whether so many devices hold the release back that all others should not use it."""
         count = sum(self.held_back.values())
-        return count >= min(_JURY, self.devices) and count > _TOO_MANY * self.devices
+        return count >= min(_MIN_DEVICES_HOLDING_BACK, self.devices) and count > _MAX_HELD_BACK_FRACTION * self.devices
 
     def __str__(self) -> str:
         reasons = ", ".join(f"{reason} ({count})" for reason, count in sorted(self.held_back.items()))
@@ -283,20 +291,22 @@ def as_canary(release: Release, config: ReleaseConfig) -> Release:
     return replace(release, fraction=config.fraction, labels=config.labels, sites=config.sites)
 
 
-def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int, *, obstacle: str = "") -> ReleaseLog:
+def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int, *, blocker: str = "") -> ReleaseLog:
     """Promote the latest release to all devices or roll it back, based on its devices' reports.
 
-    An ``obstacle`` says why the previous release must not be used again.
+    ``blocker`` is the reason why the previous release must not be used again, if there is one.
     """
     record = log.last(ReleaseStage.CANARY) or log.active
     assert record is not None
     verdict = Verdict.of(record.release, lists)
     if verdict.is_worse:
-        back = None if obstacle else log.roll_back(ReleaseStage.WORSE, str(verdict), now)
-        outcome = "It is rolled back" if back else f"It stays, because {obstacle or 'there is no earlier release'}"
+        rolled_back = None if blocker else log.roll_back(ReleaseStage.WORSE, str(verdict), now)
+        outcome = (
+            "It is rolled back" if rolled_back else f"It stays, because {blocker or 'there is no earlier release'}"
+        )
         _log.error("release of version %d: %s. %s.", record.release.version, verdict, outcome)
-        if back is not None:
-            return back
+        if rolled_back is not None:
+            return rolled_back
     elif not verdict.devices and record.stage is ReleaseStage.CANARY:
         _log.error(
             "the canary release of version %d selects no device. Check fraction, labels and sites.",
@@ -307,10 +317,10 @@ def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int, *, obstacle: s
         _log.info("version %d is released to all devices", record.release.version)
         return log.promote(now)
     judged = replace(record, judged=True)
-    return replace(log, records=tuple(judged if each is record else each for each in log.records))
+    return replace(log, records=tuple(judged if existing is record else existing for existing in log.records))
 
 
-def due(log: ReleaseLog, config: ReleaseConfig) -> int | None:
+def trial_end_time(log: ReleaseLog, config: ReleaseConfig) -> int | None:
     """Return when to call `judge`, in unix milliseconds, or None."""
     record = log.last(ReleaseStage.CANARY) or log.active
     # A canary release that waited for the end of a hold is judged again.

@@ -34,8 +34,7 @@ from fleetfed.shared.wire.topics import Broadcast
 
 _log = logging.getLogger(__name__)
 
-_EXPORTS: Final = "micro_exports"
-"""Name of the stored document."""
+_EXPORTS_DOCUMENT: Final = "micro_exports"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,21 +58,21 @@ class MicroPublisher:
     spawn: Callable[[Coroutine[Any, Any, None]], object]
 
     def __post_init__(self) -> None:
-        stored = self.context.outbox.store.decoded_document(_EXPORTS, _Exports, what="list of exports")
+        stored = self.context.outbox.store.decoded_document(_EXPORTS_DOCUMENT, _Exports, description="list of exports")
         self._chunks = {} if stored is None else dict(stored.chunks)
-        self._wanted: Release | None = None
+        self._desired: Release | None = None
         self._published: Release | None = None
         self._current = ""
-        self._one_export = asyncio.Lock()
+        self._export_lock = asyncio.Lock()
 
     def follow(self, manifest: Manifest) -> None:
         """Start to publish the manifest's active release, unless it is published already."""
-        self._wanted = next((each for each in manifest.releases if self.enabled and not each.is_canary), None)
-        if self._wanted is not None or self._chunks:
-            self.spawn(self._update(self._wanted))
+        self._desired = next((release for release in manifest.releases if self.enabled and not release.is_canary), None)
+        if self._desired is not None or self._chunks:
+            self.spawn(self._update(self._desired))
 
     async def _update(self, release: Release | None) -> None:
-        async with self._one_export:
+        async with self._export_lock:
             if not self._is_due(release):
                 return
             file = b"" if release is None else await asyncio.to_thread(self._export_or_log, release)
@@ -86,7 +85,7 @@ class MicroPublisher:
         # A database that is behind the fleet has an outdated release. The catch-up calls `follow` when it is done.
         if self.context.outbox.broken or self.context.outbox.lag.behind:
             return False
-        return release == self._wanted and (release is None or release != self._published)
+        return release == self._desired and (release is None or release != self._published)
 
     def _export_or_log(self, release: Release) -> bytes:
         try:
@@ -121,20 +120,20 @@ class MicroPublisher:
         for name in sorted(self._chunks.keys() - {self._current}):
             last = self._chunks[name] - 1
             for index in range(last + 1):
-                self._retain_chunk(name, index, b"", done=partial(self._cleared, name) if index == last else None)
+                self._retain_chunk(name, index, b"", done=partial(self._on_cleared, name) if index == last else None)
 
     def _retain_chunk(self, name: str, index: int, data: bytes, *, done: Callable[[], None] | None = None) -> None:
         topic = self.context.outbox.topics.micro_chunk(bytes.fromhex(name), index)
         self.context.outbox.send(Outgoing(topic=topic, payload=data, retain=True, done=done))
 
-    def _cleared(self, name: str) -> None:
+    def _on_cleared(self, name: str) -> None:
         # A rollback may have published the export again before the broker confirmed that its chunks were cleared.
         if name != self._current:
             self._chunks.pop(name, None)
             self._save()
 
     def _save(self) -> None:
-        self.context.outbox.store.put_document(_EXPORTS, codec.encode(_Exports(self._chunks)))
+        self.context.outbox.store.put_document(_EXPORTS_DOCUMENT, codec.encode(_Exports(self._chunks)))
 
 
 def _export(release: Release, blobs: BlobStore) -> bytes:
@@ -157,8 +156,8 @@ def _export(release: Release, blobs: BlobStore) -> bytes:
         file = written.data
         if written.warning:
             _log.warning("version %d: %s", release.version, written.warning)
-    if len(file) > limits.MAX_MICRO_FILE:
+    if len(file) > limits.MAX_MICRO_FILE_BYTES:
         raise ConfigError(
-            f"its export has {len(file)} bytes, but the limit is {limits.MAX_MICRO_FILE}. Use a smaller model."
+            f"its export has {len(file)} bytes, but the limit is {limits.MAX_MICRO_FILE_BYTES}. Use a smaller model."
         )
     return file

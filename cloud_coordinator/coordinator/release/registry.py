@@ -7,7 +7,12 @@ from dataclasses import dataclass, field, replace
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
-from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog, ReleaseRecord, ReleaseStage
+from fleetfed.cloud_coordinator.coordinator.release.log import (
+    RELEASES_DOCUMENT,
+    ReleaseLog,
+    ReleaseRecord,
+    ReleaseStage,
+)
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord, cost_metrics
 from fleetfed.cloud_coordinator.coordinator.training.divergence import is_guessing
@@ -20,7 +25,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import unwrap
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Release
-from fleetfed.shared.wire.metric import UNCONFIRMED, Metric, Score
+from fleetfed.shared.wire.metric import UNCONFIRMED_KEY, Metric, Score
 
 
 @dataclass(kw_only=True, eq=False)
@@ -40,7 +45,10 @@ class ModelRegistry:
     ownership: Ownership = field(init=False)
 
     def __post_init__(self) -> None:
-        self.releases = self.context.store.decoded_document(RELEASES, ReleaseLog, what="release log") or ReleaseLog()
+        self.releases = (
+            self.context.store.decoded_document(RELEASES_DOCUMENT, ReleaseLog, description="release log")
+            or ReleaseLog()
+        )
         self.ownership = Ownership(self.context.store, self.context.blobs)
         self.ownership.renew()
 
@@ -91,18 +99,18 @@ class ModelRegistry:
             # Training continues from the model that applications use, so its versions are released as usual.
             log = replace(log, restarted=min(self.releases.restarted, self.released_version))
         is_first = not log.records and not log.held and record.origin is Origin.PUBLISHED
-        if is_first and not self.versions.has_random_weights(record) and not self.guessing(record):
+        if is_first and not self.versions.has_random_weights(record) and not self.guessing_reason(record):
             log = log.add(self.versions.release_of(record), now=record.created, reason="published")
         self.add_version(record, log)
 
     def _is_released(self, record: VersionRecord) -> bool:
         """Return whether a version is identical to the active release."""
-        used = self.releases.active
-        if used is None:
+        active = self.releases.active
+        if active is None:
             return False
-        return (used.release.sha256, used.release.card.digest) == (record.sha256, record.card_ref.digest)
+        return (active.release.sha256, active.release.card.digest) == (record.sha256, record.card_ref.digest)
 
-    def guessing(self, record: VersionRecord) -> str:
+    def guessing_reason(self, record: VersionRecord) -> str:
         """Return how a version's accuracy shows that it only guesses, or an empty string."""
         accuracy = Score.of(record.metrics, Metric.ACCURACY)
         chance = chance_of(self.versions.card(record))
@@ -119,7 +127,7 @@ class ModelRegistry:
         file, card = (unwrap(ref, self.context.blobs.get(ref.digest)) for ref in (release.file, release.card))
         return file, ModelCard.decode(card)
 
-    def rollback_obstacle(self) -> str:
+    def rollback_blocker(self) -> str:
         """Return why a rollback must not restore the previous release, or an empty string."""
         previous = self.releases.last(ReleaseStage.REPLACED)
         # A canary release can always be withdrawn, or it would reach all devices after its trial period.
@@ -141,11 +149,11 @@ class ModelRegistry:
             return ""
         if record.decision is not None and record.decision.is_unusable:
             return f"is unusable: {record.decision.rejection}"
-        guessing = "" if version is None else self.guessing(version)
+        guessing = "" if version is None else self.guessing_reason(version)
         return guessing and f"is unusable: {guessing}"
 
     def _has_scored_well_since(self, release: Release) -> bool:
-        """Return whether the comparison with the active release overrules an earlier held-out score, perhaps a lie."""
+        """Return whether the comparison with the active release overrules an earlier, possibly false, score."""
         active = self.releases.active
         scores = active.decision.scores if active and active.decision else None
         if scores is None or not scores.held_out or scores.release_version != release.version or scores.is_far_better:
@@ -156,7 +164,7 @@ class ModelRegistry:
     def add_metrics(self, metrics: dict[str, float]) -> None:
         """Add the devices' measurements to the current version, in the surrounding transaction."""
         base = self.versions.recent[0]
-        outdated = (UNCONFIRMED, Metric.ACCURACY.of_holdout_baseline) if metrics else ()
+        outdated = (UNCONFIRMED_KEY, Metric.ACCURACY.of_holdout_baseline) if metrics else ()
         merged = {name: value for name, value in base.metrics.items() if name not in outdated} | metrics
         self.versions.recent[0] = replace(base, metrics=merged)
         self.context.store.set_metrics(base.version, merged)
@@ -170,7 +178,7 @@ class ModelRegistry:
             self.store_releases(changed)
             if changed.named != named:
                 self.store_manifest(self.context.clock())
-                self.publisher.model()
+                self.publisher.publish_model()
 
     def amend_releases(self, changed: ReleaseLog) -> None:
         """Store a changed release history together with a version that was just added and is not published yet."""
@@ -192,22 +200,24 @@ class ModelRegistry:
         if manifest is not None and len(manifest.releases) != len(self._offered):
             with self.context.outbox.transaction():
                 self.store_manifest(self.context.clock())
-                self.publisher.model()
+                self.publisher.publish_model()
 
     @property
     def _offered(self) -> tuple[Release, ...]:
         # Gateways would reject the whole manifest for a release whose card the owners have removed from the policy.
-        return tuple(each for each in self.releases.named if self.context.verifier.policy.allows_card(each.card.digest))
+        return tuple(
+            release for release in self.releases.named if self.context.verifier.policy.allows_card(release.card.digest)
+        )
 
     def store_releases(self, changed: ReleaseLog) -> None:
         """Store a release history in the surrounding transaction, without a new manifest."""
         self.releases = changed
-        self.context.store.put_document(RELEASES, codec.encode(changed))
+        self.context.store.put_document(RELEASES_DOCUMENT, codec.encode(changed))
 
     def store_manifest(self, now: int) -> None:
         """Sign and store the manifest of the latest version."""
         manifest = manifest_of(self.versions.recent, available=self.context.blobs.has, releases=self._offered)
-        manifest = self.publisher.fitted(manifest)
+        manifest = self.publisher.fit_chunks(manifest)
         self.publisher.store_manifest(self.context.signer.sign(MessageKind.MANIFEST, manifest, now=now).encode())
 
     def collect_blobs(self) -> None:

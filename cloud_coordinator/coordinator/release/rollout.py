@@ -1,4 +1,4 @@
-"""Count how far a release or a rollback has come, and who holds it back, from the gateways' device lists. Pure."""
+"""Count the devices that have a release, or that hold it back, from the gateways' device lists. Pure."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import Release
 from fleetfed.shared.wire.selection import release_for
 
-_LISTED: Final = 10
+_MAX_LISTED_DEVICES_BEHIND: Final = 10
 
 
 def is_behind(device: DeviceSummary, named: Sequence[Release]) -> bool:
-    """Return whether a device has not reported the one of the manifest's releases that is for it."""
+    """Return whether a device has not yet reported the release that the manifest assigns to it."""
     release = release_for(named, device.id, site=device.site, labels=device.labels)
     return release is not None and release.version != device.release
 
@@ -27,8 +27,8 @@ def is_behind(device: DeviceSummary, named: Sequence[Release]) -> bool:
 def verdict_of(record: ReleaseRecord, indexes: Iterable[ListIndex]) -> Verdict:
     """Return the devices' reports on the canary release or the active one."""
 
-    def count(listed: DeviceList) -> Verdict:
-        return Verdict.of(record.release, [listed])
+    def count(device_list: DeviceList) -> Verdict:
+        return Verdict.of(record.release, [device_list])
 
     devices = 0
     held_back = Counter[str]()
@@ -57,13 +57,18 @@ def rollout_of(record: ReleaseRecord, named: Sequence[Release], indexes: Iterabl
         devices += part.devices
         behind += part.behind
         truncated |= part.truncated
-    return Rollout(received=received, devices=devices, behind=tuple(nsmallest(_LISTED, behind)), truncated=truncated)
+    return Rollout(
+        received=received,
+        devices=devices,
+        behind=tuple(nsmallest(_MAX_LISTED_DEVICES_BEHIND, behind)),
+        truncated=truncated,
+    )
 
 
-def _rollout_in_list(release: Release, named: Sequence[Release], listed: DeviceList) -> Rollout:
+def _rollout_in_list(release: Release, named: Sequence[Release], device_list: DeviceList) -> Rollout:
     received = 0
     behind = []
-    for device in listed.devices:
+    for device in device_list.devices:
         if release_for(named, device.id, site=device.site, labels=device.labels) is not release:
             continue
         if device.release == release.version:
@@ -73,6 +78,6 @@ def _rollout_in_list(release: Release, named: Sequence[Release], listed: DeviceL
     return Rollout(
         received=received,
         devices=received + len(behind),
-        behind=tuple(nsmallest(_LISTED, behind)),
-        truncated=listed.truncated,
+        behind=tuple(nsmallest(_MAX_LISTED_DEVICES_BEHIND, behind)),
+        truncated=device_list.truncated,
     )

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import Exchange, Round
 from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
 from fleetfed.cloud_coordinator.coordinator.modes.select import Modes
-from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN_QUARANTINE
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN_QUARANTINE_DOCUMENT
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, decode_stored_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.shared.aggregate.accumulator import PartialSum
@@ -45,7 +45,7 @@ class ActiveRound:
     ) -> Round:
         """Make a round the active one, and return its state for the state machine."""
         try:
-            quarantined = quarantined_by(plan, self.store.document(PLAN_QUARANTINE) or b"")
+            quarantined = quarantined_by(plan, self.store.document(PLAN_QUARANTINE_DOCUMENT) or b"")
         except RemoteProtocolError as error:
             raise CorruptStateError(f"round {plan.round} is open but cannot be resumed: {error}") from error
         self.updates = self.modes.updates(plan, plan_hash, secret)
@@ -70,7 +70,7 @@ class ActiveRound:
         Raises:
             StorageError: The stored round is corrupt.
         """
-        plan, header = own_message(record.plan, Plan)
+        plan, header = decode_stored_message(record.plan, Plan)
         stored = self.store.seal(record.number)
         try:
             secret = None if stored is None else SealSecret.from_bytes(stored)
@@ -80,24 +80,24 @@ class ActiveRound:
         assert self.updates is not None
         if secret is None and self.updates.keeps_secret:
             raise CorruptStateError(f"round {record.number} is open, but its private decryption key is missing")
-        for each in self.store.exchanges(record.number):
-            round_.exchanges[each.gateway] = Exchange(
-                proposal=Digest(each.proposal_header),
-                members=len(each.members),
-                commit=Digest(each.commit_header),
-                reveal=None if each.reveal_header is None else Digest(each.reveal_header),
-                contributors=len(each.contributors),
+        for exchange in self.store.exchanges(record.number):
+            round_.exchanges[exchange.gateway] = Exchange(
+                proposal=Digest(exchange.proposal_header),
+                members=len(exchange.members),
+                commit=Digest(exchange.commit_header),
+                reveal=None if exchange.reveal_header is None else Digest(exchange.reveal_header),
+                contributors=len(exchange.contributors),
             )
-            round_.holder |= {member.device: each.gateway for member in each.members}
-            round_.seeds |= self.updates.restore_seeds(each)
-            if each.reveal_header is not None and not each.failed:
+            round_.gateway_by_device |= {member.device: exchange.gateway for member in exchange.members}
+            round_.seeds |= self.updates.restore_seeds(exchange)
+            if exchange.reveal_header is not None and not exchange.failed:
                 try:
-                    part = self.updates.stored_sum(self.store.words(record.number, each.gateway), each)
+                    part = self.updates.stored_sum(self.store.words(record.number, exchange.gateway), exchange)
                 except RemoteProtocolError as error:
                     raise CorruptStateError(
-                        f"the stored partial sum from {each.gateway} is corrupt: {error}"
+                        f"the stored partial sum from {exchange.gateway} is corrupt: {error}"
                     ) from error
-                self.add(each.gateway, part)
+                self.add(exchange.gateway, part)
         _log.info("round %d: resumed with %d committed devices", record.number, round_.committed)
         return round_
 

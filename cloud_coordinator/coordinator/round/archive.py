@@ -10,10 +10,10 @@ from dataclasses import dataclass, field, replace
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN, RESULTS
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN_DOCUMENT, RESULTS_DOCUMENT
 from fleetfed.cloud_coordinator.coordinator.round.report import result_of
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
-from fleetfed.cloud_coordinator.coordinator.storage.store import own_message, signer_of
+from fleetfed.cloud_coordinator.coordinator.storage.store import decode_stored_message, signer_of
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord, RoundRecord
 from fleetfed.shared.control import aborts
 from fleetfed.shared.wire import limits
@@ -51,18 +51,18 @@ class RoundArchive:
         progress = self.fleet.progress
         reported = progress.expected if progress.round == number else 0
         # Gateways rarely report the last moment of a round; their proposals are complete.
-        answered = min(sum(each.answered for each in exchanges), limits.MAX_TALLY)
-        found = record.report | {"expected": max(reported, answered)}
+        answered = min(sum(exchange.answered for exchange in exchanges), limits.MAX_TALLY)
+        report = record.report | {"expected": max(reported, answered)}
         if record.outcome == Outcome.ABORTED:
-            row = history_row(replace(record, report=found))
+            row = history_row(replace(record, report=report))
             # The run has a problem at this point only if the round's sum could not be applied.
-            found |= {
+            report |= {
                 "remedy": aborts.remedy(row, labels),
                 "step_failed": record.trains
-                and (bool(self.machine.run.problem) or record.reason.startswith(aborts.RUINED)),
+                and (bool(self.machine.run.problem) or record.reason.startswith(aborts.RUINED_REASON_PREFIX)),
             }
             _log.warning("round %d: aborted: %s", number, aborts.explain(row))
-        record = replace(record, report=found)
+        record = replace(record, report=report)
         self.history.append(record)
         self.finished += 1
         end = RoundEnd(
@@ -75,22 +75,23 @@ class RoundArchive:
         self.context.store.update_round(record)
         self.context.store.forget_words(number)
         self.context.store.put_document(
-            PLAN, self.context.signer.sign(MessageKind.ROUND_END, end, now=record.closed, round=number).encode()
+            PLAN_DOCUMENT,
+            self.context.signer.sign(MessageKind.ROUND_END, end, now=record.closed, round=number).encode(),
         )
         results = (*self._results(), result_of(record, exchanges))
         self._store_results(latest(results, size=self.context.config.broker.chunk), record.closed)
 
-    def take_over_results(self, own: KeyId, now: int) -> None:
-        """Re-sign the results of the last rounds unless the key ``own`` signed them."""
-        stored = self.context.store.document(RESULTS)
-        if stored is not None and signer_of(stored) != own:
-            self._store_results(own_message(stored, Results)[0], now)
+    def take_over_results(self, own_key_id: KeyId, now: int) -> None:
+        """Re-sign the results of the last rounds unless the key ``own_key_id`` signed them."""
+        stored = self.context.store.document(RESULTS_DOCUMENT)
+        if stored is not None and signer_of(stored) != own_key_id:
+            self._store_results(decode_stored_message(stored, Results)[0], now)
 
     def _results(self) -> tuple[RoundResult, ...]:
-        stored = self.context.store.document(RESULTS)
-        return () if stored is None else own_message(stored, Results)[0].rounds
+        stored = self.context.store.document(RESULTS_DOCUMENT)
+        return () if stored is None else decode_stored_message(stored, Results)[0].rounds
 
     def _store_results(self, results: Results, now: int) -> None:
         self.context.store.put_document(
-            RESULTS, self.context.signer.sign(MessageKind.RESULTS, results, now=now).encode()
+            RESULTS_DOCUMENT, self.context.signer.sign(MessageKind.RESULTS, results, now=now).encode()
         )

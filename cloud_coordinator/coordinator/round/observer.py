@@ -18,11 +18,11 @@ class Findings:
 
     Attributes:
         report: Entries for the round's row in the history. They must be JSON values.
-        followed: Events for the state machine.
+        follow_up_events: Events for the state machine.
     """
 
     report: Mapping[str, object] = field(default_factory=dict)
-    followed: Sequence[events.Event] = ()
+    follow_up_events: Sequence[events.Event] = ()
 
 
 class Observer(ABC):

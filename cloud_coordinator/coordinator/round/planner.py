@@ -19,15 +19,15 @@ from fleetfed.cloud_coordinator.coordinator.training.noise import EligibleFleet
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret
-from fleetfed.shared.secure.kdf import KEY_SIZE
+from fleetfed.shared.secure.kdf import KEY_BYTES
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.devices import DeviceSummary
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Plan
 from fleetfed.shared.wire.quarantine import encode_quarantine, quarantine_digest
 
-_DRAWS: Final = 100
-"""Most plans that are signed in search of one that selects enough devices."""
+_MAX_SELECTION_DRAWS: Final = 100
+"""At most this many plans are signed in search of one that selects enough devices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class RoundPlanner:
         """Reject settings without DP after a private run, unless an operator ``turns_off`` DP or has done so since.
 
         Raises:
-            PrivacyBudgetError: The settings would end DP unasked.
+            PrivacyBudgetError: The settings would end DP without an explicit request.
             TooOldError: A newer version has written the privacy account.
         """
         # A restore or a downgrade can replace the run's settings, and a run that still waits has charged nothing.
@@ -76,8 +76,8 @@ class RoundPlanner:
         """
         verifier = self.context.verifier
         randomness = self.context.randomness
-        secret = SealSecret.from_bytes(randomness(KEY_SIZE))
-        left_out = frozenset(device for each in self.observers for device in each.left_out(config))
+        secret = SealSecret.from_bytes(randomness(KEY_BYTES))
+        left_out = frozenset(device for observer in self.observers for device in observer.left_out(config))
         listed, unlisted = self.fleet.available(1000 * config.deadline, now)
         try:
             plan = make_plan(
@@ -118,16 +118,16 @@ class RoundPlanner:
         return EligibleFleet(devices=len(device_sites) + unlisted, sites=sites)
 
     def sign(self, draft: Draft, now: int) -> SignedMessage | None:
-        """Sign a plan that selects enough devices for a version; return None if `_DRAWS` attempts found none.
+        """Sign a plan that selects enough devices for a version; return None after `_MAX_SELECTION_DRAWS` draws.
 
         A plan's hash determines which devices it selects, and every signature changes the hash. So all tiers agree on
         the selection without a list of devices, and every device is equally likely to be selected.
         """
         plan = draft.plan
-        selects = self.fleet.selects
+        expected_responses = self.fleet.expected_responses
         left_out = draft.left_out
-        for _ in range(_DRAWS if plan.eligibility.fraction < 1 else 1):
+        for _ in range(_MAX_SELECTION_DRAWS if plan.eligibility.fraction < 1 else 1):
             message = self.context.signer.sign(MessageKind.PLAN, plan, now=now, round=plan.round)
-            if selects(plan, message.header.hash, left_out) >= plan.quorum.minimum:
+            if expected_responses(plan, message.header.hash, left_out) >= plan.quorum.minimum:
                 return message
         return None

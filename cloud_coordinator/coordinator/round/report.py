@@ -20,8 +20,8 @@ from fleetfed.shared.wire.messages import (
 )
 from fleetfed.shared.wire.results import RoundResult, pack_ids, short_id
 
-_KINDS: Final = {"declined": of_decline, "rejected": of_rejection, "excluded": of_rejection}
-"""The counts by reason in an exchange, and for each what returns the known name of a reason."""
+_REASON_CLASSIFIERS: Final = {"declined": of_decline, "rejected": of_rejection, "excluded": of_rejection}
+"""For each of an exchange's counts by reason, the function that maps a reason to its known name."""
 
 
 def result_of(record: RoundRecord, exchanges: Iterable[ExchangeRecord]) -> RoundResult:
@@ -34,10 +34,10 @@ def result_of(record: RoundRecord, exchanges: Iterable[ExchangeRecord]) -> Round
     if not version:
         return RoundResult(round=record.number, plan=short_id(record.plan_hash), reason=record.reason[:100])
     left_out: defaultdict[str, list[bytes]] = defaultdict(list)
-    for each in exchanges:
-        if each.members and (each.reveal_header is None or each.failed):
-            reason = each.failed or str(RejectReason.LATE)
-            left_out[reason].append(parse_header(each.proposal).fields.message_id)
+    for exchange in exchanges:
+        if exchange.members and (exchange.reveal_header is None or exchange.failed):
+            reason = exchange.failed or str(RejectReason.LATE)
+            left_out[reason].append(parse_header(exchange.proposal).fields.message_id)
     return RoundResult(
         round=record.number,
         plan=short_id(record.plan_hash),
@@ -50,30 +50,30 @@ def make_report(
     exchanges: Sequence[ExchangeRecord], meta: MetaSum | None, metrics: Mapping[str, object]
 ) -> dict[str, object]:
     """Return the report in a round's record: everything that has no dedicated column."""
-    found: dict[str, object] = {}
-    for name, known in _KINDS.items():
+    report: dict[str, object] = {}
+    for name, classify in _REASON_CLASSIFIERS.items():
         total: Counter[str] = Counter()
         for exchange in exchanges:
             for reason, count in getattr(exchange, name).items():
                 # Gateways report these reasons and counts. Unknown reasons are merged, so that none can fill the
                 # history.
-                total[known(reason)[0]] += count
+                total[classify(reason)[0]] += count
         if total:
-            found[name] = {reason: min(count, limits.MAX_TALLY) for reason, count in sorted(total.items())}
-    found |= _counts(exchanges)
-    found |= metrics
+            report[name] = {reason: min(count, limits.MAX_TALLY) for reason, count in sorted(total.items())}
+    report |= _counts(exchanges)
+    report |= metrics
     if meta is not None and meta.clipped:
-        found |= {"examples": meta.examples, "clipped": max(meta.clipped)}
-    return found
+        report |= {"examples": meta.examples, "clipped": max(meta.clipped)}
+    return report
 
 
 def _counts(exchanges: Sequence[ExchangeRecord]) -> dict[str, object]:
     """Return the number of committed devices, and the failed reveals by reason."""
-    found: dict[str, object] = {"committed": sum(len(exchange.members) for exchange in exchanges)}
-    failed = tally(each.failed for each in exchanges if each.failed)
+    counts: dict[str, object] = {"committed": sum(len(exchange.members) for exchange in exchanges)}
+    failed = tally(exchange.failed for exchange in exchanges if exchange.failed)
     if failed:
-        found["failed_reveals"] = failed
-    return found
+        counts["failed_reveals"] = failed
+    return counts
 
 
 def tally(reasons: Iterable[str]) -> dict[str, int]:

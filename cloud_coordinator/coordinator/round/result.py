@@ -27,7 +27,7 @@ class Reports:
         pooled: The reports of all devices together.
         agreed: The same reports, limited so that a false sum cannot decide (`votes.consensus`).
         measured: The version's metrics on held-out examples, by name.
-        comparison: The monitor of that version and of the release that the plan names, or None.
+        comparison: The monitored metric of that version and of the release that the plan names, or None.
         of_fleet: Whether the round selected the devices that train. Reports of other devices decide nothing.
     """
 
@@ -50,7 +50,7 @@ class ClosedRound:
         exchanges: Its proposal, commit and reveal with each gateway.
         sum: The sum of the gateways' sums.
         reports: The devices' reports. They are None if the round has no model, or was aborted.
-        made: The version that it made, or None.
+        new_version: The version that it produced, or None.
         is_low: Whether the guard finds the version that the round has scored far worse than those before it.
     """
 
@@ -60,7 +60,7 @@ class ClosedRound:
     exchanges: Sequence[ExchangeRecord]
     sum: RoundSum
     reports: Reports | None = None
-    made: RoundVersion | None = None
+    new_version: RoundVersion | None = None
     is_low: bool = False
 
     @property
@@ -77,14 +77,17 @@ class ClosedRound:
             now: The current time, in unix milliseconds.
             columns: Further fields of the `RoundRecord`.
         """
-        members = [member for each in self.exchanges for member in each.contributors if outcome is not Outcome.ABORTED]
+        members = [
+            member for exchange in self.exchanges for member in exchange.contributors if outcome is not Outcome.ABORTED
+        ]
         record = replace(
             self.record,
             outcome=outcome.value,
             closed=now,
             participants=len(members),
             update_bytes=0 if self.updates.hides_sizes else sum(member.size for member in members),
-            report=self.record.report | make_report(self.exchanges, self.made.meta if self.made else None, report),
+            report=self.record.report
+            | make_report(self.exchanges, self.new_version.meta if self.new_version else None, report),
             **columns,
         )
         return replace(self, record=record)

@@ -18,15 +18,15 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
-from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN, PLAN_QUARANTINE
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN_DOCUMENT, PLAN_QUARANTINE_DOCUMENT
 from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.round.archive import RoundArchive
 from fleetfed.cloud_coordinator.coordinator.round.observer import Observer
 from fleetfed.cloud_coordinator.coordinator.round.planner import RoundPlanner
 from fleetfed.cloud_coordinator.coordinator.round.purpose import PurposeHandler
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
-from fleetfed.cloud_coordinator.coordinator.storage.store import RUN
-from fleetfed.cloud_coordinator.coordinator.storage.tables import PURPOSE, RoundRecord
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN_DOCUMENT
+from fleetfed.cloud_coordinator.coordinator.storage.tables import PURPOSE_KEY, RoundRecord
 from fleetfed.shared.control import aborts
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.messages import Outcome
@@ -34,10 +34,9 @@ from fleetfed.shared.wire.quarantine import encode_quarantine
 
 _log = logging.getLogger(__name__)
 
-_FORGET_EVERY: Final = 10
-"""Rounds between two deletions of old messages."""
-_REASON: Final = 2000
-"""Longest reason of an abort that is stored, in characters."""
+_PRUNE_INTERVAL_ROUNDS: Final = 10
+"""Old messages are deleted at this interval."""
+_MAX_ABORT_REASON_CHARACTERS: Final = 2000
 
 
 @dataclass(kw_only=True, eq=False)
@@ -68,7 +67,7 @@ class Rounds:
             _log.error("cannot open a round: %s", error)
             # Newer trust metadata may arrive, but only an operator changes a setting.
             return events.OpenRejected(
-                reason=aborts.why_no_plan(error), passing=error.reason is RejectReason.STALE_TRUST
+                reason=aborts.explain_plan_failure(error), transient=error.reason is RejectReason.STALE_TRUST
             )
         except (ConfigError, PrivacyBudgetError) as error:
             _log.error("cannot open a round: %s", error)
@@ -76,7 +75,7 @@ class Rounds:
         plan = draft.plan
         message = self.planner.sign(draft, now)
         if message is None:
-            return events.OpenRejected(reason=aborts.too_few_selected(plan), passing=True)
+            return events.OpenRejected(reason=aborts.too_few_selected(plan), transient=True)
         begins_run = plan.round == self.planner.machine.run.first_round
         # No operator gets a reply when a run starts automatically.
         if begins_run and (warning := self.active.modes.budget.schedule_warning(config, plan)):
@@ -89,17 +88,17 @@ class Rounds:
             awaited=instruction.awaited,
             opened=now,
             expires=plan.expires,
-            report=self.active.modes.charge(plan) | {PURPOSE: plan.purpose.kind},
+            report=self.active.modes.charge(plan) | {PURPOSE_KEY: plan.purpose.kind},
         )
         store.open_round(record)
-        store.put_document(PLAN, record.plan)
-        if (listed := encode_quarantine(draft.left_out)) != (store.document(PLAN_QUARANTINE) or b""):
-            store.put_document(PLAN_QUARANTINE, listed)
+        store.put_document(PLAN_DOCUMENT, record.plan)
+        if (quarantine_list := encode_quarantine(draft.left_out)) != (store.document(PLAN_QUARANTINE_DOCUMENT) or b""):
+            store.put_document(PLAN_QUARANTINE_DOCUMENT, quarantine_list)
         round_ = self.active.enter(plan, message.header.hash, record, draft.secret, config)
         assert self.active.updates is not None
         if self.active.updates.keeps_secret:
             store.add_seal(plan.round, draft.secret.encode())
-        if plan.round % _FORGET_EVERY == 0:
+        if plan.round % _PRUNE_INTERVAL_ROUNDS == 0:
             self._forget_old_rounds(plan.round)
         _log.info("round %d: open, waiting for %s", plan.round, ", ".join(sorted(instruction.awaited)))
         return events.RoundOpened(round_)
@@ -109,7 +108,7 @@ class Rounds:
         config = self.context.config.storage
         store.forget_messages(below=number - config.keep_rounds)
         below = number - max(config.keep_history, config.keep_rounds)
-        run = store.decoded_document(RUN, events.RunRequest, what="run request")
+        run = store.decoded_document(RUN_DOCUMENT, events.RunRequest, description="run request")
         # After a restart, a run of a fixed length counts its rounds in the history.
         store.forget_history(below=min(below, run.first_round) if run and run.config.rounds else below)
 
@@ -125,21 +124,21 @@ class Rounds:
             for observer in self.observers:
                 await observer.prepare(finish.result)
         with self.context.outbox.transaction():
-            last = finish.store()
-            followed = [] if finish.result is None else self._end(finish.result)
-            for event in (*followed, last):
+            final_event = finish.store()
+            follow_up_events = [] if finish.result is None else self._end(finish.result)
+            for event in (*follow_up_events, final_event):
                 handle(event)
 
     def abort(self, reason: str, now: int) -> list[events.Event]:
         """End the open round without using its sum, and return the events that follow."""
-        result = self.active.closed().ended(Outcome.ABORTED, {}, now=now, reason=reason[:_REASON])
+        result = self.active.closed().ended(Outcome.ABORTED, {}, now=now, reason=reason[:_MAX_ABORT_REASON_CHARACTERS])
         return [*self._end(result), *self.purposes[result.plan.purpose.kind].aborted(result)]
 
     def _end(self, result: ClosedRound) -> list[events.Event]:
         """Show a result to the observers, archive it, and delete what only an open round needs."""
         findings = [observer.record(result) for observer in self.observers]
-        report = result.record.report | {name: value for each in findings for name, value in each.report.items()}
+        report = result.record.report | {name: value for finding in findings for name, value in finding.report.items()}
         self.archive.add(replace(result.record, report=report), result.exchanges, labels=result.config.selection.labels)
         self.context.store.drop_seals()
         self.active.close()
-        return [event for each in findings for event in each.followed]
+        return [event for finding in findings for event in finding.follow_up_events]

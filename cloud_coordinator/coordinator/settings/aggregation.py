@@ -8,18 +8,18 @@ from typing import Annotated, ClassVar, Final, Literal, TypeAlias
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Range
-from fleetfed.shared.trust.policy import MINIMUM_COHORT, WEIGHT_CAP, Policy
+from fleetfed.shared.trust.policy import DEFAULT_MINIMUM_COHORT, DEFAULT_WEIGHT_CAP, Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Mode, Robust
 from fleetfed.shared.wire.privacy import Mechanism
 
-_MIN_BUDGET: Final = 40_000
-_BITS_PER_PARAMETER: Final = 0.5
+_MIN_UPDATE_BUDGET_BYTES: Final = 40_000
+_BUDGET_BITS_PER_PARAMETER: Final = 0.5
 
 
 def default_budget(parameters: int) -> int:
     """Return the default size limit of a masked update, in bytes."""
-    return max(_MIN_BUDGET, math.ceil(_BITS_PER_PARAMETER * parameters / 8))
+    return max(_MIN_UPDATE_BUDGET_BYTES, math.ceil(_BUDGET_BITS_PER_PARAMETER * parameters / 8))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +34,7 @@ class _Aggregation:
             docs/how-to/robust-aggregation.md.
     """
 
-    weight_cap: Annotated[int, Range(1, 2**31 - 1)] = WEIGHT_CAP
+    weight_cap: Annotated[int, Range(1, 2**31 - 1)] = DEFAULT_WEIGHT_CAP
     robust: Robust = Robust.NONE
 
 
@@ -58,10 +58,10 @@ class SecureConfig(_Aggregation):
     """
 
     mode: Literal[Mode.SECURE] = Mode.SECURE
-    minimum_cohort: Annotated[int, Range(2, limits.MAX_COHORT)] = MINIMUM_COHORT
-    minimum_owners: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    minimum_cohort: Annotated[int, Range(2, limits.MAX_COHORT_DEVICES)] = DEFAULT_MINIMUM_COHORT
+    minimum_owners: Annotated[int, Range(1, limits.MAX_COHORT_DEVICES)] = 1
     minimum_sums: Annotated[int, Range(1, 1000)] = 3
-    update_bytes: Annotated[int, Range(0, limits.MAX_UPDATE)] | None = None
+    update_bytes: Annotated[int, Range(0, limits.MAX_UPDATE_BYTES)] | None = None
 
     gateways_read_updates: ClassVar[bool] = False
     mechanisms: ClassVar[tuple[Mechanism, ...]] = tuple(Mechanism)
@@ -108,7 +108,7 @@ class PlainConfig(_Aggregation):
     minimum_owners: ClassVar[int] = 1
     minimum_sums: ClassVar[int] = 1
     sizes_sketch: ClassVar[bool] = False
-    site_metrics_minimum: ClassVar[int] = MINIMUM_COHORT
+    site_metrics_minimum: ClassVar[int] = DEFAULT_MINIMUM_COHORT
 
     def update_budget(self, parameters: int) -> int:
         """Return 0, because plain updates are compressed and never sketched."""

@@ -7,16 +7,16 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
-_SQLITE: Final = "sqlite:///"
+_SQLITE_URL_PREFIX: Final = "sqlite:///"
 
 
 def sqlite_url(file: Path) -> str:
     """Return the URL of the SQLite database in ``file``."""
-    return _SQLITE + quote(os.fsencode(file))
+    return _SQLITE_URL_PREFIX + quote(os.fsencode(file))
 
 
 def database_file(url: str) -> Path | None:
     """Return the file of an SQLite database; None for a database of another kind."""
-    if not url.startswith(_SQLITE):
+    if not url.startswith(_SQLITE_URL_PREFIX):
         return None
-    return Path(os.fsdecode(unquote_to_bytes(url.removeprefix(_SQLITE).partition("?")[0])))
+    return Path(os.fsdecode(unquote_to_bytes(url.removeprefix(_SQLITE_URL_PREFIX).partition("?")[0])))

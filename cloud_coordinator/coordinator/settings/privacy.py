@@ -63,7 +63,7 @@ class GatewayNoise(_Guarantee):
     """
 
     mechanism: Literal[Mechanism.GATEWAYS] = Mechanism.GATEWAYS
-    sums: Annotated[int, Range(1, limits.MAX_COHORT)] = 16
+    sums: Annotated[int, Range(1, limits.MAX_COHORT_DEVICES)] = 16
 
     honest: ClassVar[int] = 0
 
@@ -78,7 +78,7 @@ class DeviceNoise(_Guarantee):
     """
 
     mechanism: Literal[Mechanism.DEVICES] = Mechanism.DEVICES
-    honest: Annotated[int, Range(2, limits.MAX_COHORT)]
+    honest: Annotated[int, Range(2, limits.MAX_COHORT_DEVICES)]
 
     sums: ClassVar[int] = 1
 

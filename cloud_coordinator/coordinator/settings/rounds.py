@@ -13,16 +13,16 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Fraction
-from fleetfed.shared.wire.messages import TRAINING_MARGIN, LocalWork, Robust, TrainingFor
+from fleetfed.shared.wire.messages import STRAGGLER_WAIT_FACTOR, LocalWork, Robust, TrainingFor
 from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.privacy import Mechanism
 
-LONGEST: Final = 30 * 86400.0
-"""The longest time in any setting, in seconds."""
-Seconds = Annotated[float, Range(0.0, LONGEST)]
+MAX_SETTING_SECONDS: Final = 30 * 86400.0
+"""The longest duration that any setting accepts."""
+Seconds = Annotated[float, Range(0.0, MAX_SETTING_SECONDS)]
 
-STRIKE_WINDOW: Final = 20
-"""The number of rounds for which an outlier update counts against its device."""
+STRIKE_WINDOW_ROUNDS: Final = 20
+"""An outlier update counts against its device for this many rounds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,12 +41,12 @@ class SelectionConfig:
     fraction: Fraction = 1.0
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
     minimum_examples: Annotated[int, Range(1, 1e12)] = 1
-    cohort_cap: Annotated[int, Range(1, limits.MAX_COHORT)] = 1000
+    cohort_cap: Annotated[int, Range(1, limits.MAX_COHORT_DEVICES)] = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DriftConfig:
-    """The limits from which the devices' data count as different from those of the active release.
+    """The thresholds above which the devices' data count as different from those of the active release.
 
     Attributes:
         labels: The threshold for label drift, as the fraction of all labels that have changed class.
@@ -122,11 +122,11 @@ class RoundConfig:
     early_stopping: Annotated[int, Range(0, 1_000_000)] = 0
     interval: Seconds = 0.0
     repeat: Seconds = 0.0
-    start_when: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    start_when: Annotated[int, Range(1, limits.MAX_COHORT_DEVICES)] = 1
     quorum_fraction: Fraction = 0.8
-    quorum_minimum: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    quorum_minimum: Annotated[int, Range(1, limits.MAX_COHORT_DEVICES)] = 1
     time_budget_factor: Annotated[float, Range(0.0, 1000.0)] = 1.5
-    deadline: Annotated[float, Range(0.05, LONGEST)] = 600.0
+    deadline: Annotated[float, Range(0.05, MAX_SETTING_SECONDS)] = 600.0
     expires: Seconds = 0.0
     selection: SelectionConfig = field(default_factory=SelectionConfig)
     training: TrainingConfig = field(default_factory=TrainingConfig)
@@ -134,7 +134,7 @@ class RoundConfig:
     statistics_rounds: Annotated[int, Range(0, 1000)] = 2
     aggregation: AggregationConfig = field(default_factory=SecureConfig)
     privacy: PrivacyConfig | None = None
-    quarantine_strikes: Annotated[int, Range(0, STRIKE_WINDOW)] = 3
+    quarantine_strikes: Annotated[int, Range(0, STRIKE_WINDOW_ROUNDS)] = 3
     drift: DriftConfig | None = None
     stop_at_divergence: bool = True
 
@@ -144,10 +144,11 @@ class RoundConfig:
                 f"`expires` ({self.expires:g} s) must be later than `deadline` ({self.deadline:g} s), because gateways "
                 "send their partial sums in between. Raise `expires`, or remove it."
             )
-        if self.training.seconds * TRAINING_MARGIN > self.deadline:
+        if self.training.seconds * STRAGGLER_WAIT_FACTOR > self.deadline:
             raise ConfigError(
                 f"training.seconds ({self.training.seconds:g} s) leaves too little time to send updates before "
-                f"`deadline` ({self.deadline:g} s). Raise `deadline` to {self.training.seconds * TRAINING_MARGIN:g} or "
+                f"`deadline` ({self.deadline:g} s). "
+                f"Raise `deadline` to {self.training.seconds * STRAGGLER_WAIT_FACTOR:g} or "
                 "more."
             )
         if self.repeat and not (self.rounds or self.target or self.early_stopping):

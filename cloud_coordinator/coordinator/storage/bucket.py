@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from fleetfed.shared.errors import ConfigError, StorageError
-from fleetfed.shared.system.blobstore import OBJECT_NAME
+from fleetfed.shared.system.blobstore import OBJECT_NAME_PATTERN
 from fleetfed.shared.system.extras import how_to_install
 
 
@@ -50,38 +50,38 @@ class Bucket:
 
     def read(self, file: str, *, limit: int | None = None) -> bytes | None:
         """Return a file, or its first ``limit`` bytes; None if it is missing."""
-        with self._reporting(), suppress(FileNotFoundError):
-            return bytes(self._client.cat_file(self._at(file), end=limit))
+        with self._as_storage_error(), suppress(FileNotFoundError):
+            return bytes(self._client.cat_file(self._path_of(file), end=limit))
         return None
 
     def write(self, file: str, data: bytes) -> None:
         """Create or replace a file atomically."""
-        with self._reporting():
+        with self._as_storage_error():
             if not self._renames:
-                self._client.pipe_file(self._at(file), data)
+                self._client.pipe_file(self._path_of(file), data)
                 return
             self._client.makedirs(self._prefix, exist_ok=True)
-            temporary = self._at(f".new-{secrets.token_hex(8)}")
+            temporary = self._path_of(f".new-{secrets.token_hex(8)}")
             self._client.pipe_file(temporary, data)
-            self._client.mv(temporary, self._at(file))
+            self._client.mv(temporary, self._path_of(file))
 
     def remove(self, file: str) -> None:
         """Delete a file if it exists."""
-        with self._reporting(), suppress(FileNotFoundError):
-            self._client.rm_file(self._at(file))
+        with self._as_storage_error(), suppress(FileNotFoundError):
+            self._client.rm_file(self._path_of(file))
 
     def names(self) -> set[bytes]:
         """Return the names of the objects, without those of named tasks, which are further down."""
-        with self._reporting(), suppress(FileNotFoundError):
+        with self._as_storage_error(), suppress(FileNotFoundError):
             files = (str(path).rpartition("/")[2] for path in self._client.find(self._prefix, maxdepth=1))
-            return {bytes.fromhex(file) for file in files if OBJECT_NAME.fullmatch(file)}
+            return {bytes.fromhex(file) for file in files if OBJECT_NAME_PATTERN.fullmatch(file)}
         return set()
 
-    def _at(self, file: str) -> str:
+    def _path_of(self, file: str) -> str:
         return f"{self._prefix}/{file}"
 
     @contextmanager
-    def _reporting(self) -> Iterator[None]:
+    def _as_storage_error(self) -> Iterator[None]:
         try:
             yield
         # The libraries behind fsspec share no base class for errors.
@@ -92,11 +92,11 @@ class Bucket:
 
 def _read_options(path: Path) -> dict[str, Any]:
     try:
-        found = json.loads(path.read_bytes())
+        options = json.loads(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"storage.blobs_options: {path}: {error.strerror}") from error
     except ValueError as error:
         raise ConfigError(f"storage.blobs_options: {path}: {error}") from error
-    if not isinstance(found, dict):
+    if not isinstance(options, dict):
         raise ConfigError(f"storage.blobs_options: {path} must contain a JSON object")
-    return found
+    return options

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, RoundRecord
+from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY_KEY, RoundRecord
 from fleetfed.shared.control.replies import RoundRow
-from fleetfed.shared.monitoring.failures import OTHER
+from fleetfed.shared.monitoring.failures import OTHER_LABEL
 from fleetfed.shared.wire import codec, limits
 
-HISTORY: Final = 50
-"""Number of finished rounds that are kept in memory, and that `Command.ROUND_STATUS` returns."""
-_REASONS: Final = 8
-"""Most reasons of each kind in a row of the history; the others are counted together."""
+HISTORY_ROUNDS: Final = 50
+"""This many finished rounds are kept in memory, and returned by `Command.ROUND_STATUS`."""
+_MAX_REASONS_PER_KIND: Final = 8
+"""Any further reasons in a row of the history are counted together."""
 
 
 def history_row(record: RoundRecord) -> RoundRow:
     """Return one finished round as a row for operators."""
-    return codec.decode(RoundRow, codec.encode(history_table(record)), limit=limits.MAX_PLAN)
+    return codec.decode(RoundRow, codec.encode(history_table(record)), limit=limits.MAX_PLAN_BYTES)
 
 
 def history_table(record: RoundRecord) -> dict[str, object]:
     """Return one finished round as a table.
 
-    ``update_bytes`` is the mean size of an update as sent, ``seconds`` from the plan to the version, ``clipped`` the
-    largest fraction of clipped coordinates of any tensor.
+    ``update_bytes`` is the mean size of an update as sent. ``seconds`` is the time from the plan to the version.
+    ``clipped`` is the largest fraction of clipped coordinates in any tensor.
     """
     row: dict[str, object] = {
         "round": record.number,
@@ -42,13 +42,15 @@ def history_table(record: RoundRecord) -> dict[str, object]:
     if record.reason:
         row["reason"] = record.reason
     # The privacy statement differs between rounds only in its cost.
-    shown = {name: value for name, value in record.report.items() if name != PRIVACY}
-    shown |= {name: _shortened(shown[name]) for name in ("declined", "rejected", "excluded") if name in shown}
+    shown = {name: value for name, value in record.report.items() if name != PRIVACY_KEY}
+    shown |= {name: _top_reasons(shown[name]) for name in ("declined", "rejected", "excluded") if name in shown}
     return row | shown | record.privacy_cost
 
 
-def _shortened(counts: dict[str, int]) -> dict[str, int]:
+def _top_reasons(counts: dict[str, int]) -> dict[str, int]:
     """Return the most frequent reasons, with the others counted together."""
-    ordered = sorted(counts.items(), key=lambda item: (item[0] == OTHER, -item[1], item[0]))
-    rest = sum(count for _, count in ordered[_REASONS:])
-    return dict(sorted(ordered[:_REASONS])) | ({OTHER: min(rest, limits.MAX_TALLY)} if rest else {})
+    ordered = sorted(counts.items(), key=lambda item: (item[0] == OTHER_LABEL, -item[1], item[0]))
+    other_count = sum(count for _, count in ordered[_MAX_REASONS_PER_KIND:])
+    return dict(sorted(ordered[:_MAX_REASONS_PER_KIND])) | (
+        {OTHER_LABEL: min(other_count, limits.MAX_TALLY)} if other_count else {}
+    )

@@ -17,17 +17,16 @@ from fleetfed.shared.errors import CorruptStateError, StorageError
 from fleetfed.shared.system.files import DISK
 from fleetfed.shared.version import VERSION
 
-SCRIPTS: Final = Path(__file__).with_name("migrations")
-REVISION: Final = sa.Table(
+MIGRATION_SCRIPTS_DIRECTORY: Final = Path(__file__).with_name("migrations")
+REVISION_TABLE: Final = sa.Table(
     "fleetfed_alembic_version", sa.MetaData(), sa.Column("version_num", sa.String(32), primary_key=True)
 )
 """Alembic's table. Its default name would collide with that of MLflow in a shared database."""
-_FIRST: Final = 3
-"""The schema of the first release."""
-_COMPATIBLE: Final = "schema"
-"""Name of the stored document with `tables.COMPATIBLE_SCHEMA`."""
-COPIED: Final = 50
-"""Rows that are copied at once; one can have megabytes."""
+_FIRST_RELEASE_SCHEMA: Final = 3
+_COMPATIBLE_SCHEMA_DOCUMENT: Final = "schema"
+"""The stored document that holds `tables.MIN_COMPATIBLE_SCHEMA_VERSION`."""
+COPY_BATCH_ROWS: Final = 50
+"""A single row can have megabytes."""
 
 
 def read_schema(connection: sa.Connection) -> int | None:
@@ -37,18 +36,19 @@ def read_schema(connection: sa.Connection) -> int | None:
         StorageError: This version can neither use nor migrate the database.
     """
     names = sa.inspect(connection).get_table_names()
-    if tables.documents.name not in names and REVISION.name not in names:
+    if tables.documents.name not in names and REVISION_TABLE.name not in names:
         return None
-    needed = connection.scalar(statements.DOCUMENT, {"key": _COMPATIBLE})
-    found = connection.scalar(sa.select(REVISION)) if REVISION.name in names else needed
+    stored_compatible = connection.scalar(statements.SELECT_DOCUMENT_SQL, {"key": _COMPATIBLE_SCHEMA_DOCUMENT})
+    stored_schema = connection.scalar(sa.select(REVISION_TABLE)) if REVISION_TABLE.name in names else stored_compatible
     try:
-        schema = int(found or "")
-        compatible = int(needed or "")
+        schema = int(stored_schema or "")
+        compatible = int(stored_compatible or "")
     except ValueError:
         raise CorruptStateError("the number of its schema is missing or invalid") from None
-    if schema < _FIRST or compatible > tables.SCHEMA:
+    if schema < _FIRST_RELEASE_SCHEMA or compatible > tables.SCHEMA_VERSION:
         raise StorageError(
-            f"the database has schema {max(schema, compatible)}, but FleetFed {VERSION} uses schema {tables.SCHEMA}. "
+            f"the database has schema {max(schema, compatible)}, "
+            f"but FleetFed {VERSION} uses schema {tables.SCHEMA_VERSION}. "
             "Run the version that wrote it, or see docs/how-to/upgrade.md"
         )
     return schema
@@ -64,24 +64,31 @@ def create(connection: sa.Connection) -> None:
     """Create the current schema in an empty database. This avoids the slow import of Alembic."""
     begin(connection)
     tables.metadata.create_all(connection)
-    REVISION.create(connection)
-    connection.execute(sa.insert(REVISION).values(version_num=str(tables.SCHEMA)))
-    connection.execute(sa.insert(tables.documents).values(name=_COMPATIBLE, value=b"%d" % tables.COMPATIBLE_SCHEMA))
+    REVISION_TABLE.create(connection)
+    connection.execute(sa.insert(REVISION_TABLE).values(version_num=str(tables.SCHEMA_VERSION)))
+    connection.execute(
+        sa.insert(tables.documents).values(
+            name=_COMPATIBLE_SCHEMA_DOCUMENT, value=b"%d" % tables.MIN_COMPATIBLE_SCHEMA_VERSION
+        )
+    )
 
 
 def migrate(connection: sa.Connection) -> None:
     """Migrate a database to the current schema."""
     begin(connection)
-    connection.execute(statements.UPDATE_DOCUMENT, {"key": _COMPATIBLE, "value": b"%d" % tables.COMPATIBLE_SCHEMA})
-    run_scripts(connection, tables.SCHEMA)
+    connection.execute(
+        statements.UPDATE_DOCUMENT_SQL,
+        {"key": _COMPATIBLE_SCHEMA_DOCUMENT, "value": b"%d" % tables.MIN_COMPATIBLE_SCHEMA_VERSION},
+    )
+    run_scripts(connection, tables.SCHEMA_VERSION)
 
 
 def run_scripts(connection: sa.Connection, schema: int) -> None:
     """Run Alembic's scripts up to ``schema``, in a transaction that has begun."""
     from alembic import command, config
 
-    settings = config.Config(attributes={"connection": connection, "version_table": REVISION.name})
-    settings.set_main_option("script_location", str(SCRIPTS).replace("%", "%%"))
+    settings = config.Config(attributes={"connection": connection, "version_table": REVISION_TABLE.name})
+    settings.set_main_option("script_location", str(MIGRATION_SCRIPTS_DIRECTORY).replace("%", "%%"))
     command.upgrade(settings, str(schema))
 
 
@@ -97,12 +104,12 @@ def copy_unmigrated(source: sa.Connection, file: Path, schema: int) -> None:
         begin(target)
         run_scripts(target, schema)
         old = sa.MetaData()
-        old.reflect(target, only=lambda name, _: name not in (REVISION.name, tables.seals.name))
+        old.reflect(target, only=lambda name, _: name not in (REVISION_TABLE.name, tables.seals.name))
         for table in old.sorted_tables:
             # A script may have added rows, which the source has too.
             target.execute(sa.delete(table))
-            query = sa.select(*(each for each in table.c if each.name not in ("reveal_words", "reveal_blob")))
-            for batch in source.execute(query.execution_options(yield_per=COPIED)).mappings().partitions():
+            query = sa.select(*(column for column in table.c if column.name not in ("reveal_words", "reveal_blob")))
+            for batch in source.execute(query.execution_options(yield_per=COPY_BATCH_ROWS)).mappings().partitions():
                 target.execute(sa.insert(table), [dict(row) for row in batch])
     partial.replace(file)
     DISK.sync(file.parent)

@@ -45,11 +45,11 @@ class ObjectStore(BlobStore):
         Raises:
             StorageError: The object store or the disk cannot be written.
         """
-        for each in objects:
+        for content in objects:
             # An object in the directory is in the object store as well: it came there first, or `__init__` uploaded it.
-            name = digest(each)
+            name = digest(content)
             if not self._directory.has(name):
-                self.bucket.write(name.hex(), bytes(each))
+                self.bucket.write(name.hex(), bytes(content))
         return self._directory.put(*objects)
 
     def has(self, name: bytes) -> bool:
@@ -82,10 +82,10 @@ class ObjectStore(BlobStore):
     def collect(self, keep: Iterable[bytes]) -> int:
         """Delete every object that is not in ``keep`` from both places; return the number in the directory."""
         keep = set(keep)
-        gone = self._directory.collect(keep)
+        deleted = self._directory.collect(keep)
         for name in self.bucket.names() - keep:
             self.bucket.remove(name.hex())
-        return gone
+        return deleted
 
     def _fetch(self, name: bytes) -> bool:
         """Copy an object from the object store to the directory; return False if it is missing or corrupt."""

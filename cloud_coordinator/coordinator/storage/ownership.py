@@ -20,10 +20,9 @@ from fleetfed.shared.system.files import write_atomic
 
 _log = logging.getLogger(__name__)
 
-_FILE: Final = "owner"
-_CONTENT: Final = re.compile(rb"([0-9a-f]{32}) (\d{1,19})\n")
-_ID: Final = "database_id"
-"""Name of the stored document."""
+_OWNER_FILE: Final = "owner"
+_OWNER_FILE_PATTERN: Final = re.compile(rb"([0-9a-f]{32}) (\d{1,19})\n")
+_DATABASE_ID_DOCUMENT: Final = "database_id"
 
 
 class _Directory:
@@ -64,16 +63,18 @@ class Ownership:
         Call it before the first new version, and after each one is committed.
         """
         identifier, version = self._identify()
-        owners = {place: _CONTENT.fullmatch(place.read(_FILE) or b"") for place in self._places}
+        owners = {place: _OWNER_FILE_PATTERN.fullmatch(place.read(_OWNER_FILE) or b"") for place in self._places}
         for place, owner in owners.items():
             if owner and owner[1] == identifier and int(owner[2]) > version:
                 # Otherwise, this older copy would pass as the owner once it has caught up with the fleet.
                 identifier = self._new_identifier()
             if owner and owner[1] != identifier:
                 return self._deny(f"{place} belongs to another database, or to a newer copy of this one")
-        if unknown := self._with_unknown_objects([each for each, owner in owners.items() if not owner]):
-            return self._deny(f"{unknown} has no valid file `{_FILE}`, and holds objects unknown to this database")
-        self._mark([each for each, owner in owners.items() if not owner or int(owner[2]) != version])
+        if unknown := self._with_unknown_objects([place for place, owner in owners.items() if not owner]):
+            return self._deny(
+                f"{unknown} has no valid file `{_OWNER_FILE}`, and holds objects unknown to this database"
+            )
+        self._mark([place for place, owner in owners.items() if not owner or int(owner[2]) != version])
         return True
 
     def claim(self) -> None:
@@ -85,22 +86,24 @@ class Ownership:
     def _with_unknown_objects(self, unmarked: Collection[_Directory | Bucket]) -> _Directory | Bucket | None:
         if not unmarked:
             return None
-        known = self._store.references().union(*(each.names() for each in self._places if each not in unmarked))
-        return next((each for each in unmarked if each.names() - known), None)
+        known_objects = self._store.references().union(
+            *(place.names() for place in self._places if place not in unmarked)
+        )
+        return next((place for place in unmarked if place.names() - known_objects), None)
 
     def _mark(self, places: Collection[_Directory | Bucket]) -> None:
         content = b"%s %d\n" % self._identify()
         self.warning = ""
         for place in places:
-            place.write(_FILE, content)
+            place.write(_OWNER_FILE, content)
 
     def _identify(self) -> tuple[bytes, int]:
         latest = self._store.latest_version()
-        return self._store.document(_ID) or self._new_identifier(), latest.version if latest else 0
+        return self._store.document(_DATABASE_ID_DOCUMENT) or self._new_identifier(), latest.version if latest else 0
 
     def _new_identifier(self) -> bytes:
         identifier = secrets.token_hex(16).encode()
-        self._store.put_document(_ID, identifier)
+        self._store.put_document(_DATABASE_ID_DOCUMENT, identifier)
         return identifier
 
     def _deny(self, reason: str) -> bool:

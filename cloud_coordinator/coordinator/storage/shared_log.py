@@ -12,13 +12,13 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.audit.log import (
-    FILE_NAME,
-    LOG,
+    FILE_NAME_PATTERN,
+    LOG_FILE_NAME,
     AuditEntry,
     AuditLog,
     Head,
     Trimmed,
-    continues,
+    extends,
     missing_entries,
     signed_part,
 )
@@ -28,7 +28,7 @@ from fleetfed.shared.trust.identity import Identity
 
 _log = logging.getLogger(__name__)
 
-TRUST: Final = "trust.bin"
+TRUST_FILE: Final = "trust.bin"
 
 
 class SharedLog(AuditLog):
@@ -50,8 +50,8 @@ class SharedLog(AuditLog):
             raise StorageError(f"cannot copy {error.filename} to the database: {error.strerror}") from error
 
     def _copy(self, head: Head) -> None:
-        log = self._state / LOG
-        paths = (*self.files(), *self._state.glob(TRUST))
+        log = self._state / LOG_FILE_NAME
+        paths = (*self.files(), *self._state.glob(TRUST_FILE))
         # Earlier logs never change, so their names are enough to compare.
         others = {path.name: b"" if path.suffix == ".jsonl" else path.read_bytes() for path in paths}
         if others == self._others:
@@ -64,7 +64,7 @@ class SharedLog(AuditLog):
             if not grown:
                 self._store.drop_files()
             file.seek(start)
-            self._store.put_file(LOG, file.read(trimmed.offset(head.size) - start), start=start)
+            self._store.put_file(LOG_FILE_NAME, file.read(trimmed.offset(head.size) - start), start=start)
             for path in paths:
                 if path != log and (not grown or others[path.name] != self._others[path.name]):
                     self._store.put_file(path.name, path.read_bytes())
@@ -76,22 +76,22 @@ class SharedLog(AuditLog):
 def fetch_files(state: Path, store: CoordinatorStore) -> None:
     """Write the database's copies to the state directory, unless the log there continues the copied one."""
     files = store.files()
-    local = signed_part(state / LOG).get(state / LOG, b"")
-    copied = files.get(LOG, b"")
-    if local != copied and continues(local, copied):
+    local = signed_part(state / LOG_FILE_NAME).get(state / LOG_FILE_NAME, b"")
+    copied = files.get(LOG_FILE_NAME, b"")
+    if local != copied and extends(local, copied):
         return
-    if not continues(copied, local):
-        kept = state / f"{LOG}.replaced"
-        while kept.exists():
-            kept = kept.with_name(f"{kept.name}~")
-        _log.warning("the database has a different audit log; keeping this machine's as %s", kept)
-        write_atomic(kept, local)
+    if not extends(copied, local):
+        backup_path = state / f"{LOG_FILE_NAME}.replaced"
+        while backup_path.exists():
+            backup_path = backup_path.with_name(f"{backup_path.name}~")
+        _log.warning("the database has a different audit log; keeping this machine's as %s", backup_path)
+        write_atomic(backup_path, local)
     if Trimmed.decode(copied).entries:
         for path in state.glob("audit-*"):
-            if FILE_NAME.fullmatch(path.name):
+            if FILE_NAME_PATTERN.fullmatch(path.name):
                 path.unlink()
     for name, content in files.items():
-        if name == TRUST or FILE_NAME.fullmatch(name):
+        if name == TRUST_FILE or FILE_NAME_PATTERN.fullmatch(name):
             write_atomic(state / name, content)
 
 

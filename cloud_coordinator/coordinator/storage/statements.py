@@ -28,31 +28,33 @@ def _parameter(name: str = "key") -> sa.BindParameter[Any]:
     return sa.bindparam(name)
 
 
-DOCUMENT: Final = sa.select(documents.c.value).where(documents.c.name == _parameter())
-UPDATE_DOCUMENT: Final = sa.update(documents).where(documents.c.name == _parameter())
+SELECT_DOCUMENT_SQL: Final = sa.select(documents.c.value).where(documents.c.name == _parameter())
+UPDATE_DOCUMENT_SQL: Final = sa.update(documents).where(documents.c.name == _parameter())
 
-ADD_VERSION: Final = sa.insert(versions)
-UPDATE_VERSION: Final = sa.update(versions).where(versions.c.version == _parameter())
-VERSION_WITH_FILE: Final = sa.select(versions.c.version).where(versions.c.sha256 == _parameter()).limit(1)
-ORIGIN: Final = (
+INSERT_VERSION_SQL: Final = sa.insert(versions)
+UPDATE_VERSION_SQL: Final = sa.update(versions).where(versions.c.version == _parameter())
+SELECT_VERSION_WITH_FILE_SQL: Final = sa.select(versions.c.version).where(versions.c.sha256 == _parameter()).limit(1)
+SELECT_ORIGIN_SQL: Final = (
     sa.select(versions.c.version, versions.c.source)
     .where(versions.c.origin != Origin.ROUND.value, versions.c.version <= _parameter())
     .order_by(versions.c.version.desc())
     .limit(1)
 )
 
-ADD_ROUND: Final = sa.insert(rounds)
-UPDATE_ROUND: Final = sa.update(rounds).where(rounds.c.number == _parameter())
-ROUND: Final = sa.select(rounds).where(rounds.c.number == _parameter())
-ROUNDS: Final = sa.select(rounds).order_by(rounds.c.number.desc()).limit(sa.bindparam("limit", type_=sa.Integer))
+INSERT_ROUND_SQL: Final = sa.insert(rounds)
+UPDATE_ROUND_SQL: Final = sa.update(rounds).where(rounds.c.number == _parameter())
+SELECT_ROUND_SQL: Final = sa.select(rounds).where(rounds.c.number == _parameter())
+SELECT_ROUNDS_SQL: Final = (
+    sa.select(rounds).order_by(rounds.c.number.desc()).limit(sa.bindparam("limit", type_=sa.Integer))
+)
 
-ADD_EXCHANGE: Final = sa.insert(exchanges)
-EXCHANGE: Final = sa.select(exchanges).where(
+INSERT_EXCHANGE_SQL: Final = sa.insert(exchanges)
+SELECT_EXCHANGE_SQL: Final = sa.select(exchanges).where(
     exchanges.c.round == _parameter(), exchanges.c.gateway == _parameter("gateway")
 )
-ADD_REVEAL: Final = sa.insert(reveals)
-UPDATE_REVEALS: Final = sa.update(reveals).where(reveals.c.round == _parameter())
-REVEALS: Final = (
+INSERT_REVEAL_SQL: Final = sa.insert(reveals)
+UPDATE_REVEALS_SQL: Final = sa.update(reveals).where(reveals.c.round == _parameter())
+SELECT_REVEALS_SQL: Final = (
     sa.select(
         exchanges.c.gateway,
         reveals.c.reveal_header,
@@ -63,23 +65,27 @@ REVEALS: Final = (
     .where(exchanges.c.round == _parameter())
     .order_by(exchanges.c.gateway)
 )
-REVEAL: Final = REVEALS.where(exchanges.c.gateway == _parameter("gateway"))
-FORGET_EXCHANGES: Final = [sa.delete(each).where(each.c.round < _parameter()) for each in (exchanges, reveals)]
-FORGET_EXCHANGES_WITH: Final = [each.where(each.table.c.gateway == _parameter("gateway")) for each in FORGET_EXCHANGES]
-DROP_SEALS: Final = sa.delete(seals).where(seals.c.round != _parameter())
+SELECT_REVEAL_SQL: Final = SELECT_REVEALS_SQL.where(exchanges.c.gateway == _parameter("gateway"))
+DELETE_OLD_EXCHANGES_SQL: Final = [
+    sa.delete(table).where(table.c.round < _parameter()) for table in (exchanges, reveals)
+]
+DELETE_OLD_GATEWAY_EXCHANGES_SQL: Final = [
+    statement.where(statement.table.c.gateway == _parameter("gateway")) for statement in DELETE_OLD_EXCHANGES_SQL
+]
+DELETE_OTHER_SEALS_SQL: Final = sa.delete(seals).where(seals.c.round != _parameter())
 
-ADD_DEVICE: Final = sa.insert(devices)
-DEVICES: Final = (
+INSERT_DEVICE_SQL: Final = sa.insert(devices)
+SELECT_DEVICES_SQL: Final = (
     sa.select(devices, rounds.c.version).outerjoin(rounds, rounds.c.number == devices.c.pending).order_by(devices.c.id)
 )
-SOME_DEVICES: Final = DEVICES.where(devices.c.id.in_(_parameter("keys")))
-DROP_DEVICES: Final = sa.delete(devices).where(devices.c.id.in_(_parameter("keys")))
+SELECT_DEVICES_BY_ID_SQL: Final = SELECT_DEVICES_SQL.where(devices.c.id.in_(_parameter("keys")))
+DELETE_DEVICES_SQL: Final = sa.delete(devices).where(devices.c.id.in_(_parameter("keys")))
 
-RESPONSE: Final = sa.select(requests.c.response).where(requests.c.message_id == _parameter())
+SELECT_RESPONSE_SQL: Final = sa.select(requests.c.response).where(requests.c.message_id == _parameter())
 
-ADD_COSTS: Final = sa.insert(costs)
-FORGET_COSTS: Final = sa.delete(costs).where(costs.c.round <= _parameter())
+INSERT_COSTS_SQL: Final = sa.insert(costs)
+DELETE_OLD_COSTS_SQL: Final = sa.delete(costs).where(costs.c.round <= _parameter())
 
-ADD_PUBLISHED: Final = sa.insert(published)
-PUBLISHED: Final = sa.select(published.c.digest).where(published.c.digest == _parameter())
-DROP_PUBLISHED: Final = sa.delete(published).where(published.c.digest == _parameter())
+INSERT_PUBLISHED_SQL: Final = sa.insert(published)
+SELECT_PUBLISHED_SQL: Final = sa.select(published.c.digest).where(published.c.digest == _parameter())
+DELETE_PUBLISHED_SQL: Final = sa.delete(published).where(published.c.digest == _parameter())

@@ -26,7 +26,7 @@ from sqlalchemy.engine import Connection, Engine, make_url
 from sqlalchemy.exc import ArgumentError, NoSuchModuleError, StatementError
 from sqlalchemy.pool import NullPool
 
-from fleetfed.cloud_coordinator.coordinator.config import TASK_SCHEMA
+from fleetfed.cloud_coordinator.coordinator.config import TASK_SCHEMA_PREFIX
 from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.settings.database_url import database_file
 from fleetfed.cloud_coordinator.coordinator.storage import migration, statements, tables
@@ -57,34 +57,34 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-RUN: Final = "run"
+RUN_DOCUMENT: Final = "run"
 """Name of the stored document with the operator's request (`events.RunRequest`)."""
-RESTORED: Final = "restored"
+RESTORE_TIME_DOCUMENT: Final = "restored"
 """Name of the stored document with the time of the last restore, in unix milliseconds as a big-endian integer."""
-JSON_LOGINS: Final = "json/"
+JSON_LOGIN_DOCUMENT_PREFIX: Final = "json/"
 """Prefix of the stored documents with the certificate of a login that may change rounds with JSON requests."""
-_INLINE: Final = 4 * limits.MIB
-"""Largest partial sum in bytes that is stored in the database itself, which needs one sync instead of three."""
-_BATCH: Final = 500
-"""Ids per query: PostgreSQL and SQLite both limit the parameters of a statement."""
-CLAIM: Final = int.from_bytes(b"fleetfed", "big")
+_MAX_INLINE_SUM_BYTES: Final = 4 * limits.MIB
+"""A partial sum up to this size is stored in the database itself, which needs one sync instead of three."""
+_MAX_IDS_PER_QUERY: Final = 500
+"""PostgreSQL and SQLite both limit the number of parameters in a statement."""
+ADVISORY_LOCK_ID: Final = int.from_bytes(b"fleetfed", "big")
 """The advisory lock in PostgreSQL that the running coordinator holds."""
-ALIVE: Final = (
+KEEPALIVE_SQL: Final = (
     "SET tcp_keepalives_idle = 20; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3; "
     "SET tcp_user_timeout = 50000"
 )
-"""Settings that make PostgreSQL release the lock of a machine that disappeared within a minute."""
-_BUSY: Final = 5_000
-_BUSY_SHORT: Final = 200
-"""Milliseconds to wait for another program that has locked the database."""
+"""Makes PostgreSQL release the lock within a minute after the machine that holds it disappears."""
+_BUSY_TIMEOUT_MS: Final = 5_000
+_WIPE_BUSY_TIMEOUT_MS: Final = 200
+"""How long `wipe` waits for another process that has locked the database."""
 
 
-def _sqlite_settings(connection: Any, _record: Any) -> None:
+def _configure_sqlite(connection: Any, _record: Any) -> None:
     cursor = connection.cursor()
     cursor.execute("PRAGMA journal_mode=WAL")
     # FULL syncs the log at every commit, so that everything accepted is durable.
     cursor.execute("PRAGMA synchronous=FULL")
-    cursor.execute(f"PRAGMA busy_timeout={_BUSY}")
+    cursor.execute(f"PRAGMA busy_timeout={_BUSY_TIMEOUT_MS}")
     # This is 256 KiB. The default of 2,000 KiB fills with pages of the history, which is hardly ever read.
     cursor.execute("PRAGMA cache_size=-256")
     # Deleted secrets must be overwritten: see `wipe`.
@@ -92,23 +92,23 @@ def _sqlite_settings(connection: Any, _record: Any) -> None:
     cursor.close()
 
 
-def _claim_postgresql(connection: Any, _record: Any) -> None:
+def _lock_postgresql(connection: Any, _record: Any) -> None:
     """Lock the database, so that only one coordinator on any machine writes to it.
 
     The lock belongs to the connection that all writes use, so a coordinator that lost the lock cannot write either.
     SQLAlchemy calls this function again when it reconnects. A named task has its own schema and its own lock.
     """
     with connection.cursor() as cursor:
-        cursor.execute(ALIVE)
+        cursor.execute(KEEPALIVE_SQL)
         cursor.execute("SHOW search_path")
         (schema,) = cursor.fetchone()
-        is_task = schema.startswith(TASK_SCHEMA)
-        cursor.execute("SELECT pg_try_advisory_lock(%s)", (CLAIM - zlib.crc32(schema.encode()) * is_task,))
-        (free,) = cursor.fetchone()
-        if free and is_task:
+        is_task = schema.startswith(TASK_SCHEMA_PREFIX)
+        cursor.execute("SELECT pg_try_advisory_lock(%s)", (ADVISORY_LOCK_ID - zlib.crc32(schema.encode()) * is_task,))
+        (acquired,) = cursor.fetchone()
+        if acquired and is_task:
             cursor.execute(f'CREATE SCHEMA IF NOT EXISTS "{schema}"')
     connection.commit()
-    if not free:
+    if not acquired:
         connection.close()
         raise StorageError(
             "another coordinator is using this database, possibly from a different machine. Stop that coordinator "
@@ -116,7 +116,7 @@ def _claim_postgresql(connection: Any, _record: Any) -> None:
         )
 
 
-def _parse(url: str) -> sa.URL:
+def _parse_url(url: str) -> sa.URL:
     # SQLAlchemy decodes the path only from version 2.1 on.
     file = database_file(url)
     return make_url(url).set(database=str(file)) if file else make_url(url)
@@ -134,7 +134,7 @@ def _snapshot(url: str) -> Iterator[Connection]:
     """Yield a consistent view of a database that may be in use. Its failures become a `StorageError`."""
     file = database_file(url)
     engine = sa.create_engine(
-        _parse(url), poolclass=NullPool, isolation_level="SERIALIZABLE" if file else "REPEATABLE READ"
+        _parse_url(url), poolclass=NullPool, isolation_level="SERIALIZABLE" if file else "REPEATABLE READ"
     )
     try:
         with engine.connect() as source:
@@ -146,20 +146,20 @@ def _snapshot(url: str) -> Iterator[Connection]:
 
 
 def copy_if_older(url: str, file: Path) -> bool:
-    """Copy a database to an SQLite file if it has an older schema, and return whether it has.
+    """Copy a database to an SQLite file if it has an older schema. Return whether it was copied.
 
     Raises:
         StorageError: The database cannot be read, or this version cannot use its schema.
     """
     with _snapshot(url) as source:
-        found = migration.read_schema(source)
-        if found is None or found >= tables.SCHEMA:
+        schema_version = migration.read_schema(source)
+        if schema_version is None or schema_version >= tables.SCHEMA_VERSION:
             return False
-        migration.copy_unmigrated(source, file, found)
+        migration.copy_unmigrated(source, file, schema_version)
         return True
 
 
-def own_message(message: bytes, cls: type[T]) -> tuple[T, SignedHeader]:
+def decode_stored_message(message: bytes, cls: type[T]) -> tuple[T, SignedHeader]:
     """Decode a stored message, which was verified or signed before it was stored.
 
     Raises:
@@ -189,26 +189,26 @@ def signer_of(message: bytes) -> KeyId:
         raise CorruptStateError(f"a stored message is corrupt: {error}") from error
 
 
-def _values(table: sa.Table, record: object) -> dict[str, Any]:
-    """Return the columns that a record has fields for."""
+def _column_values(table: sa.Table, record: object) -> dict[str, Any]:
+    """Return a record's values by column name, for the columns that it has fields for."""
     return {column.name: getattr(record, column.name) for column in table.c if hasattr(record, column.name)}
 
 
-def _exchange(row: Mapping[str, Any]) -> ExchangeRecord:
+def _exchange_from_row(row: Mapping[str, Any]) -> ExchangeRecord:
     fields = dict(row)
     declined, rejected, excluded, processor, *_ = fields.pop("counts")
     return ExchangeRecord(declined=declined, rejected=rejected, excluded=excluded, processor=processor, **fields)
 
 
-def _device(row: Mapping[str, Any]) -> DeviceRecord:
-    """Return a device's record, which includes its pending round if that made a version."""
-    made = row["pending"] if row["version"] else 0
+def _device_from_row(row: Mapping[str, Any]) -> DeviceRecord:
+    """Return a device's record. It includes the pending round if that round produced a version."""
+    counted_round = row["pending"] if row["version"] else 0
     return DeviceRecord(
         id=row["id"],
         site=row["site"],
-        first_round=row["first_round"] or made,
-        last_round=made or row["last_round"],
-        contributions=row["contributions"] + bool(made),
+        first_round=row["first_round"] or counted_round,
+        last_round=counted_round or row["last_round"],
+        contributions=row["contributions"] + bool(counted_round),
     )
 
 
@@ -230,13 +230,13 @@ class CoordinatorStore:
         self._blobs = blobs
         self._file = database_file(url)
         try:
-            self._engine: Engine = sa.create_engine(_parse(url), poolclass=NullPool)
+            self._engine: Engine = sa.create_engine(_parse_url(url), poolclass=NullPool)
         except (ArgumentError, NoSuchModuleError, ModuleNotFoundError) as error:
             raise ConfigError(f"storage.database {url!r}: {error}") from error
         if self._engine.dialect.name == "sqlite":
-            sa.event.listen(self._engine, "connect", _sqlite_settings)
+            sa.event.listen(self._engine, "connect", _configure_sqlite)
         elif self._engine.dialect.name == "postgresql":
-            sa.event.listen(self._engine, "connect", _claim_postgresql)
+            sa.event.listen(self._engine, "connect", _lock_postgresql)
         self._depth = 0
         self._after_commit: list[Callable[[], object]] = []
         # Decoding all exchanges of a large round at its end would hold up the event loop.
@@ -244,11 +244,11 @@ class CoordinatorStore:
         self._cached: dict[str, ExchangeRecord] = {}
         # The last process may have died after it deleted a secret and before it emptied the log.
         self._wipe_due = True
-        with ExitStack() as opened:
-            opened.callback(self._engine.dispose)
+        with ExitStack() as cleanup:
+            cleanup.callback(self._engine.dispose)
             try:
                 self._connection: Connection = self._engine.connect()
-                opened.callback(self._connection.close)
+                cleanup.callback(self._connection.close)
                 driver = self._connection.connection.driver_connection
                 if self._file and isinstance(driver, sqlite3.Connection):
                     check_integrity(driver, self._file)
@@ -256,31 +256,31 @@ class CoordinatorStore:
                     back_up or (lambda old: copy_if_older(url, blobs.root.with_name(f"schema-{old}.db")))
                 )
             except (StatementError, UnicodeDecodeError) as error:
-                raise self._error(error) from error
+                raise self._storage_error(error) from error
             except CorruptStateError:
                 raise
             except StorageError as error:
                 raise StorageError(f"database {self._engine.url!r}: {error}") from None
-            opened.pop_all()
+            cleanup.pop_all()
 
-    def _error(self, error: Exception) -> StorageError:
+    def _storage_error(self, error: Exception) -> StorageError:
         cause = getattr(error, "orig", None) or error
         return (
             database_error(cause, self._file) if self._file else StorageError(f"database {self._engine.url!r}: {cause}")
         )
 
     def _prepare_schema(self, back_up: Callable[[int], object]) -> None:
-        found = migration.read_schema(self._connection)
+        schema_version = migration.read_schema(self._connection)
         self._connection.rollback()
-        if found is None:
+        if schema_version is None:
             migration.create(self._connection)
-        elif found < tables.SCHEMA:
+        elif schema_version < tables.SCHEMA_VERSION:
             try:
-                back_up(found)
+                back_up(schema_version)
                 migration.migrate(self._connection)
             except (StatementError, StorageError, ConfigError, OSError) as error:
                 raise StorageError(
-                    f"cannot back up schema {found} and migrate it to schema {tables.SCHEMA}: "
+                    f"cannot back up schema {schema_version} and migrate it to schema {tables.SCHEMA_VERSION}: "
                     f"{getattr(error, 'orig', error)}. The database is unchanged. Fix this, or run the previous version"
                 ) from error
         self._connection.commit()
@@ -320,7 +320,7 @@ class CoordinatorStore:
             self._after_commit.clear()
             self._connection.rollback()
             if isinstance(error, StatementError):
-                raise self._error(error) from error
+                raise self._storage_error(error) from error
             raise
         self._depth -= 1
         if self._depth == 0:
@@ -329,7 +329,7 @@ class CoordinatorStore:
                 self._after_commit.pop(0)()
 
     def after_commit(self, action: Callable[[], object]) -> None:
-        """Call ``action`` once the open transaction is durable, and never if it fails."""
+        """Call ``action`` once the open transaction is durable. It is not called if the transaction fails."""
         assert self._depth
         self._after_commit.append(action)
 
@@ -337,7 +337,7 @@ class CoordinatorStore:
         try:
             self._connection.commit()
         except StatementError as error:
-            raise self._error(error) from error
+            raise self._storage_error(error) from error
         if self._wipe_due:
             self._wipe_due = False
             if not self.wipe():
@@ -364,7 +364,7 @@ class CoordinatorStore:
                 self._connection.rollback()
         # The last two errors mean that a column holds a value that is invalid for its type.
         except (StatementError, LookupError, TypeError) as error:
-            raise self._error(error) from error
+            raise self._storage_error(error) from error
         return rows
 
     def replace_content(self, url: str) -> None:
@@ -377,8 +377,10 @@ class CoordinatorStore:
         with self.transaction(), _snapshot(url) as source:
             for table in tables.metadata.sorted_tables:
                 self._write(sa.delete(table))
-            for table in (each for each in tables.metadata.sorted_tables if each is not tables.seals):
-                rows = source.execute(sa.select(table).execution_options(yield_per=migration.COPIED)).mappings()
+            for table in (table for table in tables.metadata.sorted_tables if table is not tables.seals):
+                rows = source.execute(
+                    sa.select(table).execution_options(yield_per=migration.COPY_BATCH_ROWS)
+                ).mappings()
                 for batch in rows.partitions():
                     self._write(sa.insert(table), [dict(row) for row in batch])
 
@@ -386,16 +388,16 @@ class CoordinatorStore:
 
     def document(self, name: str) -> bytes | None:
         """Return the stored value of ``name``; None if there is none."""
-        rows = self._read(statements.DOCUMENT, key=name)
+        rows = self._read(statements.SELECT_DOCUMENT_SQL, key=name)
         return bytes(rows[0]["value"]) if rows else None
 
-    def decoded_document(self, name: str, kind: type[T], *, what: str) -> T | None:
+    def decoded_document(self, name: str, kind: type[T], *, description: str) -> T | None:
         """Return the stored value of ``name`` as a dataclass; None if there is none.
 
         Args:
             name: The name of the document.
             kind: The dataclass that `codec.encode` wrote.
-            what: A description of the document for the error message.
+            description: A description of the document for the error message.
 
         Raises:
             StorageError: It is corrupt.
@@ -406,14 +408,14 @@ class CoordinatorStore:
         try:
             return codec.decode(kind, stored, limit=len(stored))
         except TooOldError as error:
-            raise UnreadableStateError.caused_by(error, f"the stored {what}") from error
+            raise UnreadableStateError.caused_by(error, f"the stored {description}") from error
         except RemoteProtocolError as error:
-            raise CorruptStateError(f"the stored {what} is corrupt: {error}") from error
+            raise CorruptStateError(f"the stored {description} is corrupt: {error}") from error
 
     def put_document(self, name: str, value: bytes) -> None:
         """Store the value of ``name``."""
         with self.transaction():
-            if not self._write(statements.UPDATE_DOCUMENT, [{"key": name, "value": value}]):
+            if not self._write(statements.UPDATE_DOCUMENT_SQL, [{"key": name, "value": value}]):
                 self._write(sa.insert(tables.documents).values(name=name, value=value))
 
     def delete_document(self, name: str) -> None:
@@ -431,10 +433,10 @@ class CoordinatorStore:
         parts: dict[str, list[bytes]] = {}
         for row in self._read(sa.select(tables.files).order_by(tables.files.c.start)):
             parts.setdefault(row["name"], []).append(row["data"])
-        return {name: b"".join(each) for name, each in parts.items()}
+        return {name: b"".join(chunks) for name, chunks in parts.items()}
 
     def put_file(self, name: str, data: bytes, *, start: int = 0) -> None:
-        """Replace a file's copy from ``start`` on, which is 0 or the end of an earlier write."""
+        """Replace a file's copy from offset ``start``, which is 0 or the end of an earlier write."""
         t = tables.files
         with self.transaction():
             self._write(sa.delete(t).where(t.c.name == name, t.c.start >= start))
@@ -448,11 +450,11 @@ class CoordinatorStore:
 
     def add_version(self, record: VersionRecord) -> None:
         """Store a new version."""
-        self._write(statements.ADD_VERSION, [_values(tables.versions, record)])
+        self._write(statements.INSERT_VERSION_SQL, [_column_values(tables.versions, record)])
 
     def update_version(self, record: VersionRecord) -> None:
         """Store a changed version."""
-        self._write(statements.UPDATE_VERSION, [{"key": record.version, **_values(tables.versions, record)}])
+        self._write(statements.UPDATE_VERSION_SQL, [{"key": record.version, **_column_values(tables.versions, record)}])
 
     def forget_objects(self, names: Sequence[bytes]) -> None:
         """Mark the files and states with these names as no longer kept."""
@@ -483,7 +485,7 @@ class CoordinatorStore:
         """Return how many rounds a version has been trained in."""
         since = rounds = 0
         while version:
-            rows = self._read(statements.ORIGIN, key=version)
+            rows = self._read(statements.SELECT_ORIGIN_SQL, key=version)
             if not rows:
                 break
             since = since or rows[0]["version"]
@@ -493,11 +495,11 @@ class CoordinatorStore:
 
     def has_file(self, sha256: bytes) -> bool:
         """Return whether any version ever had this file."""
-        return bool(self._read(statements.VERSION_WITH_FILE, key=sha256))
+        return bool(self._read(statements.SELECT_VERSION_WITH_FILE_SQL, key=sha256))
 
     def set_metrics(self, version: int, metrics: dict[str, float]) -> None:
         """Replace the metrics of a version."""
-        self._write(statements.UPDATE_VERSION, [{"key": version, "metrics": metrics}])
+        self._write(statements.UPDATE_VERSION_SQL, [{"key": version, "metrics": metrics}])
 
     def forget_files(self, *, keep: int, released: Sequence[int] = ()) -> None:
         """Mark the files and states of all but the latest ``keep`` and the ``released`` versions as no longer kept."""
@@ -513,24 +515,28 @@ class CoordinatorStore:
 
     def open_round(self, record: RoundRecord) -> None:
         """Store a new round."""
-        self._write(statements.ADD_ROUND, [_values(tables.rounds, record)])
+        self._write(statements.INSERT_ROUND_SQL, [_column_values(tables.rounds, record)])
 
     def update_round(self, record: RoundRecord) -> None:
         """Store a changed round."""
-        self._write(statements.UPDATE_ROUND, [{"key": record.number, **_values(tables.rounds, record)}])
+        self._write(statements.UPDATE_ROUND_SQL, [{"key": record.number, **_column_values(tables.rounds, record)}])
 
     def round(self, number: int) -> RoundRecord | None:
         """Return one round; None if it does not exist."""
-        rows = self._read(statements.ROUND, key=number)
+        rows = self._read(statements.SELECT_ROUND_SQL, key=number)
         return RoundRecord(**rows[0]) if rows else None
 
     def rounds(self, *, limit: int, below: int | None = None) -> list[RoundRecord]:
         """Return the last rounds (below a number), latest first."""
-        query = statements.ROUNDS if below is None else statements.ROUNDS.where(tables.rounds.c.number < below)
+        query = (
+            statements.SELECT_ROUNDS_SQL
+            if below is None
+            else statements.SELECT_ROUNDS_SQL.where(tables.rounds.c.number < below)
+        )
         return [RoundRecord(**row) for row in self._read(query, limit=limit)]
 
-    def made_since(self, first_round: int) -> int:
-        """Return how many rounds from this one on made a version."""
+    def count_versions_since(self, first_round: int) -> int:
+        """Return how many rounds produced a version, starting at ``first_round``."""
         t = tables.rounds
         rows = self._read(sa.select(sa.func.count().label("made")).where(t.c.number >= first_round, t.c.version > 0))
         return int(rows[0]["made"])
@@ -538,7 +544,7 @@ class CoordinatorStore:
     def first_lost_round(self) -> int | None:
         """Return the first round whose records were lost in a restore; None if there is none."""
         t = tables.rounds
-        query = sa.select(sa.func.min(t.c.number).label("first")).where(t.c.outcome == tables.LOST)
+        query = sa.select(sa.func.min(t.c.number).label("first")).where(t.c.outcome == tables.LOST_OUTCOME)
         first: int | None = self._read(query)[0]["first"]
         return first
 
@@ -547,7 +553,7 @@ class CoordinatorStore:
     def add_exchange(self, record: ExchangeRecord) -> None:
         """Store a proposal with its commit."""
         counts = [record.declined, record.rejected, record.excluded, record.processor]
-        self._write(statements.ADD_EXCHANGE, [{**_values(tables.exchanges, record), "counts": counts}])
+        self._write(statements.INSERT_EXCHANGE_SQL, [{**_column_values(tables.exchanges, record), "counts": counts}])
 
     def add_reveal(
         self,
@@ -560,12 +566,12 @@ class CoordinatorStore:
         failed: str = "",
     ) -> None:
         """Store a partial sum, or its failure, together with its receipt."""
-        if len(words) <= _INLINE:
-            kept: dict[str, bytes] = {"reveal_words": words}
+        if len(words) <= _MAX_INLINE_SUM_BYTES:
+            sum_columns: dict[str, bytes] = {"reveal_words": words}
         else:
-            kept = {"reveal_blob": self._blobs.put(words)[0]}
+            sum_columns = {"reveal_blob": self._blobs.put(words)[0]}
         row = {"round": round, "gateway": gateway, "reveal_header": header, "receipt": receipt, "failed": failed}
-        self._write(statements.ADD_REVEAL, [row | kept])
+        self._write(statements.INSERT_REVEAL_SQL, [row | sum_columns])
 
     def words(self, round: int, gateway: str) -> bytes:
         """Return the partial sum of a gateway in an open round, as bytes.
@@ -584,34 +590,38 @@ class CoordinatorStore:
 
     def forget_words(self, round: int) -> None:
         """Delete the partial sums of a closed round."""
-        self._write(statements.UPDATE_REVEALS, [{"key": round, "reveal_words": None, "reveal_blob": None}])
+        self._write(statements.UPDATE_REVEALS_SQL, [{"key": round, "reveal_words": None, "reveal_blob": None}])
 
     def exchange(self, round: int, gateway: str) -> ExchangeRecord | None:
         """Return the messages between the coordinator and one gateway in a round; None if there are none."""
-        return next(iter(self._exchanges(statements.REVEAL, round, gateway=gateway)), None)
+        return next(iter(self._exchanges(statements.SELECT_REVEAL_SQL, round, gateway=gateway)), None)
 
     def exchanges(self, round: int) -> list[ExchangeRecord]:
         """Return all exchanges of a round, ordered by gateway."""
-        return self._exchanges(statements.REVEALS, round)
+        return self._exchanges(statements.SELECT_REVEALS_SQL, round)
 
     def _exchanges(self, query: Any, round: int, **parameters: str) -> list[ExchangeRecord]:
         rows = self._read(query, key=round, **parameters)
-        return [replace(self._committed(round, row["gateway"]), **row) for row in rows]
+        return [replace(self._committed_exchange(round, row["gateway"]), **row) for row in rows]
 
-    def _committed(self, round: int, gateway: str) -> ExchangeRecord:
-        """Return an existing exchange without its reveal. Those of the latest round are decoded only once."""
+    def _committed_exchange(self, round: int, gateway: str) -> ExchangeRecord:
+        """Return an existing exchange without its reveal. The exchanges of the latest round are cached."""
         if round > self._cached_round:
             self._cached_round = round
             self._cached = {}
         cached = self._cached if round == self._cached_round else {}
         if gateway not in cached:
-            cached[gateway] = _exchange(self._read(statements.EXCHANGE, key=round, gateway=gateway)[0])
+            cached[gateway] = _exchange_from_row(
+                self._read(statements.SELECT_EXCHANGE_SQL, key=round, gateway=gateway)[0]
+            )
         return cached[gateway]
 
     def forget_exchanges(self, *, below: int, gateway: str | None = None) -> None:
         """Delete the exchanges of rounds below this number, with one gateway or with all."""
         with self.transaction():
-            for statement in statements.FORGET_EXCHANGES if gateway is None else statements.FORGET_EXCHANGES_WITH:
+            for statement in (
+                statements.DELETE_OLD_EXCHANGES_SQL if gateway is None else statements.DELETE_OLD_GATEWAY_EXCHANGES_SQL
+            ):
                 self._write(statement, [{"key": below, "gateway": gateway}])
 
     def forget_messages(self, *, below: int) -> None:
@@ -619,13 +629,15 @@ class CoordinatorStore:
         r = tables.rounds
         with self.transaction():
             self.forget_exchanges(below=below)
-            query = sa.select(r).where(r.c.number < below, r.c.plan != b"").order_by(r.c.number).limit(_BATCH)
-            old = [dict(row) | {"plan": b"", "awaited": frozenset()} for row in self._read(query)]
-            if old:
+            query = (
+                sa.select(r).where(r.c.number < below, r.c.plan != b"").order_by(r.c.number).limit(_MAX_IDS_PER_QUERY)
+            )
+            stripped_rows = [dict(row) | {"plan": b"", "awaited": frozenset()} for row in self._read(query)]
+            if stripped_rows:
                 # The rows are deleted and inserted again, because SQLite does not reuse the space of a row that
                 # shrinks.
-                self._write(sa.delete(r).where(r.c.number.in_([row["number"] for row in old])))
-                self._write(sa.insert(r), old)
+                self._write(sa.delete(r).where(r.c.number.in_([row["number"] for row in stripped_rows])))
+                self._write(sa.insert(r), stripped_rows)
 
     def forget_history(self, *, below: int) -> None:
         """Delete the rounds below this number, and the records of their versions whose files are no longer kept.
@@ -637,7 +649,7 @@ class CoordinatorStore:
         d = tables.devices
         needed = r.c.number.in_(sa.select(d.c.first_round)) | r.c.number.in_(sa.select(d.c.pending))
         with self.transaction():
-            if self._write(sa.delete(r).where(r.c.number < below, r.c.outcome != tables.LOST, ~needed)):
+            if self._write(sa.delete(r).where(r.c.number < below, r.c.outcome != tables.LOST_OUTCOME, ~needed)):
                 unused = v.c.file.is_(None) & v.c.version.not_in(sa.select(r.c.base))
                 self._write(sa.delete(v).where(v.c.origin == tables.Origin.ROUND, v.c.round < below, unused))
 
@@ -653,30 +665,30 @@ class CoordinatorStore:
         rows = self._read(sa.select(t.c.secret).where(t.c.round == round))
         return bytes(rows[0]["secret"]) if rows else None
 
-    def drop_seals(self, *, but: int = 0) -> int:
-        """Delete all seal secrets but that of one round, and every trace of them on the disk; return their number."""
+    def drop_seals(self, *, except_round: int = 0) -> int:
+        """Erase all seal secrets from the disk, except the one of ``except_round``. Return their number."""
         with self.transaction():
-            dropped = self._write(statements.DROP_SEALS, [{"key": but}])
+            dropped = self._write(statements.DELETE_OTHER_SEALS_SQL, [{"key": except_round}])
             self._wipe_due = self._wipe_due or dropped > 0
         return dropped
 
     def wipe(self) -> bool:
         """Empty the write-ahead log, which still contains deleted rows; return whether that was possible.
 
-        A commit that deleted a secret does so. It does nothing on PostgreSQL, which keeps deleted rows until it
-        vacuums, and its log for as long as configured: encrypt its disk if that matters.
+        It runs after each commit that deleted a secret. It does nothing on PostgreSQL, which keeps deleted rows until
+        it vacuums and keeps its log for as long as configured. Encrypt the server's disk if that matters.
         """
         assert not self._depth
         if self._engine.dialect.name != "sqlite":
             return True
         try:
             # The wait for another reader is short, because the caller tries again later.
-            self._connection.exec_driver_sql(f"PRAGMA busy_timeout={_BUSY_SHORT}")
+            self._connection.exec_driver_sql(f"PRAGMA busy_timeout={_WIPE_BUSY_TIMEOUT_MS}")
             busy = self._connection.exec_driver_sql("PRAGMA wal_checkpoint(TRUNCATE)").scalar_one()
-            self._connection.exec_driver_sql(f"PRAGMA busy_timeout={_BUSY}")
+            self._connection.exec_driver_sql(f"PRAGMA busy_timeout={_BUSY_TIMEOUT_MS}")
             self._connection.rollback()
         except StatementError as error:
-            raise self._error(error) from error
+            raise self._storage_error(error) from error
         return not busy
 
     # --- Devices ------------------------------------------------------------------------------------------------------
@@ -685,43 +697,46 @@ class CoordinatorStore:
         """Record some contributors of the open round. They count once the round has made a version."""
         t = tables.devices
         with self.transaction():
-            for start in range(0, len(members), _BATCH):
-                sites = {member.device: member.site for member in members[start : start + _BATCH]}
+            for start in range(0, len(members), _MAX_IDS_PER_QUERY):
+                sites = {member.device: member.site for member in members[start : start + _MAX_IDS_PER_QUERY]}
                 rows = {name: {"first_round": 0, "last_round": 0, "contributions": 0} for name in sites}
-                rows |= {each.id: _values(t, each) for each in self._devices(statements.SOME_DEVICES, keys=[*sites])}
-                self._write(statements.DROP_DEVICES, [{"keys": [*sites]}])
+                rows |= {
+                    record.id: _column_values(t, record)
+                    for record in self._devices(statements.SELECT_DEVICES_BY_ID_SQL, keys=[*sites])
+                }
+                self._write(statements.DELETE_DEVICES_SQL, [{"keys": [*sites]}])
                 pending = [rows[id_] | {"id": id_, "site": sites[id_], "pending": round} for id_ in sites]
-                self._write(statements.ADD_DEVICE, pending)
+                self._write(statements.INSERT_DEVICE_SQL, pending)
 
     def devices(self) -> list[DeviceRecord]:
         """Return all devices that ever contributed, ordered by id."""
-        return self._devices(statements.DEVICES)
+        return self._devices(statements.SELECT_DEVICES_SQL)
 
     def device(self, device: str) -> DeviceRecord | None:
         """Return one device; None if it never contributed."""
-        return next(iter(self._devices(statements.SOME_DEVICES, keys=[device])), None)
+        return next(iter(self._devices(statements.SELECT_DEVICES_BY_ID_SQL, keys=[device])), None)
 
     def forget_device(self, device: str) -> None:
         """Delete a device's record. In SQLite, the commit also overwrites it on the disk."""
         with self.transaction():
-            self._write(statements.DROP_DEVICES, [{"keys": [device]}])
+            self._write(statements.DELETE_DEVICES_SQL, [{"keys": [device]}])
             self._wipe_due = True
 
     def _devices(self, query: Any, **parameters: object) -> list[DeviceRecord]:
-        return [each for each in map(_device, self._read(query, **parameters)) if each.contributions]
+        return [record for record in map(_device_from_row, self._read(query, **parameters)) if record.contributions]
 
     # --- Costs --------------------------------------------------------------------------------------------------------
 
-    def add_costs(self, round: int, found: Mapping[tuple[str, str], Mapping[str, int]], *, keep: int) -> None:
+    def add_costs(self, round: int, costs: Mapping[tuple[str, str], Mapping[str, int]], *, keep: int) -> None:
         """Store the costs of a round by site and owner; delete all but those of the last ``keep`` rounds."""
-        zeros = dict.fromkeys(tables.COSTS, 0)
-        rows = [{"round": round, "site": site, "owner": owner, **zeros, **row} for (site, owner), row in found.items()]
+        zeros = dict.fromkeys(tables.COST_COLUMNS, 0)
+        rows = [{"round": round, "site": site, "owner": owner, **zeros, **row} for (site, owner), row in costs.items()]
         with self.transaction():
-            self._write(statements.ADD_COSTS, rows)
-            self._write(statements.FORGET_COSTS, [{"key": round - keep}])
+            self._write(statements.INSERT_COSTS_SQL, rows)
+            self._write(statements.DELETE_OLD_COSTS_SQL, [{"key": round - keep}])
 
-    def share_gain(self, round: int, per_update: float) -> None:
-        """Store what each update of a round has gained, unless that is known: later scores may be of other data."""
+    def store_gain(self, round: int, per_update: float) -> None:
+        """Store the gain per update of a round, unless it is already set: later scores may use other data."""
         t = tables.costs
         self._write(
             sa.update(t)
@@ -741,20 +756,20 @@ class CoordinatorStore:
         f = sa.func
         group = [t.c[by]] if by else []
         # PostgreSQL would return the sums of integers as decimals.
-        sums = (sa.cast(f.coalesce(f.sum(t.c[name]), 0), sa.BigInteger).label(name) for name in tables.COSTS)
-        others = f.sum(t.c.gain).label("gain"), f.min(t.c.round).label("first"), f.max(t.c.round).label("last")
-        query = sa.select(*group, *sums, *others).where(t.c.round.between(first, last))
+        sums = (sa.cast(f.coalesce(f.sum(t.c[name]), 0), sa.BigInteger).label(name) for name in tables.COST_COLUMNS)
+        gain_and_range = f.sum(t.c.gain).label("gain"), f.min(t.c.round).label("first"), f.max(t.c.round).label("last")
+        query = sa.select(*group, *sums, *gain_and_range).where(t.c.round.between(first, last))
         return self._read(query.group_by(*group).order_by(*group).offset(skip).limit(limit))
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
     def response(self, message_id: MessageId) -> bytes | None:
         """Return the stored response to a request; None if there is none."""
-        rows = self._read(statements.RESPONSE, key=message_id)
+        rows = self._read(statements.SELECT_RESPONSE_SQL, key=message_id)
         return bytes(rows[0]["response"]) if rows else None
 
-    def answer(self, message_id: MessageId, *, operator: str, expires: int, response: bytes, now: int) -> None:
-        """Store a response; delete those to requests that have expired."""
+    def add_response(self, message_id: MessageId, *, operator: str, expires: int, response: bytes, now: int) -> None:
+        """Store a response, and delete the responses to expired requests."""
         t = tables.requests
         with self.transaction():
             self._write(sa.delete(t).where(t.c.expires < now))
@@ -772,13 +787,13 @@ class CoordinatorStore:
     def add_published(self, ref: BlobRef) -> None:
         """Record an object before its first chunk is sent."""
         with self.transaction():
-            if not self._read(statements.PUBLISHED, key=ref.digest):
-                self._write(statements.ADD_PUBLISHED, [{"digest": ref.digest, "ref": ref}])
+            if not self._read(statements.SELECT_PUBLISHED_SQL, key=ref.digest):
+                self._write(statements.INSERT_PUBLISHED_SQL, [{"digest": ref.digest, "ref": ref}])
 
     def drop_published(self, digests: Sequence[bytes]) -> None:
         """Delete the records of objects whose chunks were cleared."""
         if digests:
-            self._write(statements.DROP_PUBLISHED, [{"key": digest} for digest in digests])
+            self._write(statements.DELETE_PUBLISHED_SQL, [{"key": digest} for digest in digests])
 
     # --- References ---------------------------------------------------------------------------------------------------
 

@@ -45,18 +45,18 @@ from fleetfed.shared.wire.update import Usage
 
 _Positive = Annotated[float, Range(sys.float_info.min, sys.float_info.max)]
 
-PRIVACY: Final = "privacy"
+PRIVACY_KEY: Final = "privacy"
 """Key of the privacy statement (`Coverage.statement`) in a round's report."""
-PURPOSE: Final = "purpose"
-"""Key of the kind of a round's purpose, in its report."""
-STATISTICS: Final = "statistics"
+PURPOSE_KEY: Final = "purpose"
+"""Key in a round's report that holds the kind of its purpose."""
+STATISTICS_DOCUMENT: Final = "statistics"
 """Name of the document that holds the `StatisticsSum`."""
-LOST: Final = "lost"
-"""Outcome of a round that a restored database knows only by its number; it also stands for unknown rounds before it."""
+LOST_OUTCOME: Final = "lost"
+"""Marks a round that a restored database knows only by its number. It also covers unknown rounds before it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Undone:
+class NoiseDecay:
     """The fraction of a random change to the weights that devices undo in one round (`training.sketch`).
 
     Attributes:
@@ -70,7 +70,7 @@ class Undone:
     assumed: Annotated[float, Range(0.0, 1.0)] = 0.0
     sparse: Annotated[tuple[int, ...], Length(0, limits.MAX_TENSORS)] = ()
 
-    def of(self, tensor: int) -> float:
+    def for_tensor(self, tensor: int) -> float:
         """Return the fraction for which a tensor's sketch is sized."""
         return 1.0 if tensor in self.sparse else self.assumed
 
@@ -86,8 +86,8 @@ class ClipState:
             device with much data is not an outlier there either.
         weight: The usual weight of one update, or 0 before the first round.
         measured: Whether these values come from a round. Otherwise they are guesses.
-        at_ceiling: Whether the devices' reports asked for a wider clip than the configuration allows.
-        undone: How much a sketch's noise matters.
+        at_ceiling: Whether the devices' reports called for a wider clip than the configuration allows.
+        undone: How quickly training removes the noise of a sketch.
         least_noise: If DP rounds have trained the model from random weights, their lowest `Cohort.relative_noise`.
             Otherwise 0.
         noisy_steps: The number of DP rounds that have trained the model.
@@ -99,7 +99,7 @@ class ClipState:
     weight: Annotated[float, Range(0.0, 1e30)] = 0.0
     measured: bool = False
     at_ceiling: bool = False
-    undone: Undone = field(default_factory=Undone)
+    undone: NoiseDecay = field(default_factory=NoiseDecay)
     least_noise: Annotated[float, Range(0.0, 1e30)] = field(default=0.0, metadata=SPARSE)
     noisy_steps: Count = field(default=0, metadata=SPARSE)
 
@@ -121,14 +121,14 @@ class VersionRecord:
         parent: The version before it, or 0.
         origin: How it was made.
         source: For a rollback, the version whose file it restores; else 0.
-        name, size: The name and size of the model and its file.
+        name, size: The name of the model, and the size of its file.
         sha256: SHA-256 of the file.
         file: The file in the blob store, or None once it is no longer kept.
         card: The model card in the blob store; ``card_ref`` is its compressed form as published.
         full_ref: The compressed file as published, or None if only a patch was published.
         patch_ref: The patch from ``parent`` as published, or None if there is none.
-        round, plan_hash, contributors, weight: The number, plan hash, contributors and weight of the round that made
-            it; zeros and None otherwise.
+        round, plan_hash, contributors, weight: These describe the round that produced the version. They are zero or
+        None if no round did.
         metrics: The results of evaluations, by name.
         created: Unix milliseconds.
         state: The server's state after it (`step.ServerState`), in the blob store, or None for the initial one.
@@ -170,8 +170,8 @@ class History:
     """The number of rounds that a version has been trained in.
 
     Attributes:
-        since: The last version that no round made: it came from a file or a rollback.
-        rounds: Number of rounds since the model's file, without those that a rollback undid.
+        since: The last version that came from a file or a rollback instead of a round.
+        rounds: Number of rounds since the model was published from a file, except those that a rollback undid.
     """
 
     since: int = 0
@@ -186,16 +186,16 @@ class RoundRecord:
         number: Increases by one.
         plan_hash, plan: The signed plan; empty in rounds whose messages are no longer kept.
         base: The version that devices start from.
-        awaited: Gateways that it waits for.
+        awaited: The gateways that the round waits for.
         opened, expires: Unix milliseconds.
-        outcome: Empty while open, else a value of `messages.Outcome`, or `LOST`.
+        outcome: Empty while open, else a value of `messages.Outcome`, or `LOST_OUTCOME`.
         reason: Why it was aborted.
         closed: Unix milliseconds, 0 while open.
         version: The version that the round produced, or 0.
         participants, weight: Number and total weight of the updates in the version.
         update_bytes: Total size of the participants' updates as sent.
         patch_bytes: Size of the patch as published.
-        report: Further numbers for operators, among them the version's `Score`.
+        report: Further numbers for operators, including the version's `Score`.
     """
 
     number: int
@@ -217,14 +217,14 @@ class RoundRecord:
 
     @property
     def trains(self) -> bool:
-        """Whether this is a training round. A `LOST` round counts as one."""
-        return bool(self.report.get(PURPOSE, "train") == "train")
+        """Whether this is a training round. A `LOST_OUTCOME` round counts as one."""
+        return bool(self.report.get(PURPOSE_KEY, "train") == "train")
 
     @property
     def privacy(self) -> PrivacyStatement | None:
         """The privacy statement after this round; None before the first DP round."""
         try:
-            return schema.build(PrivacyStatement, self.report[PRIVACY]) if PRIVACY in self.report else None
+            return schema.build(PrivacyStatement, self.report[PRIVACY_KEY]) if PRIVACY_KEY in self.report else None
         except schema.SchemaError as error:
             raise CorruptStateError(f"the privacy statement of round {self.number} is corrupt: {error}") from error
 
@@ -257,7 +257,7 @@ class ExchangeRecord:
         members: The committed updates.
         declined, rejected: The subtree's counts, by reason.
         excluded: Number of headers that were left out, by reason.
-        processor: The processor milliseconds of the subtree's gateways, by site.
+        processor: The CPU time of the subtree's gateways in milliseconds, by site.
         reveal_header: Hash of the reveal's header, or None until it arrives.
         receipt: The signed receipt of the reveal.
         failed: The `RejectReason` for which the reveal does not count, or empty.
@@ -280,7 +280,7 @@ class ExchangeRecord:
 
     @property
     def answered(self) -> int:
-        """The number of devices that answered, whether their updates count or not."""
+        """The number of devices that responded, whether or not their updates count."""
         not_counted = sum(self.declined.values()) + sum(self.rejected.values()) + sum(self.excluded.values())
         return len(self.members) + not_counted
 
@@ -301,10 +301,10 @@ class DeviceRecord:
     contributions: int
 
 
-SCHEMA: Final = 3
-"""The number of this schema, and the revision of the last script in ``migrations/versions``."""
-COMPATIBLE_SCHEMA: Final = 3
-"""The oldest schema whose software can use this one. A migration that only adds optional columns or tables keeps it."""
+SCHEMA_VERSION: Final = 3
+"""Equals the revision of the last script in ``migrations/versions``."""
+MIN_COMPATIBLE_SCHEMA_VERSION: Final = 3
+"""The oldest schema whose software can use this database. Adding only optional columns or tables does not raise it."""
 
 
 class Packed(TypeDecorator[Any]):
@@ -341,7 +341,7 @@ class Packed(TypeDecorator[Any]):
 
 
 class Encoded(TypeDecorator[Any]):
-    """A column of bytes that holds a dataclass, as messages do."""
+    """A column of bytes that holds a dataclass, encoded like a message."""
 
     impl = LargeBinary
     cache_ok = True
@@ -368,18 +368,27 @@ class Encoded(TypeDecorator[Any]):
             raise CorruptStateError(str(error)) from error
 
 
-def _plain_members(members: tuple[UpdateHeader, ...]) -> list[Any]:
+def _members_to_plain(members: tuple[UpdateHeader, ...]) -> list[Any]:
     return [
-        [each.device, each.site, each.message_id, each.header, each.size, each.owner, each.signed_at, each.usage]
-        for each in members
+        [
+            member.device,
+            member.site,
+            member.message_id,
+            member.header,
+            member.size,
+            member.owner,
+            member.signed_at,
+            member.usage,
+        ]
+        for member in members
     ]
 
 
-def _members(plain: list[Any]) -> tuple[UpdateHeader, ...]:
-    return tuple(_member(row) for row in plain)
+def _members_from_plain(plain: list[Any]) -> tuple[UpdateHeader, ...]:
+    return tuple(_member_from_row(row) for row in plain)
 
 
-def _member(row: list[Any]) -> UpdateHeader:
+def _member_from_row(row: list[Any]) -> UpdateHeader:
     device, site, message_id, header, size, owner, signed_at, usage, *_later = row
     return UpdateHeader(
         device=device,
@@ -460,7 +469,7 @@ exchanges = Table(
     Column("proposal", LargeBinary, nullable=False),
     Column("commit_header", LargeBinary(32), nullable=False),
     Column("commit", LargeBinary, nullable=False),
-    Column("members", Packed(_plain_members, _members), nullable=False),
+    Column("members", Packed(_members_to_plain, _members_from_plain), nullable=False),
     Column("counts", Packed(), nullable=False),
 )
 """One gateway's proposal in a round, and its commit. A row never changes."""
@@ -500,9 +509,9 @@ devices = Table(
 """Devices whose updates were in a sum. ``pending`` is the last such round. The other columns do not include it: readers
 add it if it made a version. The end of a round therefore writes nothing per device."""
 
-COSTS: Final = ("updates", "unmeasured", *Usage._fields, "server_processor")
-"""The counts in a row of `costs`: updates that count, committed ones without a `Usage`, the sum of the others' usage,
-and the milliseconds of processor time of a gateway or the coordinator."""
+COST_COLUMNS: Final = ("updates", "unmeasured", *Usage._fields, "server_processor")
+"""The counts in a row of `costs`: counted updates, committed updates without a `Usage`, the summed usage of the other
+updates, and the CPU time of a gateway or the coordinator in milliseconds."""
 
 costs = Table(
     "costs",
@@ -510,11 +519,11 @@ costs = Table(
     Column("round", BigInteger, primary_key=True, autoincrement=False),
     Column("site", Text, primary_key=True),
     Column("owner", Text, primary_key=True),
-    *(Column(name, BigInteger, nullable=False) for name in COSTS),
+    *(Column(name, BigInteger, nullable=False) for name in COST_COLUMNS),
     Column("gain", Float),
     sqlite_with_rowid=False,
 )
-"""What one owner's devices at one site cost in a round; ``gain`` is their share of its gain, NULL until it is known."""
+"""The costs of one owner's devices at one site in a round. ``gain`` is their share of its gain, or NULL if unknown."""
 
 requests = Table(
     "requests",
@@ -524,7 +533,7 @@ requests = Table(
     Column("expires", BigInteger, nullable=False),
     Column("response", LargeBinary, nullable=False),
 )
-"""Responses to the operators' commands that changed something, until the commands expire."""
+"""Responses to operator commands that changed state. They are kept until the commands expire."""
 
 published = Table(
     "published",

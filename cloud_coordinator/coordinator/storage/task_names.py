@@ -8,7 +8,7 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.wire.tasks import check_names
 
-TASKS: Final = "tasks"
+TASKS_DOCUMENT: Final = "tasks"
 """Name of the stored document with the names of the tasks that operators added."""
 
 
@@ -25,4 +25,4 @@ def task_names(store: CoordinatorStore, configured: Collection[str]) -> tuple[st
 
 def added_tasks(store: CoordinatorStore) -> set[str]:
     """Return the tasks that operators added."""
-    return set((store.document(TASKS) or b"").decode().split())
+    return set((store.document(TASKS_DOCUMENT) or b"").decode().split())

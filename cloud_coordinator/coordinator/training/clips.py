@@ -18,38 +18,37 @@ from numpy.typing import NDArray
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
-from fleetfed.cloud_coordinator.coordinator.training.votes import follow
-from fleetfed.shared.aggregate.lanes import MAX_BITS, levels
+from fleetfed.cloud_coordinator.coordinator.training.votes import clamp_to_median
+from fleetfed.shared.aggregate.lanes import MAX_QUANTIZATION_BITS, levels
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.patch.delta import Weights, rms
 from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
-_MIN_SCALE: Final = 0.02
-"""The smallest assumed rms of weights. A model that starts near zero does not stay there."""
-_PEAK: Final = 8.0
+_MIN_WEIGHT_RMS: Final = 0.02
+"""A model that starts near zero does not stay there, so at least this rms is assumed."""
+_PEAK_TO_RMS_RATIO: Final = 8.0
 """The largest weight of a dense tensor, as a multiple of its rms."""
-_FIRST_CLIP: Final = 0.2
-"""The smallest first clip. At 16 bits, it still resolves two batches of Adam at a learning rate of 0.0001."""
-_FIRST_OF_STATISTICS: Final = 4.0
-_TYPICAL: Final = 16.0
-"""The smallest clip, as a multiple of a typical update's rms."""
-_DECAY: Final = 0.9
-_MAX_GROWTH: Final = 8.0
-"""The factor by which reports, which may be false, can raise a clip above ``reach``."""
-_MAX_OF_STATISTICS: Final = 64.0
-"""The largest change in one round of the clip of moving statistics. Only a few rounds learn them."""
-_LEVEL: Final = 0.4
-"""The coarsest level, relative to one device's part of the step. Rounding then adds 3 % of the step's energy."""
+_MIN_FIRST_CLIP: Final = 0.2
+"""At 16 bits, this clip still resolves two batches of Adam at a learning rate of 0.0001."""
+_FIRST_STATISTICS_CLIP_FACTOR: Final = 4.0
+_MIN_CLIP_TO_UPDATE_RMS_RATIO: Final = 16.0
+_CLIP_DECAY_FACTOR: Final = 0.9
+_MAX_CLIP_GROWTH_FACTOR: Final = 8.0
+"""Reports may be false, so they can raise a clip above ``reach`` by at most this factor."""
+_MAX_STATISTICS_CLIP_CHANGE_FACTOR: Final = 64.0
+"""The clip of moving statistics may change this much in one round, because only a few rounds learn them."""
+_MAX_LEVEL_TO_STEP_RATIO: Final = 0.4
+"""The coarsest quantization level, relative to one device's part of the step. Rounding then adds 3 % of its energy."""
 _MIN_BITS: Final = 4
-_WEIGHT_JUMP: Final = 4.0
-"""The factor between a round's mean weight and the usual one from which it is suspect."""
-_WEIGHT_DRIFT: Final = 1.25
-"""The largest factor by which the usual weight changes in one round, so that a jump stays visible."""
+_SUSPECT_WEIGHT_FACTOR: Final = 4.0
+"""A round's mean weight is suspect if it differs from the usual weight by more than this factor."""
+_MAX_WEIGHT_DRIFT_FACTOR: Final = 1.25
+"""The usual weight changes by at most this factor per round, so that a jump stays visible."""
 
 
 def first_clips(weights: Weights, card: ModelCard, config: ClipConfig) -> ClipState:
-    """Return the first plan's grid, which depends on the model alone, because nothing is known of the devices yet.
+    """Return the first plan's grid. It depends only on the model, because the devices are still unknown.
 
     Args:
         weights: The initial model, float32 of shape (parameters,).
@@ -61,11 +60,11 @@ def first_clips(weights: Weights, card: ModelCard, config: ClipConfig) -> ClipSt
     """
     if weights.shape != (card.parameters,) or not np.isfinite(weights).all():
         raise ValueError(f"expected {card.parameters} finite weights, found shape {weights.shape} or NaN or infinity")
-    clips = np.maximum(_scales(weights, card), _FIRST_CLIP)
+    clips = np.maximum(_tensor_scales(weights, card), _MIN_FIRST_CLIP)
     for i in card.statistics:
         # A new model's variances are 1, and its means are of the order of their square roots.
-        clips[i] = _FIRST_OF_STATISTICS * max(clips[i], 1.0)
-    return ClipState(bits=config.first_bits, clips=_bounded(clips))
+        clips[i] = _FIRST_STATISTICS_CLIP_FACTOR * max(clips[i], 1.0)
+    return ClipState(bits=config.first_bits, clips=_clamp_clips(clips))
 
 
 def next_clips(
@@ -97,62 +96,70 @@ def next_clips(
     # Devices scale their deltas by weight / weight_cap.
     weight = meta.weight / meta.count
     share = weight / train.quantization.weight_cap
-    usual = state.weight or weight
-    before = np.array(state.clips)
-    reach = config.reach * share * _scales(weights, card)
-    typical = np.exp2([follow(total, [each.log2_rms[i] for each in votes]) for i, total in enumerate(meta.log2_rms)])
+    usual_weight = state.weight or weight
+    old_clips = np.array(state.clips)
+    reach = config.reach * share * _tensor_scales(weights, card)
+    typical_rms = np.exp2(
+        [clamp_to_median(total, [vote.log2_rms[i] for vote in votes]) for i, total in enumerate(meta.log2_rms)]
+    )
     # Rounding errors are independent, so their sum grows with the root of the number of devices.
     sizes = np.array(train.sketch or [slot.size for slot in card.tensors])
-    resolved = share * math.sqrt(meta.count) * np.array([rms(each) for each in np.split(mean, np.cumsum(sizes)[:-1])])
-    wanted = _TYPICAL * typical
-    ceiling = _MAX_GROWTH * reach
+    resolved = share * math.sqrt(meta.count) * np.array([rms(part) for part in np.split(mean, np.cumsum(sizes)[:-1])])
+    target_clips = _MIN_CLIP_TO_UPDATE_RMS_RATIO * typical_rms
+    ceiling = _MAX_CLIP_GROWTH_FACTOR * reach
     if train.robust is Robust.NONE:
-        grown = before * np.where(np.array(meta.clipped) > 0, 2.0, _DECAY * state.measured)
-        floor = np.minimum(reach, _LEVEL * resolved * levels(config.bits)) if config.bits else reach
-        wanted = np.maximum.reduce([wanted, floor, grown])
+        grown = old_clips * np.where(np.array(meta.clipped) > 0, 2.0, _CLIP_DECAY_FACTOR * state.measured)
+        floor = np.minimum(reach, _MAX_LEVEL_TO_STEP_RATIO * resolved * levels(config.bits)) if config.bits else reach
+        target_clips = np.maximum.reduce([target_clips, floor, grown])
     else:
         # A median does not average rounding errors out.
-        resolved = np.minimum(resolved, typical)
-    clips = np.minimum(wanted, ceiling)
-    trained = np.isin(range(len(sizes)), card.statistics, invert=True)
-    most = _MAX_OF_STATISTICS if train.training.live_statistics else 1.0
-    clips = np.where(trained, clips, np.clip(_TYPICAL * typical, before / most, before * most))
+        resolved = np.minimum(resolved, typical_rms)
+    clips = np.minimum(target_clips, ceiling)
+    is_trained = np.isin(range(len(sizes)), card.statistics, invert=True)
+    max_change = _MAX_STATISTICS_CLIP_CHANGE_FACTOR if train.training.live_statistics else 1.0
+    clips = np.where(
+        is_trained,
+        clips,
+        np.clip(_MIN_CLIP_TO_UPDATE_RMS_RATIO * typical_rms, old_clips / max_change, old_clips * max_change),
+    )
     return replace(
         state,
-        bits=config.bits or _bits(clips, _LEVEL * resolved, sizes * trained),
-        clips=_bounded(clips),
-        work=2.0 ** follow(math.log2(meta.work), [math.log2(each.work) for each in votes]),
-        weight=min(max(weight, usual / _WEIGHT_DRIFT), usual * _WEIGHT_DRIFT),
+        bits=config.bits or _needed_bits(clips, _MAX_LEVEL_TO_STEP_RATIO * resolved, sizes * is_trained),
+        clips=_clamp_clips(clips),
+        work=2.0 ** clamp_to_median(math.log2(meta.work), [math.log2(vote.work) for vote in votes]),
+        weight=min(max(weight, usual_weight / _MAX_WEIGHT_DRIFT_FACTOR), usual_weight * _MAX_WEIGHT_DRIFT_FACTOR),
         measured=True,
-        at_ceiling=bool((trained & (wanted > ceiling)).any()),
+        at_ceiling=bool((is_trained & (target_clips > ceiling)).any()),
     )
 
 
 def has_suspect_weight(state: ClipState, meta: MetaSum) -> bool:
     """Return whether a round's total weight has jumped, or far exceeds the number of examples.
 
-    It scales the step and the next clips, and under a mask one device can forge it.
+    The weight scales the step and the next clips. In a masked sum, one device can forge it.
     """
     jump = meta.weight / meta.count / state.weight if state.weight else 1.0
-    return max(jump, 1 / jump, meta.weight / max(meta.examples, meta.count)) > _WEIGHT_JUMP
+    return max(jump, 1 / jump, meta.weight / max(meta.examples, meta.count)) > _SUSPECT_WEIGHT_FACTOR
 
 
-def _scales(weights: Weights, card: ModelCard) -> Vector:
+def _tensor_scales(weights: Weights, card: ModelCard) -> Vector:
     """Return the rms of each tensor, or more for a sparse one. Biases start at zero, so they follow the kernels."""
     tensors = (weights[span] for span in card.table.splits())
-    own = np.array([max(rms(each), float(np.abs(each).max()) / _PEAK, _MIN_SCALE) for each in tensors])
+    scales = np.array(
+        [max(rms(tensor), float(np.abs(tensor).max()) / _PEAK_TO_RMS_RATIO, _MIN_WEIGHT_RMS) for tensor in tensors]
+    )
     is_kernel = np.array([len(slot.shape) > 1 for slot in card.tensors])
-    return np.where(is_kernel, own, np.maximum(own, np.median(own[is_kernel]))) if is_kernel.any() else own
+    return np.where(is_kernel, scales, np.maximum(scales, np.median(scales[is_kernel]))) if is_kernel.any() else scales
 
 
-def _bits(clips: Vector, level: Vector, sizes: NDArray[np.int64]) -> int:
-    """Return the bits that give the average coordinate its tensor's ``level``. Unchanged tensors do not count."""
+def _needed_bits(clips: Vector, level: Vector, sizes: NDArray[np.int64]) -> int:
+    """Return the bit width that resolves each tensor's ``level`` on average, ignoring unchanged tensors."""
     moved = (level > 0) & (sizes > 0)
     if not moved.any():
-        return MAX_BITS
+        return MAX_QUANTIZATION_BITS
     needed = 1 + np.average(np.log2(1 + clips[moved] / level[moved]), weights=sizes[moved])
-    return min(max(math.ceil(needed), _MIN_BITS), MAX_BITS)
+    return min(max(math.ceil(needed), _MIN_BITS), MAX_QUANTIZATION_BITS)
 
 
-def _bounded(clips: Vector) -> tuple[float, ...]:
+def _clamp_clips(clips: Vector) -> tuple[float, ...]:
     return tuple(np.clip(clips, 2.0**-40, 2.0**20).astype(np.float32).tolist())

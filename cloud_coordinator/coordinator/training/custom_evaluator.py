@@ -19,7 +19,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.tensors import read_tensors
 from fleetfed.shared.system.plugins import load_function
 
-_EXAMPLES = "examples"
+_EXAMPLES_KEY = "examples"
 
 
 class CustomEvaluator:
@@ -46,22 +46,22 @@ class CustomEvaluator:
             The function's measurements by name; targets and tables use the card's metric and ``loss``.
 
         Raises:
-            ConfigError: The function failed, or returned anything but numbers by name.
+            ConfigError: The function failed, or did not return a mapping of names to numbers.
         """
         try:
-            found = self._function(read_tensors(file, card))
+            result = self._function(read_tensors(file, card))
         # The function is the operator's own code, so any exception must be shown to the operator.
         except Exception as error:
             raise ConfigError(f"{self._reference} failed: {type(error).__name__}: {error}") from error
-        if not isinstance(found, Mapping) or not all(
-            isinstance(name, str) and isinstance(value, Real) for name, value in found.items()
+        if not isinstance(result, Mapping) or not all(
+            isinstance(name, str) and isinstance(value, Real) for name, value in result.items()
         ):
             raise ConfigError(f"{self._reference} must return a dict of numbers, such as {{'accuracy': 0.9}}")
         # Metrics share one table with the other columns of a round.
-        if taken := sorted(found.keys() & {field.name for field in fields(RoundRow)}):
-            raise ConfigError(f"{self._reference} returned a metric with the reserved name {taken[0]!r}. Rename it.")
-        metrics = {name: float(value) for name, value in found.items()}
-        self.examples = max(int(metrics.pop(_EXAMPLES, 1)), 1)
+        if reserved := sorted(result.keys() & {field.name for field in fields(RoundRow)}):
+            raise ConfigError(f"{self._reference} returned a metric with the reserved name {reserved[0]!r}. Rename it.")
+        metrics = {name: float(value) for name, value in result.items()}
+        self.examples = max(int(metrics.pop(_EXAMPLES_KEY, 1)), 1)
         self._classes = card.classes
         return metrics
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.plugins import load_function
 
-_NUMERIC = (np.ndarray, np.number, int, float)
+_NUMERIC_TYPES = (np.ndarray, np.number, int, float)
 
 
 class Strategy(Protocol):
@@ -42,8 +42,8 @@ class CustomOptimizer:
         except (Exception, SystemExit) as error:
             raise ConfigError(f"{name} failed: {type(error).__name__}: {error}") from error
         if step.shape != mean.shape or not np.isfinite(step).all():
-            found = "NaN or infinity" if step.shape == mean.shape else f"an array of shape {step.shape}"
-            raise ConfigError(f"{name} must return {mean.size} finite numbers, but it returned {found}")
+            problem = "NaN or infinity" if step.shape == mean.shape else f"an array of shape {step.shape}"
+            raise ConfigError(f"{name} must return {mean.size} finite numbers, but it returned {problem}")
         return step
 
     def state(self) -> bytes:
@@ -57,8 +57,8 @@ class CustomOptimizer:
 class StoredOptimizer(CustomOptimizer):
     """A `Strategy` that is recreated for every step, so that a restart or a rollback cannot change its behavior.
 
-    Its state is the attributes that steps have changed. They are stored with each version. Pickle is not used, because
-    it would let the database run code.
+    Its state consists of the attributes that steps have changed. They are stored with each version. Pickle is not used,
+    because it would let the database run code.
     """
 
     def __init__(self, strategy: Strategy) -> None:
@@ -75,11 +75,11 @@ class StoredOptimizer(CustomOptimizer):
         """Call ``module:factory``.
 
         Raises:
-            ConfigError: It cannot be imported, fails, or returns no strategy.
+            ConfigError: It cannot be imported, fails, or does not return a strategy.
         """
-        make = load_function(factory)
+        create_strategy = load_function(factory)
         try:
-            strategy = make()
+            strategy = create_strategy()
         # The user's code may raise anything.
         except (Exception, SystemExit) as error:
             raise ConfigError(f"optimizer.factory {factory} failed: {type(error).__name__}: {error}") from error
@@ -95,7 +95,7 @@ class StoredOptimizer(CustomOptimizer):
         for name, value in sorted(vars(self._strategy).items()):
             if _fingerprint(value) == self._initial.get(name):
                 continue
-            if not isinstance(value, _NUMERIC):
+            if not isinstance(value, _NUMERIC_TYPES):
                 kind = type(value).__name__
                 raise ConfigError(
                     f"server optimizer: {name} has type {kind}, but only numbers and arrays can be stored "

@@ -4,19 +4,21 @@ Even in honest training on non-IID data, accuracy swings by thirty points in the
 may forget most classes and relearn them in the next. Rejecting such steps would almost stop learning. So divergence is
 judged relative to the run's own history:
 
-- The model holds a *level* once `SPAN` versions in a row have reached it (or all versions, if there are fewer). The
-  highest level ever held counts, so a slow decay is noticed as well.
+- The model holds a *level* once `LEVEL_WINDOW_VERSIONS` versions in a row have reached it (or all versions, if there
+  are fewer). The highest level ever held counts, so a slow decay is noticed as well.
 - A version has *lost its level* if it lost more than half of that level's margin over chance, and more than the
-  sampling error. The examples of one device are correlated, so they count as at most `_ALIKE`.
-- So has a version that is 20 points below a level that `SPAN` versions have held, or 40 points below what two of the
-  last `SPAN` have reached. This protects small fleets and short runs, whose sampling error hides any drop.
+  sampling error. The examples of one device are correlated, so they count as at most
+  `_INDEPENDENT_EXAMPLES_PER_DEVICE`.
+- A version has also lost its level if it is 20 points below a level that a full window of versions has held, or 40
+  points below what two versions in the window have reached. This protects small fleets and short runs, whose sampling
+  error hides any drop.
 - The model has diverged at once if such a drop is 1.5 times the largest earlier one.
-- A fall that lasts is not a swing, so the model has also diverged at the `LOW`-th *low* version in a row. A version is
-  low if it has lost its level, is 20 points below what two versions reached before the fall, or has twice their error.
-  The recent `Standing.swing` adds to these points, because two lucky versions are not a level. One false high score
-  makes no version low, unless that version only guesses.
+- A lasting drop is not a swing, so the model has also diverged after `DIVERGENCE_LOW_VERSIONS` *low* versions in a row.
+  A version is low if it has lost its level, is 20 points below what two versions reached before the drop, or has twice
+  their error. The recent `QualityHistory.swing` adds to these points, because two lucky versions are not a level. One
+  false high score does not make a later version low, unless that version only guesses.
 - A loss that is not finite, or ten times the largest seen before (or the loss of guessing), means immediate divergence.
-  One device with odd or false data can do that to the mean over held-out examples, so only accuracy counts there.
+  One device with odd or false data can cause such a mean loss on held-out examples, so only accuracy counts there.
 
 *Chance* is the share of the most frequent class where the labels are known, as on a validation set, because always
 predicting it scores that much. For the devices' held-out examples, whose labels nobody else knows, it is one over the
@@ -35,22 +37,22 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.fields import Count, Fraction
 
-SPAN: Final = 5
-"""Versions in a row that must reach a level before the model has held it."""
-LOW: Final = 4
-"""Low versions in a row that are divergence however much the run swings."""
-LARGE_FALL: Final = 0.2
-"""A drop in accuracy that counts however few devices measured it."""
-_GUESSING: Final = 0.15
-"""The part of the possible margin over chance below which a model only guesses."""
-_GUESSING_OF_TWO: Final = 0.02
-"""The same margin in points, where one class has half of the examples or more."""
-_ERROR_GROWS: Final = 2.0
-_BEYOND: Final = 1.5
-_EXPLODES: Final = 10.0
-_SAMPLING: Final = 2.0
-"""Four standard errors of an accuracy near one half, times the root of the number of examples."""
-_ALIKE: Final = 5
+LEVEL_WINDOW_VERSIONS: Final = 5
+"""The model holds a level once this many versions in a row have reached it."""
+DIVERGENCE_LOW_VERSIONS: Final = 4
+"""This many low versions in a row mean divergence, no matter how much the run swings."""
+LARGE_ACCURACY_DROP: Final = 0.2
+"""Such a drop counts no matter how few devices measured it."""
+_GUESSING_MARGIN_FRACTION: Final = 0.15
+"""A model only guesses if it reaches less than this fraction of the possible margin over chance."""
+_BINARY_GUESSING_ACCURACY_MARGIN: Final = 0.02
+"""This absolute margin applies instead if one class has at least half of the examples."""
+_ERROR_GROWTH_FACTOR: Final = 2.0
+_DIVERGENT_DROP_FACTOR: Final = 1.5
+_LOSS_EXPLOSION_FACTOR: Final = 10.0
+_SAMPLING_ERROR_COEFFICIENT: Final = 2.0
+"""Divided by the square root of the number of examples, it gives four standard errors of an accuracy near 0.5."""
+_INDEPENDENT_EXAMPLES_PER_DEVICE: Final = 5
 
 
 class MeasuredOn(StrEnum):
@@ -76,7 +78,7 @@ class Quality:
         devices: Number of devices that the examples belong to, or 0 for a validation set.
         chance: Accuracy of always predicting the same class.
         guessing: Loss of a uniform prediction, ln(classes).
-        confirmed: Whether enough masked sums report it that no single device can have made it up.
+        confirmed: Whether so many masked sums report the score that no single device can have forged it.
         is_pretrained: Whether an operator published the version with trained weights. Its score counts twice, because
             the first round may ruin the model before a second version can reach that score.
     """
@@ -104,21 +106,21 @@ class VersionScore:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class QualityHistory:
     """The measured history of one model's versions; durable.
 
     Attributes:
         on: The data that they were measured on.
-        recent: The last `SPAN` versions that were not low, oldest first.
+        recent: The last `LEVEL_WINDOW_VERSIONS` versions that were not low, oldest first.
         level: The highest accuracy that the model has held.
         largest_fall: The largest drop in accuracy from the last of the `recent` versions.
         largest_loss: The largest loss of any version.
-        low: Low versions in a row, up to the last one.
-        lowered_by: The accuracy that `on_other_data` has subtracted in total.
+        low: The number of consecutive low versions, up to the last one.
+        lowered_by: The accuracy that `adjust_for_new_data` has subtracted in total.
     """
 
     on: MeasuredOn = MeasuredOn.NOTHING
-    recent: Annotated[tuple[VersionScore, ...], Length(0, SPAN)] = ()
+    recent: Annotated[tuple[VersionScore, ...], Length(0, LEVEL_WINDOW_VERSIONS)] = ()
     level: Fraction = 0.0
     largest_fall: Fraction = 0.0
     largest_loss: Annotated[float, Range(0.0, 1e308)] = 0.0
@@ -126,15 +128,15 @@ class Standing:
     lowered_by: float = field(default=0.0, metadata=codec.SPARSE)
 
     @property
-    def reached(self) -> float:
-        """The accuracy that two recent versions have reached, so that one false score cannot raise it; or 0."""
-        best_first = sorted((each.accuracy for each in self.recent), reverse=True)
+    def reached_accuracy(self) -> float:
+        """The second-best recent accuracy, or 0. One false score cannot raise it."""
+        best_first = sorted((score.accuracy for score in self.recent), reverse=True)
         return best_first[1] if len(best_first) > 1 else 0.0
 
     @property
     def reached_error(self) -> float:
-        """The same for the error."""
-        best_first = sorted(each.error for each in self.recent if each.error)
+        """The second-best recent error, or 0."""
+        best_first = sorted(score.error for score in self.recent if score.error)
         return best_first[1] if len(best_first) > 1 else 0.0
 
     @property
@@ -144,19 +146,22 @@ class Standing:
         return max([0.0, *drops])
 
     @property
-    def good(self) -> float:
-        """The accuracy from which a version is good. While a model improves quickly, its level lags far behind."""
-        return max(self.level, self.reached - LARGE_FALL / 2)
+    def good_accuracy(self) -> float:
+        """The lowest accuracy of a good version. While a model improves quickly, its level lags far behind."""
+        return max(self.level, self.reached_accuracy - LARGE_ACCURACY_DROP / 2)
 
     @property
-    def sound(self) -> tuple[int, ...]:
+    def restore_order(self) -> tuple[int, ...]:
         """The recent versions, in the order in which they are to be restored.
 
         The latest good one comes first, because it keeps the most training.
         """
-        good = [each.version for each in reversed(self.recent) if each.accuracy >= self.good]
-        others = [each for each in self.recent if each.accuracy < self.good]
-        return (*good, *(each.version for each in sorted(others, key=lambda each: (-each.accuracy, -each.version))))
+        good_versions = [score.version for score in reversed(self.recent) if score.accuracy >= self.good_accuracy]
+        other_scores = [score for score in self.recent if score.accuracy < self.good_accuracy]
+        return (
+            *good_versions,
+            *(score.version for score in sorted(other_scores, key=lambda score: (-score.accuracy, -score.version))),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,11 +169,11 @@ class DivergenceVerdict:
     """The result of judging one more version.
 
     Attributes:
-        standing: The standing with that version. It is unchanged if the model has diverged.
+        standing: The history including that version. It is unchanged if the model has diverged.
         divergence: What happened, for an operator, or empty for a good version.
     """
 
-    standing: Standing
+    standing: QualityHistory
     divergence: str = ""
 
     @property
@@ -177,67 +182,67 @@ class DivergenceVerdict:
         return bool(self.divergence or self.standing.low)
 
 
-def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
+def judge(history: QualityHistory, quality: Quality) -> DivergenceVerdict:
     """Judge one more version of a model."""
-    if quality.on is not standing.on:
-        standing = Standing(on=quality.on)
-    if explosion := loss_explosion(standing, quality):
-        return DivergenceVerdict(standing, explosion)
+    if quality.on is not history.on:
+        history = QualityHistory(on=quality.on)
+    if explosion := loss_explosion(history, quality):
+        return DivergenceVerdict(history, explosion)
     accuracy = quality.accuracy or 0.0
-    lost = _lost_level(standing, quality)
-    if lost is not None and lost - accuracy > _BEYOND * standing.largest_fall:
-        fall = f"fell to {accuracy:.3f} from a stable level of {lost:.3f}"
-        return DivergenceVerdict(standing, f"the accuracy on {quality.on.value} {fall}")
-    fall = _fall(standing, quality, lost)
-    if fall and standing.low + 1 >= LOW:
-        return DivergenceVerdict(standing, f"{fall}, and has not recovered in {LOW} versions")
-    before = standing.recent[-1].accuracy if standing.recent else accuracy
-    standing = replace(
-        standing,
-        largest_fall=max(standing.largest_fall, before - accuracy),
-        largest_loss=max(standing.largest_loss, quality.loss or 0.0),
+    lost_level = _lost_level(history, quality)
+    if lost_level is not None and lost_level - accuracy > _DIVERGENT_DROP_FACTOR * history.largest_fall:
+        fall = f"fell to {accuracy:.3f} from a stable level of {lost_level:.3f}"
+        return DivergenceVerdict(history, f"the accuracy on {quality.on.value} {fall}")
+    fall = _describe_drop(history, quality, lost_level)
+    if fall and history.low + 1 >= DIVERGENCE_LOW_VERSIONS:
+        return DivergenceVerdict(history, f"{fall}, and has not recovered in {DIVERGENCE_LOW_VERSIONS} versions")
+    previous_accuracy = history.recent[-1].accuracy if history.recent else accuracy
+    history = replace(
+        history,
+        largest_fall=max(history.largest_fall, previous_accuracy - accuracy),
+        largest_loss=max(history.largest_loss, quality.loss or 0.0),
     )
     if fall:
         # A low version must become neither the baseline nor the version to restore.
-        return DivergenceVerdict(replace(standing, low=standing.low + 1))
+        return DivergenceVerdict(replace(history, low=history.low + 1))
     score = VersionScore(version=quality.version, accuracy=accuracy, error=quality.error or 0.0)
     scores = (score, score) if quality.is_pretrained else (score,)
-    recent = (*standing.recent, *scores)[-SPAN:]
-    held = min(each.accuracy for each in recent)
-    # While there are few versions, their level is only what they have in common so far.
-    level = max(held, standing.level) if len(standing.recent) >= SPAN else held
-    return DivergenceVerdict(replace(standing, recent=recent, level=level, low=0))
+    recent = (*history.recent, *scores)[-LEVEL_WINDOW_VERSIONS:]
+    held_level = min(entry.accuracy for entry in recent)
+    # While there are few versions, the level is the lowest accuracy so far.
+    level = max(held_level, history.level) if len(history.recent) >= LEVEL_WINDOW_VERSIONS else held_level
+    return DivergenceVerdict(replace(history, recent=recent, level=level, low=0))
 
 
-def on_other_data(standing: Standing, earlier_score: float, quality: Quality) -> Standing:
-    """Lower the standing by what a version has lost since it was last scored, which only the data can explain."""
+def adjust_for_new_data(history: QualityHistory, earlier_score: float, quality: Quality) -> QualityHistory:
+    """Lower the history by what a version has lost since its last score, which only new data can explain."""
     # Easier data undo this. Otherwise, noise would lower the level in every run.
-    points = 0.0 if quality.accuracy is None else max(earlier_score - quality.accuracy, -standing.lowered_by)
-    factor = min(max(1.0, (quality.error or 0.0) / earlier_score), _EXPLODES)
+    points = 0.0 if quality.accuracy is None else max(earlier_score - quality.accuracy, -history.lowered_by)
+    factor = min(max(1.0, (quality.error or 0.0) / earlier_score), _LOSS_EXPLOSION_FACTOR)
     recent = tuple(
         replace(score, accuracy=min(max(0.0, score.accuracy - points), 1.0), error=factor * score.error)
-        for score in standing.recent
+        for score in history.recent
     )
     # A loss may grow with the square of the error.
-    explained_loss = min(factor**2 * standing.largest_loss, quality.loss or 0.0)
-    largest_loss = max(standing.largest_loss, explained_loss)
+    explained_loss = min(factor**2 * history.largest_loss, quality.loss or 0.0)
+    largest_loss = max(history.largest_loss, explained_loss)
     return replace(
-        standing,
+        history,
         recent=recent,
-        level=min(max(0.0, standing.level - points), 1.0),
+        level=min(max(0.0, history.level - points), 1.0),
         largest_loss=largest_loss,
-        lowered_by=standing.lowered_by + points,
+        lowered_by=history.lowered_by + points,
     )
 
 
-def loss_explosion(standing: Standing, quality: Quality) -> str:
+def loss_explosion(history: QualityHistory, quality: Quality) -> str:
     """Return how a version's loss has exploded, or an empty string."""
     loss = quality.loss or 0.0
-    usual = max(quality.guessing, standing.largest_loss)
+    usual_loss = max(quality.guessing, history.largest_loss)
     if not math.isfinite(loss):
         return f"the loss on {quality.on.value} is not finite"
-    if standing.recent and loss > _EXPLODES * usual:
-        return f"the loss on {quality.on.value} is {loss:.3g}, but it had never exceeded {usual:.3g} before"
+    if history.recent and loss > _LOSS_EXPLOSION_FACTOR * usual_loss:
+        return f"the loss on {quality.on.value} is {loss:.3g}, but it had never exceeded {usual_loss:.3g} before"
     return ""
 
 
@@ -245,48 +250,52 @@ def is_guessing(accuracy: float, chance: float) -> bool:
     """Return whether an accuracy is hardly better than chance."""
     if chance >= 1 / 2:
         # A hard task with two classes may allow only a few points more.
-        return accuracy < chance + _GUESSING_OF_TWO
+        return accuracy < chance + _BINARY_GUESSING_ACCURACY_MARGIN
     # With many classes, twice the chance is already progress.
-    return accuracy < chance + _GUESSING * (1 - chance) and accuracy <= 2 * chance
+    return accuracy < chance + _GUESSING_MARGIN_FRACTION * (1 - chance) and accuracy <= 2 * chance
 
 
-def _fall(standing: Standing, quality: Quality, lost: float | None) -> str:
-    """Return how a version is low, or an empty string. ``lost`` is the level that it has lost."""
-    if quality.error is not None and 0 < _ERROR_GROWS * standing.reached_error < quality.error:
-        return f"the model's error rose to {quality.error:.3g} from {standing.reached_error:.3g}"
+def _describe_drop(history: QualityHistory, quality: Quality, lost_level: float | None) -> str:
+    """Describe why a version is low, or return an empty string. ``lost_level`` is the level that it lost."""
+    if quality.error is not None and 0 < _ERROR_GROWTH_FACTOR * history.reached_error < quality.error:
+        return f"the model's error rose to {quality.error:.3g} from {history.reached_error:.3g}"
     if quality.accuracy is None:
         return ""
-    reached = standing.reached
+    reached = history.reached_accuracy
     if is_guessing(quality.accuracy, quality.chance):
-        reached = max((each.accuracy for each in standing.recent), default=0.0)
-    allowed = max(LARGE_FALL + standing.swing, _sampling_error(LOW * quality.examples))
-    if lost is None and reached - quality.accuracy <= allowed:
+        reached = max((score.accuracy for score in history.recent), default=0.0)
+    allowed_drop = max(LARGE_ACCURACY_DROP + history.swing, _sampling_error(DIVERGENCE_LOW_VERSIONS * quality.examples))
+    if lost_level is None and reached - quality.accuracy <= allowed_drop:
         return ""
-    return f"the accuracy on {quality.on.value} fell to {quality.accuracy:.3f} from {lost or reached:.3f}"
+    return f"the accuracy on {quality.on.value} fell to {quality.accuracy:.3f} from {lost_level or reached:.3f}"
 
 
-def _lost_level(standing: Standing, quality: Quality) -> float | None:
+def _lost_level(history: QualityHistory, quality: Quality) -> float | None:
     """Return the level that a version has lost, or None."""
     accuracy = quality.accuracy
     if accuracy is None:
         return None
-    if len(standing.recent) == 1 and not quality.confirmed and not is_guessing(accuracy, quality.chance):
+    if len(history.recent) == 1 and not quality.confirmed and not is_guessing(accuracy, quality.chance):
         # The only earlier score may be a lie.
         return None
     error = _sampling_error(quality.examples)
-    is_held = len(standing.recent) == SPAN
-    if _lost_half(standing, quality, accuracy) or (is_held and standing.level - accuracy > max(LARGE_FALL, error)):
-        return standing.level
-    return standing.reached if standing.reached - accuracy > max(2 * LARGE_FALL, error) else None
+    is_held = len(history.recent) == LEVEL_WINDOW_VERSIONS
+    if _lost_half_of_margin(history, quality, accuracy) or (
+        is_held and history.level - accuracy > max(LARGE_ACCURACY_DROP, error)
+    ):
+        return history.level
+    return (
+        history.reached_accuracy if history.reached_accuracy - accuracy > max(2 * LARGE_ACCURACY_DROP, error) else None
+    )
 
 
-def _lost_half(standing: Standing, quality: Quality, accuracy: float) -> bool:
+def _lost_half_of_margin(history: QualityHistory, quality: Quality, accuracy: float) -> bool:
     # Assume at least two devices. With only one, no drop would be large enough, however many examples it has.
-    independent = _ALIKE * max(quality.devices, 2) if quality.devices else quality.examples
+    independent = _INDEPENDENT_EXAMPLES_PER_DEVICE * max(quality.devices, 2) if quality.devices else quality.examples
     error = _sampling_error(min(quality.examples, independent))
-    half = (standing.level + quality.chance) / 2
-    return standing.level > quality.chance and accuracy < min(half, standing.level - error)
+    halfway = (history.level + quality.chance) / 2
+    return history.level > quality.chance and accuracy < min(halfway, history.level - error)
 
 
 def _sampling_error(examples: int) -> float:
-    return _SAMPLING / math.sqrt(max(examples, 1))
+    return _SAMPLING_ERROR_COEFFICIENT / math.sqrt(max(examples, 1))

@@ -9,7 +9,7 @@ over the devices arrive here. Two distances are computed:
   spread counts, so that one broken sensor among n adds about 1 / sqrt(n) at most, whatever it reads.
 
 A round that samples only some devices of a non-IID fleet has sampling noise. So each difference is first reduced by
-`_SURE` standard errors. `bench/learning/drift.py` measures false alarms and misses.
+`_NOISE_STANDARD_ERRORS` standard errors. `bench/learning/drift.py` measures false alarms and misses.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.wire.analytics import MAX_CHANNELS, MAX_CLASSES, AnalyticsQuery
 
-DRIFT: Final = "drift"
+DRIFT_KEY: Final = "drift"
 """Name of the stored document, and of the drift in a round's report."""
-_SURE: Final = 1.5
-_POOLED: Final = 5
-"""Most rounds whose profiles make up that of a release."""
-_MIN_SPREAD: Final = 1e-4
-"""Spread below which the differences of a channel are mostly rounding."""
+_NOISE_STANDARD_ERRORS: Final = 1.5
+_MAX_POOLED_ROUNDS: Final = 5
+"""The profile of a release is pooled from at most this many rounds."""
+_MIN_CHANNEL_SPREAD: Final = 1e-4
+"""Below this spread, the differences in a channel are mostly rounding errors."""
 
 
 def profile_analytics(card: ModelCard) -> AnalyticsQuery:
@@ -42,8 +42,10 @@ def profile_analytics(card: ModelCard) -> AnalyticsQuery:
 
 
 def _channel_names(card: ModelCard) -> list[str]:
-    inputs = (each for each in card.inputs if each.dtype == FLOAT32)
-    return [f"{each.name}[{i}]" for each in inputs for i in range(min(each.shape[-1], MAX_CHANNELS))][:MAX_CHANNELS]
+    inputs = (tensor for tensor in card.inputs if tensor.dtype == FLOAT32)
+    return [f"{tensor.name}[{i}]" for tensor in inputs for i in range(min(tensor.shape[-1], MAX_CHANNELS))][
+        :MAX_CHANNELS
+    ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,26 +66,26 @@ class DataProfile:
     @classmethod
     def of(cls, summed: ProfileSum, *, version: int, population: int) -> Self:
         """Return the profile of a round in a fleet of ``population`` devices. It is exact if all of them answered."""
-        unheard = 1 - summed.devices / max(population, summed.devices)
-        sampling = unheard / max(summed.devices - 1, 1)
+        unsampled_fraction = 1 - summed.devices / max(population, summed.devices)
+        sampling = unsampled_fraction / max(summed.devices - 1, 1)
         return cls(version=version, means=summed.means, variances=summed.variances, sampling=sampling)
 
     @classmethod
     def pool(cls, profiles: Sequence[DataProfile], *, version: int) -> Self:
         """Return the mean of the profiles of several rounds."""
-        means = np.array([each.means for each in profiles])
-        variances = np.mean([each.variances for each in profiles], axis=0) + means.var(axis=0)
+        means = np.array([profile.means for profile in profiles])
+        variances = np.mean([profile.variances for profile in profiles], axis=0) + means.var(axis=0)
         return cls(
             version=version,
             means=tuple(means.mean(axis=0).tolist()),
             variances=tuple(variances.tolist()),
-            sampling=sum(each.sampling for each in profiles) / len(profiles) ** 2,
+            sampling=sum(profile.sampling for profile in profiles) / len(profiles) ** 2,
         )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drift:
-    """The distance of a round's data from those of a release.
+    """The distance between a round's data and a release's training data.
 
     Attributes:
         release: Its version.
@@ -102,33 +104,33 @@ def measure_drift(before: DataProfile, after: DataProfile, card: ModelCard, conf
     classes = profile_analytics(card).classes
     means = np.array([before.means, after.means])
     variances = np.array([before.variances, after.variances])
-    chance = _SURE * np.sqrt(variances.max(axis=0) * (before.sampling + after.sampling))
-    moved = np.maximum(np.abs(means[1] - means[0]) - chance, 0)
+    sampling_error = _NOISE_STANDARD_ERRORS * np.sqrt(variances.max(axis=0) * (before.sampling + after.sampling))
+    moved = np.maximum(np.abs(means[1] - means[0]) - sampling_error, 0)
 
     changes = []
     # Without the allowance for sampling error, the gains of some classes equal the losses of the others.
     gains = (means[1] > means[0])[:classes]
     labels = float(max(moved[:classes][gains].sum(), moved[:classes][~gains].sum()))
     if labels > config.labels:
-        at = int(moved[:classes].argmax())
-        name = card.class_names[at] if card.class_names else str(at)
+        index = int(moved[:classes].argmax())
+        name = card.class_names[index] if card.class_names else str(index)
         group = f" (and every {classes}th class after it)" if card.classes > classes else ""
-        changes.append(f"class {name}{group} went from {means[0, at]:.0%} to {means[1, at]:.0%} of the labels")
+        changes.append(f"class {name}{group} went from {means[0, index]:.0%} to {means[1, index]:.0%} of the labels")
 
     centers, deviations = np.hsplit(means[:, classes:], 2)
     # The variance over all examples is the variance within a device plus that between the devices.
     spread = np.sqrt(deviations**2 + np.add(*np.hsplit(variances[:, classes:], 2))).max(axis=0)
-    distances = np.hypot(*np.split(moved[classes:], 2)) / np.maximum(spread, _MIN_SPREAD)
+    distances = np.hypot(*np.split(moved[classes:], 2)) / np.maximum(spread, _MIN_CHANNEL_SPREAD)
     inputs = float(distances.max(initial=0))
     if inputs > config.inputs:
-        at = int(distances.argmax())
-        old, new = (f"{centers[row, at]:.6g} ± {deviations[row, at]:.3g}" for row in (0, 1))
-        changes.append(f"input {_channel_names(card)[at]} went from {old} to {new}")
+        index = int(distances.argmax())
+        old, new = (f"{centers[row, index]:.6g} ± {deviations[row, index]:.3g}" for row in (0, 1))
+        changes.append(f"input {_channel_names(card)[index]} went from {old} to {new}")
     return Drift(release=before.version, labels=round(labels, 4), inputs=round(inputs, 4), changes=tuple(changes))
 
 
 def without_values(text: str) -> str:
-    """Return a text in which each change that `measure_drift` described has no class shares or input statistics."""
+    """Remove the class shares and input statistics from the changes that `measure_drift` described in a text."""
     return re.sub(r" went from [^;,]*", " changed", text)
 
 
@@ -138,7 +140,7 @@ class DriftLog:
 
     Attributes:
         card: Digest of the model card that the profiles belong to.
-        trained: Profiles of the last training rounds that no release has yet.
+        trained: Profiles of the last training rounds that do not belong to a release yet.
         released: Profiles of the releases.
         last: The drift in the last round that measured it.
         streak: The number of consecutive rounds, up to that one, with a distance above its limit.
@@ -153,7 +155,7 @@ class DriftLog:
     alarm: bool = False
 
     def observe(
-        self, profile: DataProfile, card: ModelCard, config: DriftConfig, *, active: int, kept: Collection[int]
+        self, profile: DataProfile, card: ModelCard, config: DriftConfig, *, active: int, kept_versions: Collection[int]
     ) -> DriftLog:
         """Add the profile of a round.
 
@@ -165,19 +167,19 @@ class DriftLog:
             card: The card of the model.
             config: The limits.
             active: The version that applications use.
-            kept: Versions that they may use later.
+            kept_versions: Versions that they may use later.
         """
-        trained = [*self.trained, profile][-_POOLED:] if profile.version else list(self.trained)
-        released = {each.version: each for each in self.released if each.version in (active, *kept)}
-        for version in sorted({active, *kept} - released.keys()):
-            own = [each for each in trained if each.version <= version]
-            released[version] = DataProfile.pool(own or [profile], version=version)
-            trained = trained[len(own) :]
+        trained = [*self.trained, profile][-_MAX_POOLED_ROUNDS:] if profile.version else list(self.trained)
+        released = {stored.version: stored for stored in self.released if stored.version in (active, *kept_versions)}
+        for version in sorted({active, *kept_versions} - released.keys()):
+            release_profiles = [stored for stored in trained if stored.version <= version]
+            released[version] = DataProfile.pool(release_profiles or [profile], version=version)
+            trained = trained[len(release_profiles) :]
         drift = measure_drift(released[active], profile, card, config)
         streak = self.streak + 1 if drift.changes else 0
         if streak == 1:
             # The data has changed, so earlier rounds do not describe the next release's training data.
-            trained = [each for each in trained if each is profile]
+            trained = [stored for stored in trained if stored is profile]
         return replace(
             self,
             trained=tuple(trained),

@@ -13,7 +13,6 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.training.custom_evaluator import CustomEvaluator
-from fleetfed.shared.aggregate.absurd import without_absurd
 from fleetfed.shared.aggregate.baseline import (
     baseline_error,
     class_shares,
@@ -21,6 +20,7 @@ from fleetfed.shared.aggregate.baseline import (
     has_majority,
     majority_accuracy,
 )
+from fleetfed.shared.aggregate.outliers import drop_outliers
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
@@ -28,7 +28,7 @@ from fleetfed.shared.data.feature_store import FeatureStore
 from fleetfed.shared.data.features import Batches, FeatureCache, uncached
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.counts import Counts, count_predictions, count_query, countable
 from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
 from fleetfed.shared.model.interpreter import Evaluation, Model
@@ -37,17 +37,16 @@ from fleetfed.shared.model.runtime import load_torch_module
 from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.analytics import MAX_SCORE_BINS
-from fleetfed.shared.wire.metric import BALANCED_ACCURACY, IN_PERCENT, Metric
+from fleetfed.shared.wire.metric import BALANCED_ACCURACY_KEY, IN_PERCENT_KEY, Metric
 
 _log = logging.getLogger(__name__)
 
-_CHUNK: Final = 256
-_CHUNK_SCORES: Final = 1 << 22
-"""Most examples, and most of their scores, that are counted at once."""
+_MAX_CHUNK_EXAMPLES: Final = 256
+_MAX_CHUNK_SCORES: Final = 1 << 22
 
 
 class Evaluator:
-    """An evaluator with one interpreter, which gets each version's weights. For one thread at a time.
+    """An evaluator that loads each version's weights into one interpreter. It is not thread-safe.
 
     Args:
         config: The validation set.
@@ -69,7 +68,7 @@ class Evaluator:
         self._baseline: dict[str, float] = {}
 
     def evaluate(self, file: bytes, card: ModelCard) -> dict[str, float]:
-        """Return a model file's mean metric, by its name, and mean loss; no loss for a file that only infers.
+        """Return a model file's mean metric and mean loss by name. An inference-only file has no loss.
 
         A classifier or a regression also gets the score of its trivial baseline.
 
@@ -78,7 +77,7 @@ class Evaluator:
         """
         if not card.measurable:
             return {}
-        if card.signatures == INFERENCE:
+        if card.signatures == INFERENCE_SIGNATURES:
             x, y = (data := self._load(card)).batch(np.arange(len(data)))
             with Model(file, card) as model:
                 return {card.metric: float(score_examples(card, model.infer(x), x, y).mean())} | _baseline(card, data)
@@ -91,12 +90,12 @@ class Evaluator:
         }
 
     def keep_features(self, file: Path) -> None:
-        """Cache the features of the model that was evaluated last in a file, which has more room than the memory."""
+        """Cache the features of the last evaluated model in a file, which has more room than memory."""
         if self._card is not None:
             self._batches = FeatureCache(FeatureStore(file, self._config)).batches(self._data, self._card)
 
     def measure_objects(self, file: bytes, card: ModelCard) -> Measurement:
-        """Return an object detector's loss and scores. Its base runs once for both, even if no cache has room.
+        """Return an object detector's loss and scores. Its base model runs once for both, even without a cache.
 
         Raises:
             ConfigError: As `evaluate`.
@@ -108,8 +107,8 @@ class Evaluator:
         for x, y, w in self._chunks(model):
             loss += model.evaluate(x, y, w=w).loss_sum
             pictures += match(model.infer(x, chunk=1), y, card.objects)
-        found = measure_matches(pictures, card.objects)
-        return replace(found, values={Metric.LOSS.value: loss / len(pictures)} | found.values)
+        measurement = measure_matches(pictures, card.objects)
+        return replace(measurement, values={Metric.LOSS.value: loss / len(pictures)} | measurement.values)
 
     def count(self, file: bytes, card: ModelCard) -> Counts | None:
         """Count a classifier's predictions for all of its metrics; None for other models and for outputs like NaN.
@@ -124,7 +123,7 @@ class Evaluator:
         total = np.zeros(query.size)
         with Model(file, card, module=self._module) as model:
             # The outputs of a segmentation or a language model would not fit into the memory together.
-            chunk = min(_CHUNK, math.ceil(_CHUNK_SCORES / math.prod(card.output.shape)))
+            chunk = min(_MAX_CHUNK_EXAMPLES, math.ceil(_MAX_CHUNK_SCORES / math.prod(card.output.shape)))
             for start in range(0, len(data), chunk):
                 x, y = batches(model, data, np.arange(start, min(start + chunk, len(data))))
                 try:
@@ -161,15 +160,15 @@ class Evaluator:
         """Yield examples, targets and weights. The features of all examples may not fit into the memory together."""
         data = self._data
         size = model.card.batch
-        for at in np.split(np.arange(len(data)), range(size, len(data), size)):
-            x, y = self._batches(model, data, at)
-            yield x, y, data.weights(at)
+        for indices in np.split(np.arange(len(data)), range(size, len(data), size)):
+            x, y = self._batches(model, data, indices)
+            yield x, y, data.weights(indices)
 
     def _load(self, card: ModelCard | None) -> Dataset:
         if isinstance(self._arrays, Dataset):
             return self._arrays
         try:
-            data = without_absurd(dataset.load(self._config, card, arrays=self._arrays), card)
+            data = drop_outliers(dataset.load(self._config, card, arrays=self._arrays), card)
         except DataError as error:
             raise DataError(error.problem, f"validation data: {error}") from error
         for note in data.notes:
@@ -186,11 +185,11 @@ def _baseline(card: ModelCard, data: Dataset) -> dict[str, float]:
 
 
 AnyEvaluator = Evaluator | CustomEvaluator
-"""Any of the two ways to evaluate versions."""
+"""Either of the two ways to evaluate versions."""
 
 
 def validate(evaluator: AnyEvaluator, file: bytes, card: ModelCard, *, count: bool = True) -> Measurement:
-    """Return a model file's metrics on the validation set. Without ``count``, these are only its own and its loss.
+    """Return a model file's validation metrics. Without ``count``, only its main metric and loss are included.
 
     An object detector always gets all its scores.
 
@@ -199,14 +198,17 @@ def validate(evaluator: AnyEvaluator, file: bytes, card: ModelCard, *, count: bo
     """
     if card.objects and card.measurable and isinstance(evaluator, Evaluator):
         return evaluator.measure_objects(file, card)
-    own = {str(name): value for name, value in evaluator.evaluate(file, card).items()}
+    main_metrics = {str(name): value for name, value in evaluator.evaluate(file, card).items()}
     counts = evaluator.count(file, card) if count and isinstance(evaluator, Evaluator) else None
     counted = Measurement() if counts is None else measure(counts)
     if card.names_faults and counted.per_class:
-        own[BALANCED_ACCURACY] = counted.balanced_accuracy
+        main_metrics[BALANCED_ACCURACY_KEY] = counted.balanced_accuracy
     if card.has_error_in_percent and isinstance(evaluator, Evaluator):
-        own[IN_PERCENT] = 1.0
-    return replace(counted, values=own | {name: value for name, value in counted.values.items() if name not in own})
+        main_metrics[IN_PERCENT_KEY] = 1.0
+    return replace(
+        counted,
+        values=main_metrics | {name: value for name, value in counted.values.items() if name not in main_metrics},
+    )
 
 
 def make_evaluator(config: CoordinatorConfig) -> AnyEvaluator | None:

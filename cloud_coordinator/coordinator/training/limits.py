@@ -1,4 +1,4 @@
-"""Find the limits on a round's updates that its plan and the devices' reports show. Pure."""
+"""Find the limits that applied to a round's updates, from its plan and the devices' reports. Pure."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
-_TRUNCATED: Final = 0.1
-"""The clipped fraction of one device's tensor that changes its update noticeably."""
-_UNEQUAL: Final = 1.003
-"""The ratio of two means from which they differ by more than rounding."""
+_TRUNCATED_FRACTION: Final = 0.1
+"""Clipping this fraction of one device's tensor changes its update noticeably."""
+_UNEQUAL_MEANS_RATIO: Final = 1.003
+"""Above this ratio, two means differ by more than rounding."""
 
 
 def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig, card: ModelCard) -> Iterator[Limit]:
@@ -26,14 +26,14 @@ def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig, card:
     if not meta.clipped:
         return
     quantization = train.quantization
-    clipped = max(each for i, each in enumerate(meta.clipped) if i not in quantization.statistics)
-    is_truncated = clipped * meta.count > _TRUNCATED
+    clipped = max(fraction for i, fraction in enumerate(meta.clipped) if i not in quantization.statistics)
+    is_truncated = clipped * meta.count > _TRUNCATED_FRACTION
     if is_truncated and train.robust is not Robust.NONE:
         yield Limit.ROBUST
     # A device that lowers its weight to fit the clips would look like a capped one.
     if not is_truncated and _caps_weights(train, meta):
         yield Limit.WEIGHT_CAP
-    slots = sum(each for i, each in enumerate(train.sketch) if i not in quantization.statistics)
+    slots = sum(count for i, count in enumerate(train.sketch) if i not in quantization.statistics)
     budget = 0 if card.local_base else config.narrow_lane_budget(train.dimension)
     if 8 * slots // (WORD_BITS // quantization.lane_bits) > budget > 0:
         yield Limit.ENLARGED
@@ -41,8 +41,10 @@ def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig, card:
 
 def _caps_weights(train: TrainPurpose, meta: MetaSum) -> bool:
     cap = train.quantization.weight_cap
-    epochs = max(train.training_of(labels).epochs for labels in ({}, *(each.labels for each in train.training_for)))
+    epochs = max(
+        train.training_of(labels).epochs for labels in ({}, *(override.labels for override in train.training_for))
+    )
     # A cap of 1 is the choice of equal weights. Equal devices above the cap lose nothing either, and only for them is
     # the geometric mean of the work as large as the product of the arithmetic means.
-    unequal = meta.examples * meta.weight / meta.count**2 / cap > _UNEQUAL * meta.work
+    unequal = meta.examples * meta.weight / meta.count**2 / cap > _UNEQUAL_MEANS_RATIO * meta.work
     return cap > 1 and unequal and meta.examples / epochs > meta.weight + cap / 4

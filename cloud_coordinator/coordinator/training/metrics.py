@@ -18,14 +18,21 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import check_metrics, count_query, countable
 from fleetfed.shared.model.measurement import Measurement, measure
 from fleetfed.shared.wire.analytics import CountQuery
-from fleetfed.shared.wire.metric import HOLDOUT_IN_PERCENT, IN_PERCENT, MONITOR, NOISE, UNCONFIRMED, Metric
+from fleetfed.shared.wire.metric import (
+    HOLDOUT_IN_PERCENT_KEY,
+    IN_PERCENT_KEY,
+    MONITOR_KEY,
+    NOISE_KEY,
+    UNCONFIRMED_KEY,
+    Metric,
+)
 
-METRICS: Final = "metrics"
+METRICS_DOCUMENT: Final = "metrics"
 """Name of the stored document with the latest `MetricReport`."""
-MAX_NOISE: Final = 0.02
-"""The largest `Measurement.noise` with which a score still decides."""
-_NAME: Final = 40
-"""Most characters of a class name in a report, so that all names fit into one reply."""
+MAX_SCORE_NOISE: Final = 0.02
+"""A score with a larger `Measurement.noise` is not used for decisions."""
+_MAX_CLASS_NAME_CHARS: Final = 40
+"""Class names in a report are truncated, so that all of them fit into one reply."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,36 +66,36 @@ class RunMetrics:
                 "Write 0.95 for 95 %."
             )
         reported = self.card.metric if self.config.reports_own_metric else None
-        return count_query(self.card, [each for each in self.requested if each != reported])
+        return count_query(self.card, [metric for metric in self.requested if metric != reported])
 
     def of_devices(self, meta: MetaSum, votes: Sequence[MetaSum] | None = None) -> dict[str, float]:
-        """Return the metrics of a round's first version on the devices' held-out examples, by their names in a row.
+        """Return the metrics of a round's base version on the devices' held-out examples, by column name.
 
         Args:
             meta: The reports of all devices together.
-            votes: Those of each masked sum, which limit each metric as in `consensus`. None if no sum was masked.
+            votes: The reports of each masked sum, which limit each metric as in `consensus`. None if no sum was masked.
         """
-        found, total = (
+        metrics, total = (
             holdout_metrics(meta, self.card.metric),
             self._measure(meta, self.config.aggregation.minimum_cohort),
         )
-        each = [measure(vote.counts).values for vote in votes or () if vote.counts is not None]
+        vote_metrics = [measure(vote.counts).values for vote in votes or () if vote.counts is not None]
         for metric in self.requested:
-            if metric in total.values and metric.of_holdout not in found:
-                said = [values[metric] for values in each if metric in values]
-                found[metric.of_holdout] = trim(total.values[metric], said)
+            if metric in total.values and metric.of_holdout not in metrics:
+                vote_values = [values[metric] for values in vote_metrics if metric in values]
+                metrics[metric.of_holdout] = trim(total.values[metric], vote_values)
                 # The parts of a DP round's sum have no noise yet, so none of them can be a vote.
-                few = votes is not None and max(len(said), 1) < self.config.aggregation.minimum_sums
-                if metric is self.monitor and (few or total.noise > MAX_NOISE):
-                    found[UNCONFIRMED] = 1.0
+                too_few_votes = votes is not None and max(len(vote_values), 1) < self.config.aggregation.minimum_sums
+                if metric is self.monitor and (too_few_votes or total.noise > MAX_SCORE_NOISE):
+                    metrics[UNCONFIRMED_KEY] = 1.0
         if total.per_class and self.card.metric is Metric.ACCURACY:
-            found |= _majority_baseline(meta)
-        if found and self.card.has_error_in_percent:
-            found[HOLDOUT_IN_PERCENT] = 1.0
-        return found | ({NOISE: total.noise} if total.noise else {})
+            metrics |= _majority_baseline(meta)
+        if metrics and self.card.has_error_in_percent:
+            metrics[HOLDOUT_IN_PERCENT_KEY] = 1.0
+        return metrics | ({NOISE_KEY: total.noise} if total.noise else {})
 
     def comparison(self, meta: MetaSum, votes: Sequence[MetaSum]) -> Comparison | None:
-        """Return the monitor of the round's first version and of the release, or None; see `of_devices`."""
+        """Return the monitor of the round's base version and of the release, or None. See `of_devices`."""
         compared = list(filter(None, map(self._counted_comparison, votes)))
         if total := self._counted_comparison(meta):
             return trim_comparison(total, compared)
@@ -108,14 +115,14 @@ class RunMetrics:
     def row(self, metrics: Mapping[str, float], *, custom: bool = False) -> dict[str, object]:
         """Return a round's metrics for its row of the history.
 
-        The validation set has every counted metric. Those that nobody asked for are left out, unless they are
-        ``custom``: from a custom evaluator.
+        The validation set has every counted metric. Metrics that were not requested are left out, unless ``custom`` is
+        set because they come from a custom evaluator.
         """
         unasked = set(() if custom else countable(self.card.output)) - {self.card.metric, *self.requested}
         row: dict[str, object] = {name: value for name, value in metrics.items() if name not in unasked}
         # Readers would take a custom evaluator's F1 for the score of a model that is judged by its loss.
         if self.requested or self.config.early_stopping or (self.monitor is Metric.LOSS and Metric.F1 in row):
-            row[MONITOR] = self.monitor.value
+            row[MONITOR_KEY] = self.monitor.value
         return row
 
     def report(
@@ -126,13 +133,13 @@ class RunMetrics:
         Args:
             version: The version that the devices measured.
             meta: The reports of all devices together.
-            sites: Those of each site. A site with too few devices is left out.
+            sites: The reports of each site. A site with too few devices is left out.
             validation: The latest version's metrics on the validation set, if there is one.
         """
         cohort = self.config.aggregation.site_metrics_minimum
         holdout = self._holdout(version, meta, self.config.aggregation.minimum_cohort)
         if holdout.values and self.card.has_error_in_percent:
-            holdout = replace(holdout, values=holdout.values | {IN_PERCENT: 1.0})
+            holdout = replace(holdout, values=holdout.values | {IN_PERCENT_KEY: 1.0})
         measured = {}
         for site in sorted(sites):
             if sites[site].count < cohort:
@@ -142,7 +149,7 @@ class RunMetrics:
                 measured[site] = measurement
         class_names: tuple[str, ...] = ()
         if holdout.per_class or (validation and validation.per_class):
-            class_names = tuple(name[:_NAME] for name in self.card.scored_class_names)
+            class_names = tuple(name[:_MAX_CLASS_NAME_CHARS] for name in self.card.scored_class_names)
         return MetricReport(
             class_names=class_names,
             validation=validation,
@@ -151,20 +158,20 @@ class RunMetrics:
             sites_total=len(measured),
         )
 
-    def _measure(self, meta: MetaSum, fewest: int) -> Measurement:
+    def _measure(self, meta: MetaSum, min_devices: int) -> Measurement:
         """Return the counted metrics, unless so few devices have counted that the sum would expose them."""
-        enough = meta.counts is not None and meta.counts.devices >= fewest
+        enough = meta.counts is not None and meta.counts.devices >= min_devices
         return measure(meta.counts) if meta.counts is not None and enough else Measurement(devices=meta.count)
 
-    def _holdout(self, version: int, meta: MetaSum, fewest: int) -> Measurement:
-        counted = self._measure(meta, fewest)
+    def _holdout(self, version: int, meta: MetaSum, min_devices: int) -> Measurement:
+        counted = self._measure(meta, min_devices)
         means = {
             self.card.metric.value: meta.holdout_score,
             self.card.metric.of_baseline: meta.holdout_baseline,
             Metric.LOSS.value: meta.holdout_loss,
         }
-        known = {name: value for name, value in means.items() if value is not None}
-        return replace(counted, version=version, values=known | counted.values)
+        present_means = {name: value for name, value in means.items() if value is not None}
+        return replace(counted, version=version, values=present_means | counted.values)
 
 
 def _majority_baseline(meta: MetaSum) -> dict[str, float]:
@@ -174,13 +181,14 @@ def _majority_baseline(meta: MetaSum) -> dict[str, float]:
     lead = lead_over_majority(meta.counts)
     if lead is None:
         return {}
-    # Leveling and votes move the accuracy away from that of the counts. The baseline follows, so a tie stays a tie.
+    # Leveling and votes make the accuracy differ from the counted accuracy. The baseline moves with it, so a tie stays
+    # a tie.
     return {Metric.ACCURACY.of_holdout_baseline: min(max(meta.holdout_score - lead, 0.0), 1.0)}
 
 
 def stored_report(store: CoordinatorStore) -> MetricReport:
     """Return the metrics of the last round, or an empty report before the first."""
-    return store.decoded_document(METRICS, MetricReport, what="metric report") or MetricReport()
+    return store.decoded_document(METRICS_DOCUMENT, MetricReport, description="metric report") or MetricReport()
 
 
 def site_label(sites: Sequence[str]) -> str:

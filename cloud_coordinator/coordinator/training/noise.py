@@ -29,17 +29,17 @@ from fleetfed.shared.privacy.mechanism import total_sigma
 from fleetfed.shared.wire.messages import TrainPurpose
 from fleetfed.shared.wire.privacy import Privacy
 
-_TRAINED_NOISE_SHARE: Final = 0.25
-"""The noise that a whole privacy budget may add to a trained model, as a share of its `NoiseTolerance.kernel_scale`."""
-_MIN_KERNEL_SHARE: Final = 0.1
-"""A kernel counts with at least this share of the weights' rms, so that one of zeros does not stop all learning."""
+_TRAINED_NOISE_FRACTION: Final = 0.25
+"""A whole privacy budget may add this fraction of `NoiseTolerance.kernel_scale` as noise to a trained model."""
+_MIN_KERNEL_RMS_FRACTION: Final = 0.1
+"""A kernel's rms counts as at least this fraction of all weights' rms, so that a zero kernel does not stop learning."""
 _FROM_SCRATCH_ROUNDS: Final = 30
-"""The rounds in which a model that DP trains from scratch may get as much noise as its weights' rms."""
+"""Over this many rounds, a model that DP trains from scratch may get as much noise as its weights' rms."""
 _MIN_INITIAL_RMS: Final = 0.02
 """Lets weights that start at zero move."""
 _MAX_MOMENTUM: Final = 0.99
-_ROUNDING_SHARE: Final = 1e-3
-"""A clip that differs from another by less than this share differs only by rounding."""
+_CLIP_ROUNDING_FRACTION: Final = 1e-3
+"""Two clips that differ by less than this fraction differ only by rounding."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,8 +51,8 @@ class EligibleFleet:
 
     def selected_fraction(self, config: RoundConfig) -> float:
         """Return the share of these devices that a round selects. Each site's sum holds at most ``cohort_cap``."""
-        room = config.selection.cohort_cap * max(self.sites, 1)
-        return min(config.selection.fraction, room / max(self.devices, 1))
+        capacity = config.selection.cohort_cap * max(self.sites, 1)
+        return min(config.selection.fraction, capacity / max(self.devices, 1))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,7 +109,7 @@ class NoiseTolerance:
     def of(cls, file: bytes, card: ModelCard, clips: ClipState | None = None) -> Self:
         """Return the tolerance of a model file. ``clips`` is the state of its version, if it has one."""
         weights = read_weights(file, card.table)
-        weight_rms = rms(weights[_trainable(card)])
+        weight_rms = rms(weights[_trainable_mask(card)])
         if clips is not None and clips.measured:
             # Only rounds without DP measure clips, so they have trained this model.
             least_noise = 0.0
@@ -131,7 +131,7 @@ class NoiseTolerance:
         noise = cohort.relative_noise(privacy)
         rounds = cohort.budget_rounds(privacy)
         # The noise of the rounds is independent, so it grows with the square root of their number.
-        trained = _TRAINED_NOISE_SHARE * self.kernel_scale / math.sqrt(rounds)
+        trained = _TRAINED_NOISE_FRACTION * self.kernel_scale / math.sqrt(rounds)
         # The noise itself raises the rms, so a constant share of it would grow exponentially in a long run.
         from_scratch_rounds = max(min(rounds, _FROM_SCRATCH_ROUNDS), self.noisy_steps)
         from_scratch = max(self.weight_rms, _MIN_INITIAL_RMS) / math.sqrt(from_scratch_rounds)
@@ -153,7 +153,7 @@ def clip_of(train: TrainPurpose) -> float:
 
 def scale_to_fit(clip: float, largest: float) -> float:
     """Return the factor that lowers ``clip`` to ``largest``. It is exactly 1 unless the clip is clearly larger."""
-    return largest / clip if clip > largest * (1 + _ROUNDING_SHARE) else 1.0
+    return largest / clip if clip > largest * (1 + _CLIP_ROUNDING_FRACTION) else 1.0
 
 
 def optimizer_gain(mean: Vector, step: Vector, card: ModelCard) -> float:
@@ -167,7 +167,7 @@ def optimizer_gain(mean: Vector, step: Vector, card: ModelCard) -> float:
         mean, step: The optimizer's input and output, of shape (parameters,).
         card: The card of the model.
     """
-    trainable = _trainable(card)
+    trainable = _trainable_mask(card)
     mean = mean[trainable]
     step = step[trainable]
     mean_rms = rms(mean)
@@ -184,11 +184,11 @@ def _kernel_scale(weights: NDArray[np.float32], card: ModelCard, weight_rms: flo
     kernels = [tensor for tensor in split_weights(weights, card.table) if tensor.ndim > 1]
     if not kernels or not weight_rms:
         return weight_rms
-    kernel_sizes = [max(rms(kernel.ravel()), _MIN_KERNEL_SHARE * weight_rms) for kernel in kernels]
+    kernel_sizes = [max(rms(kernel.ravel()), _MIN_KERNEL_RMS_FRACTION * weight_rms) for kernel in kernels]
     return 1 / math.sqrt(sum(1 / size**2 for size in kernel_sizes))
 
 
-def _trainable(card: ModelCard) -> NDArray[np.bool_]:
+def _trainable_mask(card: ModelCard) -> NDArray[np.bool_]:
     """Return which values get noise. DP rounds leave the moving statistics unchanged."""
     is_trainable = [index not in card.statistics for index in range(len(card.tensors))]
     return np.repeat(is_trainable, [slot.size for slot in card.tensors])

@@ -12,9 +12,8 @@ from fleetfed.cloud_coordinator.coordinator.config import OptimizerConfig, Optim
 from fleetfed.shared.errors import StorageError
 
 Vector = NDArray[np.float64]
-_HEAD: Final = struct.Struct("<4s16sQI4x")
-_MARK: Final = b"FFO1"
-"""Marks a stored state of an optimizer."""
+_STATE_HEADER: Final = struct.Struct("<4s16sQI4x")
+_STATE_MAGIC: Final = b"FFO1"
 
 
 class ServerOptimizer:
@@ -32,8 +31,9 @@ class ServerOptimizer:
         Adagrad   m as Adam
                   v <- v + d**2                                     step = lr * m / (sqrt(v) + tau)
 
-    ``m`` starts at 0 and ``v`` at ``tau**2`` (algorithm 2 asks for at least that); as there, no bias correction. The
-    step is a difference, not a model, because the model that results is what the patch can express.
+    ``m`` starts at 0 and ``v`` at ``tau**2``, the minimum that algorithm 2 requires. As in the paper, there is no bias
+    correction. The step is a difference, not a model, because the resulting model depends on what the patch can
+    express.
 
     Args:
         config: The configuration.
@@ -57,9 +57,9 @@ class ServerOptimizer:
         """Return the step for this round's mean delta (float64, shape (dimension,)), and update the moments.
 
         Raises:
-            ValueError: Another shape, or a value that is not finite; the moments are unchanged.
+            ValueError: The mean has the wrong shape, or is not finite. The moments are unchanged.
         """
-        _check(mean, self._dimension)
+        _check_mean(mean, self._dimension)
         config = self._config
         match config.name:
             case OptimizerName.FEDAVG:
@@ -87,8 +87,8 @@ class ServerOptimizer:
 
     def state(self) -> bytes:
         """Return the state, from which `restore` continues bit for bit; store it with the version of the step."""
-        head = _HEAD.pack(_MARK, self._config.name.value.encode(), self._dimension, len(self._moments))
-        return b"".join((head, *(vector.astype("<f8").tobytes() for vector in self._moments)))
+        header = _STATE_HEADER.pack(_STATE_MAGIC, self._config.name.value.encode(), self._dimension, len(self._moments))
+        return b"".join((header, *(vector.astype("<f8").tobytes() for vector in self._moments)))
 
     def restore(self, state: bytes) -> None:
         """Continue from the output of `state`.
@@ -99,22 +99,22 @@ class ServerOptimizer:
         name = self._config.name
         dimension = self._dimension
         vectors = len(self._moments)
-        if len(state) != _HEAD.size + 8 * dimension * vectors:
+        if len(state) != _STATE_HEADER.size + 8 * dimension * vectors:
             raise StorageError(
                 f"the stored optimizer state ({len(state)} bytes) does not match the {name} optimizer for a "
                 f"model with {dimension} weights"
             )
-        if state[: _HEAD.size] != _HEAD.pack(_MARK, name.value.encode(), dimension, vectors):
+        if state[: _STATE_HEADER.size] != _STATE_HEADER.pack(_STATE_MAGIC, name.value.encode(), dimension, vectors):
             raise StorageError(
                 f"the stored state does not match the {name} optimizer for a model with {dimension} weights"
             )
-        flat = np.frombuffer(state, dtype="<f8", offset=_HEAD.size).astype(np.float64)
+        flat = np.frombuffer(state, dtype="<f8", offset=_STATE_HEADER.size).astype(np.float64)
         if not np.isfinite(flat).all():
             raise StorageError("the stored optimizer state contains NaN or infinity")
         self._moments = tuple(flat[i * dimension : (i + 1) * dimension].copy() for i in range(vectors))
 
 
-def _check(mean: Vector, dimension: int) -> None:
+def _check_mean(mean: Vector, dimension: int) -> None:
     if mean.shape != (dimension,) or mean.dtype != np.float64:
         raise ValueError(
             f"the mean delta must be float64 of shape ({dimension},), not {mean.dtype} of shape {mean.shape}"

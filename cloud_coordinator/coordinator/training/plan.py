@@ -20,11 +20,11 @@ from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import BASELINE_WORDS, COMPARISON_WORDS, meta_words
 from fleetfed.shared.data.class_weights import class_weights
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import (
-    TRAINING_MARGIN,
+    STRAGGLER_WAIT_FACTOR,
     Eligibility,
     EvaluatePurpose,
     Optimizer,
@@ -36,26 +36,26 @@ from fleetfed.shared.wire.messages import (
     Training,
     TrainPurpose,
 )
-from fleetfed.shared.wire.metric import COUNTED
-from fleetfed.shared.wire.selection import SPARE
+from fleetfed.shared.wire.metric import COUNTED_METRICS
+from fleetfed.shared.wire.selection import SPARE_DEVICES
 
-_SHORTEST_TRAINING: Final = 10.0
-"""Seconds that devices have for training at least: cutting work in shorter rounds would save little."""
-_OVERDUE_QUORUM: Final = 0.5
-"""The fraction of the expected devices that is enough after twice the training time."""
-_NARROWEST_LANE: Final = 8
+_MIN_TRAINING_SECONDS: Final = 10.0
+"""Cutting the work short in rounds below this length would save little."""
+_OVERDUE_QUORUM_FRACTION: Final = 0.5
+"""After twice the training time, this fraction of the expected devices is enough."""
+_MIN_LANE_BITS: Final = 8
 """Leaves a small fleet room for devices that connect after the round has opened."""
-_STATISTICS_BITS: Final = 12
-"""Fewest bits of an update with moving statistics in it."""
-_LARGEST: Final = limits.MAX_UPDATE - limits.MIB
-"""The most bytes to which a sketch grows. The rest is for the header and the answers to queries."""
-_FIRST_REACH: Final = 1000
-"""The steps per epoch that a first clip holds. An adaptive optimizer moves a weight by about its rate in each."""
+_MIN_STATISTICS_BITS: Final = 12
+"""The lowest bit width of an update that includes moving statistics."""
+_MAX_SKETCH_BYTES: Final = limits.MAX_UPDATE_BYTES - limits.MIB
+"""Leaves room in an update for the header and the answers to queries."""
+_FIRST_CLIP_STEPS_PER_EPOCH: Final = 1000
+"""A first clip has room for this many steps. An adaptive optimizer moves a weight by about its rate per step."""
 
 
-def _measuring_time(config: RoundConfig) -> float:
+def _straggler_wait_seconds(config: RoundConfig) -> float:
     """Return the seconds that a quorum waits for stragglers in a round without training, so their data count too."""
-    return config.training.seconds or min(_SHORTEST_TRAINING, config.deadline / TRAINING_MARGIN)
+    return config.training.seconds or min(_MIN_TRAINING_SECONDS, config.deadline / STRAGGLER_WAIT_FACTOR)
 
 
 class PlanBase(Protocol):
@@ -98,7 +98,7 @@ def training_purpose(
         analytics: What else devices measure. The counts for the configured metrics and a baseline are added.
 
     Raises:
-        ConfigError: An update cannot be as small as the settings ask for, the model cannot be trained like this, or it
+        ConfigError: An update cannot be as small as the settings require, or the model cannot be trained with them,
             lacks a metric or can never reach the target.
         ValueError: No lane is wide enough for the sum of this many contributions at this bit width.
     """
@@ -116,20 +116,22 @@ def training_purpose(
     sketch: tuple[int, ...] = ()
     if budget := config.narrow_lane_budget(card.parameters):
         lane_bits = choose_lane_bits(quantization.bits, _largest_sum(config, devices, last_sum), guard_bits=0)
-        quantization = replace(quantization, lane_bits=max(lane_bits, _NARROWEST_LANE))
-        # A round reserves the words of queries that it does not ask, so that a query never changes the model.
+        quantization = replace(quantization, lane_bits=max(lane_bits, _MIN_LANE_BITS))
+        # A round reserves words even for queries that it does not ask, so that a query never changes the model.
         words = meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_WORDS
         if has_baseline(card):
             words += BASELINE_WORDS
         slots = partial(choose_slots, card, lane_bits=quantization.lane_bits, meta_words=words, live=live)
         if config.aggregation.sizes_sketch and card.local_base:
             # Fine-tuning is short, and a sketch's noise costs an adapter much of its progress before the sketch grows.
-            sketch = slots(budget=_LARGEST)
+            sketch = slots(budget=_MAX_SKETCH_BYTES)
         elif config.aggregation.sizes_sketch:
-            sketch = tuple(map(min, enlarge(slots(budget=budget), card, base.clips.undone), slots(budget=_LARGEST)))
+            sketch = tuple(
+                map(min, enlarge(slots(budget=budget), card, base.clips.undone), slots(budget=_MAX_SKETCH_BYTES))
+            )
         else:
             counts = count_words(analytics.counts) if analytics else 0
-            if config.monitor in COUNTED:
+            if config.monitor in COUNTED_METRICS:
                 # A comparison counts the release's predictions too.
                 counts *= 2
             sketch = slots(budget=budget, meta_words=words + counts, strict=True)
@@ -167,7 +169,7 @@ def evaluation_purpose(
 
 
 def _check_signatures(card: ModelCard) -> None:
-    if card.signatures == INFERENCE:
+    if card.signatures == INFERENCE_SIGNATURES:
         raise ConfigError(
             f"the model file for {card.name} supports only inference. To train, publish the original model."
         )
@@ -213,13 +215,13 @@ def make_plan(
         ),
         quorum=Quorum(
             fraction=config.quorum_fraction,
-            overdue=_OVERDUE_QUORUM if config.quorum_fraction < 1 else 1.0,
+            overdue=_OVERDUE_QUORUM_FRACTION if config.quorum_fraction < 1 else 1.0,
             minimum=config.quorum_minimum,
             share=min(1.0, config.quorum_minimum / selected) if selected and config.quorum_minimum > 1 else 0.0,
             cohort_cap=config.selection.cohort_cap,
         ),
         purpose=purpose,
-        wait=0.0 if isinstance(purpose, TrainPurpose) else _measuring_time(config),
+        wait=0.0 if isinstance(purpose, TrainPurpose) else _straggler_wait_seconds(config),
         tiers=tiers,
         opened=now,
         deadline=now + round(config.deadline * 1000),
@@ -229,15 +231,15 @@ def make_plan(
     )
 
 
-def default_training_time(config: RoundConfig, times: Sequence[int]) -> float:
-    """Return the seconds for training after a round whose updates took these ``times``, in milliseconds."""
-    usual = statistics.median(times) / 1000
-    wanted = max(round(config.time_budget_factor * usual, 1), _SHORTEST_TRAINING)
-    return min(wanted, config.deadline / TRAINING_MARGIN)
+def default_training_time(config: RoundConfig, times_ms: Sequence[int]) -> float:
+    """Return the training time in seconds after a round whose updates took ``times_ms``."""
+    median_seconds = statistics.median(times_ms) / 1000
+    budget_seconds = max(round(config.time_budget_factor * median_seconds, 1), _MIN_TRAINING_SECONDS)
+    return min(budget_seconds, config.deadline / STRAGGLER_WAIT_FACTOR)
 
 
 def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
-    """Return the most updates that one sum is likely to have; `training_purpose` describes the arguments.
+    """Return the likely maximum of updates in one sum. `training_purpose` describes the arguments.
 
     It ignores how the devices are divided into sites, so that the division does not change the model.
     """
@@ -245,24 +247,24 @@ def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
     likely = math.ceil(selected + 3 * math.sqrt(selected * (1 - config.selection.fraction)))
     cap = config.selection.cohort_cap
     cohort = config.aggregation.minimum_cohort
-    return min(max(likely, last_sum, cohort, min(cohort + SPARE, devices)), cap) if devices else cap
+    return min(max(likely, last_sum, cohort, min(cohort + SPARE_DEVICES, devices)), cap) if devices else cap
 
 
 def _quantization(
     config: RoundConfig, base: PlanBase, card: ModelCard, training: Training, *, live: bool
 ) -> Quantization:
     # Variances of one layer differ by a factor of a hundred, and the small ones matter as much as the large ones.
-    bits = max(base.clips.bits, _STATISTICS_BITS) if live and card.statistics else base.clips.bits
+    bits = max(base.clips.bits, _MIN_STATISTICS_BITS) if live and card.statistics else base.clips.bits
     clips = base.clips.clips
     if not base.clips.measured and training.optimizer is not Optimizer.SGD and training.learning_rate:
-        reach = _FIRST_REACH * training.learning_rate * training.epochs
+        reach = _FIRST_CLIP_STEPS_PER_EPOCH * training.learning_rate * training.epochs
         clips = tuple(clip if i in card.statistics else min(clip, reach) for i, clip in enumerate(clips))
-    compared = config.aggregation.gateways_read_updates or config.aggregation.robust is not Robust.NONE
+    compares_updates = config.aggregation.gateways_read_updates or config.aggregation.robust is not Robust.NONE
     return Quantization(
         bits=bits,
         lane_bits=choose_lane_bits(bits, config.selection.cohort_cap),
         clips=clips,
         weight_cap=config.aggregation.weight_cap,
         statistics=card.statistics,
-        usual_work=base.clips.work if compared else 0.0,
+        usual_work=base.clips.work if compares_updates else 0.0,
     )

@@ -16,9 +16,9 @@ from fleetfed.shared.model.card import ModelCard
 
 _log = logging.getLogger(__name__)
 
-SECONDS = 120.0
-"""Time limit for two training steps and a few other calls."""
-_passed: Final[set[bytes]] = set()
+PROBE_TIMEOUT_SECONDS = 120.0
+"""Covers two training steps and a few other calls."""
+_passed_digests: Final[set[bytes]] = set()
 
 
 def check_runs(file: bytes, card: ModelCard, *, scratch: Path) -> None:
@@ -29,13 +29,13 @@ def check_runs(file: bytes, card: ModelCard, *, scratch: Path) -> None:
         scratch: A directory with room for the file.
 
     Raises:
-        ConfigError: The runtime reports an error, crashes, or takes more than `SECONDS`.
+        ConfigError: The runtime reports an error, crashes, or takes more than `PROBE_TIMEOUT_SECONDS`.
         OSError: The disk is full, or no process can be started.
     """
     encoded = card.encode()
-    # Not the graph's hash: the publisher's card may call any part of the graph a weight.
-    both = hashlib.sha256(file + encoded).digest()
-    if not card.signatures or both in _passed:
+    # The graph's hash is not enough, because the publisher's card may declare any part of the graph a weight.
+    digest = hashlib.sha256(file + encoded).digest()
+    if not card.signatures or digest in _passed_digests:
         return
     with tempfile.TemporaryDirectory(prefix="probe-", dir=scratch) as directory:
         paths = Path(directory, "model.tflite"), Path(directory, "model.card")
@@ -43,17 +43,19 @@ def check_runs(file: bytes, card: ModelCard, *, scratch: Path) -> None:
         paths[1].write_bytes(encoded)
         command = [sys.executable, "-P", "-m", "fleetfed.shared.model.probe", *map(str, paths)]
         try:
-            done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=SECONDS, check=False)
+            process = subprocess.run(
+                command, stdin=subprocess.DEVNULL, capture_output=True, timeout=PROBE_TIMEOUT_SECONDS, check=False
+            )
         except subprocess.TimeoutExpired:
-            problem = f"model {card.name} did not finish a test run within {SECONDS:g} s"
+            problem = f"model {card.name} did not finish a test run within {PROBE_TIMEOUT_SECONDS:g} s"
         else:
-            if not done.returncode:
-                if done.stderr:
-                    said = done.stderr.decode(errors="replace").strip()
-                    _log.warning("the test run of model %s printed %r", card.name, said[:500])
-                _passed.add(both)
+            if not process.returncode:
+                if process.stderr:
+                    stderr = process.stderr.decode(errors="replace").strip()
+                    _log.warning("the test run of model %s printed %r", card.name, stderr[:500])
+                _passed_digests.add(digest)
                 return
-            problem = done.stderr.decode(errors="replace").strip().rpartition("\n")[2][:500]
-            if done.returncode < 0:
-                problem = f"model {card.name} crashed the TFLite runtime: {signal.strsignal(-done.returncode)}"
+            problem = process.stderr.decode(errors="replace").strip().rpartition("\n")[2][:500]
+            if process.returncode < 0:
+                problem = f"model {card.name} crashed the TFLite runtime: {signal.strsignal(-process.returncode)}"
     raise ConfigError(f"{problem}. The model was not published. Build it again with `fleetfed model build`")

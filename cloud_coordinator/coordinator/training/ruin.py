@@ -2,7 +2,7 @@
 
 A version is *ruined* if it is more than five points below the best one, and 1.5 times further below it than any version
 that was accepted after the tenth. The gap must also exceed the sampling error. Early versions swing too much, so the
-rule applies from the 21st on.
+rule starts with the 21st version.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.fields import Count, Fraction
 from fleetfed.shared.wire.metric import Metric
 
-_SETTLED: Final = 10
-_JUDGED: Final = 20
-_MIN_GAP: Final = 0.05
-_BEYOND: Final = 1.5
-_STANDARD_ERRORS: Final = 3
+_WARM_UP_VERSIONS: Final = 10
+_MIN_VERSIONS_TO_JUDGE: Final = 20
+_MIN_SCORE_GAP: Final = 0.05
+_RUIN_GAP_FACTOR: Final = 1.5
+_MIN_STANDARD_ERRORS: Final = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Course:
-    """The scores of the versions that rounds have made of one model; durable.
+class ScoreTrend:
+    """A durable summary of the scores of one model's trained versions.
 
     Attributes:
         versions: The number of accepted versions.
         best: Their highest score.
-        largest_gap: How far a version after the tenth was below the best one before it, at most.
+        largest_gap: The largest gap between a version after the tenth and the best version before it.
         metric: The metric of the scores. It is a fraction, and higher is better.
     """
 
@@ -39,13 +39,13 @@ class Course:
     metric: Metric = field(default=Metric.ACCURACY, metadata=codec.SPARSE)
 
     def is_ruined(self, score: float, examples: int) -> bool:
-        """Return whether the next version is ruined if it has this score on so many examples."""
+        """Return whether the next version is ruined if it has this score on this number of examples."""
         # The standard error of the difference between two scores that are as good as the best one.
         error = math.sqrt(2 * self.best * (1 - self.best) / max(examples, 1))
-        allowed = max(_MIN_GAP, _BEYOND * self.largest_gap, _STANDARD_ERRORS * error)
-        return self.versions >= _JUDGED and self.best - score > allowed
+        allowed_gap = max(_MIN_SCORE_GAP, _RUIN_GAP_FACTOR * self.largest_gap, _MIN_STANDARD_ERRORS * error)
+        return self.versions >= _MIN_VERSIONS_TO_JUDGE and self.best - score > allowed_gap
 
-    def after(self, score: float) -> Course:
-        """Return the course with one more accepted version."""
-        gap = max(self.largest_gap, self.best - score) if self.versions >= _SETTLED else 0.0
+    def with_score(self, score: float) -> ScoreTrend:
+        """Return the trend with one more accepted version."""
+        gap = max(self.largest_gap, self.best - score) if self.versions >= _WARM_UP_VERSIONS else 0.0
         return replace(self, versions=self.versions + 1, best=max(self.best, score), largest_gap=gap)

@@ -15,7 +15,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.storage.tables import Undone
+from fleetfed.cloud_coordinator.coordinator.storage.tables import NoiseDecay
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.shared.aggregate.lanes import WORD_BITS, Values
 from fleetfed.shared.errors import ConfigError
@@ -24,16 +24,17 @@ from fleetfed.shared.patch.delta import Weights, rms
 from fleetfed.shared.secure.masking import body_size
 
 _HARMFUL_LOAD: Final = 0.5
-_WANTED_LOAD: Final = 0.05
-_NOTICEABLE: Final = 0.01
-"""The fraction from which even a low load costs progress. Classifiers stay below it, and regressions reach 1."""
-_SURE: Final = 3.0
-"""The standard errors by which a measurement must pass a threshold."""
-_EMPTY: Final = 0.4
-"""The fraction of empty slots from which a tensor is sparse."""
-_RESOLVED: Final = 3.0
-"""The rms of the other slots, in levels, from which rounding does not explain the empty ones."""
-_MEMORY: Final = 0.7
+_TARGET_LOAD: Final = 0.05
+_NOTICEABLE_DECAY_FRACTION: Final = 0.01
+"""If devices undo more than this, even a low load costs progress. Classifiers stay below it, and regressions reach 1.
+"""
+_MIN_STANDARD_ERRORS: Final = 3.0
+"""A measurement must pass a threshold by this margin."""
+_SPARSE_EMPTY_SLOT_FRACTION: Final = 0.4
+"""A tensor is sparse if more than this fraction of its slots is empty."""
+_MIN_USED_SLOT_RMS_LEVELS: Final = 3.0
+"""Above this rms of the used slots, rounding does not explain the empty ones."""
+_FORGETTING_FACTOR: Final = 0.7
 """The weight that earlier measurements keep in each round."""
 
 
@@ -55,22 +56,22 @@ def choose_slots(
         strict: Whether the budget is a hard limit. Otherwise, live statistics count for at most half of it.
 
     Raises:
-        ConfigError: The budget has no room for one slot per tensor, or is strict and has none for the statistics.
+        ConfigError: The budget has no room for one slot per tensor, or is strict and has no room for the statistics.
     """
     lanes = WORD_BITS // lane_bits
-    fixed = body_size(meta_words + 1)
-    room = (budget - fixed) // 8 * lanes
+    overhead_bytes = body_size(meta_words + 1)
+    max_slots = (budget - overhead_bytes) // 8 * lanes
     statistics = {i: card.tensors[i].size if live else 1 for i in card.statistics}
-    fewest = sum(statistics.get(i, 1) if strict else 1 for i in range(len(card.tensors)))
-    if room < fewest:
-        needed = fixed + 8 * math.ceil(fewest / lanes)
-        freeze = " With statistics_rounds = 0, moving statistics need no room." if fewest > len(card.tensors) else ""
+    min_slots = sum(statistics.get(i, 1) if strict else 1 for i in range(len(card.tensors)))
+    if max_slots < min_slots:
+        needed_bytes = overhead_bytes + 8 * math.ceil(min_slots / lanes)
+        hint = " With statistics_rounds = 0, moving statistics need no room." if min_slots > len(card.tensors) else ""
         raise ConfigError(
-            f"update_bytes = {budget} is too small for {card.name}, which needs at least {needed} bytes. Raise "
-            f"aggregation.update_bytes, or remove it to use the default.{freeze}"
+            f"update_bytes = {budget} is too small for {card.name}, which needs at least {needed_bytes} bytes. Raise "
+            f"aggregation.update_bytes, or remove it to use the default.{hint}"
         )
     if live and not strict:
-        room = max(room, sum(statistics.values()) + room // 2)
+        max_slots = max(max_slots, sum(statistics.values()) + max_slots // 2)
     layers = card.table.layer_sizes()
 
     def slots(share: int) -> tuple[int, ...]:
@@ -79,23 +80,25 @@ def choose_slots(
             for i, (slot, layer) in enumerate(zip(card.tensors, layers, strict=True))
         )
 
-    too_large = bisect.bisect_right(range(max(layers) + 1), room, key=lambda share: sum(slots(share)))
+    too_large = bisect.bisect_right(range(max(layers) + 1), max_slots, key=lambda share: sum(slots(share)))
     return slots(max(too_large - 1, 0))
 
 
-def enlarge(slots: Sequence[int], card: ModelCard, undone: Undone) -> tuple[int, ...]:
-    """Return at least these slots, and enough for a harmless load if devices undo the fraction ``undone``."""
+def enlarge(slots: Sequence[int], card: ModelCard, decay: NoiseDecay) -> tuple[int, ...]:
+    """Return at least these slots, and enough to keep the load harmless at the measured ``decay``."""
     return tuple(
-        count if i in card.statistics else max(count, math.ceil(min(undone.of(i) / _WANTED_LOAD, 1) * slot.size))
+        count if i in card.statistics else max(count, math.ceil(min(decay.for_tensor(i) / _TARGET_LOAD, 1) * slot.size))
         for i, (slot, count) in enumerate(zip(card.tensors, slots, strict=True))
     )
 
 
-def measure_undone(before: Undone, mean: Vector, error: Weights, slots: Sequence[int], card: ModelCard) -> Undone:
+def measure_decay(
+    before: NoiseDecay, mean: Vector, error: Weights, slots: Sequence[int], card: ModelCard
+) -> NoiseDecay:
     """Add one round's measurement of the fraction of a random change that devices undo.
 
-    The last patch's rounding error is a random change that the coordinator knows. The measurement is the mean delta's
-    component against it. It needs neither validation data nor a report.
+    The last patch's rounding error is a random change that the coordinator knows. The measurement is the component of
+    the mean delta that opposes this error. It needs neither validation data nor a report.
 
     Args:
         before: The earlier measurements.
@@ -104,13 +107,13 @@ def measure_undone(before: Undone, mean: Vector, error: Weights, slots: Sequence
         slots: The number of slots of each tensor in the round.
         card: The card of the model.
     """
-    ratios = _ratios(slots, card)
+    ratios = _weights_per_slot(slots, card)
     spans = card.table.splits()
     measured = [span for span, ratio in zip(spans, ratios, strict=True) if ratio > 1]
     if before.assumed and not measured:
         # Once all tensors are sent whole, the largest one shows when a sketch is harmless again.
         measured = [max(spans, key=lambda span: span.stop - span.start)]
-    precision = _MEMORY * before.precision
+    precision = _FORGETTING_FACTOR * before.precision
     total = before.estimate * precision
     for span in measured:
         # Devices cannot undo more than they move. The floor keeps one quiet round from outweighing all later ones.
@@ -120,41 +123,43 @@ def measure_undone(before: Undone, mean: Vector, error: Weights, slots: Sequence
     if not measured or precision < 1:
         return before
     estimate = total / precision
-    margin = _SURE / math.sqrt(precision)
+    margin = _MIN_STANDARD_ERRORS / math.sqrt(precision)
     assumed = before.assumed
-    if estimate - margin > max(assumed, min(_NOTICEABLE, _HARMFUL_LOAD / max(ratios))):
+    if estimate - margin > max(assumed, min(_NOTICEABLE_DECAY_FRACTION, _HARMFUL_LOAD / max(ratios))):
         assumed = min(estimate, 1.0)
     elif estimate < assumed / 2:
         assumed /= 2
     return replace(before, estimate=estimate, precision=precision, assumed=assumed)
 
 
-def find_sparse(before: Undone, total: Values, slots: Sequence[int], card: ModelCard) -> Undone:
+def find_sparse(before: NoiseDecay, total: Values, slots: Sequence[int], card: ModelCard) -> NoiseDecay:
     """Mark the tensors of which the fleet changes only a small part, such as a few rows of an embedding.
 
     A sketch spreads their step over weights that nobody trains. That noise is never undone, so it accumulates.
 
     Args:
-        before, slots, card: As in `measure_undone`.
+        before, slots, card: As in `measure_decay`.
         total: The sum of the updates, integers of shape (sum of slots,).
     """
     sparse = []
-    for i, (values, ratio) in enumerate(zip(np.split(total, np.cumsum(slots)[:-1]), _ratios(slots, card), strict=True)):
+    for i, (values, ratio) in enumerate(
+        zip(np.split(total, np.cumsum(slots)[:-1]), _weights_per_slot(slots, card), strict=True)
+    ):
         used = values[values != 0].astype(np.float64)
-        is_new = ratio >= 2 and used.size > 0 and rms(used) > _RESOLVED
-        if used.size < (1 - _EMPTY) * values.size and (is_new or i in before.sparse):
+        is_new = ratio >= 2 and used.size > 0 and rms(used) > _MIN_USED_SLOT_RMS_LEVELS
+        if used.size < (1 - _SPARSE_EMPTY_SLOT_FRACTION) * values.size and (is_new or i in before.sparse):
             sparse.append(i)
     return replace(before, sparse=tuple(sparse))
 
 
-def damping(slots: Sequence[int], card: ModelCard, undone: Undone) -> float:
+def damping(slots: Sequence[int], card: ModelCard, decay: NoiseDecay) -> float:
     """Return the factor by which the step must shrink so that no tensor's noise outweighs its progress.
 
-    All tensors share it. Otherwise the whole ones would take over what a damped one should have learned.
+    All tensors share the factor. Otherwise, unsketched tensors would take over what a damped one should learn.
     """
-    return 1 / max(1.0, *((ratio - 1) * undone.of(i) for i, ratio in enumerate(_ratios(slots, card))))
+    return 1 / max(1.0, *((ratio - 1) * decay.for_tensor(i) for i, ratio in enumerate(_weights_per_slot(slots, card))))
 
 
-def _ratios(slots: Sequence[int], card: ModelCard) -> list[float]:
-    """Return the weights per slot of each tensor. Moving statistics are either whole or frozen."""
+def _weights_per_slot(slots: Sequence[int], card: ModelCard) -> list[float]:
+    """Return the weights per slot of each tensor. Moving statistics are either sent in full or frozen."""
     return [1.0 if i in card.statistics else card.tensors[i].size / count for i, count in enumerate(slots)]

@@ -32,7 +32,7 @@ from fleetfed.cloud_coordinator.coordinator.training.noise import (
     scale_to_fit,
 )
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import ServerOptimizer, Vector
-from fleetfed.cloud_coordinator.coordinator.training.sketch import damping, find_sparse, measure_undone
+from fleetfed.cloud_coordinator.coordinator.training.sketch import damping, find_sparse, measure_decay
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
 from fleetfed.shared.aggregate.lanes import Values
 from fleetfed.shared.aggregate.meta import MetaSum
@@ -109,7 +109,7 @@ class UsableSum:
 
 
 class SumReader(ABC):
-    """The only way from a round's sum to its values."""
+    """The only way to read the values of a round's sum."""
 
     @abstractmethod
     def read(self, total: PartialSum, plan: Plan) -> UsableSum:
@@ -136,10 +136,10 @@ class ExactSums(SumReader):
         return UsableSum(meta=check_partial(total), values=total.values(), votes=self._votes)
 
 
-_EXACT: Final = ExactSums()
-_MARGIN: Final = 0.95
-_FIRST_UNDONE: Final = 0.25
-"""The fraction that a model's first step is damped for, because nothing is measured yet. Classifiers undo far less."""
+_EXACT_SUMS: Final = ExactSums()
+_RESCALE_MARGIN_FACTOR: Final = 0.95
+_FIRST_STEP_DECAY_FRACTION: Final = 0.25
+"""A model's first step is damped for this decay, because nothing is measured yet. Classifiers undo far less."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -194,9 +194,9 @@ def take_step(
     clips: ClipState,
     config: CoordinatorConfig,
     robust: MeanRule | None = None,
-    sums: SumReader = _EXACT,
+    sums: SumReader = _EXACT_SUMS,
     strategy: Strategy | None = None,
-    largest: float = 0.0,
+    max_step: float = 0.0,
 ) -> Step:
     """Make the next version.
 
@@ -211,7 +211,7 @@ def take_step(
         robust: Combines the sums that ``total`` was made of, or None for their plain mean.
         sums: Reads the total, and adds the noise in a DP round.
         strategy: A server optimizer that overrides the configured one.
-        largest: The policy's ``largest_step``, to which a larger step is scaled down, or 0 for no bound.
+        max_step: The policy's ``largest_step``, or 0 for no bound. A larger step is scaled down to it.
 
     Raises:
         StepError: The sum is impossible, or the optimizer produces a non-finite value.
@@ -230,22 +230,22 @@ def take_step(
         # Under differential privacy, devices report nothing, and the grid and the sketch follow from the noise.
         adapts = plan.privacy is None
         if adapts and (slots := plan.train.sketch):
-            undone = find_sparse(clips.undone, usable.values, slots, card)
+            decay = find_sparse(clips.undone, usable.values, slots, card)
             if state.residual is not None:
-                undone = measure_undone(undone, vector, state.residual, slots, card)
-            clips = replace(clips, undone=undone)
+                decay = measure_decay(decay, vector, state.residual, slots, card)
+            clips = replace(clips, undone=decay)
             if not clips.measured and card.metric is not Metric.ACCURACY:
-                undone = replace(undone, assumed=_FIRST_UNDONE)
-            factor = damping(slots, card, undone)
+                decay = replace(decay, assumed=_FIRST_STEP_DECAY_FRACTION)
+            factor = damping(slots, card, decay)
             vector = _scaled(vector, factor, card)
             damped = clips.measured and factor < 1
-        name, optimizer = _optimizer(config.optimizer, plan.train.dimension, strategy)
+        name, optimizer = _make_optimizer(config.optimizer, plan.train.dimension, strategy)
         # A changed optimizer starts without state, because the moments belong to the old one.
         if state.name == name:
             optimizer.restore(state.optimizer)
         is_noise_limited = False
         if plan.privacy is None:
-            step = _step(vector, optimizer, card)
+            step = _optimizer_step(vector, optimizer, card)
         else:
             cohort = Cohort(size=meta.count, sites=usable.sites, fraction=plan.eligibility.fraction)
             tolerance = NoiseTolerance.of(base, card, clips)
@@ -270,10 +270,10 @@ def take_step(
         patched = patch(base, step, card.table, residual=state.residual)
         scale = 1.0
         # The bound applies to the patched file, so rounding may need another pass.
-        while (moved := step_rms(base, patched.file, card.table, card.statistics)) > largest > 0:
-            scale *= _MARGIN * largest / moved
+        while (change_rms := step_rms(base, patched.file, card.table, card.statistics)) > max_step > 0:
+            scale *= _RESCALE_MARGIN_FACTOR * max_step / change_rms
             patched = patch(base, _scaled(step, scale, card), card.table)
-        if not math.isfinite(moved):
+        if not math.isfinite(change_rms):
             raise ValueError("the new weights would not be finite. Lower the learning rate.")
         if adapts:
             weights = read_weights(patched.file, card.table)
@@ -305,7 +305,7 @@ def take_step(
         state=ServerState(name=name, optimizer=moments, residual=patched.residual),
         clips=clips,
         meta=meta,
-        moved=moved,
+        moved=change_rms,
         limits=tuple(limit for limit, applies in limits.items() if applies),
     )
 
@@ -316,7 +316,7 @@ def _scaled(vector: Vector, factor: float, card: ModelCard) -> Vector:
     return np.asarray(vector * np.repeat(factors, [slot.size for slot in card.tensors]))
 
 
-def _optimizer(
+def _make_optimizer(
     config: OptimizerConfig, dimension: int, strategy: Strategy | None
 ) -> tuple[str, ServerOptimizer | CustomOptimizer]:
     """Return the server optimizer, and the name under which its state is kept."""
@@ -335,12 +335,12 @@ def _private_step(
     mean_scale = scale_to_fit(clip, largest_clip)
     mean = _scaled(mean, mean_scale, card)
     # A custom optimizer may change its argument.
-    step = _step(mean.copy(), optimizer, card)
+    step = _optimizer_step(mean.copy(), optimizer, card)
     step_scale = scale_to_fit(clip * mean_scale * optimizer_gain(mean, step, card), largest_clip)
     return _scaled(step, step_scale, card), min(mean_scale, step_scale) < 1
 
 
-def _step(vector: Vector, optimizer: ServerOptimizer | CustomOptimizer, card: ModelCard) -> Vector:
+def _optimizer_step(vector: Vector, optimizer: ServerOptimizer | CustomOptimizer, card: ModelCard) -> Vector:
     """Update the weights with the optimizer. Moving statistics use the fleet's mean instead."""
     spans = card.table.splits()
     means = {i: vector[spans[i]].copy() for i in card.statistics}

@@ -11,15 +11,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.members.search import RETRY_AFTER
-from fleetfed.cloud_coordinator.coordinator.training.divergence import SPAN
+from fleetfed.cloud_coordinator.coordinator.members.search import RETRY_AFTER_VALID_SUMS
+from fleetfed.cloud_coordinator.coordinator.training.divergence import LEVEL_WINDOW_VERSIONS
 
 _LONG_STEP_FACTOR: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunProgress:
-    """How far the current run has come.
+    """The progress of the current run.
 
     Attributes:
         first_round: Identifies the run.
@@ -39,7 +39,7 @@ class StepLimit:
     Attributes:
         rms: The largest root mean square of a step that is published.
         first_round: Identifies the run.
-        ends_at: The run's number of versions from which the limit holds only during a search.
+        ends_at: Once the run has this many versions, the limit holds only during a search.
     """
 
     rms: float
@@ -49,11 +49,15 @@ class StepLimit:
     @classmethod
     def after_divergence(cls, steps: Sequence[float], run: RunProgress) -> StepLimit | None:
         """Return a limit between the usual and the harmful ``steps`` (latest first), or None if none stands out."""
-        usual = min(steps[: 2 * SPAN], default=0.0)
-        harmful = max(steps[:SPAN], default=0.0)
-        if not 0 < _LONG_STEP_FACTOR * usual < harmful:
+        usual_step = min(steps[: 2 * LEVEL_WINDOW_VERSIONS], default=0.0)
+        harmful_step = max(steps[:LEVEL_WINDOW_VERSIONS], default=0.0)
+        if not 0 < _LONG_STEP_FACTOR * usual_step < harmful_step:
             return None
-        return cls(rms=math.sqrt(usual * harmful), first_round=run.first_round, ends_at=run.versions + RETRY_AFTER)
+        return cls(
+            rms=math.sqrt(usual_step * harmful_step),
+            first_round=run.first_round,
+            ends_at=run.versions + RETRY_AFTER_VALID_SUMS,
+        )
 
     def applies_to(self, run: RunProgress) -> bool:
         """Return whether the limit still holds. It ends with the run or the search, or if no search begins soon."""

@@ -9,9 +9,9 @@ import numpy as np
 
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.meta import MetaSum, Report
-from fleetfed.shared.aggregate.robust import MIN_INPUTS, RobustMean, times_median
+from fleetfed.shared.aggregate.robust import MIN_ROBUST_INPUTS, RobustMean, ratios_to_median
 from fleetfed.shared.wire.messages import Robust
-from fleetfed.shared.wire.metric import UNCONFIRMED, Metric
+from fleetfed.shared.wire.metric import UNCONFIRMED_KEY, Metric
 
 
 class RoundSum:
@@ -34,8 +34,8 @@ class RoundSum:
         """Add a gateway's checked sum."""
         if self._total.count + part.count > min(self._total.capacity, self._total.ring.safe_count):
             wide = part.ring.widened()
-            before = self._total.report().in_ring(wide)
-            self._total = Accumulator(wide, capacity=wide.capacity, words=before.words, count=before.count)
+            previous = self._total.report().in_ring(wide)
+            self._total = Accumulator(wide, capacity=wide.capacity, words=previous.words, count=previous.count)
         self._total.merge(part.in_ring(self._total.ring))
         if not part.ring.meta.private:
             self._metas[gateway] = part.meta()
@@ -59,8 +59,8 @@ class RoundSum:
         """
         if not self._norms:
             return {}
-        agreeing = times_median(self._norms)
-        unrelated = times_median(
+        agreeing = ratios_to_median(self._norms)
+        unrelated = ratios_to_median(
             {name: norm * math.sqrt(self._metas[name].count) for name, norm in self._norms.items()}
         )
         return {name: min(agreeing[name], unrelated[name]) for name in self._norms}
@@ -70,14 +70,14 @@ class RoundSum:
         return self._total.report()
 
     def robust_mean(self) -> RobustMean | None:
-        """Return what replaces the weighted mean. It is None without a rule, or with too few sums for one."""
-        return RobustMean(self._robust, tuple(self._parts)) if len(self._parts) >= MIN_INPUTS else None
+        """Return the rule that replaces the weighted mean, or None if there is no rule or too few sums."""
+        return RobustMean(self._robust, tuple(self._parts)) if len(self._parts) >= MIN_ROBUST_INPUTS else None
 
 
 def holdout_metrics(meta: MetaSum, metric: Metric) -> dict[str, float]:
-    """Return the metrics of a round's first version on the devices' held-out examples; empty if none were reported."""
+    """Return the metrics of a round's base version on the devices' held-out examples, if any were reported."""
     if meta.holdout_score is None or meta.holdout_loss is None:
         return {}
-    doubt = {UNCONFIRMED: 1.0} if Report.HOLDOUT in meta.unconfirmed else {}
+    unconfirmed = {UNCONFIRMED_KEY: 1.0} if Report.HOLDOUT in meta.unconfirmed else {}
     baseline = {} if meta.holdout_baseline is None else {metric.of_holdout_baseline: meta.holdout_baseline}
-    return {metric.of_holdout: meta.holdout_score, "holdout_loss": meta.holdout_loss} | baseline | doubt
+    return {metric.of_holdout: meta.holdout_score, "holdout_loss": meta.holdout_loss} | baseline | unconfirmed

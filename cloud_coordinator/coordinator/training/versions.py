@@ -44,23 +44,23 @@ from fleetfed.shared.trust.policy import OtherCards, Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.blobs import make_publishable, publishable_card
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Plan, Release
-from fleetfed.shared.wire.metric import AP50, BALANCED_ACCURACY, CHANCE, COUNTED, Metric
+from fleetfed.shared.wire.metric import AP50_KEY, BALANCED_ACCURACY_KEY, CHANCE_ACCURACY_KEY, COUNTED_METRICS, Metric
 
 _log = logging.getLogger(__name__)
 
-_NAMED: Final = 4
-"""Multiples of a file whose chunks a manifest names: the file, patches of as many bytes, and two releases."""
-_MANIFEST_REST: Final = 8 * limits.KIB
-_FILE_LEVEL: Final = 3
-"""Compression level of files: weights hardly compress, so a higher level only costs time."""
-_EXACT: Final = ExactSums()
-_PATCH_LEVEL: Final = 1
-"""Compression level of patches, which are compressed already."""
-_WORTHWHILE: Final = 0.8
-"""Largest size of a patch between any two files, as a part of the whole file: gateways and new devices fetch both."""
+_MANIFEST_FILE_SIZE_FACTOR: Final = 4
+"""A manifest names chunks for this many times the file's size: the file, patches of equal size, and two releases."""
+_MANIFEST_OVERHEAD_BYTES: Final = 8 * limits.KIB
+_FILE_COMPRESSION_LEVEL: Final = 3
+"""Weights hardly compress, so a higher level only costs time."""
+_EXACT_SUMS: Final = ExactSums()
+_PATCH_COMPRESSION_LEVEL: Final = 1
+"""Patches are already compressed."""
+_MAX_PATCH_SIZE_FRACTION: Final = 0.8
+"""A larger patch to an uploaded or restored file is not published, because gateways and new devices fetch both."""
 
-REACH: Final = 2 * limits.MAX_PATCH_CHAIN + 2
-"""Number of versions that always include one that was published whole."""
+MAX_RECENT_VERSIONS: Final = 2 * limits.MAX_PATCHES_PER_MANIFEST + 2
+"""This many versions always include one that was published as a full file."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,7 +105,7 @@ class Versions:
     Args:
         config: The configuration.
         blobs: The store of large objects.
-        recent: The latest versions, latest first, at least back to one that was published whole.
+        recent: The latest versions, latest first, at least back to one that was published as a full file.
         evaluator: Evaluates every new version, or None.
         policy: Returns the active policy.
     """
@@ -125,7 +125,7 @@ class Versions:
         self.recent = list(recent)
         self.evaluator = evaluator
         self._config = config
-        self._chunk = config.broker.chunk
+        self._chunk_bytes = config.broker.chunk
         self._blobs = blobs
         self._policy = policy
         self._card: tuple[bytes, ModelCard] | None = None
@@ -147,10 +147,10 @@ class Versions:
             ConfigError: This version of FleetFed does not understand it.
             StorageError: It is corrupt.
         """
-        last = self._card
-        if last is None or last[0] != version.card:
+        cached = self._card
+        if cached is None or cached[0] != version.card:
             try:
-                last = self._card = (version.card, ModelCard.decode(self._blobs.get(version.card)))
+                cached = self._card = (version.card, ModelCard.decode(self._blobs.get(version.card)))
             except TooOldError as error:
                 raise ConfigError(
                     f"model version {version.version} cannot be used: {error.detail}, or choose another model with "
@@ -158,7 +158,7 @@ class Versions:
                 ) from error
             except RemoteProtocolError as error:
                 raise StorageError(f"the stored model card is corrupt: {error}") from error
-        return last[1]
+        return cached[1]
 
     def has_random_weights(self, record: VersionRecord) -> bool:
         """Return whether a version is untrained. The answer is False once its file is no longer kept."""
@@ -178,7 +178,7 @@ class Versions:
 
     def add(self, record: VersionRecord) -> None:
         """Make a stored version the latest one."""
-        self.recent = [record, *self.recent[: REACH - 1]]
+        self.recent = [record, *self.recent[: MAX_RECENT_VERSIONS - 1]]
 
     # --- Published by an operator -------------------------------------------------------------------------------------
 
@@ -191,9 +191,9 @@ class Versions:
             RemoteProtocolError: `LARGE_STEP`: devices would reject it because of the policy's ``largest_step``.
         """
         self.check_card(publishable_card(source.encoded_card).ref, source.card.name)
-        record = self._whole(source, self.latest_number, now)
+        record = self._full_version(source, self.latest_number, now)
         if has_trained_head(source.file, source.card) and not source.card.added_classes:
-            record = replace(record, metrics=record.metrics | {CHANCE: 1 / source.card.classes})
+            record = replace(record, metrics=record.metrics | {CHANCE_ACCURACY_KEY: 1 / source.card.classes})
         return self._with_patch(record, source.patch)
 
     def check_card(self, card: BlobRef, name: str) -> None:
@@ -201,6 +201,7 @@ class Versions:
 
         Raises:
             ConfigError: It does not.
+        ConfigError: The policy does not allow it.
         """
         policy = self._policy()
         changes = bool(self.recent) and self.recent[0].card_ref.digest != card.digest
@@ -217,7 +218,7 @@ class Versions:
         Raises:
             ConfigError: As `of_file`.
         """
-        record = self._whole(source, parent, now)
+        record = self._full_version(source, parent, now)
         # Old clips fit a trained model better than those that are guessed from its weights.
         return (
             replace(record, clips=self.recent[0].clips)
@@ -225,7 +226,7 @@ class Versions:
             else record
         )
 
-    def _whole(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
+    def _full_version(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
         source.card.check_file(source.file)
         try:
             # In a container, /tmp is smaller than a model may be.
@@ -240,16 +241,17 @@ class Versions:
         try:
             weights = read_weights(source.file, source.card.table)
             clips = first_clips(weights, source.card, self._config.clips)
-            full = make_publishable(source.file, level=_FILE_LEVEL, chunk=self._chunk)
-            card = publishable_card(source.encoded_card, chunk=self._chunk)
+            full = make_publishable(source.file, level=_FILE_COMPRESSION_LEVEL, chunk=self._chunk_bytes)
+            card = publishable_card(source.encoded_card, chunk=self._chunk_bytes)
         except (ValueError, LocalProtocolError) as error:
             raise ConfigError(f"model {source.card.name}: {error}") from error
-        needed = _NAMED * len(full.ref.parts) + _MANIFEST_REST
-        largest = self._config.broker.largest_retained
-        if needed > largest:
+        manifest_bytes = _MANIFEST_FILE_SIZE_FACTOR * len(full.ref.parts) + _MANIFEST_OVERHEAD_BYTES
+        max_bytes = self._config.broker.largest_retained
+        if manifest_bytes > max_bytes:
             raise ConfigError(
-                f"model {source.card.name} is too large for the broker: its manifest can grow to {needed} bytes, but "
-                f"the [broker] profile and chunk_kib settings limit it to {largest:.0f} bytes. Use a smaller model "
+                f"model {source.card.name} is too large for the broker: "
+                f"its manifest can grow to {manifest_bytes} bytes, but "
+                f"the [broker] profile and chunk_kib settings limit it to {max_bytes:.0f} bytes. Use a smaller model "
                 "or a different broker"
             )
         file, card_name, *_ = self._blobs.put(source.file, source.encoded_card, full.data, card.data)
@@ -280,9 +282,9 @@ class Versions:
             raise ConfigError(f"the file for version {source.version} is no longer kept. See storage.keep_versions.")
         # Rounds could not continue from a card that this version does not understand.
         self.card(source)
-        full = make_publishable(self._blobs.get(source.file), level=_FILE_LEVEL, chunk=self._chunk)
+        full = make_publishable(self._blobs.get(source.file), level=_FILE_COMPRESSION_LEVEL, chunk=self._chunk_bytes)
         # The card as it was published is gone if another architecture came in between.
-        card = publishable_card(self._blobs.get(source.card), chunk=self._chunk)
+        card = publishable_card(self._blobs.get(source.card), chunk=self._chunk_bytes)
         self.check_card(card.ref, source.name)
         self._blobs.put(full.data, card.data)
         parent = self.recent[0].version
@@ -304,40 +306,46 @@ class Versions:
         return self._with_patch(record)
 
     def _with_patch(self, record: VersionRecord, patch: bytes = b"") -> VersionRecord:
-        """Add a patch from the latest version to a record, if that is small; ``patch`` may be the right one already."""
+        """Add a patch from the latest version to a record if it is small. ``patch`` is reused if it is correct."""
         latest = self.latest
         if latest is None or latest.file is None or record.file is None:
             return record
         policy = self._policy()
-        what = f"version {record.version}"
+        description = f"version {record.version}"
         bound = step_bound(policy)
         is_rollback = record.origin is Origin.ROLLBACK
-        bounded = bound.largest and record.sha256 not in bound.models
+        bounded = bound.max_rms and record.sha256 not in bound.models
         # Devices can apply patches only while the model card stays the same.
         if record.card != latest.card:
             # Otherwise, switching to another architecture and back would allow arbitrary weights.
             if bounded and not is_rollback and policy.other_cards is not OtherCards.ANY:
-                raise RemoteProtocolError(RejectReason.LARGE_STEP, f"the policy does not allow the weights of {what}")
+                raise RemoteProtocolError(
+                    RejectReason.LARGE_STEP, f"the policy does not allow the weights of {description}"
+                )
             return record
         before = self._blobs.get(latest.file)
         after = self._blobs.get(record.file)
         card = self.card(record)
         if bounded:
-            moved = step_rms(before, after, card.table, card.statistics)
+            change_rms = step_rms(before, after, card.table, card.statistics)
             if is_rollback:
-                record = replace(record, version=latest.version + bound.versions_for(moved))
-            bound.check(moved, versions=record.version - latest.version, what=what)
+                record = replace(record, version=latest.version + bound.versions_for(change_rms))
+            bound.check(change_rms, versions=record.version - latest.version, description=description)
         assert record.full_ref is not None
-        if not _leads(patch, before, after, card.table):
+        if not _patch_produces(patch, before, after, card.table):
             patch = make_file_patch(before, after)
-        made = make_publishable(patch, level=_PATCH_LEVEL, chunk=self._chunk)
-        if made.ref.size > _WORTHWHILE * record.full_ref.size:
+        published_patch = make_publishable(patch, level=_PATCH_COMPRESSION_LEVEL, chunk=self._chunk_bytes)
+        if published_patch.ref.size > _MAX_PATCH_SIZE_FRACTION * record.full_ref.size:
             return record
-        self._blobs.put(made.data)
-        return replace(record, patch_ref=made.ref, full_ref=record.full_ref if self._whole_is_due(made.ref) else None)
+        self._blobs.put(published_patch.data)
+        return replace(
+            record,
+            patch_ref=published_patch.ref,
+            full_ref=record.full_ref if self._full_file_is_due(published_patch.ref) else None,
+        )
 
     def release_of(self, record: VersionRecord) -> Release:
-        """Store the objects of a release, and return it for all devices; its time of decision is still 0.
+        """Store the objects of a release, and return it for all devices. Its decision time is still 0.
 
         Raises:
             ConfigError: The version's file is no longer kept.
@@ -347,11 +355,13 @@ class Versions:
         file = record.full_ref
         card = record.card_ref
         if file is None or not self._blobs.has(file.digest):
-            whole = make_publishable(self._blobs.get(record.file), level=_FILE_LEVEL, chunk=self._chunk)
-            self._blobs.put(whole.data)
-            file = whole.ref
+            full_file = make_publishable(
+                self._blobs.get(record.file), level=_FILE_COMPRESSION_LEVEL, chunk=self._chunk_bytes
+            )
+            self._blobs.put(full_file.data)
+            file = full_file.ref
         if not self._blobs.has(card.digest):
-            published = publishable_card(self._blobs.get(record.card), chunk=self._chunk)
+            published = publishable_card(self._blobs.get(record.card), chunk=self._chunk_bytes)
             self._blobs.put(published.data)
             card = published.ref
         return Release(version=record.version, sha256=record.sha256, card=card, file=file, decided=0)
@@ -359,7 +369,7 @@ class Versions:
     # --- Made by a round ----------------------------------------------------------------------------------------------
 
     def of_round(
-        self, total: PartialSum, *, plan: Plan, robust: RobustMean | None = None, sums: SumReader = _EXACT
+        self, total: PartialSum, *, plan: Plan, robust: RobustMean | None = None, sums: SumReader = _EXACT_SUMS
     ) -> RoundVersion:
         """Compute a round's step from the latest version, evaluate it, and store its objects.
 
@@ -389,7 +399,7 @@ class Versions:
             config=self._config,
             robust=robust,
             sums=sums,
-            largest=self._policy().largest_step,
+            max_step=self._policy().largest_step,
         )
         validation = None
         if self.evaluator is not None:
@@ -406,14 +416,14 @@ class Versions:
         metrics["step"] = step.moved
         if step.meta.training_loss is not None:
             metrics["training_loss"] = step.meta.training_loss
-        patch = make_publishable(step.patched.patch, level=_PATCH_LEVEL, chunk=self._chunk)
+        patch = make_publishable(step.patched.patch, level=_PATCH_COMPRESSION_LEVEL, chunk=self._chunk_bytes)
         full = (
-            make_publishable(step.patched.file, level=_FILE_LEVEL, chunk=self._chunk)
-            if self._whole_is_due(patch.ref)
+            make_publishable(step.patched.file, level=_FILE_COMPRESSION_LEVEL, chunk=self._chunk_bytes)
+            if self._full_file_is_due(patch.ref)
             else None
         )
-        whole = () if full is None else (full.data,)
-        stored, state, *_ = blobs.put(step.patched.file, step.state.encode(), patch.data, *whole)
+        full_data = () if full is None else (full.data,)
+        stored, state, *_ = blobs.put(step.patched.file, step.state.encode(), patch.data, *full_data)
         record = VersionRecord(
             version=number,
             parent=base.version,
@@ -435,8 +445,8 @@ class Versions:
         )
         return RoundVersion(record=record, meta=step.meta, validation=validation, limits=step.limits)
 
-    def _whole_is_due(self, patch: BlobRef) -> bool:
-        """Return whether to publish a version whole too: new devices fetch every patch since the last whole file."""
+    def _full_file_is_due(self, patch: BlobRef) -> bool:
+        """Return whether to publish the full file too. New devices fetch every patch since the last full file."""
         size = patch.size
         for patches, record in enumerate(self.recent, start=1):
             if record.full_ref is not None:
@@ -446,7 +456,7 @@ class Versions:
         raise AssertionError("no model version has been published as a complete file")
 
 
-def _leads(patch: bytes, before: bytes, after: bytes, table: WeightTable) -> bool:
+def _patch_produces(patch: bytes, before: bytes, after: bytes, table: WeightTable) -> bool:
     try:
         return apply_patch(before, table, patch) == after
     except RemoteProtocolError:
@@ -459,8 +469,8 @@ def read_model(file: Path, card: Path) -> SourceModel:
     Raises:
         ConfigError: One is missing, too large, or does not fit the other.
     """
-    content = _read(file, limits.MAX_BLOB, "the .tflite file created by `fleetfed model build`")
-    encoded = _read(card, limits.MAX_MANIFEST, "the card created by `fleetfed model build`")
+    content = _read_limited(file, limits.MAX_BLOB_BYTES, "the .tflite file created by `fleetfed model build`")
+    encoded = _read_limited(card, limits.MAX_MANIFEST_BYTES, "the card created by `fleetfed model build`")
     try:
         parsed = ModelCard.decode(encoded)
         parsed.check_file(content)
@@ -468,21 +478,21 @@ def read_model(file: Path, card: Path) -> SourceModel:
         raise ConfigError(f"{card}: {error}. Build the model again.") from error
     patch_file = file.with_suffix(".patch")
     patch = (
-        _read(patch_file, limits.MAX_BLOB, "the patch created by `fleetfed model export`")
+        _read_limited(patch_file, limits.MAX_BLOB_BYTES, "the patch created by `fleetfed model export`")
         if patch_file.exists()
         else b""
     )
     return SourceModel(file=content, card=parsed, encoded_card=encoded, patch=patch)
 
 
-def _read(path: Path, limit: int, what: str) -> bytes:
+def _read_limited(path: Path, limit: int, description: str) -> bytes:
     try:
         with path.open("rb") as file:
             data = file.read(limit + 1)
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}. Specify {what}.") from error
+        raise ConfigError(f"{path}: {error.strerror}. Specify {description}.") from error
     if not 0 < len(data) <= limit:
-        raise ConfigError(f"{path} must be between 1 and {limit} bytes long. Specify {what}.")
+        raise ConfigError(f"{path} must be between 1 and {limit} bytes long. Specify {description}.")
     return data
 
 
@@ -506,11 +516,11 @@ def manifest_of(
     for record, base in zip(latest_first, [*latest_first[1:], None], strict=True):
         if full is None and record.full_ref is not None:
             full = record
-        if record.patch_ref is None or base is None or len(patches) >= limits.MAX_PATCH_CHAIN:
+        if record.patch_ref is None or base is None or len(patches) >= limits.MAX_PATCHES_PER_MANIFEST:
             break
         size += record.patch_ref.size
-        enough = full is not None and full.full_ref is not None and size >= full.full_ref.size
-        if enough or not available(record.patch_ref.digest):
+        exceeds_full_file = full is not None and full.full_ref is not None and size >= full.full_ref.size
+        if exceeds_full_file or not available(record.patch_ref.digest):
             break
         patches.append(
             PatchRef(
@@ -542,4 +552,9 @@ def manifest_of(
 
 def _is_from_class_counts(name: str) -> bool:
     """Return whether a metric follows from class counts. Every device downloads the manifest, and none needs these."""
-    return name.removeprefix("holdout_") in (*COUNTED, AP50, BALANCED_ACCURACY, Metric.ACCURACY.of_baseline)
+    return name.removeprefix("holdout_") in (
+        *COUNTED_METRICS,
+        AP50_KEY,
+        BALANCED_ACCURACY_KEY,
+        Metric.ACCURACY.of_baseline,
+    )

@@ -16,42 +16,43 @@ from typing import Final
 from fleetfed.shared.aggregate.meta import Comparison, MetaSum, Report
 from fleetfed.shared.aggregate.profile import ProfileSum
 
-TOO_FEW_SUMS: Final = (
+TOO_FEW_SUMS_MESSAGE: Final = (
     "There are fewer masked sums than minimum_sums, and one device can falsify its sum. Add direct gateways, "
     "or set aggregation.minimum_sums = 1 to trust every device"
 )
-CANNOT_END: Final = (
-    f"the target and early stopping cannot end this run. {TOO_FEW_SUMS}. Alternatively, configure a [validation] set"
+CANNOT_END_RUN_MESSAGE: Final = (
+    f"the target and early stopping cannot end this run. {TOO_FEW_SUMS_MESSAGE}. "
+    "Alternatively, configure a [validation] set"
 )
-_MAX_HELD_OUT: Final = 4
+_MAX_HELD_OUT_FACTOR: Final = 4
 """Limit on a sum's held-out examples per device, as a multiple of the median over all sums."""
-_OCTAVES: Final = 1.5
-"""Most doublings by which a scale may differ from the median of the sums."""
+_MAX_LOG2_DEVIATION: Final = 1.5
+"""A scale may differ from the median of the sums by at most this many doublings."""
 
 
 def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> MetaSum:
-    """Return a round's reports such that a third of the sums cannot move any number beyond those of the others.
+    """Combine a round's reports so that a third of the sums cannot move any number outside the others' range.
 
     Args:
         total: The reports of all devices together.
-        votes: Those of each masked sum, or empty if every update was checked, or has no reports.
+        votes: The reports of each masked sum. Empty if every update was checked or has no reports.
         minimum: The minimum number of sums that confirm a number.
     """
     if not votes or total.training_loss is None:
         return total
-    held = [each for each in votes if each.holdout_examples]
-    profiles = [each.profile for each in votes if each.profile is not None]
-    counts = (Report.HOLDOUT, len(held)), (Report.PROFILE, len(profiles))
+    holdout_votes = [vote for vote in votes if vote.holdout_examples]
+    profiles = [vote.profile for vote in votes if vote.profile is not None]
+    counts = (Report.HOLDOUT, len(holdout_votes)), (Report.PROFILE, len(profiles))
     return replace(
-        _holdout(total, held) if held else total,
-        training_loss=trim(total.training_loss, [each.training_loss or 0.0 for each in votes]),
-        comparison=_comparison(votes),
-        profile=total.profile and _profile(total.profile, profiles),
+        _holdout_consensus(total, holdout_votes) if holdout_votes else total,
+        training_loss=trim(total.training_loss, [vote.training_loss or 0.0 for vote in votes]),
+        comparison=_comparison_consensus(votes),
+        profile=total.profile and _profile_consensus(total.profile, profiles),
         unconfirmed=frozenset(report for report, count in counts if 0 < count < minimum),
     )
 
 
-def follow(total: float, votes: Sequence[float]) -> float:
+def clamp_to_median(total: float, votes: Sequence[float]) -> float:
     """Limit a scale to about the median of the sums, or the lower of two. All values are logarithms to base 2.
 
     Sums that roughly agree give the total, so that honest fleets make the same model however they are divided into
@@ -61,17 +62,17 @@ def follow(total: float, votes: Sequence[float]) -> float:
         total: The mean over all devices.
         votes: The mean of each masked sum.
     """
-    middle = statistics.median_low(votes or [total])
-    return min(max(total, middle - _OCTAVES), middle + _OCTAVES)
+    median = statistics.median_low(votes or [total])
+    return min(max(total, median - _MAX_LOG2_DEVIATION), median + _MAX_LOG2_DEVIATION)
 
 
 def trim(total: float, votes: Sequence[float]) -> float:
-    """Limit a mean to the range of the votes without their lowest and highest third: for three, to their median."""
+    """Clamp a mean to the range of the votes without their lowest and highest third (of three, the median)."""
     if len(votes) < 3:
         return total
     ordered = sorted(votes)
-    out = len(votes) // 3
-    return min(max(total, ordered[out]), ordered[-1 - out])
+    trimmed = len(votes) // 3
+    return min(max(total, ordered[trimmed]), ordered[-1 - trimmed])
 
 
 def trim_comparison(total: Comparison, votes: Sequence[Comparison]) -> Comparison:
@@ -83,30 +84,30 @@ def trim_comparison(total: Comparison, votes: Sequence[Comparison]) -> Compariso
 
 def _capped_examples(sums: Sequence[tuple[int, int]]) -> list[int]:
     """Return the weight of each sum, given its numbers of held-out examples and of devices."""
-    most = _MAX_HELD_OUT * statistics.median_low(examples / devices for examples, devices in sums)
-    return [min(examples, round(most * devices) or 1) for examples, devices in sums]
+    max_per_device = _MAX_HELD_OUT_FACTOR * statistics.median_low(examples / devices for examples, devices in sums)
+    return [min(examples, round(max_per_device * devices) or 1) for examples, devices in sums]
 
 
-def _holdout(total: MetaSum, votes: Sequence[MetaSum]) -> MetaSum:
+def _holdout_consensus(total: MetaSum, votes: Sequence[MetaSum]) -> MetaSum:
     weights = _capped_examples([(vote.holdout_examples, vote.count) for vote in votes])
 
-    def mean(whole: float | None, values: Sequence[float]) -> float:
-        capped = whole is None or sum(weights) < total.holdout_examples
-        return trim(statistics.fmean(values, weights) if capped else whole or 0.0, values)
+    def mean(overall: float | None, values: Sequence[float]) -> float:
+        capped = overall is None or sum(weights) < total.holdout_examples
+        return trim(statistics.fmean(values, weights) if capped else overall or 0.0, values)
 
     baseline = total.holdout_baseline
     if baseline is not None:
-        baseline = mean(baseline, [each.holdout_baseline or 0.0 for each in votes])
+        baseline = mean(baseline, [vote.holdout_baseline or 0.0 for vote in votes])
     return replace(
         total,
         holdout_baseline=baseline,
         holdout_examples=sum(weights),
-        holdout_score=mean(total.holdout_score, [each.holdout_score or 0.0 for each in votes]),
-        holdout_loss=mean(total.holdout_loss, [each.holdout_loss or 0.0 for each in votes]),
+        holdout_score=mean(total.holdout_score, [vote.holdout_score or 0.0 for vote in votes]),
+        holdout_loss=mean(total.holdout_loss, [vote.holdout_loss or 0.0 for vote in votes]),
     )
 
 
-def _comparison(votes: Sequence[MetaSum]) -> Comparison | None:
+def _comparison_consensus(votes: Sequence[MetaSum]) -> Comparison | None:
     compared = [(vote.comparison, vote.count) for vote in votes if vote.comparison is not None]
     if not compared:
         return None
@@ -120,10 +121,10 @@ def _comparison(votes: Sequence[MetaSum]) -> Comparison | None:
     return trim_comparison(total, comparisons)
 
 
-def _profile(total: ProfileSum, votes: Sequence[ProfileSum]) -> ProfileSum:
-    means = [trim(mean, [each.means[i] for each in votes]) for i, mean in enumerate(total.means)]
+def _profile_consensus(total: ProfileSum, votes: Sequence[ProfileSum]) -> ProfileSum:
+    means = [trim(mean, [vote.means[i] for vote in votes]) for i, mean in enumerate(total.means)]
     variances = [
-        trim(variance, [each.variances[i] + (each.means[i] - means[i]) ** 2 for each in votes])
+        trim(variance, [vote.variances[i] + (vote.means[i] - means[i]) ** 2 for vote in votes])
         for i, variance in enumerate(total.variances)
     ]
     return replace(total, means=tuple(means), variances=tuple(variances))

@@ -12,8 +12,8 @@ Add a rule in four steps:
    function where making a gradient costs something: it is called only if the gradient is wanted::
 
        @backward("Cube")
-       def cube_gradient(node: Node, flow: Tensor) -> Tensor:
-           return flow * 3.0 * node[0] * node[0]
+       def cube_gradient(node: Node, grad: Tensor) -> Tensor:
+           return grad * 3.0 * node[0] * node[0]
 
    For what the rule does not cover: ``raise node.rejection("cubes of integers")``. An operation that has no TFLite
    builtin also needs a replacement: ``@forward("Cube")``, which returns the outputs. Often it is shortest to write the
@@ -40,11 +40,11 @@ from fleetfed.models.builder.rules import (
     resizing,
     shapes,
 )
-from fleetfed.models.builder.rules.table import BACKWARD, FORWARD
+from fleetfed.models.builder.rules.table import BACKWARD_RULES, FORWARD_RULES
 
 __all__ = [
-    "BACKWARD",
-    "FORWARD",
+    "BACKWARD_RULES",
+    "FORWARD_RULES",
     "augmentation",
     "calls",
     "composed",

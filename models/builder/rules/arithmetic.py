@@ -11,20 +11,23 @@ import tensorflow as tf
 Tensor = Any
 
 
-def unbroadcast(flow: Tensor, shape: Sequence[int]) -> Tensor:
-    """Sum over what broadcasting repeated, so that a gradient has its input's shape."""
+def unbroadcast(grad: Tensor, shape: Sequence[int]) -> Tensor:
+    """Sum over the broadcast axes, so that a gradient has its input's shape."""
     shape = tuple(shape)
-    if tuple(flow.shape) == shape:
-        return flow
-    padded = (1,) * (len(flow.shape) - len(shape)) + shape
-    axes = [axis for axis, (repeated, own) in enumerate(zip(flow.shape, padded, strict=True)) if repeated != own]
-    return tf.reshape(reduce(tf.reduce_sum, flow, axes), shape)
+    if tuple(grad.shape) == shape:
+        return grad
+    padded = (1,) * (len(grad.shape) - len(shape)) + shape
+    axes = [
+        axis for axis, (repeated, original) in enumerate(zip(grad.shape, padded, strict=True)) if repeated != original
+    ]
+    return tf.reshape(reduce(tf.reduce_sum, grad, axes), shape)
 
 
 def multiply(a: Tensor, b: Tensor) -> Tensor:
-    """Return a product of at most four axes: with more, and broadcasting, tflite-runtime 2.14 crashes.
+    """Multiply with at most four axes, because tflite-runtime 2.14 crashes when it broadcasts over more.
 
     Neighboring axes that are repeated in the same way are merged for it.
+    To achieve that, adjacent axes that are broadcast in the same way are merged.
     """
     rank = max(len(a.shape), len(b.shape))
     if rank <= 4 or a.shape.as_list() == b.shape.as_list():
@@ -53,10 +56,10 @@ def multiply(a: Tensor, b: Tensor) -> Tensor:
 def subtract(a: Tensor, b: Tensor) -> Tensor:
     """Return a difference; SUB with broadcasting is 25 times slower than ADD in a runtime without XNNPACK.
 
-    With more than four axes both are slow everywhere, and a copy of full size is not.
+    With more than four axes, both are slow on every runtime, so the operands are expanded to full size instead.
     """
     if b.shape.rank == a.shape.rank > 4 and b.shape[0] == a.shape[0]:
-        a, b = (spread(x, x.shape, tf.broadcast_static_shape(a.shape, b.shape)) for x in (a, b))
+        a, b = (broadcast_reduced(x, x.shape, tf.broadcast_static_shape(a.shape, b.shape)) for x in (a, b))
     return a - b if a.shape.as_list() == b.shape.as_list() else a + (-b)
 
 
@@ -65,21 +68,21 @@ def positive(x: Tensor) -> Tensor:
     return tf.nn.relu6(x * 1e30) * (1 / 6)
 
 
-def spread(flow: Tensor, kept: Sequence[int], shape: Sequence[int]) -> Tensor:
-    """Repeat along reduced axes, from the shape that has 1 there.
+def broadcast_reduced(grad: Tensor, reduced_shape: Sequence[int], shape: Sequence[int]) -> Tensor:
+    """Repeat a tensor along its reduced axes, which have length 1 in ``reduced_shape``.
 
-    The converter folds a BROADCAST_TO into the product behind it, which costs nothing then, but `multiply` could not
-    save one of more than four axes. Those are tiled from the last axis on, in ever longer runs: a BROADCAST_TO that
-    stays goes value by value in LiteRT.
+    The converter folds a BROADCAST_TO into the product that follows it, which makes it free. With more than four axes,
+    `multiply` could not then prevent the crash. Such tensors are tiled instead, from the last axis onward in ever
+    longer runs, because LiteRT runs an unfolded BROADCAST_TO one value at a time.
     """
     if len(shape) <= 4:
-        return tf.broadcast_to(tf.reshape(flow, kept), shape)
+        return tf.broadcast_to(tf.reshape(grad, reduced_shape), shape)
     run = 1
-    for before, after in zip(reversed(kept), reversed(shape), strict=True):
+    for before, after in zip(reversed(reduced_shape), reversed(shape), strict=True):
         if before != after:
-            flow = tf.tile(tf.reshape(flow, [-1, run]), [1, after])
+            grad = tf.tile(tf.reshape(grad, [-1, run]), [1, after])
         run *= after or 1
-    return tf.reshape(flow, [-1 if size is None else size for size in shape])
+    return tf.reshape(grad, [-1 if size is None else size for size in shape])
 
 
 def reduce(operation: Callable[..., Tensor], x: Tensor, axes: Sequence[int], *, keepdims: bool = True) -> Tensor:
@@ -90,8 +93,8 @@ def reduce(operation: Callable[..., Tensor], x: Tensor, axes: Sequence[int], *, 
     shape = [-1 if size is None else size for size in x.shape]
     if len(shape) <= 4 or (0 in axes and shape[0] == -1):
         return operation(x, axes, keepdims=keepdims)
-    kept = [1 if axis in axes else size for axis, size in enumerate(shape) if keepdims or axis not in axes]
+    result_shape = [1 if axis in axes else size for axis, size in enumerate(shape) if keepdims or axis not in axes]
     for first in (axis for axis in axes if axis - 1 not in axes):
         last = next(axis for axis in range(first, len(shape) + 1) if axis not in axes)
         x = operation(tf.reshape(x, [-1, math.prod(shape[first:last]), math.prod(shape[last:])]), 1)
-    return tf.reshape(x, kept)
+    return tf.reshape(x, result_shape)

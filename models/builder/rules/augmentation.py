@@ -14,56 +14,58 @@ from fleetfed.models.builder.rules.table import forward
 Tensor = Any
 
 
-def _reflected(place: Tensor, size: int) -> Tensor:
-    place = (place + 0.5) * (0.5 / size)
-    return size - tf.abs((place - tf.floor(place)) * (2.0 * size) - size) - 0.5
+def _reflected(position: Tensor, size: int) -> Tensor:
+    position = (position + 0.5) * (0.5 / size)
+    return size - tf.abs((position - tf.floor(position)) * (2.0 * size) - size) - 0.5
 
 
-def _wrapped(place: Tensor, size: int) -> Tensor:
+def _wrapped(position: Tensor, size: int) -> Tensor:
     """Repeat the image as TensorFlow does, which leaves out its last pixel when it counts the repetitions."""
-    turns = tf.floor(tf.abs(place) / max(size - 1, 1))
+    turns = tf.floor(tf.abs(position) / max(size - 1, 1))
     return tf.where(
-        place < 0.0, place + size * (turns + 1.0), tf.where(place > size - 1.0, place - size * turns, place)
+        position < 0.0,
+        position + size * (turns + 1.0),
+        tf.where(position > size - 1.0, position - size * turns, position),
     )
 
 
-_INSIDE: dict[str, Callable[[Tensor, int], Tensor]] = {
+_POSITION_MAPPER_BY_FILL_MODE: dict[str, Callable[[Tensor, int], Tensor]] = {
     "REFLECT": _reflected,
     "WRAP": _wrapped,
-    "NEAREST": lambda place, _: place,
+    "NEAREST": lambda position, _: position,
 }
-"""By what fills the border: the place within the image that stands for one outside of it."""
+"""Each function maps a position outside the image to the one inside it that supplies the pixel."""
 
 
 @forward("ImageProjectiveTransformV3")
 def project(node: Node) -> Tensor:
-    """Rotate, shift or zoom images: look up where each pixel comes from, and mix the four pixels around that place."""
+    """Rotate, shift or zoom images: find each pixel's source position, and interpolate the four pixels around it."""
     batch, *size, channels = node.shapes[0]
     pixels = np.mgrid[tuple(slice(int(length)) for length in node.constant(2))].astype(np.float32)
     down, right = pixels.reshape(2, 1, -1)
     t = [node[1][:, number : number + 1] for number in range(8)]
     depth = t[6] * right + t[7] * down + 1.0
-    places = [(t[3] * right + t[4] * down + t[5]) / depth, (t[0] * right + t[1] * down + t[2]) / depth]
+    positions = [(t[3] * right + t[4] * down + t[5]) / depth, (t[0] * right + t[1] * down + t[2]) / depth]
     fill = node[3]
     border = node.attribute("fill_mode")
     if border != "CONSTANT":
-        places = [
-            tf.clip_by_value(_INSIDE[border](place, length), 0.0, length - 1.0)
-            for place, length in zip(places, size, strict=True)
+        positions = [
+            tf.clip_by_value(_POSITION_MAPPER_BY_FILL_MODE[border](position, length), 0.0, length - 1.0)
+            for position, length in zip(positions, size, strict=True)
         ]
     images = tf.reshape(node[0] - fill, [batch, -1, channels])
     nearest = node.attribute("interpolation") == "NEAREST"
-    corners = [tf.floor(place + 0.5 if nearest else place) for place in places]
+    corners = [tf.floor(position + 0.5 if nearest else position) for position in positions]
     total = tf.zeros([])
     for row, column in [(0, 0)] if nearest else [(0, 0), (0, 1), (1, 0), (1, 1)]:
         share = tf.ones([])
         index = tf.zeros([])
-        for place, corner, step, length in zip(places, corners, (row, column), size, strict=True):
+        for position, corner, step, length in zip(positions, corners, (row, column), size, strict=True):
             neighbor = corner + float(step)
             inside = tf.clip_by_value(neighbor, 0.0, length - 1.0)
             # Pixels outside the image count as the fill, which was subtracted.
             share *= 1.0 - tf.minimum(tf.abs(neighbor - inside), 1.0)
-            share *= 1.0 if nearest else 1.0 - tf.abs(place - neighbor)
+            share *= 1.0 if nearest else 1.0 - tf.abs(position - neighbor)
             index = index * length + inside
         total += tf.expand_dims(share, -1) * tf.gather(images, tf.cast(index, tf.int32), batch_dims=1)
     return tf.reshape(total + fill, [batch, *pixels.shape[1:], channels])
@@ -74,11 +76,11 @@ def rgb_to_hsv(node: Node) -> Tensor:
     red, green, blue = tf.split(node[0], 3, -1)
     value = tf.maximum(tf.maximum(red, green), blue)
     span = value - tf.minimum(tf.minimum(red, green), blue)
-    some = tf.maximum(span, 1e-30)
+    safe_span = tf.maximum(span, 1e-30)
     hue = tf.where(
         tf.equal(red, value),
-        (green - blue) / some,
-        tf.where(tf.equal(green, value), 2.0 + (blue - red) / some, 4.0 + (red - green) / some),
+        (green - blue) / safe_span,
+        tf.where(tf.equal(green, value), 2.0 + (blue - red) / safe_span, 4.0 + (red - green) / safe_span),
     )
     hue = tf.where(hue < 0.0, hue + 6.0, hue) * (1 / 6)
     return tf.concat([hue, span / tf.maximum(value, 1e-30), value], -1)

@@ -10,7 +10,7 @@ import tensorflow as tf
 from fleetfed.models.builder.node import Node
 from fleetfed.models.builder.recurrent import Scan
 from fleetfed.models.builder.rules import scans
-from fleetfed.models.builder.rules.inline import run, walk
+from fleetfed.models.builder.rules.inline import inline_backward, inline_forward
 from fleetfed.models.builder.rules.table import Gradient, backward, forward
 from fleetfed.models.builder.trace import Program
 
@@ -20,26 +20,30 @@ Tensor = Any
 @forward("PartitionedCall", "StatefulPartitionedCall")
 def call(node: Node) -> list[Tensor]:
     scan = _scan(node)
-    return run(node, _called(node, "f"), node.inputs) if scan is None else scans.forward(scan, node)
+    return inline_forward(node, _called(node, "f"), node.inputs) if scan is None else scans.forward(scan, node)
 
 
 @backward("PartitionedCall", "StatefulPartitionedCall")
-def call_gradient(node: Node, *flows: Tensor | None) -> list[Gradient]:
+def call_gradient(node: Node, *grads: Tensor | None) -> list[Gradient]:
     scan = _scan(node)
-    return walk(node, _called(node, "f"), node.inputs, flows) if scan is None else scans.backward(scan, node, flows)
+    return (
+        inline_backward(node, _called(node, "f"), node.inputs, grads)
+        if scan is None
+        else scans.backward(scan, node, grads)
+    )
 
 
 @forward("If", "StatelessIf")
 def if_(node: Node) -> list[Tensor]:
-    """Compute both branches, then select. A real branch would be another subgraph, and keep nothing for later."""
+    """Compute both branches, then select. A real branch would be a subgraph, which saves nothing for the gradient."""
     _, *inputs = node.inputs
-    return _choose(node, *(run(node, program, inputs) for program in _branches(node)))
+    return _choose(node, *(inline_forward(node, program, inputs) for program in _branches(node)))
 
 
 @backward("If", "StatelessIf")
-def if_gradient(node: Node, *flows: Tensor | None) -> list[Gradient]:
+def if_gradient(node: Node, *grads: Tensor | None) -> list[Gradient]:
     _, *inputs = node.inputs
-    return [None, *_choose(node, *(walk(node, program, inputs, flows) for program in _branches(node)))]
+    return [None, *_choose(node, *(inline_backward(node, program, inputs, grads) for program in _branches(node)))]
 
 
 @forward("While", "StatelessWhile")
@@ -47,10 +51,12 @@ def while_(node: Node) -> list[Tensor]:
     """Run one of the model's own loops. No gradient flows through it."""
     condition = _called(node, "cond")
     body = _called(node, "body")
-    found: list[Tensor] = tf.while_loop(
-        lambda *values: run(node, condition, values)[0], lambda *values: run(node, body, values), node.inputs
+    outputs: list[Tensor] = tf.while_loop(
+        lambda *values: inline_forward(node, condition, values)[0],
+        lambda *values: inline_forward(node, body, values),
+        node.inputs,
     )
-    return found
+    return outputs
 
 
 def _choose(node: Node, then: Sequence[Tensor], otherwise: Sequence[Tensor]) -> list[Tensor]:
@@ -68,5 +74,5 @@ def _called(node: Node, function: str) -> Program:
 
 
 def _scan(node: Node) -> Scan | None:
-    """Return the recurrent layer that a call stands for, if it is one."""
+    """Return the recurrent layer that a call represents, or None."""
     return node.replay.program.scans.get(node.attribute("f").name)

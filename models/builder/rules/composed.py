@@ -1,8 +1,8 @@
 """Operations expressed in terms of others that have builtins and rules, so their gradients follow automatically.
 
-A function here takes the node and the values of all inputs. It is traced like a model, replayed in the operation's
-place, and walked backwards. That is the shortest way to a new operation, and as fast as a dedicated rule unless that
-rule could reuse the operation's output.
+A function here takes the node and the values of all inputs. It is traced like a model, replayed instead of the
+operation, and differentiated. That is the shortest way to add an operation. It is as fast as a dedicated rule, unless
+that rule could reuse the operation's output.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import numpy as np
 import tensorflow as tf
 
 from fleetfed.models.builder.node import Node
-from fleetfed.models.builder.rules.inline import run, walk
+from fleetfed.models.builder.rules.inline import inline_backward, inline_forward
 from fleetfed.models.builder.rules.shapes import dilate
 from fleetfed.models.builder.rules.table import Gradient, as_list, backward, forward
 from fleetfed.models.builder.trace import Program
@@ -26,23 +26,23 @@ Composition = Callable[..., Any]
 def composed(*operations: str) -> Callable[[Composition], Composition]:
     """Register a function as an operation's replacement, and its gradient as the operation's."""
 
-    def enter(function: Composition) -> Composition:
+    def register(function: Composition) -> Composition:
         def program(node: Node) -> Program:
             specs = [tf.TensorSpec(tensor.shape, tensor.dtype) for tensor in node.operation.inputs]
             return Program(lambda *inputs: as_list(function(node, *inputs)), [], specs)
 
         def replacement(node: Node) -> list[Tensor]:
-            return run(node, program(node), node.inputs)
+            return inline_forward(node, program(node), node.inputs)
 
-        def gradient(node: Node, *flows: Tensor | None) -> list[Gradient]:
-            return walk(node, program(node), node.inputs, flows)
+        def gradient(node: Node, *grads: Tensor | None) -> list[Gradient]:
+            return inline_backward(node, program(node), node.inputs, grads)
 
         replacement.__module__ = gradient.__module__ = function.__module__
         forward(*operations)(replacement)
         backward(*operations)(gradient)
         return function
 
-    return enter
+    return register
 
 
 @composed("Sinh")
@@ -94,8 +94,8 @@ def atanh(_: Node, x: Tensor) -> Tensor:
 
 @composed("DivNoNan")
 def div_no_nan(_: Node, x: Tensor, y: Tensor) -> Tensor:
-    nothing = tf.cast(tf.equal(y, 0.0), tf.float32)
-    return (1.0 - nothing) * x / (y + nothing)
+    is_zero = tf.cast(tf.equal(y, 0.0), tf.float32)
+    return (1.0 - is_zero) * x / (y + is_zero)
 
 
 @composed("FloorMod")
@@ -154,7 +154,7 @@ def _slices(node: Node, x: Tensor, axis: int) -> list[Tensor]:
 
 
 def _sizes(tensor: Tensor) -> list[int]:
-    """Return a shape for `tf.reshape`, where the batch may be free."""
+    """Return a shape for `tf.reshape`, with -1 for a dynamic batch size."""
     return [-1 if size is None else size for size in tensor.shape]
 
 
@@ -183,14 +183,14 @@ def mirror_pad(node: Node, x: Tensor, _: Tensor) -> Tensor:
 
 
 @composed("TensorScatterUpdate")
-def tensor_scatter_update(_: Node, x: Tensor, places: Tensor, updates: Tensor) -> Tensor:
-    hole = tf.scatter_nd(places, tf.ones_like(updates), x.shape)
-    return x * (1.0 - hole) + tf.scatter_nd(places, updates, x.shape)
+def tensor_scatter_update(_: Node, x: Tensor, indices: Tensor, updates: Tensor) -> Tensor:
+    is_updated = tf.scatter_nd(indices, tf.ones_like(updates), x.shape)
+    return x * (1.0 - is_updated) + tf.scatter_nd(indices, updates, x.shape)
 
 
 @composed("TensorScatterAdd")
-def tensor_scatter_add(_: Node, x: Tensor, places: Tensor, updates: Tensor) -> Tensor:
-    return x + tf.scatter_nd(places, updates, x.shape)
+def tensor_scatter_add(_: Node, x: Tensor, indices: Tensor, updates: Tensor) -> Tensor:
+    return x + tf.scatter_nd(indices, updates, x.shape)
 
 
 @composed("Einsum")
@@ -198,16 +198,16 @@ def einsum(node: Node, x: Tensor, y: Tensor | None = None) -> Tensor:
     """Write a sum over named axes as one matrix product, whatever their order."""
     inputs, _, out = node.attribute("equation").partition("->")
     operands = [x] if y is None else [x, y]
-    (left, x), *others = _named(node, inputs.split(","), operands)
+    (left, x), *others = _label_axes(node, inputs.split(","), operands)
     rank = len(node.operation.outputs[0].shape)
     unnamed_axes = rank - len(out.replace("...", ""))
-    out = out.replace("...", _ELLIPSIS[len(_ELLIPSIS) - unnamed_axes :])
+    out = out.replace("...", _ELLIPSIS_AXIS_LETTERS[len(_ELLIPSIS_AXIS_LETTERS) - unnamed_axes :])
     if not others:
-        left, x = _summed(left, x, out)
+        left, x = _sum_unused_axes(left, x, out)
         return tf.transpose(x, [left.index(name) for name in out])
     right, y = others[0]
-    left, x = _summed(left, x, out + right)
-    right, y = _summed(right, y, out + left)
+    left, x = _sum_unused_axes(left, x, out + right)
+    right, y = _sum_unused_axes(right, y, out + left)
     rows = []
     batch = []
     shared = []
@@ -220,9 +220,9 @@ def einsum(node: Node, x: Tensor, y: Tensor | None = None) -> Tensor:
             shared.append(name)
     columns = [name for name in right if name not in left]
     sizes = dict(zip(left + right, _sizes(x) + _sizes(y), strict=True))
-    x, turned_x = _matrix(x, left, batch, rows, shared, sizes)
-    y, turned_y = _matrix(y, right, batch, shared, columns, sizes)
-    product = tf.matmul(x, y, transpose_a=turned_x, transpose_b=turned_y)
+    x, is_x_transposed = _matrix(x, left, batch, rows, shared, sizes)
+    y, is_y_transposed = _matrix(y, right, batch, shared, columns, sizes)
+    product = tf.matmul(x, y, transpose_a=is_x_transposed, transpose_b=is_y_transposed)
     names = batch + rows + columns
     product = tf.reshape(product, [sizes[name] for name in names])
     order = [names.index(name) for name in out]
@@ -231,16 +231,16 @@ def einsum(node: Node, x: Tensor, y: Tensor | None = None) -> Tensor:
     return tf.transpose(product, order)
 
 
-_ELLIPSIS = "STUVWXYZ"
-"""Names for the axes of ``...``, the last one last."""
+_ELLIPSIS_AXIS_LETTERS = "STUVWXYZ"
+"""The axes of ``...`` are named with letters from the end of this string."""
 
 
-def _named(node: Node, inputs: list[str], tensors: list[Tensor]) -> list[tuple[str, Tensor]]:
-    """Return a letter for every axis; one of length 1 that is repeated for the other input is left out."""
+def _label_axes(node: Node, inputs: list[str], tensors: list[Tensor]) -> list[tuple[str, Tensor]]:
+    """Return each input with a letter for every axis. Axes of length 1 that are broadcast are dropped."""
     named = []
     for names, tensor in zip(inputs, tensors, strict=True):
         hidden = len(tensor.shape) - len(names.replace("...", ""))
-        names = names.replace("...", _ELLIPSIS[len(_ELLIPSIS) - hidden :])
+        names = names.replace("...", _ELLIPSIS_AXIS_LETTERS[len(_ELLIPSIS_AXIS_LETTERS) - hidden :])
         if len(set(names)) < len(names):
             raise node.rejection("matrix diagonal operations are not supported")
         named.append((names, tensor))
@@ -250,14 +250,14 @@ def _named(node: Node, inputs: list[str], tensors: list[Tensor]) -> list[tuple[s
             sizes[name] = size if sizes.get(name, 1) == 1 else sizes[name]
     result = []
     for names, tensor in named:
-        kept = [(n, s) for n, s in zip(names, _sizes(tensor), strict=True) if s != 1 or sizes[n] == 1]
-        if len(kept) < len(names):
-            tensor = tf.reshape(tensor, [size for _, size in kept])
-        result.append(("".join(name for name, _ in kept), tensor))
+        remaining_axes = [(n, s) for n, s in zip(names, _sizes(tensor), strict=True) if s != 1 or sizes[n] == 1]
+        if len(remaining_axes) < len(names):
+            tensor = tf.reshape(tensor, [size for _, size in remaining_axes])
+        result.append(("".join(name for name, _ in remaining_axes), tensor))
     return result
 
 
-def _summed(names: str, x: Tensor, needed: str) -> tuple[str, Tensor]:
+def _sum_unused_axes(names: str, x: Tensor, needed: str) -> tuple[str, Tensor]:
     """Sum over axes that neither the result nor the other input has."""
     axes = [axis for axis, name in enumerate(names) if name not in needed]
     return "".join(name for name in names if name in needed), tf.reduce_sum(x, axes) if axes else x
@@ -267,13 +267,13 @@ def _matrix(
     x: Tensor, names: str, batch: list[str], first: list[str], second: list[str], sizes: dict[str, int]
 ) -> tuple[Tensor, bool]:
     """Return an input as (batch, first, second), or as (batch, second, first) where that saves a transposition."""
-    turned = list(names) == batch + second + first and list(names) != batch + first + second
-    groups = (batch, second, first) if turned else (batch, first, second)
+    is_transposed = list(names) == batch + second + first and list(names) != batch + first + second
+    groups = (batch, second, first) if is_transposed else (batch, first, second)
     order = [names.index(name) for group in groups for name in group]
     if order != sorted(order):
         x = tf.transpose(x, order)
     shape = [_joined_size([sizes[name] for name in group]) for group in groups]
-    return tf.reshape(x, shape if batch else shape[1:]), turned
+    return tf.reshape(x, shape if batch else shape[1:]), is_transposed
 
 
 def _joined_size(sizes: list[int]) -> int:
@@ -282,7 +282,7 @@ def _joined_size(sizes: list[int]) -> int:
 
 @composed("Conv3D")
 def conv3d(node: Node, x: Tensor, kernel: Tensor) -> Tensor:
-    """Add up flat convolutions, one for each layer of the kernel: CONV_3D has no gradient among the builtins."""
+    """Sum one 2D convolution per depth slice of the kernel, because no builtin computes the gradient of CONV_3D."""
     (_, stride, *strides, _), (_, dilation, *dilations, _) = node.attribute("strides"), node.attribute("dilations")
     padding, (layers, *_) = node.attribute("padding"), kernel.shape
     _, depth, height, width, channels = x.shape
@@ -303,24 +303,24 @@ def conv3d(node: Node, x: Tensor, kernel: Tensor) -> Tensor:
 
 @composed("Conv3DBackpropInputV2")
 def conv3d_transpose(node: Node, _: Tensor, kernel: Tensor, x: Tensor) -> Tensor:
-    """Add up flat transposed convolutions, each shifted by its layer of the kernel."""
+    """Sum one 2D transposed convolution per depth slice of the kernel, each shifted by its depth."""
     if set(node.attribute("dilations")) != {1}:
         raise node.rejection("dilated 3D transposed convolutions are not supported")
     (_, stride, *strides, _), padding = node.attribute("strides"), node.attribute("padding")
     _, depth, height, width, filters = node.operation.outputs[0].shape
     _, count, *image, channels = x.shape
     layers = kernel.shape[0]
-    whole = (count - 1) * stride + layers
-    before = max(whole - depth, 0) // 2 if padding == "SAME" else 0
+    full_depth = (count - 1) * stride + layers
+    before = max(full_depth - depth, 0) // 2 if padding == "SAME" else 0
     flat = tf.reshape(x, [-1, *image, channels])
     shape = [tf.shape(flat)[0], height, width, filters]
     total = None
     for layer in range(layers):
         part = tf.nn.conv2d_transpose(flat, kernel[layer], shape, strides, padding)
         part = dilate(tf.reshape(part, [-1, count, height * width * filters]), [1, stride, 1])
-        part = tf.pad(part, [(0, 0), (layer, whole - layer - part.shape[1]), (0, 0)])
+        part = tf.pad(part, [(0, 0), (layer, full_depth - layer - part.shape[1]), (0, 0)])
         total = part if total is None else total + part
-    total = tf.pad(total, [(0, 0), (0, max(before + depth - whole, 0)), (0, 0)])[:, before : before + depth]
+    total = tf.pad(total, [(0, 0), (0, max(before + depth - full_depth, 0)), (0, 0)])[:, before : before + depth]
     return tf.reshape(total, _sizes(node.operation.outputs[0]))
 
 

@@ -12,12 +12,12 @@ from fleetfed.models.builder.rules import gathering
 from fleetfed.models.builder.rules.products import transposed
 from fleetfed.models.builder.rules.shapes import dilate
 from fleetfed.models.builder.rules.table import Gradient, backward, forward
-from fleetfed.models.builder.rules.windows import seen, unslid, windows
+from fleetfed.models.builder.rules.windows import covered_region, dilate_and_pad, windows
 
 Tensor = Any
 
-_MAX_CHANNELS = 4832
-"""Of a depthwise convolution whose weights change: with more, the kernel of both TFLite runtimes never ends."""
+_MAX_DEPTHWISE_CHANNELS = 4832
+"""Applies to a depthwise convolution whose weights change. With more channels, both TFLite runtimes hang."""
 
 
 def _is_pointwise(node: Node) -> bool:
@@ -55,7 +55,7 @@ def conv2d(node: Node) -> Tensor:
     kernel = node[1]
     learned = _is_learned(node)
     if _is_pointwise(node) and learned:
-        x = _every(x, node.attribute("strides"))
+        x = _subsample(x, node.attribute("strides"))
         product = tf.matmul(tf.reshape(x, [-1, kernel.shape[2]]), tf.reshape(kernel, kernel.shape[2:]))
         return tf.reshape(product, [-1, *x.shape[1:3], kernel.shape[3]])
     groups = x.shape[3] // kernel.shape[2]
@@ -67,110 +67,112 @@ def conv2d(node: Node) -> Tensor:
     return _joined([tf.nn.conv2d(image, part, **options) for image, part in pairs])
 
 
-def _every(x: Tensor, strides: Sequence[int]) -> Tensor:
-    """Return the pixels that a kernel of one pixel meets."""
+def _subsample(x: Tensor, strides: Sequence[int]) -> Tensor:
+    """Return the pixels that a 1x1 kernel visits with these strides."""
     return x[:, :: strides[1], :: strides[2]] if max(strides) > 1 else x
 
 
 @backward("Conv2D")
-def conv2d_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def conv2d_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     image, kernel = node.shapes
     if _is_pointwise(node):
-        return _pointwise_gradient(node, flow)
+        return _pointwise_gradient(node, grad)
     _reject_dilation(node)
     groups = image[3] // kernel[2]
     strides = node.attribute("strides")[1:3]
     padding = node.attribute("padding")
     axes = windows(node, image[1:3], kernel[:2])
 
-    def of_image() -> Tensor:
+    def image_gradient() -> Tensor:
         shape = (*image[:3], kernel[2])
-        pairs = zip(_split(flow, groups), _split(node[1], groups), strict=True)
+        pairs = zip(_split(grad, groups), _split(node[1], groups), strict=True)
         if gathering.is_folded(kernel, axes):
             return _joined([gathering.image_gradient(part, weights, axes) for part, weights in pairs])
         return _joined([tf.nn.conv2d_transpose(part, weights, shape, strides, padding) for part, weights in pairs])
 
-    def of_kernel() -> Tensor:
-        pairs = zip(_split(node[0], groups), _split(flow, groups), strict=True)
+    def kernel_gradient() -> Tensor:
+        pairs = zip(_split(node[0], groups), _split(grad, groups), strict=True)
         return _joined([gathering.kernel_gradient(x, part, axes) for x, part in pairs])
 
-    return [of_image, of_kernel]
+    return [image_gradient, kernel_gradient]
 
 
-def _pointwise_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def _pointwise_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     (batch, height, width, channels), kernel = node.shapes
     strides = node.attribute("strides")
-    pixels = tf.reshape(flow, [-1, kernel[3]])
+    pixels = tf.reshape(grad, [-1, kernel[3]])
 
-    def of_image() -> Tensor:
+    def image_gradient() -> Tensor:
         x = tf.matmul(pixels, transposed(tf.reshape(node[1], kernel[2:])))
-        x = dilate(tf.reshape(x, [*flow.shape[:3], channels]), strides)
-        missing = [(0, whole - size) for whole, size in zip((batch, height, width, channels), x.shape, strict=True)]
+        x = dilate(tf.reshape(x, [*grad.shape[:3], channels]), strides)
+        missing = [
+            (0, full_size - size) for full_size, size in zip((batch, height, width, channels), x.shape, strict=True)
+        ]
         return tf.pad(x, missing) if any(map(any, missing)) else x
 
-    def of_kernel() -> Tensor:
-        x = tf.reshape(_every(node[0], strides), [-1, channels])
+    def kernel_gradient() -> Tensor:
+        x = tf.reshape(_subsample(node[0], strides), [-1, channels])
         return tf.reshape(tf.matmul(x, pixels, transpose_a=True), kernel)
 
-    return [of_image, of_kernel]
+    return [image_gradient, kernel_gradient]
 
 
 @forward("Conv2DBackpropInput")
 def conv2d_transpose(node: Node) -> Tensor:
-    """Transpose a convolution (sizes, kernel, image): its output is what the plain one has as its image's gradient."""
+    """Compute a transposed convolution of (sizes, kernel, image), which is the image gradient of a plain one."""
     kernel = node[1]
-    flow = node[2]
+    image = node[2]
     sizes = tuple(node.operation.outputs[0].shape)
     axes = windows(node, sizes[1:3], kernel.shape[:2])
     learned = _is_learned(node) and not node.replay.constant
     if learned and gathering.is_folded(kernel.shape, axes) and set(node.attribute("dilations")) == {1}:
-        return gathering.image_gradient(flow, kernel, axes)
+        return gathering.image_gradient(image, kernel, axes)
     options = {name: node.attribute(name) for name in ("strides", "padding", "dilations")}
-    return tf.nn.conv2d_transpose(flow, kernel, node[0], **options)
+    return tf.nn.conv2d_transpose(image, kernel, node[0], **options)
 
 
 @backward("Conv2DBackpropInput")
-def conv2d_transpose_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def conv2d_transpose_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     """A transposed convolution has the plain one as its gradient, with both sides swapped."""
     _reject_dilation(node)
-    axes = windows(node, flow.shape[1:3], node.shapes[1][:2])
+    axes = windows(node, grad.shape[1:3], node.shapes[1][:2])
     return [
         None,
-        lambda: gathering.kernel_gradient(flow, node[2], axes),
-        lambda: gathering.convolve(flow, node[1], axes),
+        lambda: gathering.kernel_gradient(grad, node[2], axes),
+        lambda: gathering.convolve(grad, node[1], axes),
     ]
 
 
 @backward("DepthwiseConv2dNative")
-def depthwise_conv2d_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def depthwise_conv2d_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     batch, height, width, channels = node.shapes[0]
     rows, columns, _, multiple = node.shapes[1]
     axes = down, right = windows(node, (height, width), (rows, columns))
 
-    def of_image() -> Tensor:
+    def image_gradient() -> Tensor:
         """Convolve the dilated gradient with the flipped kernel.
 
         It is flipped as one axis, because tflite-runtime 2.14 silently reverses only the first of several.
         """
-        turned = tf.reverse(tf.reshape(node[1], [rows * columns, -1]), [0])
-        turned = tf.reshape(turned, [rows, columns, channels * multiple, 1])
-        x = tf.nn.depthwise_conv2d(unslid(flow, axes), turned, [1, 1, 1, 1], "VALID")
+        flipped = tf.reverse(tf.reshape(node[1], [rows * columns, -1]), [0])
+        flipped = tf.reshape(flipped, [rows, columns, channels * multiple, 1])
+        x = tf.nn.depthwise_conv2d(dilate_and_pad(grad, axes), flipped, [1, 1, 1, 1], "VALID")
         return x if multiple == 1 else tf.reduce_sum(tf.reshape(x, [*node.shapes[0], multiple]), -1)
 
-    def of_kernel() -> Tensor:
-        """Convolve once with a channel per example and channel, and the flow as the kernel: 3 times faster."""
-        x = seen(node[0], axes)
+    def kernel_gradient() -> Tensor:
+        """Convolve once, with a channel per example and channel, and the gradient as the kernel: 3 times faster."""
+        x = covered_region(node[0], axes)
         if multiple > 1:
             x = tf.reshape(tf.tile(tf.expand_dims(x, -1), [1, 1, 1, 1, multiple]), [*x.shape[:3], -1])
         x = tf.reshape(tf.transpose(x, (1, 2, 0, 3)), [1, down.span, right.span, -1])
-        kernel = tf.reshape(tf.transpose(flow, (1, 2, 0, 3)), [down.count, right.count, -1, 1])
+        kernel = tf.reshape(tf.transpose(grad, (1, 2, 0, 3)), [down.count, right.count, -1, 1])
         strides = (down.stride, right.stride)
         parts = [(x, kernel)]
-        most = _MAX_CHANNELS
-        if x.shape[-1] > most:
-            parts = [(x[..., a : a + most], kernel[:, :, a : a + most]) for a in range(0, x.shape[-1], most)]
+        limit = _MAX_DEPTHWISE_CHANNELS
+        if x.shape[-1] > limit:
+            parts = [(x[..., a : a + limit], kernel[:, :, a : a + limit]) for a in range(0, x.shape[-1], limit)]
         gradients = [tf.nn.depthwise_conv2d(*part, [1, 1, 1, 1], "VALID", dilations=strides) for part in parts]
         gradient = tf.reshape(_joined(gradients), [rows * columns, batch, channels * multiple])
         return tf.reshape(tf.reduce_sum(gradient, 1), node.shapes[1])
 
-    return [of_image, of_kernel]
+    return [image_gradient, kernel_gradient]

@@ -11,7 +11,7 @@ import tensorflow as tf
 
 from fleetfed.models.builder.node import Node
 from fleetfed.models.builder.rules.arithmetic import multiply, positive, subtract, unbroadcast
-from fleetfed.models.builder.rules.table import BACKWARD, Backward, Gradient, backward, forward
+from fleetfed.models.builder.rules.table import BACKWARD_RULES, Backward, Gradient, backward, forward
 
 Tensor = Any
 
@@ -34,7 +34,7 @@ def squared_difference(node: Node) -> Tensor:
 
 @forward("BitwiseAnd")
 def bitwise_and(node: Node) -> Tensor:
-    """Take the sign out of a number's bits, as Keras's argmax does to tell -0.0 from 0.0."""
+    """Extract a number's sign bit, as Keras's argmax does to distinguish -0.0 from 0.0."""
     sign = node.operation.inputs[0].dtype.min
     if sign == 0 or not np.all(node.constant(1) == sign):
         raise node.rejection("this operation is supported only for extracting the sign bit")
@@ -42,57 +42,57 @@ def bitwise_and(node: Node) -> Tensor:
 
 
 @backward("AddV2", "Add", "BiasAdd")
-def add_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    return [lambda: unbroadcast(flow, node.shapes[0]), lambda: unbroadcast(flow, node.shapes[1])]
+def add_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    return [lambda: unbroadcast(grad, node.shapes[0]), lambda: unbroadcast(grad, node.shapes[1])]
 
 
 @backward("AddN")
-def add_n_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    return [flow] * len(node.shapes)
+def add_n_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    return [grad] * len(node.shapes)
 
 
 @backward("Sub")
-def sub_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    return [lambda: unbroadcast(flow, node.shapes[0]), lambda: -unbroadcast(flow, node.shapes[1])]
+def sub_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    return [lambda: unbroadcast(grad, node.shapes[0]), lambda: -unbroadcast(grad, node.shapes[1])]
 
 
 @backward("Mul")
-def mul_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def mul_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     return [
-        lambda: unbroadcast(multiply(flow, node[1]), node.shapes[0]),
-        lambda: unbroadcast(multiply(flow, node[0]), node.shapes[1]),
+        lambda: unbroadcast(multiply(grad, node[1]), node.shapes[0]),
+        lambda: unbroadcast(multiply(grad, node[0]), node.shapes[1]),
     ]
 
 
 @backward("RealDiv")
-def real_div_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def real_div_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     return [
-        lambda: unbroadcast(flow / node[1], node.shapes[0]),
-        lambda: -unbroadcast(flow * node.output / node[1], node.shapes[1]),
+        lambda: unbroadcast(grad / node[1], node.shapes[0]),
+        lambda: -unbroadcast(grad * node.output / node[1], node.shapes[1]),
     ]
 
 
 @backward("SquaredDifference")
-def squared_difference_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    slope = 2.0 * multiply(flow, subtract(node[0], node[1]))
+def squared_difference_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    slope = 2.0 * multiply(grad, subtract(node[0], node[1]))
     return [lambda: unbroadcast(slope, node.shapes[0]), lambda: -unbroadcast(slope, node.shapes[1])]
 
 
 @backward("Maximum", "Minimum")
-def maximum_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    first = node[0] >= node[1] if node.type == "Maximum" else node[0] <= node[1]
-    first = tf.cast(first, flow.dtype)
+def maximum_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    picks_first = node[0] >= node[1] if node.type == "Maximum" else node[0] <= node[1]
+    picks_first = tf.cast(picks_first, grad.dtype)
     return [
-        lambda: unbroadcast(flow * first, node.shapes[0]),
-        lambda: unbroadcast(flow * (1.0 - first), node.shapes[1]),
+        lambda: unbroadcast(grad * picks_first, node.shapes[0]),
+        lambda: unbroadcast(grad * (1.0 - picks_first), node.shapes[1]),
     ]
 
 
 @backward("Pow")
-def pow_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def pow_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     return [
-        lambda: unbroadcast(flow * node[1] * tf.pow(node[0], node[1] - 1.0), node.shapes[0]),
-        lambda: unbroadcast(flow * node.output * tf.math.log(node[0]), node.shapes[1]),
+        lambda: unbroadcast(grad * node[1] * tf.pow(node[0], node[1] - 1.0), node.shapes[0]),
+        lambda: unbroadcast(grad * node.output * tf.math.log(node[0]), node.shapes[1]),
     ]
 
 
@@ -109,8 +109,8 @@ def atan2(node: Node) -> Tensor:
 
 
 @backward("Atan2")
-def atan2_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    share = flow / (node[0] * node[0] + node[1] * node[1])
+def atan2_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    share = grad / (node[0] * node[0] + node[1] * node[1])
     return [
         lambda: unbroadcast(share * node[1], node.shapes[0]),
         lambda: -unbroadcast(share * node[0], node.shapes[1]),
@@ -118,21 +118,21 @@ def atan2_gradient(node: Node, flow: Tensor) -> list[Gradient]:
 
 
 @backward("Cast")
-def cast_gradient(node: Node, flow: Tensor) -> Tensor:
-    return tf.cast(flow, node.operation.inputs[0].dtype)
+def cast_gradient(node: Node, grad: Tensor) -> Tensor:
+    return tf.cast(grad, node.operation.inputs[0].dtype)
 
 
 @backward("SelectV2", "Select")
-def select_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    first = tf.cast(node[0], flow.dtype)
+def select_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    picks_first = tf.cast(node[0], grad.dtype)
     return [
         None,
-        lambda: unbroadcast(flow * first, node.shapes[1]),
-        lambda: unbroadcast(flow * (1.0 - first), node.shapes[2]),
+        lambda: unbroadcast(grad * picks_first, node.shapes[1]),
+        lambda: unbroadcast(grad * (1.0 - picks_first), node.shapes[2]),
     ]
 
 
-_SLOPES: dict[str, Callable[[Node], Tensor]] = {
+_DERIVATIVE_BY_OPERATION: dict[str, Callable[[Node], Tensor]] = {
     "Neg": lambda node: -1.0,
     "Exp": lambda node: node.output,
     "Log": lambda node: 1.0 / node[0],
@@ -156,38 +156,38 @@ _SLOPES: dict[str, Callable[[Node], Tensor]] = {
     "Erf": lambda node: 2.0 / math.sqrt(math.pi) * tf.exp(-node[0] * node[0]),
     "Erfc": lambda node: -2.0 / math.sqrt(math.pi) * tf.exp(-node[0] * node[0]),
 }
-"""Operations of one input: the derivative, from the input `node[0]` or, where that is cheaper, from the output."""
+"""Each derivative of a unary operation is computed from the input `node[0]`, or from the output if that is cheaper."""
 
 
 def _chain(slope: Callable[[Node], Tensor]) -> Backward:
-    return lambda node, flow: flow * slope(node)
+    return lambda node, grad: grad * slope(node)
 
 
-BACKWARD.update({operation: _chain(slope) for operation, slope in _SLOPES.items()})
+BACKWARD_RULES.update({operation: _chain(slope) for operation, slope in _DERIVATIVE_BY_OPERATION.items()})
 
 
 @backward("Identity", "IdentityN")
-def identity_gradient(node: Node, *flows: Tensor | None) -> list[Gradient]:
-    return list(flows)
+def identity_gradient(node: Node, *grads: Tensor | None) -> list[Gradient]:
+    return list(grads)
 
 
 @forward("Relu", "Relu6")
 def relu(node: Node) -> Tensor:
     """Keep the converter from losing a ReLU.
 
-    It fuses one into the product before it, and then replaces that product by one that cannot hold it.
+    It fuses a ReLU into the preceding product, and then replaces that product with one that has no activation.
     """
     x = node[0]
-    before = node.operation.inputs[0].op
-    if before.type in ("MatMul", "BatchMatMulV2", "Einsum", "Reshape", "Conv2D"):
-        above = (x + tf.abs(x)) * 0.5
-        return above if node.type == "Relu" else tf.minimum(above, 6.0)
+    producer = node.operation.inputs[0].op
+    if producer.type in ("MatMul", "BatchMatMulV2", "Einsum", "Reshape", "Conv2D"):
+        rectified = (x + tf.abs(x)) * 0.5
+        return rectified if node.type == "Relu" else tf.minimum(rectified, 6.0)
     return tf.nn.relu(x) if node.type == "Relu" else tf.nn.relu6(x)
 
 
 @backward("LeakyRelu")
-def leaky_relu_gradient(node: Node, flow: Tensor) -> Tensor:
-    return tf.where(node[0] > 0.0, flow, flow * node.attribute("alpha"))
+def leaky_relu_gradient(node: Node, grad: Tensor) -> Tensor:
+    return tf.where(node[0] > 0.0, grad, grad * node.attribute("alpha"))
 
 
 @forward("Erf", "Erfc")

@@ -13,26 +13,28 @@ from fleetfed.models.builder.trace import Program
 Tensor = Any
 
 
-def run(node: Node, program: Program, inputs: Sequence[Tensor]) -> list[Tensor]:
+def inline_forward(node: Node, program: Program, inputs: Sequence[Tensor]) -> list[Tensor]:
     """Replay a function and return its outputs."""
     return node.replay.within(program, _no_variable).forward(*inputs)
 
 
-def walk(node: Node, program: Program, inputs: Sequence[Tensor], flows: Sequence[Tensor | None]) -> list[Tensor | None]:
-    """Replay a function again, then walk it backwards.
+def inline_backward(
+    node: Node, program: Program, inputs: Sequence[Tensor], grads: Sequence[Tensor | None]
+) -> list[Tensor | None]:
+    """Replay a function again, then run its backward pass.
 
     Returns:
-        A gradient for each input that wants one, zeros where the function does not use it. The inputs are the last ones
-        of the operation.
+        A gradient for each input that needs one, with zeros if the function does not use it. ``inputs`` are the last
+        inputs of the operation.
     """
     tensors = node.operation.inputs[-len(inputs) :]
-    wanted = [node.replay.program.is_active([tensor]) for tensor in tensors]
-    replay = node.replay.within(program.activate(wanted), _no_variable)
+    needs_gradient = [node.replay.program.is_active([tensor]) for tensor in tensors]
+    replay = node.replay.within(program.activate(needs_gradient), _no_variable)
     replay.forward(*inputs)
-    found = replay.backward(flows, _no_variable)
+    gradients = replay.backward(grads, _no_variable)
     return [
         tf.zeros(tensor.shape) if gradient is None and active else gradient
-        for gradient, active, tensor in zip(found, wanted, tensors, strict=True)
+        for gradient, active, tensor in zip(gradients, needs_gradient, tensors, strict=True)
     ]
 
 

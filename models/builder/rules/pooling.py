@@ -9,25 +9,25 @@ import tensorflow as tf
 
 from fleetfed.models.builder.node import Node
 from fleetfed.models.builder.rules.table import backward
-from fleetfed.models.builder.rules.windows import Axis, unslid, windows
+from fleetfed.models.builder.rules.windows import Axis, dilate_and_pad, windows
 
 Tensor = Any
 
 
 @backward("AvgPool")
-def avg_pool_gradient(node: Node, flow: Tensor) -> Tensor:
+def avg_pool_gradient(node: Node, grad: Tensor) -> Tensor:
     _, height, width, channels = node.shapes[0]
     size = node.attribute("ksize")[1:3]
     axes = down, right = windows(node, (height, width), size)
-    flow = flow * _shares(down, right)
+    grad = grad * _shares(down, right)
     if all(axis.stride == axis.size and axis.span <= axis.length for axis in axes):
-        # Windows side by side: repeat each value over its own.
-        flow = tf.tile(tf.reshape(flow, [-1, 1, channels]), [1, right.size, 1])
-        flow = tf.tile(tf.reshape(flow, [-1, 1, right.span * channels]), [1, down.size, 1])
-        flow = tf.reshape(flow, [-1, down.span, right.span, channels])
-        rest = (0, height - down.span), (0, width - right.span)
-        return tf.pad(flow, [(0, 0), *rest, (0, 0)]) if any(map(any, rest)) else flow
-    return tf.nn.avg_pool2d(unslid(flow, axes), size, 1, "VALID") * float(size[0] * size[1])
+        # The windows do not overlap, so repeat each value over its window.
+        grad = tf.tile(tf.reshape(grad, [-1, 1, channels]), [1, right.size, 1])
+        grad = tf.tile(tf.reshape(grad, [-1, 1, right.span * channels]), [1, down.size, 1])
+        grad = tf.reshape(grad, [-1, down.span, right.span, channels])
+        uncovered = (0, height - down.span), (0, width - right.span)
+        return tf.pad(grad, [(0, 0), *uncovered, (0, 0)]) if any(map(any, uncovered)) else grad
+    return tf.nn.avg_pool2d(dilate_and_pad(grad, axes), size, 1, "VALID") * float(size[0] * size[1])
 
 
 def _shares(down: Axis, right: Axis) -> Tensor:
@@ -48,11 +48,11 @@ def _shares(down: Axis, right: Axis) -> Tensor:
 
 
 @backward("MaxPool")
-def max_pool_gradient(node: Node, flow: Tensor) -> Tensor:
+def max_pool_gradient(node: Node, grad: Tensor) -> Tensor:
     """Give each window's gradient to its first maximum, as TensorFlow does.
 
-    Windows are taken apart by the place within them. Strides become separate axes, so that each place is a plain slice,
-    copied in runs, and all places of one stride are joined to a whole image.
+    Each position within a window is handled separately. The strides become separate axes, so that each position is a
+    plain slice that is copied in runs. All positions within one stride are then joined into a whole image.
     """
     batch, height, width, channels = node.shapes[0]
     down, right = windows(node, (height, width), node.attribute("ksize")[1:3])
@@ -66,20 +66,20 @@ def max_pool_gradient(node: Node, flow: Tensor) -> Tensor:
     if tuple(x.shape[1:3]) != (tall, wide):
         x = x[:, :tall, :wide]
     x = tf.reshape(x, [batch, tall // down.stride, down.stride, wide // right.stride, right.stride * channels])
-    free: Tensor = None  # 1 for each window whose maximum was not met yet
+    unclaimed: Tensor = None  # 1 for each window whose maximum has not been found yet
 
-    def place(row: int, column: int) -> Tensor:
-        """Return the flow of the windows whose first maximum is here."""
-        nonlocal free
+    def gradient_at(row: int, column: int) -> Tensor:
+        """Return the gradient of the windows whose first maximum is at this position."""
+        nonlocal unclaimed
         begin = [0, row // down.stride, row % down.stride, column // right.stride, column % right.stride * channels]
         view = tf.slice(x, begin, [batch, down.count, 1, right.count, channels])
         hit = tf.cast(tf.equal(tf.reshape(view, maximum.shape), maximum), tf.float32)
-        if free is None:
-            free = 1.0 - hit
+        if unclaimed is None:
+            unclaimed = 1.0 - hit
         else:
-            hit = hit * free
-            free = free - hit
-        return hit * flow
+            hit = hit * unclaimed
+            unclaimed = unclaimed - hit
+        return hit * grad
 
     total: Tensor = None
     for top in range(0, down.size, down.stride):
@@ -88,8 +88,8 @@ def max_pool_gradient(node: Node, flow: Tensor) -> Tensor:
             columns = range(left, min(left + right.stride, right.size))
             lines = []
             for row in rows:
-                places = [place(row, column) for column in columns]
-                lines.append(_joined(places, right.stride))
+                cells = [gradient_at(row, column) for column in columns]
+                lines.append(_joined(cells, right.stride))
             block = _joined([tf.reshape(line, [batch, down.count, 1, -1]) for line in lines], down.stride, 2)
             block = tf.reshape(block, [batch, down.count * down.stride, right.count * right.stride, channels])
             block = _padded(block, (top, tall - top - block.shape[1]), (left, wide - left - block.shape[2]))
@@ -107,7 +107,7 @@ def _padded(images: Tensor, rows: tuple[int, int], columns: tuple[int, int], val
 
 
 def _joined(parts: list[Tensor], count: int, axis: int = 3) -> Tensor:
-    """Join parts along an axis, and pad for those beyond the window: zeros to join would be constants in the file."""
+    """Join parts along an axis, and pad them to ``count`` parts. Joining zeros would add constants to the file."""
     joined = tf.concat(parts, axis) if len(parts) > 1 else parts[0]
     missing = (count - len(parts)) * parts[0].shape[axis]
     return tf.pad(joined, [(0, missing if i == axis else 0) for i in range(4)]) if missing else joined

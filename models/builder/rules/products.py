@@ -15,10 +15,10 @@ Tensor = Any
 
 
 def transposed(x: Tensor) -> Tensor:
-    """Transpose a matrix that changes, for the right side of a product.
+    """Transpose a non-constant matrix, for the right side of a product.
 
-    It happens in two halves: of a product with a plain `transpose` the converter makes a FULLY_CONNECTED, which no
-    delegate supports with weights that change, and which takes two to seven times as long.
+    It is transposed in two halves, because the converter turns a product with a plain `transpose` into a
+    FULLY_CONNECTED. No delegate supports that with non-constant weights, and it takes two to seven times as long.
     """
     half = x.shape[1] // 2
     return tf.concat([tf.transpose(x[:, :half]), tf.transpose(x[:, half:])], 0) if half else tf.reshape(x, [1, -1])
@@ -41,68 +41,68 @@ def matmul(node: Node) -> Tensor:
 
 
 @backward("MatMul")
-def matmul_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    left, right = node.attribute("transpose_a"), node.attribute("transpose_b")
+def matmul_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    transpose_left, transpose_right = node.attribute("transpose_a"), node.attribute("transpose_b")
     parts = node.parts(1)
     if not parts:
-        return _product_gradient(node, flow, left, right)
+        return _product_gradient(node, grad, transpose_left, transpose_right)
 
-    def of_input() -> Tensor:
+    def input_gradient() -> Tensor:
         pieces: list[Tensor] = []
-        columns = transposed(flow)
+        columns = transposed(grad)
         for read, _, _ in parts:
             with tf.control_dependencies(pieces[-1:]):
                 pieces.append(tf.matmul(read(), columns))
         return tf.transpose(tf.concat(pieces, 0))
 
-    def of_rows(first: int, last: int) -> Tensor:
-        return tf.matmul(node[0][:, first:last], flow, transpose_a=True)
+    def rows_gradient(first: int, last: int) -> Tensor:
+        return tf.matmul(node[0][:, first:last], grad, transpose_a=True)
 
-    return [of_input, [lambda first=first, last=last: of_rows(first, last) for _, first, last in parts]]
+    return [input_gradient, [lambda first=first, last=last: rows_gradient(first, last) for _, first, last in parts]]
 
 
-def _multiplied(x: Tensor, y: Tensor, left: bool, right: bool) -> Tensor:
-    """Return a product of stacks of matrices, transposed first where that is asked for.
+def _batch_product(x: Tensor, y: Tensor, transpose_left: bool, transpose_right: bool) -> Tensor:
+    """Multiply two stacks of matrices, each of which may be transposed first.
 
-    With a transposed left side and one matrix of the right side for many of the left, tflite-runtime 2.14 takes the
-    wrong ones: so that one is repeated. By TILE, as the converter would leave out a BROADCAST_TO.
+    If the left side is transposed and the right side is broadcast, tflite-runtime 2.14 multiplies the wrong matrices.
+    So the broadcast side is repeated explicitly. That uses TILE, because the converter would remove a BROADCAST_TO.
     """
-    if left and x.shape[:-2] != y.shape[:-2]:
+    if transpose_left and x.shape[:-2] != y.shape[:-2]:
         batch = tf.broadcast_static_shape(x.shape[:-2], y.shape[:-2])
         x, y = (_repeated(side, batch) for side in (x, y))
-    return tf.matmul(x, y, transpose_a=left, transpose_b=right)
+    return tf.matmul(x, y, transpose_a=transpose_left, transpose_b=transpose_right)
 
 
 def _repeated(x: Tensor, batch: Sequence[int]) -> Tensor:
-    own = [1] * (len(batch) + 2 - len(x.shape)) + list(x.shape)
-    times = [whole // size for whole, size in zip(batch, own, strict=False)]
-    return tf.tile(tf.reshape(x, own), [*times, 1, 1])
+    padded_shape = [1] * (len(batch) + 2 - len(x.shape)) + list(x.shape)
+    times = [batch_size // size for batch_size, size in zip(batch, padded_shape, strict=False)]
+    return tf.tile(tf.reshape(x, padded_shape), [*times, 1, 1])
 
 
 @forward("BatchMatMulV2")
 def batch_matmul(node: Node) -> Tensor:
-    return _multiplied(node[0], node[1], node.attribute("adj_x"), node.attribute("adj_y"))
+    return _batch_product(node[0], node[1], node.attribute("adj_x"), node.attribute("adj_y"))
 
 
 @backward("BatchMatMulV2")
-def batch_matmul_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    left, right = _product_gradient(node, flow, node.attribute("adj_x"), node.attribute("adj_y"))
+def batch_matmul_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    left, right = _product_gradient(node, grad, node.attribute("adj_x"), node.attribute("adj_y"))
     return [lambda: unbroadcast(left(), node.shapes[0]), lambda: unbroadcast(right(), node.shapes[1])]
 
 
-def _product_gradient(node: Node, flow: Tensor, left: bool, right: bool) -> list[Gradient]:
+def _product_gradient(node: Node, grad: Tensor, transpose_left: bool, transpose_right: bool) -> list[Gradient]:
     """Return the gradients of a product whose inputs may each be transposed first."""
 
-    def of_left() -> Tensor:
-        if left:
-            return _multiplied(node[1], flow, right, True)
-        if not right and len(node.shapes[1]) == 2:
-            return tf.matmul(flow, transposed(node[1]))
-        return _multiplied(flow, node[1], False, not right)
+    def left_gradient() -> Tensor:
+        if transpose_left:
+            return _batch_product(node[1], grad, transpose_right, True)
+        if not transpose_right and len(node.shapes[1]) == 2:
+            return tf.matmul(grad, transposed(node[1]))
+        return _batch_product(grad, node[1], False, not transpose_right)
 
-    def of_right() -> Tensor:
-        if right:
-            return _multiplied(flow, node[0], True, left)
-        return _multiplied(node[0], flow, not left, False)
+    def right_gradient() -> Tensor:
+        if transpose_right:
+            return _batch_product(grad, node[0], True, transpose_left)
+        return _batch_product(node[0], grad, not transpose_left, False)
 
-    return [of_left, of_right]
+    return [left_gradient, right_gradient]

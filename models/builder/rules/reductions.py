@@ -8,7 +8,7 @@ from typing import Any
 import tensorflow as tf
 
 from fleetfed.models.builder.node import Node
-from fleetfed.models.builder.rules.arithmetic import reduce, spread
+from fleetfed.models.builder.rules.arithmetic import broadcast_reduced, reduce
 from fleetfed.models.builder.rules.table import Gradient, backward, forward
 
 Tensor = Any
@@ -22,7 +22,7 @@ def _axes(node: Node) -> tuple[list[int], list[int]]:
 
 @forward("Sum")
 def sum_(node: Node) -> Tensor:
-    """Take a sum over examples as their number times the mean over the real ones, which is what penalties divide."""
+    """Compute a sum over examples as the batch size times the real examples' mean, since penalties divide by it."""
     axes, _ = _axes(node)
     mask = _examples_mask(node, axes)
     x = node[0] if mask is None else node[0] * (mask * float(node.shapes[0][0]))
@@ -30,23 +30,23 @@ def sum_(node: Node) -> Tensor:
 
 
 @backward("Sum")
-def sum_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    axes, kept = _axes(node)
+def sum_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    axes, reduced_shape = _axes(node)
     mask = _examples_mask(node, axes)
     if mask is not None:
-        kept[0] = node.shapes[0][0]
-        flow = tf.reshape(flow, [1, *kept[1:]]) * (mask * float(kept[0]))
-    return [spread(flow, kept, node.shapes[0]), None]
+        reduced_shape[0] = node.shapes[0][0]
+        grad = tf.reshape(grad, [1, *reduced_shape[1:]]) * (mask * float(reduced_shape[0]))
+    return [broadcast_reduced(grad, reduced_shape, node.shapes[0]), None]
 
 
 @backward("Cumsum")
-def cumsum_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def cumsum_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     options = {"exclusive": node.attribute("exclusive"), "reverse": not node.attribute("reverse")}
-    return [tf.cumsum(flow, int(node.constant(1)), **options), None]
+    return [tf.cumsum(grad, int(node.constant(1)), **options), None]
 
 
 def _examples_mask(node: Node, axes: list[int]) -> Tensor | None:
-    """Return what each example counts in a mean over examples, (batch, 1, ...); None for another mean."""
+    """Return each example's weight in a mean over examples, shape (batch, 1, ...), or None for another mean."""
     replay = node.replay
     x = node.operation.inputs[0]
     if replay.mask is None or 0 not in axes or not x.dtype.is_floating or x.name not in replay.program.batched:
@@ -66,33 +66,33 @@ def mean(node: Node) -> Tensor:
 
 
 @backward("Mean")
-def mean_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    axes, kept = _axes(node)
+def mean_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    axes, reduced_shape = _axes(node)
     mask = _examples_mask(node, axes)
     share = 1.0 / math.prod(node.shapes[0][axis] for axis in axes)
     if mask is not None:
-        flow = tf.reshape(flow, kept) * mask
-        kept[0] = node.shapes[0][0]
-        share *= kept[0]
-    return [spread(flow * share, kept, node.shapes[0]), None]
+        grad = tf.reshape(grad, reduced_shape) * mask
+        reduced_shape[0] = node.shapes[0][0]
+        share *= reduced_shape[0]
+    return [broadcast_reduced(grad * share, reduced_shape, node.shapes[0]), None]
 
 
 @backward("Max", "Min")
-def max_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    axes, kept = _axes(node)
-    hit = tf.cast(tf.equal(node[0], tf.reshape(node.output, kept)), flow.dtype)
-    return [hit * (tf.reshape(flow, kept) / tf.reduce_sum(hit, axes, keepdims=True)), None]
+def max_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    axes, reduced_shape = _axes(node)
+    hit = tf.cast(tf.equal(node[0], tf.reshape(node.output, reduced_shape)), grad.dtype)
+    return [hit * (tf.reshape(grad, reduced_shape) / tf.reduce_sum(hit, axes, keepdims=True)), None]
 
 
 @backward("Softmax")
-def softmax_gradient(node: Node, flow: Tensor) -> Tensor:
+def softmax_gradient(node: Node, grad: Tensor) -> Tensor:
     output = node.output
-    return (flow - tf.reduce_sum(flow * output, -1, keepdims=True)) * output
+    return (grad - tf.reduce_sum(grad * output, -1, keepdims=True)) * output
 
 
 @backward("LogSoftmax")
-def log_softmax_gradient(node: Node, flow: Tensor) -> Tensor:
-    return flow - tf.reduce_sum(flow, -1, keepdims=True) * tf.exp(node.output)
+def log_softmax_gradient(node: Node, grad: Tensor) -> Tensor:
+    return grad - tf.reduce_sum(grad, -1, keepdims=True) * tf.exp(node.output)
 
 
 @forward("SparseSoftmaxCrossEntropyWithLogits", "SoftmaxCrossEntropyWithLogits")
@@ -102,12 +102,12 @@ def cross_entropy(node: Node) -> list[Tensor | None]:
 
 
 @backward("SparseSoftmaxCrossEntropyWithLogits", "SoftmaxCrossEntropyWithLogits")
-def cross_entropy_gradient(node: Node, flow: Tensor, _: Tensor | None) -> list[Gradient]:
-    return [(tf.nn.softmax(node[0]) - _targets(node)) * tf.expand_dims(flow, -1), None]
+def cross_entropy_gradient(node: Node, grad: Tensor, _: Tensor | None) -> list[Gradient]:
+    return [(tf.nn.softmax(node[0]) - _targets(node)) * tf.expand_dims(grad, -1), None]
 
 
 def _targets(node: Node) -> Tensor:
     if not node.type.startswith("Sparse"):
         return node[1]
-    # TensorFlow loses track of the number of classes where an image has a class per pixel and the batch is free.
+    # TensorFlow loses track of the number of classes if an image has a class per pixel and the batch size is dynamic.
     return tf.one_hot(node[1], node.shapes[0][-1] or tf.shape(node[0])[-1])

@@ -1,7 +1,7 @@
 """Image resizing.
 
-All of these operations are linear in the height and in the width, so each is a product with two matrices, which the
-operation itself makes of unit vectors.
+All of these operations are linear in the height and in the width, so each is a product with two matrices. The matrices
+are obtained by applying the operation to unit vectors.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ Tensor = Any
 
 
 def _matrices(node: Node) -> list[Any]:
-    """Return for the height and for the width (pixels after, pixels before) float32."""
+    """Return float32 matrices of shape (new length, old length), for the height and for the width."""
     _, height, width, _ = node.shapes[0]
     tall, wide = (int(size) for size in node.constant(1))
-    options = {name: node.attribute(name) for name in _OPTIONS[node.type]}
+    options = {name: node.attribute(name) for name in _ATTRIBUTES_BY_OPERATION[node.type]}
     matrices = []
     for axis, (before, after) in enumerate(((height, tall), (width, wide))):
-        places = [np.ones(2, np.float32), np.zeros(2, np.float32)]
+        transform = [np.ones(2, np.float32), np.zeros(2, np.float32)]
         if node.type == "ScaleAndTranslate":
-            places[0][0], places[1][0] = node.constant(2)[axis], node.constant(3)[axis]
-            options |= dict(zip(("scale", "translation"), places, strict=True))
+            transform[0][0], transform[1][0] = node.constant(2)[axis], node.constant(3)[axis]
+            options |= dict(zip(("scale", "translation"), transform, strict=True))
         with tf.init_scope():
             images = tf.eye(before)[:, :, None, None]
             resized = getattr(tf.raw_ops, node.type)(images=images, size=(after, 1), **options)
@@ -35,7 +35,7 @@ def _matrices(node: Node) -> list[Any]:
     return matrices
 
 
-_OPTIONS = {
+_ATTRIBUTES_BY_OPERATION = {
     **dict.fromkeys(
         ("ResizeBilinear", "ResizeNearestNeighbor", "ResizeBicubic"), ("align_corners", "half_pixel_centers")
     ),
@@ -45,18 +45,18 @@ _OPTIONS = {
 
 @forward("ResizeBicubic", "ScaleAndTranslate")
 def resize(node: Node) -> Tensor:
-    """These have no builtin."""
-    return _multiplied(node[0], *_matrices(node))
+    """Resize with matrix products, because these operations have no builtin."""
+    return _resize_with_matrices(node[0], *_matrices(node))
 
 
 @backward("ResizeBilinear", "ResizeNearestNeighbor", "ResizeBicubic", "ScaleAndTranslate")
-def resize_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def resize_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     down, right = _matrices(node)
-    return [_multiplied(flow, down.T, right.T), *[None] * (len(node.shapes) - 1)]
+    return [_resize_with_matrices(grad, down.T, right.T), *[None] * (len(node.shapes) - 1)]
 
 
-def _multiplied(x: Tensor, down: Any, right: Any) -> Tensor:
-    """Images (batch, height, width, channels), multiplied along the width and the height."""
+def _resize_with_matrices(x: Tensor, down: Any, right: Any) -> Tensor:
+    """Multiply images of shape (batch, height, width, channels) along the width and the height."""
     _, height, _, channels = x.shape
     x = tf.matmul(tf.constant(right), x)
     x = tf.matmul(tf.constant(down), tf.reshape(x, [-1, height, len(right) * channels]))

@@ -23,103 +23,103 @@ def forward(scan: Scan, node: Node) -> list[Tensor]:
     program: Program = scan.program
     sequences, states, captured, weights = _inputs(scan, node)
     keep = node.replay.program.is_active(node.operation.outputs)
-    blank = _blank(sequences[0])
+    zeros = _zeros_factory(sequences[0])
 
-    def turn(
-        sequences: list[Tensor], outputs: Tensor, kept: list[Tensor], states: list[Tensor]
+    def iteration(
+        sequences: list[Tensor], outputs: Tensor, saved_states: list[Tensor], states: list[Tensor]
     ) -> tuple[list[Tensor], Tensor, list[Tensor], list[Tensor]]:
-        now = [x[: scan.steps] for x in sequences]
-        output, *after = node.replay.within(program, weights.__getitem__).forward(*now, *states, *captured)
+        chunk = [x[: scan.steps] for x in sequences]
+        output, *next_states = node.replay.within(program, weights.__getitem__).forward(*chunk, *states, *captured)
         return (
-            [_append(x, part) for x, part in zip(sequences, now, strict=True)],
+            [_append(x, part) for x, part in zip(sequences, chunk, strict=True)],
             _append(outputs, output),
-            [_append(buffer, tf.expand_dims(state, 0)) for buffer, state in zip(kept, states, strict=False)],
-            after,
+            [_append(buffer, tf.expand_dims(state, 0)) for buffer, state in zip(saved_states, states, strict=False)],
+            next_states,
         )
 
-    outputs = blank(node.operation.outputs[0].shape)
-    kept = [blank((scan.turns, *state.shape)) for state in states] if keep else []
-    _, outputs, kept, states = _loop(scan, turn, (sequences, outputs, kept, states))
-    node.replay.kept[node.operation.name] = kept
+    outputs = zeros(node.operation.outputs[0].shape)
+    saved_states = [zeros((scan.chunks, *state.shape)) for state in states] if keep else []
+    _, outputs, saved_states, states = _loop(scan, iteration, (sequences, outputs, saved_states, states))
+    node.replay.saved[node.operation.name] = saved_states
     return [outputs, *states]
 
 
-def backward(scan: Scan, node: Node, flows: Sequence[Tensor | None]) -> list[Tensor | None]:
-    """Walk the chunks backwards, each recomputed from the states before it; returns a gradient per input."""
+def backward(scan: Scan, node: Node, grads: Sequence[Tensor | None]) -> list[Tensor | None]:
+    """Recompute each chunk from its saved states in reverse order, and return a gradient per input."""
     program: Program = scan.program
     sequences, _, captured, weights = _inputs(scan, node)
     first_captured = scan.sequences + scan.states
-    wanted = _wanted_gradients(scan, node)
-    program.activate(wanted)
+    needs_gradient = _needs_gradients(scan, node)
+    program.activate(needs_gradient)
     trained = [slot for slot in scan.slots if slot in program.trainable]
-    blank = _blank(sequences[0])
-    flow, *state_flows = _given_or_blank(flows, node.operation.outputs, blank)
-    places = [place for place, is_wanted in enumerate(wanted) if is_wanted]
-    of_sequences = [place for place in places if place < scan.sequences]
-    of_captured = [place for place in places if place >= first_captured]
+    zeros = _zeros_factory(sequences[0])
+    grad, *state_grads = _fill_output_grads(grads, node.operation.outputs, zeros)
+    indices = [index for index, is_needed in enumerate(needs_gradient) if is_needed]
+    sequence_indices = [index for index in indices if index < scan.sequences]
+    captured_indices = [index for index in indices if index >= first_captured]
 
-    def turn(
+    def iteration(
         sequences: list[Tensor],
-        kept: list[Tensor],
-        flow: Tensor,
-        state_flows: list[Tensor],
-        sequence_flows: list[Tensor],
+        saved_states: list[Tensor],
+        grad: Tensor,
+        state_grads: list[Tensor],
+        sequence_grads: list[Tensor],
         totals: list[Tensor],
     ) -> tuple[Any, ...]:
         replay = node.replay.within(program, weights.__getitem__)
-        now = [x[-scan.steps :] for x in sequences]
-        states = [buffer[-1] for buffer in kept]
-        replay.forward(*now, *states, *captured)
-        found: dict[int, Tensor] = {}
-        last = flow[-scan.steps :] if scan.all_outputs else flow
-        gradients = replay.backward([last, *state_flows], found.__setitem__)
+        chunk = [x[-scan.steps :] for x in sequences]
+        states = [buffer[-1] for buffer in saved_states]
+        replay.forward(*chunk, *states, *captured)
+        gradient_by_slot: dict[int, Tensor] = {}
+        chunk_grad = grad[-scan.steps :] if scan.all_outputs else grad
+        gradients = replay.backward([chunk_grad, *state_grads], gradient_by_slot.__setitem__)
 
-        # Each buffer rotates, so that the next turn finds its chunk at the end.
-        sequences = _prepend_each(sequences, now)
-        kept = [_prepend(buffer, buffer[-1:]) for buffer in kept]
-        flow = _prepend(flow, last) if scan.all_outputs else tf.zeros_like(flow)
-        state_flows = _given_or_zeros(gradients[scan.sequences :], state_flows)
-        sequence_flows = _prepend_each(sequence_flows, [gradients[place] for place in of_sequences])
-        captured_gradients = [gradients[place] for place in of_captured]
-        weight_gradients = [found.get(slot) for slot in trained]
+        # Each buffer rotates, so that the next iteration finds its chunk at the end.
+        sequences = _prepend_each(sequences, chunk)
+        saved_states = [_prepend(buffer, buffer[-1:]) for buffer in saved_states]
+        grad = _prepend(grad, chunk_grad) if scan.all_outputs else tf.zeros_like(grad)
+        state_grads = _fill_state_grads(gradients[scan.sequences :], state_grads)
+        sequence_grads = _prepend_each(sequence_grads, [gradients[index] for index in sequence_indices])
+        captured_gradients = [gradients[index] for index in captured_indices]
+        weight_gradients = [gradient_by_slot.get(slot) for slot in trained]
         totals = _add_each(totals, captured_gradients + weight_gradients)
-        return sequences, kept, flow, state_flows, sequence_flows, totals
+        return sequences, saved_states, grad, state_grads, sequence_grads, totals
 
-    kept = node.replay.kept[node.operation.name]
-    sequence_flows = [blank(sequences[place].shape) for place in of_sequences]
-    captured_totals = [blank(captured[place - first_captured].shape) for place in of_captured]
-    weight_totals = [blank(weights[slot].shape) for slot in trained]
-    start = (sequences, kept, flow, state_flows, sequence_flows, captured_totals + weight_totals)
-    *_, state_flows, sequence_flows, totals = _loop(scan, turn, start)
+    saved_states = node.replay.saved[node.operation.name]
+    sequence_grads = [zeros(sequences[index].shape) for index in sequence_indices]
+    captured_totals = [zeros(captured[index - first_captured].shape) for index in captured_indices]
+    weight_totals = [zeros(weights[slot].shape) for slot in trained]
+    start = (sequences, saved_states, grad, state_grads, sequence_grads, captured_totals + weight_totals)
+    *_, state_grads, sequence_grads, totals = _loop(scan, iteration, start)
     result: list[Tensor | None] = [None] * len(node.operation.inputs)
     first_weight = len(program.inputs)
-    of_weights = [first_weight + scan.slots.index(slot) for slot in trained]
-    filled = of_sequences + of_captured + of_weights
-    for place, gradient in zip(filled, [*sequence_flows, *totals], strict=True):
-        result[place] = gradient
-    result[scan.sequences : first_captured] = state_flows
+    weight_indices = [first_weight + scan.slots.index(slot) for slot in trained]
+    filled = sequence_indices + captured_indices + weight_indices
+    for index, gradient in zip(filled, [*sequence_grads, *totals], strict=True):
+        result[index] = gradient
+    result[scan.sequences : first_captured] = state_grads
     return result
 
 
-def _wanted_gradients(scan: Scan, node: Node) -> list[bool]:
+def _needs_gradients(scan: Scan, node: Node) -> list[bool]:
     """Return for each input of a chunk whether it needs a gradient."""
-    wanted = [node.replay.program.is_active([tensor]) for tensor in node.operation.inputs]
-    # States carry gradients from chunk to chunk, wanted outside or not.
+    needs_gradient = [node.replay.program.is_active([tensor]) for tensor in node.operation.inputs]
+    # States always carry gradients from chunk to chunk, even if the caller does not need them.
     for state in range(scan.states):
-        wanted[scan.sequences + state] = True
-    return wanted[: len(scan.program.inputs)]
+        needs_gradient[scan.sequences + state] = True
+    return needs_gradient[: len(scan.program.inputs)]
 
 
-def _given_or_blank(
-    flows: Sequence[Tensor | None], outputs: Sequence[Tensor], blank: Callable[..., Tensor]
+def _fill_output_grads(
+    grads: Sequence[Tensor | None], outputs: Sequence[Tensor], zeros: Callable[..., Tensor]
 ) -> list[Tensor]:
     filled = []
-    for flow, output in zip(flows, outputs, strict=True):
-        filled.append(blank(output.shape) if flow is None else flow)
+    for grad, output in zip(grads, outputs, strict=True):
+        filled.append(zeros(output.shape) if grad is None else grad)
     return filled
 
 
-def _given_or_zeros(gradients: Sequence[Tensor | None], previous: Sequence[Tensor]) -> list[Tensor]:
+def _fill_state_grads(gradients: Sequence[Tensor | None], previous: Sequence[Tensor]) -> list[Tensor]:
     filled = []
     for gradient, before in zip(gradients, previous, strict=False):
         filled.append(tf.zeros_like(before) if gradient is None else gradient)
@@ -146,17 +146,19 @@ def _inputs(scan: Scan, node: Node) -> tuple[list[Tensor], list[Tensor], list[Te
 
 
 def _loop(scan: Scan, body: Callable[..., Any], values: tuple[Any, ...]) -> Any:
-    if scan.turns == 1:
+    if scan.chunks == 1:
         return body(*values)
     return tf.while_loop(
-        lambda turn, *_: turn < scan.turns, lambda turn, *v: (turn + 1, *body(*v)), (tf.constant(0), *values)
+        lambda iteration, *_: iteration < scan.chunks,
+        lambda iteration, *v: (iteration + 1, *body(*v)),
+        (tf.constant(0), *values),
     )[1:]
 
 
-def _blank(sequence: Tensor) -> Callable[[Sequence[int | None]], Tensor]:
-    """Make zeros of any shape while the file runs: as constants they would take as much room in it as in memory.
+def _zeros_factory(sequence: Tensor) -> Callable[[Sequence[int | None]], Tensor]:
+    """Return a function that creates zeros at run time. As constants, they would take up space in the file.
 
-    Nothing is above and below 0 at once, which the converter does not see.
+    No value is both above and below 0, but the converter cannot fold that.
     """
     value = tf.reshape(tf.slice(sequence, [0] * len(sequence.shape), [1] * len(sequence.shape)), [])
     zero = tf.cast(tf.logical_and(value > 0, value < 0), tf.float32)

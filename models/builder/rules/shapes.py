@@ -17,124 +17,127 @@ Tensor = Any
 
 @forward("Shape")
 def shape(node: Node) -> Tensor:
-    """A shape that is known is a constant, whatever the data."""
+    """Return a static shape as a constant, so that it does not depend on the data."""
     output = node.operation.outputs[0]
-    known = all(size is not None for size in node.shapes[0])
-    return tf.constant(node.shapes[0], output.dtype) if known else tf.shape(node[0], output.dtype)
+    is_static = all(size is not None for size in node.shapes[0])
+    return tf.constant(node.shapes[0], output.dtype) if is_static else tf.shape(node[0], output.dtype)
 
 
 @backward("Reshape", "Squeeze", "ExpandDims", "EnsureShape")
-def reshape_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    return [tf.reshape(flow, node.shapes[0]), *[None] * (len(node.shapes) - 1)]
+def reshape_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    return [tf.reshape(grad, node.shapes[0]), *[None] * (len(node.shapes) - 1)]
 
 
 @backward("Transpose")
-def transpose_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def transpose_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     order = list(node.constant(1))
-    return [tf.transpose(flow, [order.index(axis) for axis in range(len(order))]), None]
+    return [tf.transpose(grad, [order.index(axis) for axis in range(len(order))]), None]
 
 
 @backward("Pad", "PadV2")
-def pad_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def pad_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     begin = [int(before) for before, _ in node.constant(1)]
-    return [tf.slice(flow, begin, node.shapes[0]), *[None] * (len(node.shapes) - 1)]
+    return [tf.slice(grad, begin, node.shapes[0]), *[None] * (len(node.shapes) - 1)]
 
 
 @backward("ConcatV2")
-def concat_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    axis = int(node.constant(len(node.shapes) - 1)) % len(flow.shape)
+def concat_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    axis = int(node.constant(len(node.shapes) - 1)) % len(grad.shape)
     gradients: list[Gradient] = []
     start = 0
     for shape in node.shapes[:-1]:
         begin = [start if i == axis else 0 for i in range(len(shape))]
-        gradients.append(lambda begin=begin, shape=shape: tf.slice(flow, begin, shape))
+        gradients.append(lambda begin=begin, shape=shape: tf.slice(grad, begin, shape))
         start += shape[axis]
     return [*gradients, None]
 
 
 @backward("Split")
-def split_gradient(node: Node, *flows: Tensor | None) -> list[Gradient]:
-    return [None, tf.concat(_filled(node, flows), int(node.constant(0)))]
+def split_gradient(node: Node, *grads: Tensor | None) -> list[Gradient]:
+    return [None, tf.concat(_filled(node, grads), int(node.constant(0)))]
 
 
 @backward("SplitV")
-def split_v_gradient(node: Node, *flows: Tensor | None) -> list[Gradient]:
-    return [tf.concat(_filled(node, flows), int(node.constant(2))), None, None]
+def split_v_gradient(node: Node, *grads: Tensor | None) -> list[Gradient]:
+    return [tf.concat(_filled(node, grads), int(node.constant(2))), None, None]
 
 
 @backward("Pack")
-def pack_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    return list(tf.unstack(flow, axis=node.attribute("axis")))
+def pack_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    return list(tf.unstack(grad, axis=node.attribute("axis")))
 
 
 @backward("Unpack")
-def unpack_gradient(node: Node, *flows: Tensor | None) -> Tensor:
-    return tf.stack(_filled(node, flows), node.attribute("axis"))
+def unpack_gradient(node: Node, *grads: Tensor | None) -> Tensor:
+    return tf.stack(_filled(node, grads), node.attribute("axis"))
 
 
-def _filled(node: Node, flows: Sequence[Tensor | None]) -> list[Tensor]:
+def _filled(node: Node, grads: Sequence[Tensor | None]) -> list[Tensor]:
     """Return the outputs' gradients, with zeros for those that have none."""
     return [
-        tf.zeros(tensor.shape) if flow is None else flow
-        for flow, tensor in zip(flows, node.operation.outputs, strict=True)
+        tf.zeros(tensor.shape) if grad is None else grad
+        for grad, tensor in zip(grads, node.operation.outputs, strict=True)
     ]
 
 
 @backward("Slice")
-def slice_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def slice_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     begin = [int(start) for start in node.constant(1)]
-    pads = [(start, whole - start - kept) for start, whole, kept in zip(begin, node.shapes[0], flow.shape, strict=True)]
-    return [tf.pad(flow, pads), None, None]
+    pads = [
+        (start, full_size - start - slice_size)
+        for start, full_size, slice_size in zip(begin, node.shapes[0], grad.shape, strict=True)
+    ]
+    return [tf.pad(grad, pads), None, None]
 
 
 @forward("StridedSlice")
 def strided_slice(node: Node) -> Tensor:
-    """Add a last axis as such: the converter rejects ``x[..., tf.newaxis]`` where more than the batch is free."""
-    masks = {f"{name}_mask": node.attribute(f"{name}_mask") for name in _MASKS}
+    """Use EXPAND_DIMS for ``x[..., tf.newaxis]``, which the converter rejects if more than the batch is dynamic."""
+    masks = {f"{name}_mask": node.attribute(f"{name}_mask") for name in _SLICE_MASK_NAMES}
     if node.shapes[1] == (2,) and (masks["ellipsis_mask"], masks["new_axis_mask"]) == (1, 2):
         return tf.expand_dims(node[0], -1)
     return tf.raw_ops.StridedSlice(input=node[0], begin=node[1], end=node[2], strides=node[3], **masks)
 
 
-_MASKS = ("begin", "end", "ellipsis", "new_axis", "shrink_axis")
+_SLICE_MASK_NAMES = ("begin", "end", "ellipsis", "new_axis", "shrink_axis")
 
 
 @backward("StridedSlice")
-def strided_slice_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    places = _places(node)
-    x = tf.reshape(flow, [len(along) for along in places])
-    for axis, along in enumerate(places):
+def strided_slice_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    ranges = _slice_ranges(node)
+    x = tf.reshape(grad, [len(along) for along in ranges])
+    for axis, along in enumerate(ranges):
         if along.step < 0:
             x = tf.reverse(x, [axis])
-    along_axes = [along[::-1] if along.step < 0 else along for along in places]
+    along_axes = [along[::-1] if along.step < 0 else along for along in ranges]
     pads = [(a[0], size - 1 - a[-1]) for a, size in zip(along_axes, node.shapes[0], strict=True)]
     return [tf.pad(dilate(x, [a.step for a in along_axes]), pads), None, None, None]
 
 
-def _places(node: Node) -> list[range]:
-    """Return the places that a slice takes along each axis of its input."""
+def _slice_ranges(node: Node) -> list[range]:
+    """Return the indices that a slice selects along each axis of its input."""
     shape = node.shapes[0]
     begin, end, stride = ([int(value) for value in node.constant(i)] for i in (1, 2, 3))
 
-    def marked(name: str, entry: int) -> bool:
+    def has_mask_bit(name: str, entry: int) -> bool:
         return bool(node.attribute(f"{name}_mask") >> entry & 1)
 
-    places: list[range] = []
-    new = sum(marked("new_axis", entry) for entry in range(len(begin)))
+    ranges: list[range] = []
+    new_axes = sum(has_mask_bit("new_axis", entry) for entry in range(len(begin)))
     for entry in range(len(begin)):
-        if marked("ellipsis", entry):
-            hidden = len(shape) - (len(begin) - 1 - new)
-            places += [range(size) for size in shape[len(places) : len(places) + hidden]]
-        elif not marked("new_axis", entry):
-            size = shape[len(places)]
-            if marked("shrink_axis", entry):
+        if has_mask_bit("ellipsis", entry):
+            hidden = len(shape) - (len(begin) - 1 - new_axes)
+            ranges += [range(size) for size in shape[len(ranges) : len(ranges) + hidden]]
+        elif not has_mask_bit("new_axis", entry):
+            size = shape[len(ranges)]
+            if has_mask_bit("shrink_axis", entry):
                 first = begin[entry] % size
-                places.append(range(first, first + 1))
+                ranges.append(range(first, first + 1))
             else:
-                start = None if marked("begin", entry) else begin[entry]
-                stop = None if marked("end", entry) else end[entry]
-                places.append(range(size)[slice(start, stop, stride[entry])])
-    return places + [range(size) for size in shape[len(places) :]]
+                start = None if has_mask_bit("begin", entry) else begin[entry]
+                stop = None if has_mask_bit("end", entry) else end[entry]
+                ranges.append(range(size)[slice(start, stop, stride[entry])])
+    return ranges + [range(size) for size in shape[len(ranges) :]]
 
 
 def dilate(x: Tensor, steps: Sequence[int]) -> Tensor:
@@ -152,19 +155,19 @@ def dilate(x: Tensor, steps: Sequence[int]) -> Tensor:
 
 
 @backward("Tile")
-def tile_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def tile_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     """Sum one axis at a time: LiteRT rejects a whole signature for one SUM over eight axes."""
-    shape = list(flow.shape)
-    for axis, (whole, part) in enumerate(zip(flow.shape, node.shapes[0], strict=True)):
-        if whole > part:
+    shape = list(grad.shape)
+    for axis, (tiled_size, part) in enumerate(zip(grad.shape, node.shapes[0], strict=True)):
+        if tiled_size > part:
             shape[axis] = part
-            flow = tf.reduce_sum(tf.reshape(flow, [math.prod(shape[:axis]), whole // part, -1]), 1)
-    return [tf.reshape(flow, node.shapes[0]), None]
+            grad = tf.reduce_sum(tf.reshape(grad, [math.prod(shape[:axis]), tiled_size // part, -1]), 1)
+    return [tf.reshape(grad, node.shapes[0]), None]
 
 
 @backward("BroadcastTo")
-def broadcast_to_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    return [unbroadcast(flow, node.shapes[0]), None]
+def broadcast_to_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    return [unbroadcast(grad, node.shapes[0]), None]
 
 
 @forward("ReverseV2")
@@ -177,27 +180,27 @@ def reverse(node: Node) -> Tensor:
 
 
 @backward("ReverseV2")
-def reverse_gradient(node: Node, flow: Tensor) -> list[Gradient]:
+def reverse_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     for axis in node.constant(1):
-        flow = tf.reverse(flow, [axis])
-    return [flow, None]
+        grad = tf.reverse(grad, [axis])
+    return [grad, None]
 
 
 @backward("DepthToSpace")
-def depth_to_space_gradient(node: Node, flow: Tensor) -> Tensor:
-    return tf.nn.space_to_depth(flow, node.attribute("block_size"))
+def depth_to_space_gradient(node: Node, grad: Tensor) -> Tensor:
+    return tf.nn.space_to_depth(grad, node.attribute("block_size"))
 
 
 @backward("SpaceToDepth")
-def space_to_depth_gradient(node: Node, flow: Tensor) -> Tensor:
-    return tf.nn.depth_to_space(flow, node.attribute("block_size"))
+def space_to_depth_gradient(node: Node, grad: Tensor) -> Tensor:
+    return tf.nn.depth_to_space(grad, node.attribute("block_size"))
 
 
 @backward("SpaceToBatchND")
-def space_to_batch_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    return [tf.batch_to_space(flow, node.constant(1), node.constant(2)), None, None]
+def space_to_batch_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    return [tf.batch_to_space(grad, node.constant(1), node.constant(2)), None, None]
 
 
 @backward("BatchToSpaceND")
-def batch_to_space_gradient(node: Node, flow: Tensor) -> list[Gradient]:
-    return [tf.space_to_batch(flow, node.constant(1), node.constant(2)), None, None]
+def batch_to_space_gradient(node: Node, grad: Tensor) -> list[Gradient]:
+    return [tf.space_to_batch(grad, node.constant(1), node.constant(2)), None, None]

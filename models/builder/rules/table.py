@@ -9,35 +9,36 @@ from fleetfed.models.builder.node import Node
 
 Tensor = Any
 Gradient = Any
-"""A tensor; or a function that makes it, called only where it is wanted; or None where no gradient flows."""
+"""A tensor, a function that computes it on demand, or None if no gradient flows."""
 Backward = Callable[..., Any]
 Forward = Callable[[Node], Any]
 _Rule = TypeVar("_Rule", bound=Callable[..., Any])
 
-BACKWARD: dict[str, Backward] = {}
-"""By operation type: ``rule(node, *flows)``, a flow per output (None: none came), returns one `Gradient` per input."""
-FORWARD: dict[str, Forward] = {}
-"""By operation type: ``rule(node)`` returns the outputs, where the operation itself does not do."""
+BACKWARD_RULES: dict[str, Backward] = {}
+"""By operation type: ``rule(node, *grads)`` takes each output's gradient or None, and returns one `Gradient` per input.
+"""
+FORWARD_RULES: dict[str, Forward] = {}
+"""By operation type: ``rule(node)`` returns the outputs of an operation that cannot be used as it is."""
 
 
 def backward(*operations: str) -> Callable[[_Rule], _Rule]:
     """Register a gradient rule for operations of these types."""
 
-    def enter(rule: _Rule) -> _Rule:
-        BACKWARD.update(dict.fromkeys(operations, rule))
+    def register(rule: _Rule) -> _Rule:
+        BACKWARD_RULES.update(dict.fromkeys(operations, rule))
         return rule
 
-    return enter
+    return register
 
 
 def forward(*operations: str) -> Callable[[_Rule], _Rule]:
     """Register a forward replacement for operations of these types."""
 
-    def enter(rule: _Rule) -> _Rule:
-        FORWARD.update(dict.fromkeys(operations, rule))
+    def register(rule: _Rule) -> _Rule:
+        FORWARD_RULES.update(dict.fromkeys(operations, rule))
         return rule
 
-    return enter
+    return register
 
 
 def as_list(results: Any) -> list[Any]:

@@ -23,7 +23,7 @@ class Axis:
         size: pixels of a window.
         stride: distance from one window to the next.
         count: number of windows.
-        before: pixels of padding before the image; what follows it comes from the others.
+        before: pixels of padding before the image. The padding after it follows from the other attributes.
     """
 
     length: int
@@ -34,7 +34,7 @@ class Axis:
 
     @property
     def span(self) -> int:
-        """From the first window's first pixel to the last one's last."""
+        """The number of pixels from the start of the first window to the end of the last."""
         return (self.count - 1) * self.stride + self.size
 
 
@@ -51,8 +51,8 @@ def windows(node: Node, image: Sequence[int], size: Sequence[int]) -> tuple[Axis
     return axis(image[0], size[0], strides[0]), axis(image[1], size[1], strides[1])
 
 
-def seen(x: Tensor, axes: Sequence[Axis]) -> Tensor:
-    """The part of an image that the windows see: padded, and cut where the last one ends short."""
+def covered_region(x: Tensor, axes: Sequence[Axis]) -> Tensor:
+    """Return the part of an image that the windows cover: padded, and cropped after the last window."""
     pads = [(axis.before, max(axis.span - axis.before - axis.length, 0)) for axis in axes]
     if any(map(any, pads)):
         x = tf.pad(x, [(0, 0), *pads, (0, 0)])
@@ -60,9 +60,9 @@ def seen(x: Tensor, axes: Sequence[Axis]) -> Tensor:
     return x[:, :down, :right] if tuple(x.shape[1:3]) != (down, right) else x
 
 
-def unslid(flow: Tensor, axes: Sequence[Axis]) -> Tensor:
-    """Spread the flow out so that windows of the same size at stride 1 gather what belongs to each pixel."""
-    wide = dilate(flow, [1, *(axis.stride for axis in axes), 1])
+def dilate_and_pad(grad: Tensor, axes: Sequence[Axis]) -> Tensor:
+    """Dilate and pad a gradient, so that a window of the same size at stride 1 collects each pixel's share."""
+    wide = dilate(grad, [1, *(axis.stride for axis in axes), 1])
     pads = [
         (axis.size - 1 - axis.before, axis.length + axis.before - spread)
         for axis, spread in zip(axes, wide.shape[1:3], strict=True)

@@ -20,7 +20,7 @@ from fleetfed.shared.model.runtime import make_interpreter
 
 
 def choose_layers(network: Network, family: Family, depth: int, classes: Sequence[int]) -> list[Layer]:
-    """Return the layers that learn in a network with settled shapes.
+    """Return the layers that learn in a network with resolved shapes.
 
     At a depth of 1, only the filters of these classes learn. A layer on which the boxes depend never learns.
 
@@ -28,12 +28,12 @@ def choose_layers(network: Network, family: Family, depth: int, classes: Sequenc
         ConfigError: the logits are not the outputs of layers that can learn, or a depth above 1 adds no layer.
     """
     last = _last_layers(network, 1)
-    counts = [network.tensors[each.nodes[0].outputs[0]].shape[-1] for each in last]
+    counts = [network.tensors[layer.nodes[0].outputs[0]].shape[-1] for layer in last]
     numbers = np.split(np.arange(1, sum(counts) + 1), np.cumsum(counts)[:-1])
-    sources = _trace(network, family, last, numbers)
+    sources = _trace_logit_sources(network, family, last, numbers)
     filters = {}
-    for layer, own in zip(last, numbers, strict=True):
-        is_trained = np.isin(own, sources[:, list(classes)])
+    for layer, filter_numbers in zip(last, numbers, strict=True):
+        is_trained = np.isin(filter_numbers, sources[:, list(classes)])
         if is_trained.any():
             filters[layer.name] = () if is_trained.all() else tuple(np.flatnonzero(is_trained).tolist())
     box_outputs = [node.outputs[0] for layer in last if layer.name not in filters for node in layer.nodes]
@@ -45,15 +45,15 @@ def choose_layers(network: Network, family: Family, depth: int, classes: Sequenc
 
 
 def _last_layers(network: Network, depth: int) -> list[Layer]:
-    """Return the layers that fewer than ``depth`` others follow on any path."""
-    layers = [each for each in find_layers(network) if not _is_expectation(network, each)]
-    weighted = {node.number for each in layers for node in each.nodes}
+    """Return the layers that are followed by fewer than ``depth`` other layers on every path."""
+    layers = [layer for layer in find_layers(network) if not _is_expectation(network, layer)]
+    weighted = {node.number for layer in layers for node in layer.nodes}
     following = Counter[int]()
     for node in reversed(network.nodes):
-        count = max(following[each] for each in node.outputs) + (node.number in weighted)
-        for each in node.inputs:
-            following[each] = max(following[each], count)
-    return [each for each in layers if following[each.nodes[0].outputs[0]] < depth]
+        count = max(following[output] for output in node.outputs) + (node.number in weighted)
+        for operand in node.inputs:
+            following[operand] = max(following[operand], count)
+    return [layer for layer in layers if following[layer.nodes[0].outputs[0]] < depth]
 
 
 def _is_expectation(network: Network, layer: Layer) -> bool:
@@ -65,31 +65,37 @@ def _is_expectation(network: Network, layer: Layer) -> bool:
     return False
 
 
-def _trace(network: Network, family: Family, layers: Sequence[Layer], numbers: Sequence[Array]) -> Array:
+def _trace_logit_sources(network: Network, family: Family, layers: Sequence[Layer], numbers: Sequence[Array]) -> Array:
     """Return the number of the filter behind each logit, of shape (candidates, classes).
 
     Converters join and transpose the branches in many ways. So each filter outputs its number, and the rest is run.
     """
-    unfit = ConfigError(
+    unsupported_error = ConfigError(
         "its class scores are not the outputs of convolutions with weights of their own. Convert the model again, "
         "without sharing weights between its branches"
     )
-    fed = {node.outputs[0]: own for layer, own in zip(layers, numbers, strict=False) for node in layer.nodes}
-    rest = replace(network, nodes=[node for node in network.nodes if node.outputs[0] not in fed])
-    if family.logits in rest.following(network.inputs.values()) or any(
-        each.nodes[0].kind != "CONV_2D" for each in layers
+    feeds = {
+        node.outputs[0]: filter_numbers
+        for layer, filter_numbers in zip(layers, numbers, strict=False)
+        for node in layer.nodes
+    }
+    remainder = replace(network, nodes=[node for node in network.nodes if node.outputs[0] not in feeds])
+    if family.logits in remainder.with_dependents(network.inputs.values()) or any(
+        layer.nodes[0].kind != "CONV_2D" for layer in layers
     ):
-        raise unfit
+        raise unsupported_error
     file = File()
     graph = Graph(file)
-    one = Tensor.of(graph, graph.input("one", (1,), batched=True))
+    unit = Tensor.of(graph, graph.input("one", (1,), batched=True))
     replay = Replay(network, graph, unclipped=range(len(network.tensors)))
-    for tensor, own in fed.items():
-        replay.feed({tensor: one * np.broadcast_to(own, network.tensors[tensor].shape).astype(np.float32).ravel()})
+    for tensor, filter_numbers in feeds.items():
+        replay.feed(
+            {tensor: unit * np.broadcast_to(filter_numbers, network.tensors[tensor].shape).astype(np.float32).ravel()}
+        )
     (logits,) = replay.compute([family.logits])
     graph.add_signature("trace", ["one"], {"sources": (family.by_class(logits) * 1.0).value})
     runner = make_interpreter(model_content=file.encode(), delegate=False).get_signature_runner()
     sources: Array = runner(one=np.ones((1, 1), np.float32))["sources"][0]
     if not np.isin(sources, np.concatenate(numbers)).all():
-        raise unfit
+        raise unsupported_error
     return sources

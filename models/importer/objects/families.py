@@ -12,7 +12,7 @@ import numpy as np
 from flatbuffers import flexbuffers
 
 from fleetfed.models.autodiff import functions as f
-from fleetfed.models.autodiff.shapes import concatenate, cut_axis, take, transpose
+from fleetfed.models.autodiff.shapes import concatenate, slice_axis, take, transpose
 from fleetfed.models.autodiff.tensor import Tensor
 from fleetfed.models.importer.interface import last_operator
 from fleetfed.models.importer.network import Network, Node, parse_original
@@ -21,7 +21,7 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.boxes import MAX_DETECTIONS, Objects
 from fleetfed.shared.model.pixels import picture_shape
 
-POST_PROCESSING: Final = "TFLite_Detection_PostProcess"
+POST_PROCESSING_OPERATOR: Final = "TFLite_Detection_PostProcess"
 
 
 class Ssd:
@@ -29,7 +29,7 @@ class Ssd:
 
     Attributes:
         name: the family's name.
-        epsilon: Adam's. With a YOLO's value, an SSD hardly learns.
+        epsilon: Adam's epsilon. With a YOLO's value, an SSD hardly learns.
         boxes, logits: the tensors that `decode` takes.
         outputs, scales: those of `Origin`.
         objects: its classes, without names, and none of them trained. The threshold is the family's usual one.
@@ -43,7 +43,7 @@ class Ssd:
         self.boxes = operator.inputs[0]
         self.logits = sigmoid.inputs[0]
         self.outputs = operator.inputs
-        self.scales = tuple(float(settings[f"{each}_scale"]) for each in "yxhw")
+        self.scales = tuple(float(settings[f"{axis}_scale"]) for axis in "yxhw")
         self._anchors = network.tensors[operator.inputs[2]].values().reshape(1, -1, 4)
         self.objects = Objects(
             classes=int(settings["num_classes"]),
@@ -55,19 +55,19 @@ class Ssd:
             suppresses_across_classes=not settings.get("use_regular_nms"),
         )
 
-    def settle(self, run: Mapping[int, Array]) -> None:
-        """Learn from one run of the file what its tables do not say. An SSD's operator says everything."""
+    def infer_box_format(self, run: Mapping[int, Array]) -> None:
+        """Infer from one run what the file does not specify. An SSD's operator specifies everything."""
 
     def by_class(self, logits: Tensor) -> Tensor:
         """Return the logits in the shape (n, candidates, classes)."""
         rows = logits.reshape(logits.shape[0], self._anchors.shape[1], -1)
-        return cut_axis(rows, 2, rows.shape[2] - self.objects.classes, None)
+        return slice_axis(rows, 2, rows.shape[2] - self.objects.classes, None)
 
     def decode(self, boxes: Tensor) -> Tensor:
         """Return the boxes in the shape (n, candidates, 4)."""
         offsets = boxes.reshape(boxes.shape[0], -1, 4) / np.array(self.scales, np.float32)
-        center = cut_axis(offsets, 2, 0, 2) * self._anchors[..., 2:] + self._anchors[..., :2]
-        size = f.exp(f.clip(cut_axis(offsets, 2, 2, 4), -np.inf, 10.0)) * self._anchors[..., 2:]
+        center = slice_axis(offsets, 2, 0, 2) * self._anchors[..., 2:] + self._anchors[..., :2]
+        size = f.exp(f.clip(slice_axis(offsets, 2, 2, 4), -np.inf, 10.0)) * self._anchors[..., 2:]
         return take(concatenate([center, size], 2), 2, [1, 0, 3, 2])
 
 
@@ -85,7 +85,7 @@ class Yolo:
         self.objects = Objects(classes=network.tensors[output].shape[1] - 4, trained=(), threshold=0.25)
         self._height, self._width = picture[:2]
 
-    def settle(self, run: Mapping[int, Array]) -> None:
+    def infer_box_format(self, run: Mapping[int, Array]) -> None:
         """Find out whether boxes are in pixels. Raise `ConfigError` if they are corners."""
         centers, sizes = np.split(run[self.boxes][0, :4], 2)
         if np.mean(sizes >= centers) > 0.95:
@@ -99,7 +99,7 @@ class Yolo:
 
     def decode(self, boxes: Tensor) -> Tensor:
         """Return the boxes in the shape (n, candidates, 4)."""
-        return transpose(cut_axis(boxes, 1, 0, 4), 0, 2, 1) / np.array(self.scales, np.float32)
+        return transpose(slice_axis(boxes, 1, 0, 4), 0, 2, 1) / np.array(self.scales, np.float32)
 
 
 Family = Ssd | Yolo
@@ -107,12 +107,12 @@ Family = Ssd | Yolo
 
 def find_family(data: bytes, network: Network) -> Family | None:
     """Return the decoder for a file and its network, or None if it belongs to neither family."""
-    inputs = [network.tensors[each].shape[1:] for each in network.inputs.values()]
+    inputs = [network.tensors[number].shape[1:] for number in network.inputs.values()]
     picture = picture_shape(inputs[0]) if len(inputs) == 1 and len(inputs[0]) == 3 else None
     if picture is None:
         return None
     for node in network.nodes:
-        if node.kind == POST_PROCESSING and len(node.inputs) == 3 and network.is_constant(node.inputs[2]):
+        if node.kind == POST_PROCESSING_OPERATOR and len(node.inputs) == 3 and network.is_constant(node.inputs[2]):
             last = last_operator(network, node.inputs[1])
             return Ssd(data, network, node, last) if last and last.kind == "LOGISTIC" else None
     output, *others = network.outputs.values()

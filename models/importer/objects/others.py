@@ -8,15 +8,15 @@ from fleetfed.models.importer.interface import last_operator
 from fleetfed.models.importer.network import Network
 from fleetfed.shared.model.pixels import picture_shape
 
-_MIN_CANDIDATES: Final = 80
+_MIN_CANDIDATE_BOXES: Final = 80
 """YOLOv8 has 84 candidate boxes for a picture of 64 x 64 pixels."""
-_SMALLEST_CELL: Final = 18
+_MIN_YOLO_CELL_VALUES: Final = 18
 """A cell of YOLOv3 has three anchors, each with a box, a confidence and at least one class."""
-_DETECTION_VALUES: Final = 6
-"""A box, a confidence and a class."""
+_VALUES_PER_DETECTION: Final = 6
+"""A detection has a box, a confidence and a class."""
 _FOMO_CELL_PIXELS: Final = 8
 _YOLO_CELL_PIXELS: Final = (8, 16, 32)
-_YOLO_ANCHORS: Final = (3, 5)
+_YOLO_ANCHOR_COUNTS: Final = (3, 5)
 
 
 def name_object_detector(network: Network) -> str:
@@ -26,17 +26,17 @@ def name_object_detector(network: Network) -> str:
         return "SSD, but without sigmoid scores or constant anchors"
     if any("NON_MAX_SUPPRESSION" in kind or "NonMaxSuppression" in kind for kind in kinds):
         return "it ends in non-maximum suppression"
-    inputs = [network.tensors[each].shape[1:] for each in network.inputs.values()]
+    inputs = [network.tensors[number].shape[1:] for number in network.inputs.values()]
     if not any(len(shape) == 3 and picture_shape(shape) for shape in inputs):
         return ""
-    outputs = [network.tensors[each].shape for each in network.outputs.values()]
-    if "TOPK_V2" in kinds and any(_is_list(shape) and shape[-1] == _DETECTION_VALUES for shape in outputs):
+    outputs = [network.tensors[number].shape for number in network.outputs.values()]
+    if "TOPK_V2" in kinds and any(_is_list(shape) and shape[-1] == _VALUES_PER_DETECTION for shape in outputs):
         return "YOLO26 or YOLOv10, which returns its best boxes"
     for count in _joined_candidates(network):
-        having = [shape for shape in outputs if _is_list(shape) and count in shape]
-        if having:
-            return f"{'YOLO' if len(having) == 1 else 'SSD'} or similar, with {count:,} candidate boxes"
-    grids = {shape for shape in outputs if len(shape) == 4 and shape[3] % 3 == 0 and shape[3] >= _SMALLEST_CELL}
+        matching = [shape for shape in outputs if _is_list(shape) and count in shape]
+        if matching:
+            return f"{'YOLO' if len(matching) == 1 else 'SSD'} or similar, with {count:,} candidate boxes"
+    grids = {shape for shape in outputs if len(shape) == 4 and shape[3] % 3 == 0 and shape[3] >= _MIN_YOLO_CELL_VALUES}
     if len(grids) > 1 and len({shape[3] for shape in grids}) == 1:
         return "YOLO, with one output for each grid"
     return ""
@@ -55,20 +55,22 @@ def name_grid_detector(network: Network) -> str:
     cell_pixels = picture[1] / grid[1]
     if last.kind == "SOFTMAX" and cell_pixels == _FOMO_CELL_PIXELS:
         return "FOMO"
-    has_anchors = any(grid[3] % anchors == 0 and grid[3] >= anchors * _DETECTION_VALUES for anchors in _YOLO_ANCHORS)
+    has_anchors = any(
+        grid[3] % anchors == 0 and grid[3] >= anchors * _VALUES_PER_DETECTION for anchors in _YOLO_ANCHOR_COUNTS
+    )
     is_linear = last.kind == "CONV_2D" and not last.options.get("fusedActivationFunction")
     return "YOLO with one grid" if is_linear and has_anchors and cell_pixels in _YOLO_CELL_PIXELS else ""
 
 
 def _joined_candidates(network: Network) -> list[int]:
     """Return the lengths of the lists that are joined from grids of different sizes."""
-    varying = network.following(network.inputs.values())
+    varying = network.with_dependents(network.inputs.values())
     counts = []
     for node in network.nodes:
         shape = network.tensors[node.outputs[0]].shape
         if node.kind == "CONCATENATION" and _is_list(shape) and varying.issuperset(node.inputs):
             count = shape[node.options.get("axis", 0)]
-            if count >= _MIN_CANDIDATES and len({network.tensors[each].shape for each in node.inputs}) > 1:
+            if count >= _MIN_CANDIDATE_BOXES and len({network.tensors[number].shape for number in node.inputs}) > 1:
                 counts.append(count)
     return sorted(counts, reverse=True)
 

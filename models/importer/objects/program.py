@@ -8,7 +8,7 @@ from dataclasses import replace
 from fleetfed.models.autodiff.program import Program, Variables
 from fleetfed.models.autodiff.shapes import concatenate
 from fleetfed.models.autodiff.tensor import Tensor
-from fleetfed.models.importer.interface import End
+from fleetfed.models.importer.interface import OutputSpec
 from fleetfed.models.importer.layers import Layer
 from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.objects.families import Family
@@ -17,7 +17,7 @@ from fleetfed.models.importer.trainable import Trainable
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.boxes import Objects
-from fleetfed.shared.model.card import MAX_FEATURES, Input, Output
+from fleetfed.shared.model.card import MAX_FEATURE_VALUES, Input, Output
 
 
 def choose_classes(family: Family, names: tuple[str, ...], options: ImportOptions) -> Objects:
@@ -39,13 +39,13 @@ def choose_classes(family: Family, names: tuple[str, ...], options: ImportOption
         )
     renaming = ". For a new class, rename an unneeded one with --label-file" if names else ""
     trained = set()
-    for given in options.train_classes or ("0",):
-        found = [number for number, name in enumerate(names) if name.casefold() == given.casefold()]
-        if not found and given.isdecimal() and int(given) < objects.classes:
-            found = [int(given)]
-        if len(found) != 1:
-            raise ConfigError(f"it has {len(found) or 'no'} classes {given!r}. Pass {choices}{renaming}")
-        trained.update(found)
+    for requested in options.train_classes or ("0",):
+        matches = [number for number, name in enumerate(names) if name.casefold() == requested.casefold()]
+        if not matches and requested.isdecimal() and int(requested) < objects.classes:
+            matches = [int(requested)]
+        if len(matches) != 1:
+            raise ConfigError(f"it has {len(matches) or 'no'} classes {requested!r}. Pass {choices}{renaming}")
+        trained.update(matches)
     return replace(objects, trained=tuple(sorted(trained)))
 
 
@@ -54,10 +54,20 @@ def make_program(
 ) -> tuple[Program, str]:
     """Return the program, and `Trainable.caching`."""
     tensors = family.boxes, family.logits
-    ends = [End(output=Output(shape=network.tensors[each].shape[1:]), tensor=each, scores=each) for each in tensors]
-    # Rounding can change the features so much that a head which has learned on exact ones finds nothing in the release.
+    output_specs = [
+        OutputSpec(output=Output(shape=network.tensors[number].shape[1:]), tensor=number, scores=number)
+        for number in tensors
+    ]
+    # Rounding can change the features so much that a head trained on exact ones detects nothing in the release.
     trainable = Trainable(
-        network, inputs, ends, layers, normalizations={}, gains={}, most_features=MAX_FEATURES, rounds_base=True
+        network,
+        inputs,
+        output_specs,
+        layers,
+        normalizations={},
+        gains={},
+        max_features=MAX_FEATURE_VALUES,
+        rounds_base=True,
     )
     raw = trainable.program()
 
@@ -70,7 +80,7 @@ def make_program(
 
 def describe_training(family: Family, objects: Objects) -> str:
     """Return a note on what learns."""
-    names = first_names([objects.name_of(each) for each in objects.trained])
+    names = first_names([objects.name_of(number) for number in objects.trained])
     others = "The boxes and the other classes keep their weights."
     if objects.trains_hidden_layers:
         others = "The scores of the other classes change too, because hidden layers learn."

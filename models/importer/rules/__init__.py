@@ -6,6 +6,6 @@ result may have any shape of the right size. A rule raises `ValueError` for a va
 """
 
 from fleetfed.models.importer.rules import arithmetic, layers, recurrent, shapes, spectra  # noqa: F401
-from fleetfed.models.importer.rules.table import RULES, Call
+from fleetfed.models.importer.rules.table import OPERATOR_RULES, Call
 
-__all__ = ["RULES", "Call"]
+__all__ = ["OPERATOR_RULES", "Call"]

@@ -13,13 +13,13 @@ import numpy as np
 from fleetfed.models.autodiff import functions as f
 from fleetfed.models.autodiff.graph import options
 from fleetfed.models.autodiff.products import matmul
-from fleetfed.models.autodiff.tensor import Tensor, record, sign, total, unary
-from fleetfed.models.importer.rules.table import RULES, Call, aligned, axis_of, rule
+from fleetfed.models.autodiff.tensor import Tensor, record, reduce_sum, sign, unary
+from fleetfed.models.importer.rules.table import OPERATOR_RULES, Call, aligned, axis_of, rule
 
-_ERFC: Final = (1.061405429, -1.453152027, 1.421413741, -0.284496736, 0.254829592)
+_ERFC_COEFFICIENTS: Final = (1.061405429, -1.453152027, 1.421413741, -0.284496736, 0.254829592)
 """The polynomial of Abramowitz and Stegun, 7.1.26. Its error is below 1.5e-7."""
 
-_ELEMENTWISE: Final[dict[str, Callable[..., Tensor]]] = {
+_ELEMENTWISE_FUNCTIONS: Final[dict[str, Callable[..., Tensor]]] = {
     "ABS": f.absolute,
     "ADD": operator.add,
     "ADD_N": lambda *terms: reduce(operator.add, terms),
@@ -54,7 +54,7 @@ _ELEMENTWISE: Final[dict[str, Callable[..., Tensor]]] = {
     "RELU_N1_TO_1": lambda x: f.clip(x, -1.0, 1.0),
     "ROUND": partial(unary, "ROUND"),
     "RSQRT": f.rsqrt,
-    "SELECT_V2": lambda chosen, a, b: chosen * a + (1.0 - chosen) * b,
+    "SELECT_V2": lambda condition, a, b: condition * a + (1.0 - condition) * b,
     "SIGN": sign,
     "SIN": f.sin,
     "SQRT": f.sqrt,
@@ -69,7 +69,7 @@ def _elementwise(function: Callable[..., Tensor], call: Call, *operands: Tensor)
     return function(*aligned(*operands))
 
 
-RULES.update({kind: partial(_elementwise, function) for kind, function in _ELEMENTWISE.items()})
+OPERATOR_RULES.update({kind: partial(_elementwise, function) for kind, function in _ELEMENTWISE_FUNCTIONS.items()})
 
 
 @rule("CAST")
@@ -84,10 +84,10 @@ def cast(call: Call, x: Tensor) -> Tensor:
 
 
 @rule("SELECT")
-def select(call: Call, chosen: Tensor, a: Tensor, b: Tensor) -> Tensor:
+def select(call: Call, condition: Tensor, a: Tensor, b: Tensor) -> Tensor:
     """Unlike in SELECT_V2, a condition with fewer axes applies to the first ones."""
-    missing = len(a.shape) - len(chosen.shape)
-    return _ELEMENTWISE["SELECT_V2"](chosen.reshape(*chosen.shape, *[1] * missing), a, b)
+    missing = len(a.shape) - len(condition.shape)
+    return _ELEMENTWISE_FUNCTIONS["SELECT_V2"](condition.reshape(*condition.shape, *[1] * missing), a, b)
 
 
 @rule("LEAKY_RELU")
@@ -101,8 +101,8 @@ def gelu(call: Call, x: Tensor) -> Tensor:
     if call["approximate"]:
         return x * (f.tanh(x * (f.square(x) * 0.044715 + 1.0) * math.sqrt(2 / math.pi)) + 1.0) * 0.5
     t = 1.0 / (unary("ABS", x) * (0.3275911 / math.sqrt(2)) + 1.0)
-    polynomial = t * _ERFC[0]
-    for coefficient in _ERFC[1:]:
+    polynomial = t * _ERFC_COEFFICIENTS[0]
+    for coefficient in _ERFC_COEFFICIENTS[1:]:
         polynomial = t * (polynomial + coefficient)
     density = f.exp(unary("SQUARE", x) * -0.5)
     share = sign(x) * (0.5 - polynomial * density * 0.5) + 0.5
@@ -116,7 +116,7 @@ def softmax(call: Call, x: Tensor) -> Tensor:
 
 @rule("L2_NORMALIZATION")
 def l2_normalization(call: Call, x: Tensor) -> Tensor:
-    return x * f.rsqrt(f.maximum(total(f.square(x), [-1]), 1e-12))
+    return x * f.rsqrt(f.maximum(reduce_sum(f.square(x), [-1]), 1e-12))
 
 
 @rule("LOCAL_RESPONSE_NORMALIZATION")
@@ -142,18 +142,18 @@ def cumulative_sum(call: Call, x: Tensor, _: Tensor) -> Tensor:
 
 @rule("SUM")
 def sum_(call: Call, x: Tensor, _: Tensor) -> Tensor:
-    return total(x, _reduced_axes(call, x))
+    return reduce_sum(x, _reduced_axes(call, x))
 
 
 @rule("MEAN")
 def mean(call: Call, x: Tensor, _: Tensor) -> Tensor:
-    summed = total(x, _reduced_axes(call, x))
+    summed = reduce_sum(x, _reduced_axes(call, x))
     return summed * (summed.size / x.size)
 
 
 @rule("REDUCE_MAX", "REDUCE_ANY")
 def reduce_max(call: Call, x: Tensor, _: Tensor) -> Tensor:
-    return reduce(f.largest, _reduced_axes(call, x), x)
+    return reduce(f.reduce_max, _reduced_axes(call, x), x)
 
 
 @rule("REDUCE_MIN", "REDUCE_ALL")

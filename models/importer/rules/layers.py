@@ -12,8 +12,8 @@ from ai_edge_litert.schema_py_generated import Padding
 from fleetfed.models.autodiff.functions import maximum
 from fleetfed.models.autodiff.graph import options
 from fleetfed.models.autodiff.products import Window, convolve, flip, look_up, matmul
-from fleetfed.models.autodiff.shapes import concatenate, cut, cut_axis, dilate, pad, take, transpose
-from fleetfed.models.autodiff.tensor import HUGE, Tensor, spread, total
+from fleetfed.models.autodiff.shapes import concatenate, dilate, pad, slice_axes, slice_axis, take, transpose
+from fleetfed.models.autodiff.tensor import FINITE_INFINITY, Tensor, broadcast, reduce_sum
 from fleetfed.models.importer.rules.table import Call, aligned, axis_of, rule
 
 
@@ -28,7 +28,7 @@ def fully_connected(call: Call, x: Tensor, kernel: Tensor, bias: Tensor | None =
     if call["weightsFormat"]:
         raise ValueError("its weights are shuffled")
     if kernel.shape[0] == 1:
-        return dense(x, _shared(kernel), bias)
+        return dense(x, _unbatched_weight(kernel), bias)
     # Converters also use this operator for a product of two activations.
     product = matmul(x.reshape(x.shape[0], -1, kernel.shape[2]), kernel, transpose_b=True)
     return product if bias is None else product + bias.reshape(bias.shape[0], 1, -1)
@@ -43,49 +43,51 @@ def batch_matmul(call: Call, a: Tensor, b: Tensor) -> Tensor:
 
 @rule("CONV_2D")
 def conv(call: Call, x: Tensor, kernel: Tensor, bias: Tensor | None = None) -> Tensor:
-    kernel = _shared(kernel)
+    kernel = _unbatched_weight(kernel)
     filters, *size, channels = kernel.shape
     window = _window(call, size)
     x = _padded(call, x, window)
     groups = x.shape[3] // channels
     # XNNPACK runs a product with weights that change, but not such a convolution.
     if size == [1, 1] and groups == 1 and kernel.stored.content is None:
-        x = cut(x, [slice(None), *(slice(None, None, stride) for stride in window.strides)])
-        if kernel.learns or bias is None:
+        x = slice_axes(x, [slice(None), *(slice(None, None, stride) for stride in window.strides)])
+        if kernel.requires_gradient or bias is None:
             return dense(x, kernel.reshape(filters, channels), bias)
         # An export recognizes a product between two reshapes as a convolution.
         return dense(x, kernel.reshape(filters, channels), None).reshape(*x.shape[:3], filters) + bias.reshape(-1)
     if groups == 1:
         return convolve(x, kernel, bias, window)
     parts = []
-    each = filters // groups
+    group_filters = filters // groups
     for group in range(groups):
-        image = cut_axis(x, 3, group * channels, (group + 1) * channels)
-        parts.append(convolve(image, cut_axis(kernel, 0, group * each, (group + 1) * each), None, window))
+        image = slice_axis(x, 3, group * channels, (group + 1) * channels)
+        parts.append(
+            convolve(image, slice_axis(kernel, 0, group * group_filters, (group + 1) * group_filters), None, window)
+        )
     return concatenate(parts, 3) if bias is None else concatenate(parts, 3) + bias.reshape(-1)
 
 
 @rule("DEPTHWISE_CONV_2D")
 def depthwise_conv(call: Call, x: Tensor, kernel: Tensor, bias: Tensor | None = None) -> Tensor:
-    kernel = _shared(kernel)
+    kernel = _unbatched_weight(kernel)
     window = _window(call, kernel.shape[1:3])
     x = _padded(call, x, window)
     if x.shape[3] == 1:
         return convolve(x, transpose(kernel, 3, 1, 2, 0), bias, window)
-    repeated = spread(x.reshape(x.size, 1), (x.size, kernel.shape[3] // x.shape[3]))
+    repeated = broadcast(x.reshape(x.size, 1), (x.size, kernel.shape[3] // x.shape[3]))
     return convolve(repeated.reshape(*x.shape[:3], -1), kernel, bias, window, depthwise=True)
 
 
 @rule("TRANSPOSE_CONV")
 def transpose_conv(call: Call, _: Tensor, kernel: Tensor, x: Tensor, bias: Tensor | None = None) -> Tensor:
-    kernel = _shared(kernel)
+    kernel = _unbatched_weight(kernel)
     x = x.reshape(-1, *x.shape[2:])
     window = _window(call, kernel.shape[1:3])
     widths = []
-    for axis, wanted in enumerate(call.shape()[1:3]):
-        cropped = max(window.span(axis, x.shape[axis + 1]) - wanted, 0) // 2
+    for axis, output_size in enumerate(call.shape()[1:3]):
+        cropped = max(window.span(axis, x.shape[axis + 1]) - output_size, 0) // 2
         x = dilate(x, axis + 1, window.strides[axis])
-        widths.append((window.size[axis] - 1 - cropped, wanted + cropped - x.shape[axis + 1]))
+        widths.append((window.size[axis] - 1 - cropped, output_size + cropped - x.shape[axis + 1]))
     return convolve(pad(x, [(0, 0), *widths, (0, 0)]), flip(kernel), bias, Window(window.size))
 
 
@@ -102,30 +104,32 @@ def gather(call: Call, x: Tensor, indices: Tensor) -> Tensor:
 
 @rule("EMBEDDING_LOOKUP")
 def embedding_lookup(call: Call, indices: Tensor, table: Tensor) -> Tensor:
-    return look_up(_shared(table).reshape(table.shape[1], -1), indices)
+    return look_up(_unbatched_weight(table).reshape(table.shape[1], -1), indices)
 
 
 @rule("MAX_POOL_2D")
 def max_pool(call: Call, x: Tensor) -> Tensor:
-    if not x.learns:
+    if not x.requires_gradient:
         return _builtin_pool(call, x)
     window = _window(call, (call["filterHeight"], call["filterWidth"]))
-    x = _padded(call, x, window, -HUGE)
+    x = _padded(call, x, window, -FINITE_INFINITY)
     # Columns come first, so that a tie goes to the first pixel in reading order, as in TensorFlow.
     for axis in (1, 0):
         stride = window.strides[axis]
         length = call.shape()[axis + 1] * stride
-        x = reduce(maximum, [cut_axis(x, axis + 1, at, at + length, stride) for at in range(window.size[axis])])
+        x = reduce(
+            maximum, [slice_axis(x, axis + 1, offset, offset + length, stride) for offset in range(window.size[axis])]
+        )
     return x
 
 
 @rule("AVERAGE_POOL_2D")
 def average_pool(call: Call, x: Tensor) -> Tensor:
-    if not x.learns:
+    if not x.requires_gradient:
         return _builtin_pool(call, x)
     window = _window(call, (call["filterHeight"], call["filterWidth"]))
     if call.shape()[1:3] == (1, 1) and window.size == x.shape[2:4]:
-        return total(x, [2, 3]) * (1 / math.prod(window.size))
+        return reduce_sum(x, [2, 3]) * (1 / math.prod(window.size))
     # Padding does not count in a mean.
     counts = []
     for axis, (before, _) in enumerate(_padding(call, x, window)):
@@ -171,7 +175,7 @@ def _source_positions(call: Call, x: Tensor, axis: int) -> np.ndarray:
     return (np.arange(new, dtype=np.float32) + np.float32(0.5 * call["halfPixelCenters"])) * np.float32(scale)
 
 
-def _shared(weight: Tensor) -> Tensor:
+def _unbatched_weight(weight: Tensor) -> Tensor:
     """Return a weight in its original shape."""
     if weight.shape[0] != 1:
         raise ValueError("its weights depend on the model's input")
@@ -188,7 +192,7 @@ def _padding(call: Call, x: Tensor, window: Window) -> list[tuple[int, int]]:
     if call["padding"] == Padding.VALID:
         return [(0, 0), (0, 0)]
     missing = [max(window.span(axis, call.shape()[axis + 1]) - x.shape[axis + 2], 0) for axis in (0, 1)]
-    return [(each // 2, each - each // 2) for each in missing]
+    return [(amount // 2, amount - amount // 2) for amount in missing]
 
 
 def _padded(call: Call, x: Tensor, window: Window, value: float = 0.0) -> Tensor:

@@ -7,15 +7,15 @@ import math
 import numpy as np
 from ai_edge_litert.schema_py_generated import MirrorPadMode
 
-from fleetfed.models.autodiff.shapes import concatenate, cut, cut_axis, pad, take, transpose
-from fleetfed.models.autodiff.tensor import HUGE, Tensor, spread
+from fleetfed.models.autodiff.shapes import concatenate, pad, slice_axes, slice_axis, take, transpose
+from fleetfed.models.autodiff.tensor import FINITE_INFINITY, Tensor, broadcast
 from fleetfed.models.importer.rules.table import Call, axis_of, rule
 
-PASSING = frozenset({"DEQUANTIZE", "EXPAND_DIMS", "QUANTIZE", "RESHAPE", "SQUEEZE"})
+PASS_THROUGH_OPERATORS = frozenset({"DEQUANTIZE", "EXPAND_DIMS", "QUANTIZE", "RESHAPE", "SQUEEZE"})
 """The operators that change neither the real values nor their order."""
 
 
-@rule(*PASSING)
+@rule(*PASS_THROUGH_OPERATORS)
 def reshape(call: Call, x: Tensor, *_: Tensor) -> Tensor:
     return x
 
@@ -33,13 +33,13 @@ def concatenation(call: Call, *parts: Tensor) -> Tensor:
 @rule("PACK")
 def pack(call: Call, *parts: Tensor) -> Tensor:
     axis = call["axis"] % len(call.shape()) + 1
-    return concatenate([each.reshape(*each.shape[:axis], 1, *each.shape[axis:]) for each in parts], axis)
+    return concatenate([part.reshape(*part.shape[:axis], 1, *part.shape[axis:]) for part in parts], axis)
 
 
 @rule("UNPACK")
 def unpack(call: Call, x: Tensor) -> list[Tensor]:
     axis = axis_of(x, call["axis"])
-    return [cut_axis(x, axis, at, at + 1) for at in range(x.shape[axis])]
+    return [slice_axis(x, axis, index, index + 1) for index in range(x.shape[axis])]
 
 
 @rule("SPLIT")
@@ -57,7 +57,7 @@ def _split(call: Call, x: Tensor, axis: int) -> list[Tensor]:
     start = 0
     for output in range(len(call.node.outputs)):
         length = call.shape(output)[axis - 1]
-        parts.append(cut_axis(x, axis, start, start + length))
+        parts.append(slice_axis(x, axis, start, start + length))
         start += length
     return parts
 
@@ -65,15 +65,15 @@ def _split(call: Call, x: Tensor, axis: int) -> list[Tensor]:
 @rule("SLICE")
 def slice_(call: Call, x: Tensor, *_: Tensor) -> Tensor:
     bounds = zip(call.constant(1), call.shape(), strict=True)
-    return cut(x, [slice(None), *(slice(start, start + length) for start, length in bounds)])
+    return slice_axes(x, [slice(None), *(slice(start, start + length) for start, length in bounds)])
 
 
 @rule("STRIDED_SLICE")
 def strided_slice(call: Call, x: Tensor, *_: Tensor) -> Tensor:
     parts = [slice(None)]
     bounds = list(zip(call.constant(1), call.constant(2), call.constant(3), strict=True))
-    for place, (begin, end, step) in enumerate(bounds):
-        bit = 1 << place
+    for position, (begin, end, step) in enumerate(bounds):
+        bit = 1 << position
         if call["newAxisMask"] & bit:
             continue
         start = None if call["beginMask"] & bit else begin
@@ -85,12 +85,12 @@ def strided_slice(call: Call, x: Tensor, *_: Tensor) -> Tensor:
             parts.append(slice(start, None, step))
         else:
             parts.append(slice(start, begin + end if call["offset"] else end, step))
-    return cut(x, parts)
+    return slice_axes(x, parts)
 
 
 @rule("PAD", "PADV2")
 def pad_(call: Call, x: Tensor, _: Tensor, filler: Tensor | None = None) -> Tensor:
-    value = 0.0 if filler is None else float(np.clip(call.constant(2).item(), -HUGE, HUGE))
+    value = 0.0 if filler is None else float(np.clip(call.constant(2).item(), -FINITE_INFINITY, FINITE_INFINITY))
     return pad(x, [(0, 0), *call.constant(1).tolist()], value)
 
 
@@ -118,13 +118,13 @@ def _rearranged(x: Tensor, axis: int, indices: np.ndarray) -> Tensor:
 @rule("BROADCAST_TO")
 def broadcast_to(call: Call, x: Tensor, _: Tensor) -> Tensor:
     missing = len(call.shape()) + 1 - len(x.shape)
-    return spread(x.reshape(x.shape[0], *[1] * missing, *x.shape[1:]), (x.shape[0], *call.shape()))
+    return broadcast(x.reshape(x.shape[0], *[1] * missing, *x.shape[1:]), (x.shape[0], *call.shape()))
 
 
 @rule("REVERSE_V2")
 def reverse(call: Call, x: Tensor, _: Tensor) -> Tensor:
     for axis in call.constant(1):
-        x = cut_axis(x, axis_of(x, axis), -1, None, -1)
+        x = slice_axis(x, axis_of(x, axis), -1, None, -1)
     return x
 
 
@@ -132,8 +132,8 @@ def reverse(call: Call, x: Tensor, _: Tensor) -> Tensor:
 def gather_nd(call: Call, x: Tensor, _: Tensor) -> Tensor:
     indices = call.constant(1)
     indexed = x.shape[1 : 1 + indices.shape[-1]]
-    places = np.ravel_multi_index(tuple(np.moveaxis(indices, -1, 0)), indexed)
-    return take(x.reshape(x.shape[0], math.prod(indexed), -1), 1, places)
+    flat_indices = np.ravel_multi_index(tuple(np.moveaxis(indices, -1, 0)), indexed)
+    return take(x.reshape(x.shape[0], math.prod(indexed), -1), 1, flat_indices)
 
 
 @rule("DEPTH_TO_SPACE")
@@ -165,5 +165,5 @@ def batch_to_space(call: Call, x: Tensor, *_: Tensor) -> Tensor:
     sizes = np.multiply(x.shape[2:-1], blocks)
     x = transpose(x.reshape(examples * rows, columns, -1, channels), 0, 2, 1, 3)
     x = transpose(x.reshape(examples, rows, batch // (rows * columns) * height, -1), 0, 2, 1, 3)
-    kept = [slice(before, size - after) for size, (before, after) in zip(sizes, call.constant(2), strict=True)]
-    return cut(x.reshape(examples, -1, *sizes, channels), [slice(None), slice(None), *kept])
+    crops = [slice(before, size - after) for size, (before, after) in zip(sizes, call.constant(2), strict=True)]
+    return slice_axes(x.reshape(examples, -1, *sizes, channels), [slice(None), slice(None), *crops])

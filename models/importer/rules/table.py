@@ -14,14 +14,14 @@ from fleetfed.models.importer.network import Network, Node
 Rule = Callable[..., Tensor | list[Tensor]]
 _Rule = TypeVar("_Rule", bound=Rule)
 
-RULES: dict[str, Rule] = {}
+OPERATOR_RULES: dict[str, Rule] = {}
 
 
 def rule(*kinds: str) -> Callable[[_Rule], _Rule]:
     """Register a function as the rule of these operators."""
 
     def register(function: _Rule) -> _Rule:
-        RULES.update(dict.fromkeys(kinds, function))
+        OPERATOR_RULES.update(dict.fromkeys(kinds, function))
         return function
 
     return register
@@ -42,20 +42,23 @@ class Call:
         """Return the shape of an output in the original file."""
         return self.network.tensors[self.node.outputs[output]].shape
 
-    def constant(self, place: int) -> NDArray[Any]:
+    def constant(self, position: int) -> NDArray[Any]:
         """Return the values of an input that must not depend on the examples, such as axes or sizes."""
-        values = self.network.values(self.node.inputs[place])
+        values = self.network.values(self.node.inputs[position])
         if values is None:
-            raise ValueError(f"its input {place} must be constant")
+            raise ValueError(f"its input {position} must be constant")
         return values
 
 
 def axis_of(x: Tensor, axis: Any) -> int:
-    """Return where an axis of the original tensor is, behind the axis of the examples."""
+    """Return the index of an original tensor's axis here, where the batch axis comes first."""
     return int(axis) % (len(x.shape) - 1) + 1
 
 
 def aligned(*operands: Tensor) -> list[Tensor]:
     """Give tensors the same number of axes, so that they broadcast as they do in the original file."""
-    rank = max(len(each.shape) for each in operands)
-    return [each.reshape(each.shape[0], *[1] * (rank - len(each.shape)), *each.shape[1:]) for each in operands]
+    rank = max(len(operand.shape) for operand in operands)
+    return [
+        operand.reshape(operand.shape[0], *[1] * (rank - len(operand.shape)), *operand.shape[1:])
+        for operand in operands
+    ]

@@ -17,11 +17,10 @@ from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.trust.device_names import display_names, name_order
 
-PAGE: Final = 50
-_MAX_SORTED: Final = 500
-"""Matches that are sorted as a whole. The coordinator knows no names, so each page must fetch all of them."""
-_REFRESH: Final = 15.0
-"""Seconds between two requests for the names."""
+DEVICES_PER_PAGE: Final = 50
+_MAX_SORTED_MATCHES: Final = 500
+"""Up to this many matches are sorted together. The coordinator knows no names, so each page fetches them all."""
+_NAME_REFRESH_SECONDS: Final = 15.0
 
 
 class DeviceDirectory:
@@ -41,14 +40,14 @@ class DeviceDirectory:
                 self._problem = ""
             except FleetFedError as error:
                 self._problem = f"Names may be missing: {error}."
-            await asyncio.sleep(_REFRESH)
+            await asyncio.sleep(_NAME_REFRESH_SECONDS)
 
     def with_names(self, view: View) -> View:
         """Return a view with the names of the devices that it mentions."""
-        ids = [each.id for each in view.devices]
-        ids += [each.device for each in view.quarantined]
+        ids = [device.id for device in view.devices]
+        ids += [row.device for row in view.quarantined]
         if view.status is not None:
-            ids += [each.member for each in view.status.missing]
+            ids += [row.member for row in view.status.missing]
         return replace(view, names=_select(self._display_names, ids))
 
     async def page(self, client: ControlClient, filters: Mapping[str, str]) -> Table:
@@ -60,29 +59,31 @@ class DeviceDirectory:
             software=filters.get("software", ""),
             behind="behind" in filters,
             after=filters.get("after", ""),
-            limit=PAGE,
+            limit=DEVICES_PER_PAGE,
         )
         query, warning = search_names(query, self._names)
-        found = await self._sorted_page(client, query)
-        if self._names and found.matched > _MAX_SORTED and not warning:
-            warning = self._problem or f"With over {_MAX_SORTED} matches, names are sorted only within each page."
-        names = _select(self._names, (each.id for each in found.devices))
-        return to_table(found) | {"names": names, "warning": warning or self._problem}
+        result = await self._sorted_page(client, query)
+        if self._names and result.matched > _MAX_SORTED_MATCHES and not warning:
+            warning = (
+                self._problem or f"With over {_MAX_SORTED_MATCHES} matches, names are sorted only within each page."
+            )
+        names = _select(self._names, (device.id for device in result.devices))
+        return to_table(result) | {"names": names, "warning": warning or self._problem}
 
     async def _sorted_page(self, client: ControlClient, query: ListDevices) -> DevicePage:
-        """Return a page in the order of names. The cursor is an offset for few matches, and else the coordinator's."""
+        """Return a page sorted by name. The cursor is an offset if there are few matches, else the coordinator's."""
         if query.after.isdecimal():
             return await self._page_of_all(client, query, int(query.after))
-        found = await client.ask(query)
-        if found.next and not query.after and found.matched <= _MAX_SORTED:
+        result = await client.ask(query)
+        if result.next and not query.after and result.matched <= _MAX_SORTED_MATCHES:
             return await self._page_of_all(client, query, 0)
-        return replace(found, devices=self._sorted(found.devices))
+        return replace(result, devices=self._sorted(result.devices))
 
     async def _page_of_all(self, client: ControlClient, query: ListDevices, start: int) -> DevicePage:
-        found = await ask_devices(client, replace(query, after="", limit=_MAX_SORTED))
-        end = start + PAGE
-        following = str(end) if end < len(found.devices) else found.next
-        return replace(found, devices=self._sorted(found.devices)[start:end], next=following)
+        result = await ask_devices(client, replace(query, after="", limit=_MAX_SORTED_MATCHES))
+        end = start + DEVICES_PER_PAGE
+        following = str(end) if end < len(result.devices) else result.next
+        return replace(result, devices=self._sorted(result.devices)[start:end], next=following)
 
     def _sorted(self, devices: Iterable[DeviceRow]) -> tuple[DeviceRow, ...]:
         def order(device: DeviceRow) -> tuple[bool, str, str]:
@@ -92,4 +93,4 @@ class DeviceDirectory:
 
 
 def _select(names: Mapping[str, str], ids: Iterable[str]) -> dict[str, str]:
-    return {each: names[each] for each in ids if each in names}
+    return {device_id: names[device_id] for device_id in ids if device_id in names}

@@ -8,11 +8,11 @@ from typing import Final
 
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.shared.clock import format_countdown, format_duration
-from fleetfed.shared.control.awaited import Naming, absent, awaited
+from fleetfed.shared.control.awaited import Naming, describe_absent, describe_awaited
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Status
 
-_TITLES: Final[Mapping[str, str]] = {
+_TITLES_BY_STATE: Final[Mapping[str, str]] = {
     State.NO_MODEL: "No model yet",
     State.IDLE: "No rounds are running",
     State.WAITING: "Waiting for the next round",
@@ -20,9 +20,8 @@ _TITLES: Final[Mapping[str, str]] = {
     State.PAUSED: "Paused",
     State.FINISHED: "All rounds are done",
 }
-STAGES: Final = ("Plan signed", "Devices train", "Updates summed", "Patch sent")
-"""What happens in each round, in order."""
-_STAGE: Final[Mapping[str, int]] = {State.OPENING: 0, State.COLLECTING: 1, State.STEPPING: 2}
+ROUND_STAGES: Final = ("Plan signed", "Devices train", "Updates summed", "Patch sent")
+_STAGE_INDEX_BY_STATE: Final[Mapping[str, int]] = {State.OPENING: 0, State.COLLECTING: 1, State.STEPPING: 2}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +33,7 @@ class Headline:
         run: The progress of the current run, and whether it is about to pause.
         doing: Details about the state.
         waits: What delays the round, if anything, and what an operator can do.
-        stage: The index of the current stage in `STAGES`, or -1 between rounds.
+        stage: The index of the current stage in `ROUND_STAGES`, or -1 between rounds.
         part: The progress from 0 to 1 of the open round, or else of the run.
     """
 
@@ -57,27 +56,27 @@ def headline(view: View, *, now: int) -> Headline:
     if status is None:
         return Headline(title="No status yet", doing="The coordinator has not published a status.")
     is_open = status.state in (State.COLLECTING, State.STEPPING)
-    present = min(status.made + is_open, status.rounds)
-    run = f"{present} of {status.rounds} in this run" if status.rounds and present else ""
+    current_round = min(status.made + is_open, status.rounds)
+    run = f"{current_round} of {status.rounds} in this run" if status.rounds and current_round else ""
     return Headline(
-        title=f"Round {status.round}" if is_open else _TITLES.get(status.state, status.state),
+        title=f"Round {status.round}" if is_open else _TITLES_BY_STATE.get(status.state, status.state),
         run=" · ".join(filter(None, (run, "pauses after this round" if status.pausing else ""))),
-        doing=_doing(status, view, now),
-        waits=_waits(status, view.naming, now),
-        stage=_STAGE.get(status.state, -1),
-        part=_part(status),
+        doing=_describe_activity(status, view, now),
+        waits=_describe_delay(status, view.naming, now),
+        stage=_STAGE_INDEX_BY_STATE.get(status.state, -1),
+        part=_progress_fraction(status),
     )
 
 
-def _doing(status: Status, view: View, now: int) -> str:
+def _describe_activity(status: Status, view: View, now: int) -> str:
     match status.state:
         case State.COLLECTING:
-            left = status.deadline - now
+            remaining_ms = status.deadline - now
             answered = f"{status.accepted:,} of {status.expected:,} devices answered"
             parts = [answered if status.expected else "Devices are training"]
-            # The wait for single members ends before the deadline, and has its own countdown.
-            if left > 0 and not awaited(status, now=now):
-                parts.append(f"deadline in {format_countdown(left)}")
+            # The wait for individual members ends before the deadline, and has its own countdown.
+            if remaining_ms > 0 and not describe_awaited(status, now=now):
+                parts.append(f"deadline in {format_countdown(remaining_ms)}")
             return " · ".join(parts)
         case State.STEPPING:
             return f"Aggregating the updates into version {status.version + 1}"
@@ -89,17 +88,17 @@ def _doing(status: Status, view: View, now: int) -> str:
             return " · ".join(parts)
 
 
-def _waits(status: Status, naming: Naming, now: int) -> str:
-    if waiting := status.waiting_for or awaited(status, now=now, naming=naming):
+def _describe_delay(status: Status, naming: Naming, now: int) -> str:
+    if waiting := status.waiting_for or describe_awaited(status, now=now, naming=naming):
         return f"Waiting for {waiting}"
     if status.next_round - now >= 1000:
         return f"The next round begins in {format_countdown(status.next_round - now)}"
-    if gone := absent(status, naming=naming):
-        return f"No longer waiting for {gone} (absent from recent rounds)"
+    if absent_members := describe_absent(status, naming=naming):
+        return f"No longer waiting for {absent_members} (absent from recent rounds)"
     return ""
 
 
-def _part(status: Status) -> float:
+def _progress_fraction(status: Status) -> float:
     match status.state:
         case State.COLLECTING:
             return status.accepted / status.expected if status.expected else 0.0

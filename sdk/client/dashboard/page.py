@@ -15,13 +15,13 @@ import math
 from pathlib import Path
 from typing import Any, Final
 
-from fleetfed.sdk.client.dashboard.headline import STAGES, headline
+from fleetfed.sdk.client.dashboard.headline import ROUND_STAGES, headline
 from fleetfed.sdk.client.dashboard.trouble import find_trouble
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.shared.control.tables import to_table
 
-_DIRECTORY: Final = Path(__file__).with_name("browser")
-_SCRIPTS: Final = (
+_ASSETS_DIRECTORY: Final = Path(__file__).with_name("browser")
+_SCRIPT_FILES: Final = (
     "element.js",
     "words.js",
     "buttons.js",
@@ -36,29 +36,29 @@ _SCRIPTS: Final = (
     "versions.js",
     "page.js",
 )
-"""In the order in which they are read: the last one starts."""
-_NO_DATA: Final = "null"
+"""The scripts are concatenated in this order. The last one starts the page."""
+_NO_DATA_JSON: Final = "null"
 
 
-def render(data: str = _NO_DATA) -> str:
+def render(data: str = _NO_DATA_JSON) -> str:
     """Return the page.
 
     Args:
         data: the `to_json` output to embed in a saved copy. Without it, the page fetches data from its server.
     """
-    # A copy must not be able to end the element that holds its data.
+    # The embedded data must not be able to close the element that holds it.
     return _empty_page().replace("<!-- data -->", data.replace("<", "\\u003c"))
 
 
 @functools.cache
 def _empty_page() -> str:
-    style = (_DIRECTORY / "page.css").read_text()
-    script = '"use strict";\n' + "\n".join((_DIRECTORY / name).read_text() for name in _SCRIPTS)
+    style = (_ASSETS_DIRECTORY / "page.css").read_text()
+    script = '"use strict";\n' + "\n".join((_ASSETS_DIRECTORY / name).read_text() for name in _SCRIPT_FILES)
     policy = (
-        f"default-src 'none'; script-src {_hash(script)}; style-src {_hash(style)}; connect-src 'self'; "
+        f"default-src 'none'; script-src {_csp_hash(script)}; style-src {_csp_hash(style)}; connect-src 'self'; "
         "img-src data:; base-uri 'none'; form-action 'none'"
     )
-    page = (_DIRECTORY / "page.html").read_text()
+    page = (_ASSETS_DIRECTORY / "page.html").read_text()
     return (
         page.replace("<!-- policy -->", policy)
         .replace("<!-- style -->", f"<style>{style}</style>")
@@ -66,7 +66,7 @@ def _empty_page() -> str:
     )
 
 
-def _hash(text: str) -> str:
+def _csp_hash(text: str) -> str:
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
 
 
@@ -78,7 +78,7 @@ def content(view: View, *, now: int) -> dict[str, object]:
         now: unix milliseconds.
     """
     parts = {field.name: getattr(view, field.name) for field in dataclasses.fields(view)}
-    return parts | {"stages": STAGES, "headline": headline(view, now=now), "trouble": find_trouble(view, now=now)}
+    return parts | {"stages": ROUND_STAGES, "headline": headline(view, now=now), "trouble": find_trouble(view, now=now)}
 
 
 def to_json(value: Any) -> str:
@@ -86,17 +86,17 @@ def to_json(value: Any) -> str:
     try:
         return json.dumps(value, default=to_table, allow_nan=False)
     except ValueError:
-        return json.dumps(_finite(json.loads(json.dumps(value, default=to_table))))
+        return json.dumps(_replace_non_finite(json.loads(json.dumps(value, default=to_table))))
 
 
-def _finite(value: Any) -> Any:
+def _replace_non_finite(value: Any) -> Any:
     match value:
         case float():
             return value if math.isfinite(value) else None
         case dict():
-            return {key: _finite(each) for key, each in value.items()}
+            return {key: _replace_non_finite(item) for key, item in value.items()}
         case list():
-            return [_finite(each) for each in value]
+            return [_replace_non_finite(item) for item in value]
         case _:
             return value
 

@@ -19,7 +19,7 @@ address, so the seventh tab would hang.
     POST   /command   ``{"command": …, "arguments": …}``, for the coordinator
     =====  =========  ==========================================================
 
-With ``?task=NAME``, a request is for another task than the client's.
+With ``?task=NAME``, a request applies to that task instead of the client's.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ from fleetfed.shared.control.tables import Table
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.wire.messages import Command
 
-HOST: Final = "127.0.0.1"
-ALLOWED: Final = frozenset(
+DEFAULT_HOST: Final = "127.0.0.1"
+ALLOWED_COMMANDS: Final = frozenset(
     {
         Command.ROUND_START,
         Command.ROUND_PAUSE,
@@ -67,14 +67,13 @@ ALLOWED: Final = frozenset(
         Command.FLEET_UNQUARANTINE,
     }
 )
-"""What the page may ask for. Keys and files stay with the command line."""
-_NAMES: Final = frozenset({"127.0.0.1", "localhost", "[::1]"})
-_MAX_COMMAND: Final = 16_384
-"""Bytes of a command."""
-_MAX_HEADER: Final = 1 << 16
-"""Bytes of one request header: a browser sends the cookies of every program that ever served a page here."""
-_HTML: Final = "text/html"
-_JSON: Final = "application/json"
+"""Commands that handle keys or files are available only on the command line."""
+_ALLOWED_HOST_NAMES: Final = frozenset({"127.0.0.1", "localhost", "[::1]"})
+_MAX_COMMAND_BYTES: Final = 16_384
+_MAX_HEADER_BYTES: Final = 1 << 16
+"""The limit is high because a browser sends the cookies of every server that ever ran on this host."""
+_HTML_CONTENT_TYPE: Final = "text/html"
+_JSON_CONTENT_TYPE: Final = "application/json"
 _SECURITY_HEADERS: Final = {
     "Cache-Control": "no-store",
     "Referrer-Policy": "no-referrer",
@@ -83,25 +82,25 @@ _SECURITY_HEADERS: Final = {
 }
 
 
-class Changes:
+class ChangeTracker:
     """The page's data as JSON, in parts: each tab receives only the parts that changed since its last request."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._values: dict[str, object] = {}
         self._texts: dict[str, tuple[int, str]] = {}
-        self._number = 0
+        self._revision = 0
 
-    def since(self, number: int, values: Mapping[str, Any]) -> str:
-        """Store the current values; return those that changed after the answer with this number."""
+    def since(self, revision: int, values: Mapping[str, Any]) -> str:
+        """Store the current values, and return those that changed after this revision."""
         with self._lock:
             changed = {name for name, value in values.items() if self._values.get(name, self) != value}
             if changed:
-                self._number += 1
-                self._texts |= {name: (self._number, page.to_json(values[name])) for name in changed}
+                self._revision += 1
+                self._texts |= {name: (self._revision, page.to_json(values[name])) for name in changed}
                 self._values = dict(values)
-            parts = [f'"{name}":{text}' for name, (at, text) in self._texts.items() if at > number]
-            return f'{{"number":{self._number},"now":{unix_ms()},"parts":{{{",".join(parts)}}}}}'
+            parts = [f'"{name}":{text}' for name, (changed_in, text) in self._texts.items() if changed_in > revision]
+            return f'{{"number":{self._revision},"now":{unix_ms()},"parts":{{{",".join(parts)}}}}}'
 
 
 class Dashboard:
@@ -111,8 +110,8 @@ class Dashboard:
         client: a connected client.
         host: the address to listen on. Requests must still name this machine as localhost.
         port: the port to listen on, or 0 for any free one.
-        read_only: whether the page has no buttons and no device names, and commands are rejected. That is always so
-            for a viewer or a site operator.
+        read_only: whether to hide the buttons and device names, and to reject commands. It is always true for a viewer
+            or a site operator.
         config: the configuration file that the commands shown on the page must name, or empty if they need none.
 
     Attributes:
@@ -120,7 +119,13 @@ class Dashboard:
     """
 
     def __init__(
-        self, client: ControlClient, *, host: str = HOST, port: int = 0, read_only: bool = False, config: str = ""
+        self,
+        client: ControlClient,
+        *,
+        host: str = DEFAULT_HOST,
+        port: int = 0,
+        read_only: bool = False,
+        config: str = "",
     ) -> None:
         self._feeds = TaskFeeds(client)
         self.feed = self._feeds.own
@@ -128,11 +133,11 @@ class Dashboard:
         self.token = secrets.token_urlsafe(24)
         self._host = host
         self._port = port
-        self._changes: defaultdict[str, Changes] = defaultdict(Changes)
+        self._changes: defaultdict[str, ChangeTracker] = defaultdict(ChangeTracker)
         self._devices = DeviceDirectory()
-        self._naming: asyncio.Task[None] | None = None
-        self._redirects: list[Path] = []
-        self._fixed = {"read_only": self.read_only, "config": config}
+        self._names_task: asyncio.Task[None] | None = None
+        self._redirect_directories: list[Path] = []
+        self._static_content = {"read_only": self.read_only, "config": config}
 
     async def __aenter__(self) -> Self:
         """Begin to follow the fleet and to serve the page.
@@ -140,7 +145,9 @@ class Dashboard:
         Raises:
             ConfigError: the port cannot be listened on.
         """
-        server = web.Server(self._answer, access_log=None, auto_decompress=False, max_field_size=_MAX_HEADER)
+        server = web.Server(
+            self._handle_request, access_log=None, auto_decompress=False, max_field_size=_MAX_HEADER_BYTES
+        )
         self._runner = web.ServerRunner(server, shutdown_timeout=0.1)
         await self._runner.setup()
         try:
@@ -151,49 +158,49 @@ class Dashboard:
                 f"cannot listen on port {self._port}: {error.strerror}. Use a different --port."
             ) from error
         self._port = self._runner.addresses[0][1]
-        self._following = asyncio.create_task(self.feed.run(), name="dashboard-feed")
+        self._feed_task = asyncio.create_task(self.feed.run(), name="dashboard-feed")
         if not self.read_only:
-            self._naming = asyncio.create_task(self._devices.follow_names(self.feed.client), name="dashboard-names")
+            self._names_task = asyncio.create_task(self._devices.follow_names(self.feed.client), name="dashboard-names")
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._following.cancel()
-        if self._naming is not None:
-            self._naming.cancel()
-        for directory in self._redirects:
+        self._feed_task.cancel()
+        if self._names_task is not None:
+            self._names_task.cancel()
+        for directory in self._redirect_directories:
             shutil.rmtree(directory, ignore_errors=True)
         await self._runner.cleanup()
         await self._feeds.close()
         with contextlib.suppress(asyncio.CancelledError, FleetFedError):
-            await self._following
+            await self._feed_task
 
     @property
     def address(self) -> str:
         """The page's address with its token: anybody who has it can use the page's buttons."""
-        return f"http://{HOST}:{self._port}/#{self.token}"
+        return f"http://{DEFAULT_HOST}:{self._port}/#{self.token}"
 
     async def open_in_browser(self) -> None:
         """Open the page through a file that only this user can read, as Jupyter does. It is deleted at the end."""
         # Browsers in a Snap, as on Ubuntu, can read neither /tmp nor hidden directories, only the home directory.
         snaps = Path.home() / "snap"
         directory = Path(tempfile.mkdtemp(prefix="fleetfed-", dir=snaps.parent if snaps.is_dir() else None))
-        self._redirects.append(directory)
+        self._redirect_directories.append(directory)
         file = directory / "dashboard.html"
         file.write_text(f'<meta http-equiv="refresh" content="0;url={self.address}"><a href="{self.address}">Open</a>')
         await asyncio.to_thread(webbrowser.open, file.as_uri())
 
     async def wait(self) -> None:
         """Wait until the fleet can no longer be followed, and raise the cause."""
-        await self._following
+        await self._feed_task
 
     # --- Answers ------------------------------------------------------------------------------------------------------
 
-    async def _answer(self, request: web.BaseRequest) -> web.Response:
+    async def _handle_request(self, request: web.BaseRequest) -> web.Response:
         """Return the response to one request."""
         try:
             _check_host(request)
             if request.path == "/":
-                return _response(page.render(), _HTML)
+                return _response(page.render(), _HTML_CONTENT_TYPE)
             token = request.headers.get("x-token", "").encode(errors="replace")
             if not hmac.compare_digest(token, self.token.encode()):
                 raise _Rejection(HTTPStatus.FORBIDDEN, "open the address that `fleetfed dashboard` printed")
@@ -202,46 +209,54 @@ class Dashboard:
             except FleetFedError as error:
                 raise _Rejection(HTTPStatus.CONFLICT, str(error)) from error
             changes = self._changes[feed.view.task]
-            # Pages of a large fleet take long to write, so a thread does it.
+            # Serializing a large fleet is slow, so it runs in a thread.
             match request.method, request.path:
                 case "GET", "/view":
-                    after = _whole(request.query.get("after", "0"))
-                    return _response(await asyncio.to_thread(self._changes_since, changes, feed, after), _JSON)
+                    after = _parse_integer(request.query.get("after", "0"))
+                    return _response(
+                        await asyncio.to_thread(self._changes_since, changes, feed, after), _JSON_CONTENT_TYPE
+                    )
                 case "GET", "/devices":
-                    return _response(page.to_json(await self._device_page(feed, request)), _JSON)
+                    return _response(page.to_json(await self._device_page(feed, request)), _JSON_CONTENT_TYPE)
                 case "GET", "/copy":
-                    return _response(await asyncio.to_thread(page.saved_copy, feed.view, now=unix_ms()), _HTML)
+                    return _response(
+                        await asyncio.to_thread(page.saved_copy, feed.view, now=unix_ms()), _HTML_CONTENT_TYPE
+                    )
                 case "POST", "/command":
-                    return _response(page.to_json(await self._command(feed, request)), _JSON)
+                    return _response(page.to_json(await self._forward_command(feed, request)), _JSON_CONTENT_TYPE)
             raise _Rejection(HTTPStatus.NOT_FOUND, "this page does not exist")
         except _Rejection as rejection:
-            return _response(json.dumps({"error": rejection.why}), _JSON, rejection.status)
+            return _response(json.dumps({"error": rejection.reason}), _JSON_CONTENT_TYPE, rejection.status)
         except (RejectedError, NoAnswerError) as error:
-            return _response(json.dumps({"error": str(error)}), _JSON, HTTPStatus.CONFLICT)
+            return _response(json.dumps({"error": str(error)}), _JSON_CONTENT_TYPE, HTTPStatus.CONFLICT)
 
-    def _changes_since(self, changes: Changes, feed: Feed, number: int) -> str:
-        return changes.since(number, page.content(self._devices.with_names(feed.view), now=unix_ms()) | self._fixed)
+    def _changes_since(self, changes: ChangeTracker, feed: Feed, revision: int) -> str:
+        return changes.since(
+            revision, page.content(self._devices.with_names(feed.view), now=unix_ms()) | self._static_content
+        )
 
     async def _device_page(self, feed: Feed, request: web.BaseRequest) -> Table:
         if await self._feeds.is_away(feed):
             raise _Rejection(HTTPStatus.CONFLICT, "the list is out of date, because the coordinator is offline")
         return await self._devices.page(feed.client, request.query)
 
-    async def _command(self, feed: Feed, request: web.BaseRequest) -> Table:
+    async def _forward_command(self, feed: Feed, request: web.BaseRequest) -> Table:
         """Send a command of the page's buttons to the coordinator, and return its answer."""
         if self.read_only:
             raise _Rejection(HTTPStatus.FORBIDDEN, "this page is read-only")
         if request.content_length is None:
             raise _Rejection(HTTPStatus.LENGTH_REQUIRED, "a command needs a Content-Length header")
-        if request.content_length > _MAX_COMMAND:
-            raise _Rejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"a command must not exceed {_MAX_COMMAND} bytes")
+        if request.content_length > _MAX_COMMAND_BYTES:
+            raise _Rejection(
+                HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"a command must not exceed {_MAX_COMMAND_BYTES} bytes"
+            )
         try:
-            asked = json.loads(await request.read())
-            command = Command(asked["command"])
-            arguments = dict(asked.get("arguments", {}))
+            body = json.loads(await request.read())
+            command = Command(body["command"])
+            arguments = dict(body.get("arguments", {}))
         except (ValueError, TypeError, KeyError, RecursionError) as error:
             raise _Rejection(HTTPStatus.BAD_REQUEST, "the request is not a valid command") from error
-        if command not in ALLOWED:
+        if command not in ALLOWED_COMMANDS:
             raise _Rejection(HTTPStatus.FORBIDDEN, f"{command} is available only on the command line")
         if await self._feeds.is_away(feed):
             # Otherwise the button would wait for the client's whole timeout.
@@ -256,10 +271,10 @@ class Dashboard:
 class _Rejection(Exception):  # noqa: N818
     """A rejected request, with its HTTP status and the reason."""
 
-    def __init__(self, status: HTTPStatus, why: str) -> None:
+    def __init__(self, status: HTTPStatus, reason: str) -> None:
         self.status = status
-        self.why = why
-        super().__init__(why)
+        self.reason = reason
+        super().__init__(reason)
 
 
 def _response(text: str, content_type: str, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
@@ -268,10 +283,10 @@ def _response(text: str, content_type: str, status: HTTPStatus = HTTPStatus.OK) 
 
 def _check_host(request: web.BaseRequest) -> None:
     name, _, port = request.headers.get("host", "").rpartition(":")
-    if (name if port.isdecimal() else port) not in _NAMES:
+    if (name if port.isdecimal() else port) not in _ALLOWED_HOST_NAMES:
         raise _Rejection(HTTPStatus.MISDIRECTED_REQUEST, "open the page at http://127.0.0.1")
 
 
-def _whole(text: str) -> int:
-    """Return a request's number; -1 if it is not a number."""
+def _parse_integer(text: str) -> int:
+    """Return the number in a query parameter, or -1 if it is not a number."""
     return int(text) if text.isdecimal() and len(text) < 16 else -1

@@ -10,10 +10,10 @@ from typing import Final
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard.feed import Feed
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.wire.tasks import DEFAULT
+from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
-_UNWATCHED: Final = 30.0
-"""Seconds without a request until a task's connection is closed. It occupies one of the operator's slots."""
+_IDLE_TIMEOUT_SECONDS: Final = 30.0
+"""A task's connection is closed after this long without a request, because it occupies one of the operator's slots."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class TaskFeeds:
     def __init__(self, client: ControlClient) -> None:
         self.own = Feed(client)
         self._others: dict[str, _OtherTask] = {}
-        self._wanted: set[str] = set()
+        self._requested_tasks: set[str] = set()
 
     def get(self, task: str) -> Feed:
         """Return the feed of a task, or `own` for an empty name.
@@ -50,7 +50,7 @@ class TaskFeeds:
             self._others.pop(task).following.result()
         if task not in self._others:
             client = self.own.client
-            names = (DEFAULT, *(client.coordinator.tasks if client.coordinator else ()))
+            names = (DEFAULT_TASK_NAME, *(client.coordinator.tasks if client.coordinator else ()))
             if task not in names:
                 raise ConfigError(f"the fleet has no task {task}. Its tasks are: {', '.join(names)}")
             feed = Feed(client.for_task(task))
@@ -58,7 +58,7 @@ class TaskFeeds:
             following = asyncio.create_task(self._follow(task, feed, attempted), name=f"dashboard-{task}")
             following.add_done_callback(lambda _: attempted.set())
             self._others[task] = _OtherTask(feed, following, attempted)
-        self._wanted.add(task)
+        self._requested_tasks.add(task)
         return self._others[task].feed
 
     async def is_away(self, feed: Feed) -> bool:
@@ -76,20 +76,20 @@ class TaskFeeds:
 
     async def close(self) -> None:
         """Close the connections of the other tasks."""
-        running = [each.following for each in self._others.values()]
-        for each in running:
-            each.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        feed_tasks = [other.following for other in self._others.values()]
+        for feed_task in feed_tasks:
+            feed_task.cancel()
+        await asyncio.gather(*feed_tasks, return_exceptions=True)
 
     async def _follow(self, task: str, feed: Feed, attempted: asyncio.Event) -> None:
         async with feed.client:
             attempted.set()
-            following = asyncio.create_task(feed.run())
+            feed_task = asyncio.create_task(feed.run())
             try:
-                while task in self._wanted and not following.done():
-                    self._wanted.remove(task)
-                    await asyncio.wait([following], timeout=_UNWATCHED)
+                while task in self._requested_tasks and not feed_task.done():
+                    self._requested_tasks.remove(task)
+                    await asyncio.wait([feed_task], timeout=_IDLE_TIMEOUT_SECONDS)
             finally:
-                following.cancel()
+                feed_task.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
-                    await following
+                    await feed_task

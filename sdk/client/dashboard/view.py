@@ -20,7 +20,7 @@ from fleetfed.shared.control.replies import (
 )
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.wire.messages import Status
-from fleetfed.shared.wire.tasks import DEFAULT
+from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
 NO_RELEASES: Final = ReleaseList(releases=(), held=False)
 
@@ -44,10 +44,10 @@ class View:
     Attributes:
         fleet: its name.
         operator: the operator whose identity makes the requests.
-        task, tasks: the task that is shown, and all tasks; none if the fleet has only the default task.
+        task, tasks: the task that is shown, and all tasks. The list is empty if the fleet has only the default task.
         problem: why the other fields are stale, and what to do. It is empty while the coordinator answers.
-        status: the status at the moment of ``sites``, without the history, or None before the first.
-        rounds: the last finished ones, oldest first (`fleetfed round status`).
+        status: the status from the same moment as ``sites``, without the history. It is None until the first arrives.
+        rounds: the most recent finished rounds, oldest first (`fleetfed round status`).
         settings: the settings of the current rounds.
         privacy: the privacy guarantee of these rounds, and the budget spent.
         warnings: the coordinator's warnings about its configuration and the trust metadata.
@@ -65,7 +65,7 @@ class View:
 
     fleet: str
     operator: str
-    task: str = DEFAULT
+    task: str = DEFAULT_TASK_NAME
     tasks: tuple[TaskRow, ...] = ()
     problem: str = ""
     status: Status | None = None
@@ -86,10 +86,10 @@ class View:
 
     @property
     def naming(self) -> Naming:
-        """What to call the members in this view."""
-        sites = {each.name for each in self.sites} | {each.site for each in self.devices}
+        """The display names of the members in this view."""
+        sites = {site.name for site in self.sites} | {device.site for device in self.devices}
         return Naming(names=self.names, sites=frozenset(sites))
 
     def name_of(self, device: str) -> str:
-        """Return what to call the device with this ID."""
+        """Return the display name of the device with this ID."""
         return self.names.get(device, device)

@@ -20,18 +20,22 @@ from fleetfed.shared.model.arrays import Array
 
 Examples = tuple[Array, ...]
 
-MNIST: Final = (
+MNIST_DOWNLOAD_HINT: Final = (
     "Download https://storage.googleapis.com/tensorflow/tf-keras-datasets/mnist.npz, or use a directory with the IDX "
     "files of MNIST or Fashion-MNIST"
 )
-FASHION_MNIST: Final = (
+FASHION_MNIST_DOWNLOAD_HINT: Final = (
     "Install Debian's package dataset-fashion-mnist, or use a directory with the four files from "
     "https://github.com/zalandoresearch/fashion-mnist"
 )
-HMP: Final = "Download HMP from https://archive.ics.uci.edu/dataset/283, and use the .zip or the unpacked directory"
-_RECORDING: Final = re.compile(r"(?:^|/)(?P<activity>[^/]+)/Accelerometer-[^/]*-(?P<volunteer>[fm]\d+)[^/-]*\.txt$")
-_LARGEST_RECORDING: Final = 10_000_000
-"""Bytes; the longest real one has about a hundredth of that."""
+HMP_DOWNLOAD_HINT: Final = (
+    "Download HMP from https://archive.ics.uci.edu/dataset/283, and use the .zip or the unpacked directory"
+)
+_RECORDING_PATH_PATTERN: Final = re.compile(
+    r"(?:^|/)(?P<activity>[^/]+)/Accelerometer-[^/]*-(?P<volunteer>[fm]\d+)[^/-]*\.txt$"
+)
+_MAX_RECORDING_BYTES: Final = 10_000_000
+"""The longest real recording has about a hundredth of this size."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,39 +50,41 @@ def mnist(path: Path, seed: int, *, devices: int, by: str) -> FleetExamples:
     """Partition the training images among devices, as float32 of shape (n, 28, 28, 1) in 0..1.
 
     Args:
-        path: see `MNIST`.
+        path: see `MNIST_DOWNLOAD_HINT`.
         seed, devices, by: the same as for `partition`.
 
     Raises:
         ConfigError: the files are missing or corrupt.
     """
-    (x, y), test = _images(path, "train", "train"), _images(path, "test", "t10k")
+    (x, y), test = _load_images(path, "train", "train"), _load_images(path, "test", "t10k")
     return FleetExamples(partition(x, y, devices=devices, by=by, seed=seed), test)
 
 
-def _images(path: Path, part: str, prefix: str) -> Examples:
+def _load_images(path: Path, part: str, prefix: str) -> Examples:
     if path.is_dir():
         images, labels = (sorted(path.glob(f"{prefix}-{kind}*ubyte*")) for kind in ("images", "labels"))
         if not (images and labels):
-            raise ConfigError(f"{path} is missing {prefix}-images-idx3-ubyte.gz or the matching label file. {MNIST}")
-        read = dataset.load(DataConfig(path=images[-1], labels=labels[-1]))
+            raise ConfigError(
+                f"{path} is missing {prefix}-images-idx3-ubyte.gz or the matching label file. {MNIST_DOWNLOAD_HINT}"
+            )
+        loaded = dataset.load(DataConfig(path=images[-1], labels=labels[-1]))
     elif not zipfile.is_zipfile(path):
-        raise ConfigError(f"{path} is not an .npz file. {MNIST}")
+        raise ConfigError(f"{path} is not an .npz file. {MNIST_DOWNLOAD_HINT}")
     else:
-        read = dataset.load(DataConfig(path=path, x=f"x_{part}", y=f"y_{part}"))
-    if read.x.shape[1:] != (28, 28) or read.x.dtype != np.uint8:
+        loaded = dataset.load(DataConfig(path=path, x=f"x_{part}", y=f"y_{part}"))
+    if loaded.x.shape[1:] != (28, 28) or loaded.x.dtype != np.uint8:
         raise ConfigError(
-            f"{path} contains an array of dtype {read.x.dtype} and shape {read.x.shape}, not 28 x 28 images "
-            f"of dtype uint8. {MNIST}"
+            f"{path} contains an array of dtype {loaded.x.dtype} and shape {loaded.x.shape}, not 28 x 28 images "
+            f"of dtype uint8. {MNIST_DOWNLOAD_HINT}"
         )
-    return (read.x.astype(np.float32) / 255)[..., None], read.y
+    return (loaded.x.astype(np.float32) / 255)[..., None], loaded.y
 
 
 def hmp(path: Path, seed: int) -> FleetExamples:
-    """Give each volunteer's recordings to one device. A fifth of all recordings is held out, whole, for testing.
+    """Give each volunteer's recordings to one device. A fifth of the complete recordings is held out for testing.
 
     Args:
-        path: see `HMP`; or an ``.npz`` with the arrays that `datasets.volunteers` takes.
+        path: see `HMP_DOWNLOAD_HINT`; or an ``.npz`` with the arrays that `datasets.partition_by_volunteer` takes.
         seed: chooses the test recordings.
 
     Raises:
@@ -89,42 +95,42 @@ def hmp(path: Path, seed: int) -> FleetExamples:
             with np.load(path) as file:
                 arrays = {name: file[name] for name in ("samples", "lengths", "activity", "volunteer", "volunteers")}
         else:
-            arrays = _recordings(path)
+            arrays = _load_recordings(path)
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile) as error:
-        raise ConfigError(f"{path} cannot be read as the HMP dataset ({error}). {HMP}") from error
-    parts = datasets.volunteers(arrays, datasets.PartitionConfig(devices=0), np.random.default_rng(seed))
+        raise ConfigError(f"{path} cannot be read as the HMP dataset ({error}). {HMP_DOWNLOAD_HINT}") from error
+    parts = datasets.partition_by_volunteer(arrays, datasets.PartitionConfig(devices=0), np.random.default_rng(seed))
     devices: dict[str, Examples] = {
         name: (part.x, part.y) for name, part in zip(parts.owners, parts.devices, strict=True)
     }
     return FleetExamples(devices, (parts.validation.x, parts.validation.y))
 
 
-def _recordings(path: Path) -> dict[str, Array]:
-    found = sorted(_texts(path), key=lambda each: each[0][0])
-    if not found:
+def _load_recordings(path: Path) -> dict[str, Array]:
+    recordings = sorted(_read_recording_files(path), key=lambda recording: recording[0][0])
+    if not recordings:
         raise ValueError("it contains no files named like Walk/Accelerometer-2011-03-24-09-51-07-walk-f1.txt")
-    samples = [np.array(text.split(), dtype=np.int64).reshape(-1, 3) for _, text in found]
-    _, activity = np.unique([name["activity"] for name, _ in found], return_inverse=True)
-    volunteers, volunteer = np.unique([name["volunteer"] for name, _ in found], return_inverse=True)
+    samples = [np.array(text.split(), dtype=np.int64).reshape(-1, 3) for _, text in recordings]
+    _, activity = np.unique([name["activity"] for name, _ in recordings], return_inverse=True)
+    volunteers, volunteer = np.unique([name["volunteer"] for name, _ in recordings], return_inverse=True)
     return {
         "samples": np.concatenate(samples),
-        "lengths": np.array([len(each) for each in samples]),
+        "lengths": np.array([len(recording_samples) for recording_samples in samples]),
         "activity": activity,
         "volunteer": volunteer,
         "volunteers": volunteers,
     }
 
 
-def _texts(path: Path) -> Iterator[tuple[re.Match[str], bytes]]:
+def _read_recording_files(path: Path) -> Iterator[tuple[re.Match[str], bytes]]:
     """Yield name and content of each recording. The directories that end in ``_MODEL`` hold copies."""
     if path.is_dir():
         for file in path.rglob("*.txt"):
-            if (name := _RECORDING.search(file.as_posix())) and not name["activity"].endswith("_MODEL"):
+            if (name := _RECORDING_PATH_PATTERN.search(file.as_posix())) and not name["activity"].endswith("_MODEL"):
                 yield name, file.read_bytes()
         return
     with zipfile.ZipFile(path) as archive:
         for entry in archive.infolist():
-            if (name := _RECORDING.search(entry.filename)) and not name["activity"].endswith("_MODEL"):
-                if entry.file_size > _LARGEST_RECORDING:
+            if (name := _RECORDING_PATH_PATTERN.search(entry.filename)) and not name["activity"].endswith("_MODEL"):
+                if entry.file_size > _MAX_RECORDING_BYTES:
                     raise ValueError(f"{entry.filename} is too large to be a recording")
                 yield name, archive.read(entry)

@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.sdk.comparison import baselines
-from fleetfed.sdk.comparison.baselines import ALONE, CENTRAL, Stage
+from fleetfed.sdk.comparison.baselines import ALONE_LABEL, CENTRAL_LABEL, Stage
 from fleetfed.sdk.comparison.experiment import InitialModel
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, progress_line
@@ -29,14 +29,14 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.version import VERSION
 from fleetfed.shared.wire.messages import Optimizer, Training
 
-FEDERATED: Final = "FleetFed"
-_SCHEDULE: Final = [Training(optimizer=Optimizer.ADAM, learning_rate=rate) for rate in (0.001, 0.0002)]
-_FAST: Final = 0.8
-"""Part of its work that a baseline does at Keras's default rate; the lower one then lets it settle."""
+FEDERATED_LABEL: Final = "FleetFed"
+_BASELINE_SCHEDULE: Final = [Training(optimizer=Optimizer.ADAM, learning_rate=rate) for rate in (0.001, 0.0002)]
+_HIGH_LEARNING_RATE_FRACTION: Final = 0.8
+"""A baseline does this part of its work at Keras's default learning rate. The lower rate then lets it converge."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measured:
+class RowResult:
     """The result of one row. Each list has a value for each round that made a version.
 
     Attributes:
@@ -72,22 +72,22 @@ class Bench:
         for array in itertools.chain(*data.devices.values(), data.test):
             self._fingerprint.update(np.ascontiguousarray(array).data)
 
-    def measure(self, table: Table, changes: Settings) -> dict[str, Measured]:
+    def measure(self, table: Table, changes: Settings) -> dict[str, RowResult]:
         """Return the rows of a table by name; ``changes`` override its settings.
 
         Raises:
             ConfigError, StepError: as `simulate`.
         """
         start = as_run(table.model, seed=self._seed)
-        stages = [_changed(table.settings, changes)]
-        if table.later is not None:
-            stages.append(_changed({**table.settings, **table.later}, changes))
+        stages = [_apply_changes(table.settings, changes)]
+        if table.later_settings is not None:
+            stages.append(_apply_changes({**table.settings, **table.later_settings}, changes))
         key = [start.sha256, stages]
-        federated = self._kept(FEDERATED, key, partial(self._federated, start, stages))
-        rows = {FEDERATED: federated}
+        federated = self._load_or_measure(FEDERATED_LABEL, key, partial(self._train_federated, start, stages))
+        rows = {FEDERATED_LABEL: federated}
         if table.baselines:
-            for name, train in ((CENTRAL, self._central), (ALONE, self._alone)):
-                rows[name] = self._kept(name, [*key, name], partial(train, start, federated))
+            for name, train in ((CENTRAL_LABEL, self._train_central), (ALONE_LABEL, self._train_alone)):
+                rows[name] = self._load_or_measure(name, [*key, name], partial(train, start, federated))
         return rows
 
     def _path(self, key: object, suffix: str) -> Path:
@@ -95,19 +95,19 @@ class Bench:
         digest.update(json.dumps(key, sort_keys=True, default=str).encode())
         return self._directory / f"{digest.hexdigest()[:16]}{suffix}"
 
-    def _kept(self, name: str, key: object, train: Callable[[], Measured]) -> Measured:
+    def _load_or_measure(self, name: str, key: object, train: Callable[[], RowResult]) -> RowResult:
         path = self._path(key, ".json")
         try:
-            kept = Measured(**json.loads(path.read_text()))
+            cached = RowResult(**json.loads(path.read_text()))
         except (FileNotFoundError, ValueError, TypeError):
             self._show(f"{name}:")
             measured = train()
             write_atomic(path, json.dumps(asdict(measured)).encode())
             return measured
         self._show(f"{name}: already measured")
-        return kept
+        return cached
 
-    def _federated(self, run: Run, stages: Sequence[Settings]) -> Measured:
+    def _train_federated(self, run: Run, stages: Sequence[Settings]) -> RowResult:
         common: dict[str, Any] = {
             "validation": self._data.test,
             "holdout": 0,
@@ -122,51 +122,51 @@ class Bench:
             run = simulate(run, self._data.devices, **common | dict(settings))
         for path in checkpoints:
             path.unlink(missing_ok=True)
-        made = [row for row in run.history if not row["reason"]]
-        if not made:
+        committed_rows = [row for row in run.history if not row["reason"]]
+        if not committed_rows:
             raise ConfigError(f"every round was aborted: {run.history[-1]['reason']}")
         columns = {}
         for name in ("accuracy", "examples", "bytes_up", "bytes_down"):
-            columns[name] = [row[name] or 0 for row in made]
+            columns[name] = [row[name] or 0 for row in committed_rows]
         rounds_of: Counter[str] = Counter()
-        for row in made:
+        for row in committed_rows:
             rounds_of.update(row["participants"])
-        return Measured(**columns, rounds_of=dict(rounds_of))
+        return RowResult(**columns, rounds_of=dict(rounds_of))
 
-    def _central(self, start: Run, federated: Measured) -> Measured:
+    def _train_central(self, start: Run, federated: RowResult) -> RowResult:
         data = baselines.pool([Dataset(x, y) for x, y in self._data.devices.values()])
         accuracy = []
         for number, score in enumerate(self._train(start, data, federated.examples), start=1):
             self._show(f"  round {number:>3}  accuracy {score:.4f}")
             accuracy.append(score)
-        return Measured(accuracy=accuracy, examples=federated.examples)
+        return RowResult(accuracy=accuracy, examples=federated.examples)
 
-    def _alone(self, start: Run, federated: Measured) -> Measured:
+    def _train_alone(self, start: Run, federated: RowResult) -> RowResult:
         """Train each device that took part on its share of the fleet's work."""
         shares = {name: rounds * len(self._data.devices[name][1]) for name, rounds in federated.rounds_of.items()}
         work = sum(federated.examples)
         scores = list[float]()
         for name, share in sorted(shares.items()):
-            own = max(round(work * share / sum(shares.values())), 1)
+            device_work = max(round(work * share / sum(shares.values())), 1)
             x, y = self._data.devices[name]
-            scores += self._train(start, Dataset(x, y), [own])
+            scores += self._train(start, Dataset(x, y), [device_work])
             self._show(f"  {name}  accuracy {scores[-1]:.4f}")
-        return Measured(accuracy=[float(np.mean(scores))], examples=[work])
+        return RowResult(accuracy=[float(np.mean(scores))], examples=[work])
 
     def _train(self, start: Run, data: Dataset, work: Sequence[int]) -> Iterator[float]:
         """Train with Adam and without quantization; yield the accuracy after each number of examples in ``work``."""
-        slower = int(_FAST * sum(work))
+        rate_drop_at = int(_HIGH_LEARNING_RATE_FRACTION * sum(work))
         stages = list[Stage]()
         for begin, end in itertools.pairwise(itertools.accumulate(work, initial=0)):
-            middle = min(max(slower, begin), end)
-            stages += zip((middle - begin, end - middle), _SCHEDULE, strict=True)
+            middle = min(max(rate_drop_at, begin), end)
+            stages += zip((middle - begin, end - middle), _BASELINE_SCHEDULE, strict=True)
         models = baselines.train(InitialModel(start.model, start.card), data, stages, seed=self._seed)
         for model in itertools.islice(models, 1, None, 2):
             result = model.evaluate(*self._data.test)
             yield result.score_sum / result.examples
 
 
-def _changed(settings: Settings, changes: Settings) -> Settings:
+def _apply_changes(settings: Settings, changes: Settings) -> Settings:
     """Apply changes, in which ``epochs`` and ``training.epochs`` are the same setting."""
     changed = nest(settings)
     for name, value in nest(changes).items():

@@ -9,33 +9,35 @@ from typing import Any, Final
 import numpy as np
 from matplotlib.figure import Figure
 
-from fleetfed.sdk.comparison.baselines import ALONE
-from fleetfed.sdk.simulation.papers.measure import Measured
-from fleetfed.sdk.simulation.papers.tables import Published, Table
+from fleetfed.sdk.comparison.baselines import ALONE_LABEL
+from fleetfed.sdk.simulation.papers.measure import RowResult
+from fleetfed.sdk.simulation.papers.tables import PublishedResult, Table
 from fleetfed.shared.system.output import format_size
 
-_TRAFFIC: Final = "per device and round"
-_LAST: Final = 3
-"""Rounds whose mean is shown too, since single versions swing."""
+_TRAFFIC_COLUMN: Final = "per device and round"
+_AVERAGED_FINAL_ROUNDS: Final = 3
+"""The table also shows the mean of the last rounds, because the scores of single versions fluctuate."""
 
 
-def markdown(table: Table, rows: Mapping[str, Measured]) -> str:
+def markdown(table: Table, rows: Mapping[str, RowResult]) -> str:
     """Return the table with its title."""
     cells = {name: _cells(table, row) for name, row in rows.items()}
     if table.published:
         cells["The paper"] = _published_cells(table.published)
     columns = list(next(iter(cells.values())))
     lines = [["", *columns], ["---"] * (len(columns) + 1)]
-    lines += [[name, *(own.get(column, "") for column in columns)] for name, own in cells.items()]
+    lines += [[name, *(row_cells.get(column, "") for column in columns)] for name, row_cells in cells.items()]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     body = "\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)
     return f"{table.title} ({table.model})\n\n{body}\n"
 
 
-def _cells(table: Table, row: Measured) -> dict[str, str]:
+def _cells(table: Table, row: RowResult) -> dict[str, str]:
     cells = {"accuracy": f"{100 * row.accuracy[-1]:.1f} %"}
     if len(row.accuracy) > 1 or row.bytes_up:
-        cells[f"mean of last {_LAST}"] = f"{100 * np.mean(row.accuracy[-_LAST:]):.1f} %"
+        cells[f"mean of last {_AVERAGED_FINAL_ROUNDS}"] = (
+            f"{100 * np.mean(row.accuracy[-_AVERAGED_FINAL_ROUNDS:]):.1f} %"
+        )
         cells["rounds"] = str(len(row.accuracy))
     if table.published:
         target = table.published.accuracy
@@ -46,18 +48,18 @@ def _cells(table: Table, row: Measured) -> dict[str, str]:
         updates = sum(row.rounds_of.values())
         up = format_size(sum(row.bytes_up) / updates)
         down = format_size(sum(row.bytes_down) / updates)
-        cells[_TRAFFIC] = f"{up} up, {down} down"
+        cells[_TRAFFIC_COLUMN] = f"{up} up, {down} down"
     return cells
 
 
-def _published_cells(published: Published) -> dict[str, str]:
+def _published_cells(published: PublishedResult) -> dict[str, str]:
     cells = {"accuracy": f"{100 * published.accuracy:g} %", "rounds": str(published.rounds)}
     if published.device_bytes:
-        cells[_TRAFFIC] = format_size(published.device_bytes)
+        cells[_TRAFFIC_COLUMN] = format_size(published.device_bytes)
     return cells
 
 
-def plot(table: Table, rows: Mapping[str, Measured], path: Path) -> None:
+def plot(table: Table, rows: Mapping[str, RowResult], path: Path) -> None:
     """Plot accuracy by round, and in a second panel by traffic."""
     figure = Figure(figsize=(10, 4), layout="constrained")
     panels: Any = figure.subplots(1, 2, sharey=True)
@@ -65,7 +67,7 @@ def plot(table: Table, rows: Mapping[str, Measured], path: Path) -> None:
     for number, (name, row) in enumerate(rows.items()):
         percent = 100 * np.array(row.accuracy)
         color = f"C{number}"
-        if name == ALONE:
+        if name == ALONE_LABEL:
             by_round.axhline(percent[0], color=color, linestyle="--", label=f"{name}, at the end")
         else:
             by_round.plot(np.arange(1, len(percent) + 1), percent, color=color, label=name)

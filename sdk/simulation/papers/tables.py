@@ -15,7 +15,7 @@ Settings = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Published:
+class PublishedResult:
     """A paper's own result.
 
     Attributes:
@@ -37,7 +37,7 @@ class Table:
         title: a summary of the setting.
         model: the name of a built-in model.
         settings: the arguments of `simulate`.
-        later: the changed arguments of further rounds, if there are any.
+        later_settings: the arguments that change for a second stage of rounds, if there is one.
         baselines: whether to add the centralized and local-only baselines, with the same work.
         published: the paper's result, if it has one for this experiment.
     """
@@ -45,9 +45,9 @@ class Table:
     title: str
     model: str
     settings: Settings
-    later: Settings | None = None
+    later_settings: Settings | None = None
     baselines: bool = False
-    published: Published | None = None
+    published: PublishedResult | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,23 +68,23 @@ class Paper:
 
 
 # Both papers wait for every device to finish its epochs.
-_COMMON: Final = {"optimizer": "adam", "learning_rate": 0.001, "time_budget_factor": 0}
+_COMMON_SETTINGS: Final = {"optimizer": "adam", "learning_rate": 0.001, "time_budget_factor": 0}
 
 
 def _fedkeeper(model: str, *, rounds: int) -> Table:
     """Return an experiment that ends at the paper's accuracy, or after 1.5 times its rounds."""
-    published = Published(accuracy=0.95, rounds=rounds)
+    published = PublishedResult(accuracy=0.95, rounds=rounds)
     return Table(
         title="MNIST: 100 devices with two shards each, five epochs a round",
         model=model,
-        settings={"rounds": math.ceil(1.5 * rounds), "target": published.accuracy, "epochs": 5, **_COMMON},
+        settings={"rounds": math.ceil(1.5 * rounds), "target": published.accuracy, "epochs": 5, **_COMMON_SETTINGS},
         published=published,
     )
 
 
 FEDKEEPER: Final = Paper(
     file="mnist.npz",
-    download=datasets.MNIST,
+    download=datasets.MNIST_DOWNLOAD_HINT,
     load=partial(datasets.mnist, devices=100, by="shards"),
     tables={"dense": _fedkeeper("fedkeeper_dense", rounds=91), "cnn": _fedkeeper("fedkeeper_cnn", rounds=13)},
 )
@@ -92,14 +92,14 @@ FEDKEEPER: Final = Paper(
 
 FLOX: Final = Paper(
     file="/usr/share/datasets/fashion-mnist",
-    download=datasets.FASHION_MNIST,
+    download=datasets.FASHION_MNIST_DOWNLOAD_HINT,
     load=partial(datasets.mnist, devices=10, by="iid"),
     tables={
         "fashion": Table(
             title="Fashion-MNIST: 10 devices, each with 200 fresh samples and 20 epochs a round",
             model="flox_cnn",
-            settings={"rounds": 20, "samples": 200, "epochs": 20, **_COMMON},
-            published=Published(accuracy=0.86, rounds=20, device_bytes=550_000),
+            settings={"rounds": 20, "samples": 200, "epochs": 20, **_COMMON_SETTINGS},
+            published=PublishedResult(accuracy=0.86, rounds=20, device_bytes=550_000),
         ),
     },
 )
@@ -107,7 +107,7 @@ FLOX: Final = Paper(
 
 WEARABLES: Final = Paper(
     file="hmp.npz",
-    download=datasets.HMP,
+    download=datasets.HMP_DOWNLOAD_HINT,
     load=datasets.hmp,
     tables={
         "baselines": Table(
@@ -119,7 +119,7 @@ WEARABLES: Final = Paper(
                 "learning_rate": 0.02,
                 "server": {"name": "momentum", "beta1": 0.7},
             },
-            later={"rounds": 20, "learning_rate": 0.004},
+            later_settings={"rounds": 20, "learning_rate": 0.004},
             baselines=True,
         )
     },

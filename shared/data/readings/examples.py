@@ -12,31 +12,32 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.data import fingerprints
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.own_statistics import OwnStatistics, measure_for_classes
+from fleetfed.shared.data.machine_statistics import MachineStatistics, measure_for_classes
 from fleetfed.shared.data.readings import logs, store
-from fleetfed.shared.data.readings.faults import STATISTICS_SECONDS, is_kept, kept_spans
-from fleetfed.shared.data.readings.payloads import LABELS, Cause, Skipped
-from fleetfed.shared.data.readings.recording import ALARM, Recording, Stretch
+from fleetfed.shared.data.readings.faults import STATISTICS_WINDOW_SECONDS, is_kept, kept_spans
+from fleetfed.shared.data.readings.payloads import LABELS_CHANNEL, Cause, Skipped
+from fleetfed.shared.data.readings.recording import ALARM_LABEL, Recording, Stretch
 from fleetfed.shared.data.readings.stuck import find_stuck
-from fleetfed.shared.data.readings.windows import DAY, Grid, Rows, row_of
+from fleetfed.shared.data.readings.windows import DAY_SECONDS, Grid, Rows, row_of
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.series import ENOUGH_WINDOWS, Series
+from fleetfed.shared.model.series import MIN_NORMAL_WINDOWS, Series
 
-MAX_WINDOWS: Final = 2000
-"""The windows of one machine that train. Neighboring windows differ by one row, so more would add little."""
-_MAX_VALUES: Final = 1 << 22
-"""The values of a machine's latest rows among which windows are chosen."""
-_LONGEST_ALARMS: Final = 3
-_MAX_ALARM_SHARE: Final = 1 / 3
-"""Alarms that cover more of the history are the new normal, and train. Otherwise, they would hide every later fault."""
+MAX_WINDOWS_PER_MACHINE: Final = 2000
+"""Neighboring windows differ by one row, so training on more would add little."""
+_MAX_CANDIDATE_VALUES: Final = 1 << 22
+"""Windows are chosen from a machine's latest rows, up to this many values."""
+_MAX_EXCLUDED_ALARMS: Final = 3
+_MAX_ALARM_FRACTION: Final = 1 / 3
+"""Alarms that cover more of the history count as normal and are trained on. Otherwise, they would hide every later
+fault."""
 _DAYS_PER_WEEK: Final = 7
-_LEFT_OUT: Final = -1
-_UNLABELED: Final = 0
-_DECLARED_NORMAL: Final = 1
+_EXCLUDED_GROUP: Final = -1
+_UNLABELED_GROUP: Final = 0
+_DECLARED_NORMAL_GROUP: Final = 1
 """The groups of rows for a model without classes. A classifier's groups are its classes."""
-_SEASON_SECONDS: Final = 7 * DAY
+_SEASON_SECONDS: Final = 7 * DAY_SECONDS
 """Labeled windows that are this close share their statistics."""
 
 
@@ -55,7 +56,7 @@ class MachineExamples:
         dead: the channels that are zero in ``x``, because they were broken for most of a week, in a calibration.
         stuck_after: for each channel, the number of equal rows after which it is stuck, or 0 for never.
         last_label: a number that changes with each new label.
-        serial: that of the `Recording`.
+        serial: the `Recording.serial`.
         silent: the channels without any value.
         statistics: for a card that `names_faults`, what is normal for the machine now; None without normal windows.
         normal: the number of windows that those statistics were chosen from.
@@ -75,9 +76,9 @@ class MachineExamples:
     last_label: int
     serial: int
     silent: list[str]
-    statistics: OwnStatistics | None = None
+    statistics: MachineStatistics | None = None
     normal: int = 0
-    seasons: tuple[tuple[int, OwnStatistics], ...] = ()
+    seasons: tuple[tuple[int, MachineStatistics], ...] = ()
 
 
 def has_readings(config: DataConfig, card: ModelCard | None) -> bool:
@@ -92,7 +93,7 @@ def has_readings(config: DataConfig, card: ModelCard | None) -> bool:
 def read_machines(
     config: DataConfig, card: ModelCard, skipped: Skipped, *, for_calibration: bool = False
 ) -> dict[str, MachineExamples]:
-    """Return the result of `choose` for each machine in the store or the log, and count the input that is skipped.
+    """Return the result of `choose_windows` for each machine in the store or the log, and count skipped input.
 
     Raises:
         DataError: the source cannot be read, or the settings lack a channel that the model needs.
@@ -111,32 +112,34 @@ def read_machines(
     if config.readings and config.sensors:
         # The owner may have added or removed the wildcard.
         names = [name for name in names if bool(name) == config.sensors.has_wildcard]
-    most = windows_per_machine(config, card, len(names))
-    found = {}
+    max_windows = windows_per_machine(config, card, len(names))
+    examples_by_machine = {}
     for name in names:
         if config.readings:
             recording = store.read_recording(config.readings, name, card.series.units, old_faults=bool(card.classes))
         else:
             recording = logged[name]
-        found[name] = choose(recording, card, most, skipped, for_calibration=for_calibration)
-    return found
+        examples_by_machine[name] = choose_windows(
+            recording, card, max_windows, skipped, for_calibration=for_calibration
+        )
+    return examples_by_machine
 
 
 def windows_per_machine(config: DataConfig, card: ModelCard, machines: int) -> int:
-    """Return how many windows of each machine train on a device that serves this many."""
-    fitting = min(config.readings_bytes // (4 * math.prod(card.input_shape)), config.max_examples)
-    return min(MAX_WINDOWS, max(fitting // max(machines, 1), 1))
+    """Return how many windows of each machine a device trains on, if it serves this many machines."""
+    capacity = min(config.readings_bytes // (4 * math.prod(card.input_shape)), config.max_examples)
+    return min(MAX_WINDOWS_PER_MACHINE, max(capacity // max(machines, 1), 1))
 
 
-def choose(
-    recording: Recording, card: ModelCard, most: int, skipped: Skipped, *, for_calibration: bool = False
+def choose_windows(
+    recording: Recording, card: ModelCard, max_windows: int, skipped: Skipped, *, for_calibration: bool = False
 ) -> MachineExamples:
-    """Return at most ``most`` windows without a gap or a stuck sensor.
+    """Return at most ``max_windows`` windows without a gap or a stuck sensor.
 
     A classifier gets the windows that lie within one label. Other models get none with a labeled fault, or with one
     of the three longest alarms while those are rare.
 
-    A detector's windows ``for_calibration`` do without a dead sensor, so that the other channels follow the seasons.
+    With ``for_calibration``, a detector's windows omit a dead sensor, so that the other channels follow the seasons.
     """
     series = card.series
     size = card.window
@@ -145,18 +148,20 @@ def choose(
     rows = _candidate_rows(grid, recording, card)
     values = grid.values(rows)
     since, before = (float(rows[0] * series.period), float((rows[-1] + 1) * series.period)) if len(rows) else (0.0, 0.0)
-    labels = [stretch for stretch in recording.stretches if stretch.label != ALARM]
-    oldest = max(since, before - STATISTICS_SECONDS) if card.classes else since
+    labels = [stretch for stretch in recording.stretches if stretch.label != ALARM_LABEL]
+    oldest = max(since, before - STATISTICS_WINDOW_SECONDS) if card.classes else since
     stretches = _without_short_alarms(recording.stretches, oldest)
     alarm_seconds = _unlabeled_alarm_seconds(stretches, since, before)
-    includes_alarms = not card.classes and alarm_seconds > _MAX_ALARM_SHARE * (before - since)
+    includes_alarms = not card.classes and alarm_seconds > _MAX_ALARM_FRACTION * (before - since)
     if includes_alarms:
         stretches = labels
     if card.classes:
-        groups = _paint(rows, classify_stretches(stretches, card, skipped), series, _LEFT_OUT)
+        groups = _assign_groups(rows, classify_stretches(stretches, card, skipped), series, _EXCLUDED_GROUP)
     else:
-        groups = _paint(rows, [(each, _health(each.is_normal)) for each in stretches], series, _UNLABELED)
-    lowest_declared = 0 if card.classes else _DECLARED_NORMAL
+        groups = _assign_groups(
+            rows, [(stretch, _group_of_label(stretch.is_normal)) for stretch in stretches], series, _UNLABELED_GROUP
+        )
+    lowest_declared = 0 if card.classes else _DECLARED_NORMAL_GROUP
     is_declared = groups >= lowest_declared
     stuck_after = []
     is_outage = np.isnan(values)
@@ -168,10 +173,10 @@ def choose(
     if for_calibration and card.is_detector and card.scales_on_device:
         is_dead = _find_dead(is_outage, rows, series.period, size)
     is_broken = np.asarray(is_outage[:, ~is_dead].any(axis=1))
-    groups[is_broken] = _LEFT_OUT
+    groups[is_broken] = _EXCLUDED_GROUP
 
     ends = _complete_spans(rows, groups, size + series.horizon, same_group=bool(card.classes)) - series.horizon
-    chosen = ends[_sample(rows[ends], groups[ends], most)]
+    chosen = ends[_sample(rows[ends], groups[ends], max_windows)]
     y: Array = np.empty((len(chosen), 0), np.float32)
     if card.classes:
         y = groups[chosen]
@@ -196,7 +201,7 @@ def choose(
     )
     if not card.names_faults:
         return examples
-    normal = _NormalWindows(grid, rows[~is_broken], stretches, card, most)
+    normal = _NormalWindows(grid, rows[~is_broken], stretches, card, max_windows)
     if not len(normal.ends):
         return replace(examples, x=examples.x[:0], y=y[:0])
     statistics, count = normal.measure(rows[-1])
@@ -204,43 +209,46 @@ def choose(
 
 
 def _unlabeled_alarm_seconds(stretches: list[Stretch], since: float, before: float) -> float:
-    """Return the time in alarms that no label overrides. Rows would not do, because a full store thins old ones."""
+    """Return the seconds of alarms that no label overrides.
+
+    Counting rows would fail, because a full store thins them.
+    """
     spans = np.clip([stretch[:2] for stretch in stretches], since, before)
     edges = np.unique(spans)
     is_alarm = np.zeros(len(edges), np.bool_)
     for stretch, span in zip(stretches, spans, strict=True):
-        is_alarm[slice(*np.searchsorted(edges, span))] = stretch.label == ALARM
+        is_alarm[slice(*np.searchsorted(edges, span))] = stretch.label == ALARM_LABEL
     return float(np.diff(edges)[is_alarm[:-1]].sum())
 
 
 def _find_dead(is_outage: NDArray[np.bool_], rows: Rows, period: float, window: int) -> NDArray[np.bool_]:
     """Return for each channel whether it has worked for less than a day of the latest week, while another one has.
 
-    So a repaired sensor joins the calibration once it has seen every time of day.
+    A repaired sensor therefore joins the calibration once it has seen every time of day.
     """
-    if not len(rows) or np.ptp(rows) * period < DAY:
+    if not len(rows) or np.ptp(rows) * period < DAY_SECONDS:
         return np.zeros(is_outage.shape[1], np.bool_)
-    week = slice(-math.ceil(_DAYS_PER_WEEK * DAY / period), None)
+    week = slice(-math.ceil(_DAYS_PER_WEEK * DAY_SECONDS / period), None)
     counts = []
     for column in is_outage[week].T:
-        groups = np.where(column, _LEFT_OUT, _UNLABELED).astype(np.int32)
+        groups = np.where(column, _EXCLUDED_GROUP, _UNLABELED_GROUP).astype(np.int32)
         counts.append(len(_complete_spans(rows[week], groups, window, same_group=False)))
     return np.array(counts) < max(counts) / _DAYS_PER_WEEK
 
 
 def _candidate_rows(grid: Grid, recording: Recording, card: ModelCard) -> Rows:
-    """Return the latest rows that fit. For a classifier, those of older faults take up to half of the room."""
+    """Return the latest rows that fit. For a classifier, rows of older faults take up to half of the space."""
     series = card.series
     assert series is not None
-    most = _MAX_VALUES // max(len(series.channels), 4)
-    latest = grid.rows_of_any_channel(most) if card.is_detector else grid.recorded_rows(most)
+    max_rows = _MAX_CANDIDATE_VALUES // max(len(series.channels), 4)
+    latest = grid.rows_of_any_channel(max_rows) if card.is_detector else grid.recorded_rows(max_rows)
     if not card.classes or not len(latest):
         return latest
     spans = kept_spans(recording.stretches, series.period)
-    kept = {name: each[is_kept(each["time"], spans)] for name, each in recording.readings.items()}
-    fault_rows = Grid(series, Recording(kept)).recorded_rows(most // 2)
-    older = np.count_nonzero(fault_rows < latest[0])
-    return np.union1d(fault_rows, latest[older:])
+    fault_readings = {name: readings[is_kept(readings["time"], spans)] for name, readings in recording.readings.items()}
+    fault_rows = Grid(series, Recording(fault_readings)).recorded_rows(max_rows // 2)
+    older_count = np.count_nonzero(fault_rows < latest[0])
+    return np.union1d(fault_rows, latest[older_count:])
 
 
 class _NormalWindows:
@@ -250,42 +258,50 @@ class _NormalWindows:
         ends: their last rows, in order.
     """
 
-    def __init__(self, grid: Grid, rows: Rows, stretches: list[Stretch], card: ModelCard, most: int) -> None:
+    def __init__(self, grid: Grid, rows: Rows, stretches: list[Stretch], card: ModelCard, max_windows: int) -> None:
         assert card.series is not None
         self._grid = grid
         self._series = card.series
         self._size = card.window
-        self._most = most
+        self._max_windows = max_windows
         classes = classify_stretches(stretches, card, Skipped())
-        marks = [(stretch, _health(number == card.normal_class)) for stretch, number in classes]
+        marks = [(stretch, _group_of_label(number == card.normal_class)) for stretch, number in classes]
         # A fault often begins before its label, and outlasts it. That time counts only if there is too little else.
-        faults = [stretch for stretch, group in marks if group == _LEFT_OUT and stretch.label != ALARM]
+        faults = [stretch for stretch, group in marks if group == _EXCLUDED_GROUP and stretch.label != ALARM_LABEL]
         self._choices = []
-        for before, after in ((DAY, DAY), (0, DAY), (0, 0)) if faults else ((0, 0),):
-            doubtful = [(Stretch(each.since - before, each.before + after, ALARM), _LEFT_OUT) for each in faults]
+        for lead_seconds, tail_seconds in (
+            ((DAY_SECONDS, DAY_SECONDS), (0, DAY_SECONDS), (0, 0)) if faults else ((0, 0),)
+        ):
+            doubtful = [
+                (Stretch(fault.since - lead_seconds, fault.before + tail_seconds, ALARM_LABEL), _EXCLUDED_GROUP)
+                for fault in faults
+            ]
             self._choices.append(self._find(rows, doubtful + marks))
         self.ends, _ = self._choices[-1]
 
     def _find(self, rows: Rows, marks: list[tuple[Stretch, int]]) -> tuple[Rows, NDArray[np.int32]]:
-        groups = _paint(rows, marks, self._series, _UNLABELED)
-        found = _complete_spans(rows, groups, self._size, same_group=False)
-        return rows[found], groups[found]
+        groups = _assign_groups(rows, marks, self._series, _UNLABELED_GROUP)
+        end_indices = _complete_spans(rows, groups, self._size, same_group=False)
+        return rows[end_indices], groups[end_indices]
 
-    def measure(self, row: int) -> tuple[OwnStatistics, int]:
+    def measure(self, row: int) -> tuple[MachineStatistics, int]:
         """Return the statistics of the four weeks up to a row, and the number of windows in those weeks."""
         for ends, groups in self._choices:
-            weeks = slice(*np.searchsorted(ends, [row - STATISTICS_SECONDS // self._series.period, row + 1]))
+            weeks = slice(*np.searchsorted(ends, [row - STATISTICS_WINDOW_SECONDS // self._series.period, row + 1]))
             count = len(ends[weeks])
-            if count >= ENOUGH_WINDOWS:
-                return self._statistics(ends[weeks][_sample(ends[weeks], groups[weeks], self._most)]), count
-        nearest = np.argsort(np.abs(self.ends - row))[: min(ENOUGH_WINDOWS, self._most)]
+            if count >= MIN_NORMAL_WINDOWS:
+                return self._statistics(ends[weeks][_sample(ends[weeks], groups[weeks], self._max_windows)]), count
+        nearest = np.argsort(np.abs(self.ends - row))[: min(MIN_NORMAL_WINDOWS, self._max_windows)]
         return self._statistics(self.ends[np.sort(nearest)]), count
 
-    def _statistics(self, ends: Rows) -> OwnStatistics:
+    def _statistics(self, ends: Rows) -> MachineStatistics:
         return measure_for_classes(self._grid.spans(ends, self._size), self._series)
 
-    def seasons(self, labeled: Rows) -> tuple[tuple[int, OwnStatistics], ...]:
-        """Return `MachineExamples.seasons`. By today's statistics, last winter's fault would mostly show the winter."""
+    def seasons(self, labeled: Rows) -> tuple[tuple[int, MachineStatistics], ...]:
+        """Return `MachineExamples.seasons`.
+
+        With today's statistics, last winter's fault would mostly reflect the season.
+        """
         seasons = []
         while len(labeled):
             earlier = labeled[labeled < labeled[-1] - _SEASON_SECONDS // self._series.period]
@@ -296,15 +312,15 @@ class _NormalWindows:
 
 
 def _without_short_alarms(stretches: list[Stretch], oldest: float) -> list[Stretch]:
-    """Return the labels, after the longest alarms. An open alarm has no end, so it is always among them.
+    """Return the longest alarms, followed by the labels. An open alarm has no end, so it is always included.
 
-    If no alarm ever trained, each release would cut the tail off the errors, and the next threshold would be lower.
+    If no alarm were ever trained on, each release would cut the tail off the errors, and lower the next threshold.
     Alarms that ended before the Unix time ``oldest`` belong to kept faults. They stay, and displace no recent one.
     """
-    old = [each for each in stretches if each.label == ALARM and each.before <= oldest]
-    alarms = [each for each in stretches if each.label == ALARM and each.before > oldest]
-    alarms.sort(key=lambda each: each.since - each.before)
-    return old + alarms[:_LONGEST_ALARMS] + [each for each in stretches if each.label != ALARM]
+    old = [stretch for stretch in stretches if stretch.label == ALARM_LABEL and stretch.before <= oldest]
+    alarms = [stretch for stretch in stretches if stretch.label == ALARM_LABEL and stretch.before > oldest]
+    alarms.sort(key=lambda alarm: alarm.since - alarm.before)
+    return old + alarms[:_MAX_EXCLUDED_ALARMS] + [stretch for stretch in stretches if stretch.label != ALARM_LABEL]
 
 
 def classify_stretches(stretches: list[Stretch], card: ModelCard, skipped: Skipped) -> list[tuple[Stretch, int]]:
@@ -313,27 +329,27 @@ def classify_stretches(stretches: list[Stretch], card: ModelCard, skipped: Skipp
     marks = []
     for stretch in stretches:
         number = stretch.find_class(names)
-        if number is None and stretch.label != ALARM:
-            skipped[LABELS, Cause.BAD_LABEL] += 1
-        marks.append((stretch, _LEFT_OUT if number is None else number))
+        if number is None and stretch.label != ALARM_LABEL:
+            skipped[LABELS_CHANNEL, Cause.BAD_LABEL] += 1
+        marks.append((stretch, _EXCLUDED_GROUP if number is None else number))
     return marks
 
 
 def label_windows(rows: Rows, stretches: list[Stretch], card: ModelCard) -> NDArray[np.int32]:
-    """Return for each row the class of the window that ends in it, or -1 unless all its rows are there and have it."""
+    """Return the class of the window that ends in each row, or -1 unless all its rows exist and share that class."""
     assert card.series is not None
-    groups = _paint(rows, classify_stretches(stretches, card, Skipped()), card.series, _LEFT_OUT)
+    groups = _assign_groups(rows, classify_stretches(stretches, card, Skipped()), card.series, _EXCLUDED_GROUP)
     ends = _complete_spans(rows, groups, card.window, same_group=True)
-    classes = np.full(len(rows), _LEFT_OUT, np.int32)
+    classes = np.full(len(rows), _EXCLUDED_GROUP, np.int32)
     classes[ends] = groups[ends]
     return classes
 
 
-def _health(is_normal: bool) -> int:
-    return _DECLARED_NORMAL if is_normal else _LEFT_OUT
+def _group_of_label(is_normal: bool) -> int:
+    return _DECLARED_NORMAL_GROUP if is_normal else _EXCLUDED_GROUP
 
 
-def _paint(rows: Rows, marks: list[tuple[Stretch, int]], series: Series, default: int) -> NDArray[np.int32]:
+def _assign_groups(rows: Rows, marks: list[tuple[Stretch, int]], series: Series, default: int) -> NDArray[np.int32]:
     """Return for each row the group of the last stretch that covers it."""
     groups = np.full(len(rows), default, np.int32)
     for stretch, group in marks:
@@ -344,8 +360,8 @@ def _paint(rows: Rows, marks: list[tuple[Stretch, int]], series: Series, default
 
 
 def _complete_spans(rows: Rows, groups: NDArray[np.int32], span: int, *, same_group: bool) -> NDArray[np.intp]:
-    """Return the indices at which ``span`` usable rows end that follow each other."""
-    is_usable = groups != _LEFT_OUT
+    """Return the indices at which a run of ``span`` consecutive usable rows ends."""
+    is_usable = groups != _EXCLUDED_GROUP
     continues = np.zeros(len(rows), np.bool_)
     continues[1:] = (np.diff(rows) == 1) & is_usable[:-1]
     if same_group:
@@ -355,14 +371,15 @@ def _complete_spans(rows: Rows, groups: NDArray[np.int32], span: int, *, same_gr
     return np.flatnonzero(is_usable & (indices - starts + 1 >= span))
 
 
-def _sample(ends: Rows, groups: NDArray[np.int32], most: int) -> NDArray[np.intp]:
+def _sample(ends: Rows, groups: NDArray[np.int32], max_windows: int) -> NDArray[np.intp]:
     """Return the indices of a sample in which a rare group keeps all its windows.
 
-    A hash of the time decides. So new readings change little, and no cycle of the machine can align with a stride.
+    A hash of the time selects the windows. So new readings change little, and no cycle of the machine can align with a
+    stride.
     """
     order = np.lexsort((fingerprints.draw(ends.astype(np.uint32), seed=0), groups))
     rank_in_group = np.arange(len(order)) - np.searchsorted(groups[order], groups[order])
-    return np.sort(order[np.argsort(rank_in_group, kind="stable")[:most]])
+    return np.sort(order[np.argsort(rank_in_group, kind="stable")[:max_windows]])
 
 
 def describe_skipped(skipped: Skipped) -> list[str]:
@@ -371,19 +388,19 @@ def describe_skipped(skipped: Skipped) -> list[str]:
     return [f"skipped: {counts}"] if counts else []
 
 
-def explain_nothing(machines: dict[str, MachineExamples], config: DataConfig, card: ModelCard) -> str:
+def explain_no_examples(machines: dict[str, MachineExamples], config: DataConfig, card: ModelCard) -> str:
     """Return why no machine has an example, and what to do."""
     assert card.series is not None
     silent = []
     for name in card.series.names:
-        if all(name in each.silent for each in machines.values()):
+        if all(name in machine.silent for machine in machines.values()):
             silent.append(name)
     if silent and config.path:
         remedy = "Set `field` or `where` in data.sensors.channels, or use the channels' names in the log"
         return f"{config.path} has no valid reading of {', '.join(silent)}. {remedy}"
     if silent:
         return f"no reading of {', '.join(silent)} is stored yet. `fleetfed-device check` shows what arrives"
-    if any(each.available for each in machines.values()):
+    if any(machine.available for machine in machines.values()):
         where = config.path or "the stored readings"
         return f"{where}: every window has a fault, so the machine has no statistics. Add readings of normal operation"
     seconds = (card.window + card.series.horizon) * card.series.period

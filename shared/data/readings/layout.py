@@ -24,20 +24,20 @@ LABEL_KEYS: Final = (
 )
 _QUALITY_KEYS: Final = ("validity", "quality", "q", "statuscode", "status")
 _STATE_KEYS: Final = (*LABEL_KEYS, *_QUALITY_KEYS, "state", "mode", "unit", "note", "comment")
-_EQUIPMENT: Final = re.compile(
+_EQUIPMENT_PATTERN: Final = re.compile(
     r"((?P<place>room|site|location|plant|building|zone|node)|line|pumpe?|motor|engine|turbine|meter|inverter)"
     r"(?P<suffix>id|name|no|nr|number)?"
 )
-_UNIT: Final = re.compile(r"(.*\w.*?)\s*[\[(]\s*([^\[\]()]*[^\[\]()\d\s][^\[\]()]*?)\s*[\])]")
-_SAMPLED: Final = 200
+_UNIT_HEADING_PATTERN: Final = re.compile(r"(.*\w.*?)\s*[\[(]\s*([^\[\]()]*[^\[\]()\d\s][^\[\]()]*?)\s*[\])]")
+_SAMPLED_RECORDS: Final = 200
 _MAX_COMBINATIONS: Final = 20_000
-_DEEPEST: Final = 6
+_MAX_NESTING_DEPTH: Final = 6
 
 
 def split_unit(column: str) -> tuple[str, str]:
     """Return the name and the unit in a heading such as ``Flow [l/h]``. The unit may be empty."""
-    found = _UNIT.fullmatch(column) if len(column) <= 200 else None
-    return (found[1], found[2]) if found else (column, "")
+    match = _UNIT_HEADING_PATTERN.fullmatch(column) if len(column) <= 200 else None
+    return (match[1], match[2]) if match else (column, "")
 
 
 def channel_name(text: str) -> str:
@@ -45,14 +45,14 @@ def channel_name(text: str) -> str:
     return "_".join(re.findall(r"[\w-]+", text))[-100:]
 
 
-def matching(name: str, columns: Iterable[str]) -> list[str]:
+def best_matches(name: str, columns: Iterable[str]) -> list[str]:
     """Return the columns or tags that fit a name best: exactly, as a channel's name, or without their units."""
     columns = list(columns)
     if name in columns:
         return [name]
-    wanted = channel_name(name).casefold()
-    whole = [each for each in columns if channel_name(each).casefold() == wanted]
-    return whole or [each for each in columns if channel_name(split_unit(each)[0]).casefold() == wanted]
+    key = channel_name(name).casefold()
+    full_matches = [column for column in columns if channel_name(column).casefold() == key]
+    return full_matches or [column for column in columns if channel_name(split_unit(column)[0]).casefold() == key]
 
 
 def text_at(record: Record, column: str) -> str:
@@ -81,7 +81,7 @@ class Layout:
     def __init__(self, path: Path) -> None:
         self.path = path
         with closing(self._records()) as records:
-            self._sample = list(itertools.islice(records, _SAMPLED))
+            self._sample = list(itertools.islice(records, _SAMPLED_RECORDS))
         self.columns: dict[str, list[Any]] = {}
         for record in self._sample:
             for name, cell in _flatten(record):
@@ -117,7 +117,7 @@ class Layout:
         cells = self.columns[column]
         return bool(cells) and not any(self._may_be_reading(cell) for cell in cells)
 
-    def holds_lasting_text(self, column: str) -> bool:
+    def has_stable_text(self, column: str) -> bool:
         """Return whether a column begins with a name or a state that rarely changes."""
         cells = self.columns[column]
         return self.is_text(column) and 10 * len(set(map(str, cells))) <= len(cells) and not log_times.is_date(cells[0])
@@ -133,19 +133,19 @@ class Layout:
         """Return the first 20,000 distinct values of some columns. This reads the whole file."""
         if not columns:
             return [{}]
-        found: dict[tuple[str, ...], None] = {}
+        distinct: dict[tuple[str, ...], None] = {}
         for record in self._records():
-            if len(found) < _MAX_COMBINATIONS:
-                found[tuple(text_at(record, column) for column in columns)] = None
-        return [dict(zip(columns, each, strict=True)) for each in found]
+            if len(distinct) < _MAX_COMBINATIONS:
+                distinct[tuple(text_at(record, column) for column in columns)] = None
+        return [dict(zip(columns, values, strict=True)) for values in distinct]
 
-    def unclear_date(self, column: str) -> str:
-        """Return one of a column's times if its form leaves the order of day and month open, or an empty string."""
+    def ambiguous_date(self, column: str) -> str:
+        """Return one of a column's times if the order of its day and month is ambiguous, or an empty string."""
         cells = (log_times.time_cell(record, column) for record in self._sample)
-        return next(filter(log_times.has_either_order, cells), "")
+        return next(filter(log_times.is_ambiguous_date, cells), "")
 
     def date_formats(self, column: str) -> set[str]:
-        """Return the formats that such dates prove. This reads the whole file."""
+        """Return the formats that the column's dates unambiguously show. This reads the whole file."""
         return log_times.fitting_formats(self.times(column))
 
     def times(self, column: str) -> Iterator[Any]:
@@ -164,24 +164,24 @@ class Layout:
     def _records(self) -> Generator[Record, None, None]:
         return read_records(self.path, Skipped(), may_grow=False)
 
-    def _mostly(self, column: str, holds: Callable[[Any], object]) -> bool:
+    def _majority_satisfies(self, column: str, predicate: Callable[[Any], object]) -> bool:
         cells = self.columns[column][-9:]
-        return 2 * sum(bool(holds(cell)) for cell in cells) > len(cells)
+        return 2 * sum(bool(predicate(cell)) for cell in cells) > len(cells)
 
     def _find_time(self) -> str:
-        named = self.find(TIME_KEYS)
-        dates = [name for name in self.columns if self._mostly(name, log_times.is_date)]
-        clocks = [name for name in self.columns if self._mostly(name, _is_clock)]
-        moments = [name for name in dates if any(":" in str(cell) for cell in self.columns[name])]
-        if named in moments or (named and self._mostly(named, _is_unix_time)):
-            return named
-        if moments:
-            return moments[0]
+        named_column = self.find(TIME_KEYS)
+        dates = [name for name in self.columns if self._majority_satisfies(name, log_times.is_date)]
+        clocks = [name for name in self.columns if self._majority_satisfies(name, _is_time_of_day)]
+        datetimes = [name for name in dates if any(":" in str(cell) for cell in self.columns[name])]
+        if named_column in datetimes or (named_column and self._majority_satisfies(named_column, _is_unix_time)):
+            return named_column
+        if datetimes:
+            return datetimes[0]
         date = dates[0] if dates else self.find(("date", "datum"))
         if date and clocks:
-            return f"{date}+{named if named in clocks else clocks[0]}"
+            return f"{date}+{named_column if named_column in clocks else clocks[0]}"
         first = next(iter(self.columns), "")
-        return named or date or (first if first and self._mostly(first, _is_unix_time) else "")
+        return named_column or date or (first if first and self._majority_satisfies(first, _is_unix_time) else "")
 
     def _may_be_reading(self, cell: Any) -> bool:
         if isinstance(cell, str):
@@ -200,14 +200,14 @@ class Layout:
     def _names_sender(self, column: str) -> bool:
         key = key_of(column)
         cells = [text_of(cell) for cell in self.columns[column]]
-        if not cells or column in self.time.split("+") or self._mostly(column, log_times.is_date):
+        if not cells or column in self.time.split("+") or self._majority_satisfies(column, log_times.is_date):
             return False
         is_influx_tag = "_field" in self.columns and not column.startswith("_")
         if is_influx_tag or column.startswith("tags."):
             return True
         if key in (*_STATE_KEYS, *VALUE_KEYS):
             return False
-        if equipment := _EQUIPMENT.fullmatch(key):
+        if equipment := _EQUIPMENT_PATTERN.fullmatch(key):
             # A column named "pump" may also hold its speed, or "running".
             is_numbered = self.is_text(column) and all(cell[-1:].isdigit() for cell in cells)
             if equipment["suffix"] or is_numbered or (equipment["place"] and self.is_text(column)):
@@ -219,14 +219,14 @@ class Layout:
             return self.is_text(column)
         if key in (*TAG_KEYS, *MACHINE_KEYS):
             return not self._has_fractions(column)
-        # Senders take turns, while a machine's state lasts.
+        # Senders alternate, whereas a machine's state persists.
         changes = sum(before != after for before, after in itertools.pairwise(cells))
-        takes_turns = 2 * changes > len(cells) >= 4 * len(set(cells))
-        return takes_turns and self.is_text(column)
+        alternates = 2 * changes > len(cells) >= 4 * len(set(cells))
+        return alternates and self.is_text(column)
 
 
-def _is_clock(cell: Any) -> bool:
-    return log_times.CLOCK.fullmatch(text_of(cell)) is not None
+def _is_time_of_day(cell: Any) -> bool:
+    return log_times.TIME_OF_DAY_PATTERN.fullmatch(text_of(cell)) is not None
 
 
 def _is_unix_time(cell: Any) -> bool:
@@ -235,7 +235,7 @@ def _is_unix_time(cell: Any) -> bool:
 
 def _flatten(record: Record, prefix: str = "") -> Iterator[tuple[str, Any]]:
     for key, value in record.items():
-        if isinstance(value, dict) and prefix.count(".") < _DEEPEST:
+        if isinstance(value, dict) and prefix.count(".") < _MAX_NESTING_DEPTH:
             yield from _flatten(value, f"{prefix}{key}.")
         else:
             yield prefix + key, value

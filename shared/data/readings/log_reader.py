@@ -14,17 +14,17 @@ import numpy as np
 from fleetfed.shared.data.readings import log_numbers, log_times, payloads, selection
 from fleetfed.shared.data.readings.layout import Layout, text_at
 from fleetfed.shared.data.readings.log_records import Record
-from fleetfed.shared.data.readings.payloads import LABELS, Cause, Skipped, SkippedError
-from fleetfed.shared.data.readings.recording import READING, Stretch
+from fleetfed.shared.data.readings.payloads import LABELS_CHANNEL, Cause, Skipped, SkippedError
+from fleetfed.shared.data.readings.recording import READING_DTYPE, Stretch
 from fleetfed.shared.data.sensor_config import MAX_MACHINES, ChannelSource
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Channel
 
-_MAX_LABELS: Final = 65_536
-_MAX_ROUTES: Final = 4096
-_MAX_SPANS: Final = 256
-_OVERLAP: Final = 1.25
-_PACKED: Final = struct.Struct("<df")
+_MAX_DISTINCT_LABELS: Final = 65_536
+_MAX_CACHED_ROUTES: Final = 4096
+_MAX_TEXT_SPANS: Final = 256
+_SPAN_OVERLAP_FACTOR: Final = 1.25
+_READING_STRUCT: Final = struct.Struct("<df")
 
 
 @dataclass(slots=True)
@@ -45,15 +45,15 @@ class _Track:
         """Extend the span of time in which the log's unused text columns have these values."""
         if texts == self.texts:
             self.spans[-1][1] = time
-        elif len(self.spans) < _MAX_SPANS:
+        elif len(self.spans) < _MAX_TEXT_SPANS:
             self.texts = texts
             self.spans.append([time, time])
 
     def has_parallel_texts(self) -> bool:
         """Return whether such spans mostly overlap. The text then names machines, and not one machine's states."""
-        if not 1 < len(self.spans) < _MAX_SPANS:
+        if not 1 < len(self.spans) < _MAX_TEXT_SPANS:
             return False
-        return bool(np.abs(np.diff(self.spans)).sum() > _OVERLAP * np.ptp(self.spans))
+        return bool(np.abs(np.diff(self.spans)).sum() > _SPAN_OVERLAP_FACTOR * np.ptp(self.spans))
 
 
 @dataclass(slots=True)
@@ -65,7 +65,7 @@ class _Route:
 
 
 class LogReader:
-    """Takes the records of one file.
+    """Collects the readings and labels in the records of one file.
 
     Args:
         layout: the file's columns.
@@ -73,7 +73,8 @@ class LogReader:
         skipped: counts the skipped input.
         channels: the ranges and units, as far as they are known.
         label: the column of the labels, if there is one.
-        most_bytes: a device's limit, beyond which the first readings are dropped. None keeps all, of all machines.
+        max_bytes: a device's limit, beyond which the first readings are dropped. None keeps all readings of all
+            machines.
         units: receives the unit of each channel whose cells have one. The readers of related files share it.
     """
 
@@ -85,21 +86,21 @@ class LogReader:
         *,
         channels: Sequence[Channel],
         label: str,
-        most_bytes: int | None,
+        max_bytes: int | None,
         units: dict[str, str],
     ) -> None:
         self._layout = layout
         self._sources = sources
         self._skipped = skipped
         self._label = label
-        self._most_bytes = most_bytes
+        self._max_bytes = max_bytes
         self._units = units
         self._channels = {channel.name: channel for channel in channels}
         values = {label, *(source.field for source in sources.values())}
         self._senders = [column for column in layout.senders if column not in values]
         self._keys = sorted(set(self._senders).union(*(source.where for source in sources.values())))
         used = {*values, *self._keys}
-        self._texts = [column for column in layout.columns if column not in used and layout.holds_lasting_text(column)]
+        self._texts = [column for column in layout.columns if column not in used and layout.has_stable_text(column)]
         self._routes: dict[tuple[str, ...], _Route] = {}
         self._tracks: dict[str, dict[str, _Track]] = {}
         self._labeled: defaultdict[str, bytearray] = defaultdict(bytearray)
@@ -124,9 +125,9 @@ class LogReader:
                 if is_bad:
                     raise SkippedError(Cause.BAD_QUALITY)
                 if source.time not in times:
-                    written = log_times.time_cell(record, source.time)
-                    times[source.time] = log_times.parse_time(written, source.time_format)
-                track.packed += _PACKED.pack(times[source.time], self._value(cell, track))
+                    raw_time = log_times.time_cell(record, source.time)
+                    times[source.time] = log_times.parse_time(raw_time, source.time_format)
+                track.packed += _READING_STRUCT.pack(times[source.time], self._value(cell, track))
             except SkippedError as error:
                 self._skipped[track.name, error.cause] += 1
                 continue
@@ -142,23 +143,23 @@ class LogReader:
             self._add_label(*labeled, record.get(self._label))
 
     def readings(self) -> dict[str, dict[str, Array]]:
-        """Return arrays of `READING` in order of time, by machine and channel. Call this once, after the last `add`."""
-        found: dict[str, dict[str, Array]] = {}
+        """Return `READING_DTYPE` arrays in time order, by machine and channel. Call this once, after the last `add`."""
+        by_machine: dict[str, dict[str, Array]] = {}
         for machine, tracks in sorted(self._tracks.items()):
             for name, track in tracks.items():
-                readings = np.frombuffer(track.packed, READING)
+                readings = np.frombuffer(track.packed, READING_DTYPE)
                 track.packed = bytearray()
                 if track.is_mixed or track.has_parallel_texts():
                     self._skipped[name, Cause.AMBIGUOUS] += len(readings)
-                elif len(readings := unambiguous(readings, name, self._skipped)):
-                    found.setdefault(machine, {})[name] = readings
-        return found
+                elif len(readings := drop_ambiguous(readings, name, self._skipped)):
+                    by_machine.setdefault(machine, {})[name] = readings
+        return by_machine
 
     def stretches(self, machine: str, period: float) -> list[Stretch]:
-        """Return the stretches in which each label holds until the next one. The last holds for a period in seconds."""
+        """Return the stretches in which each label holds until the next one. The last holds for ``period`` seconds."""
         if not self._labeled[machine]:
             return []
-        labels = np.frombuffer(self._labeled[machine], READING)
+        labels = np.frombuffer(self._labeled[machine], READING_DTYPE)
         labels = labels[np.argsort(labels["time"], kind="stable")]
         changes = labels[np.diff(labels["value"], prepend=-1) != 0].tolist()
         ends = [since for since, _ in changes[1:]]
@@ -183,18 +184,18 @@ class LogReader:
                     route.targets.append((self._track(machine, name), sender))
             except SkippedError as error:
                 route.failures.append((name, error.cause))
-        if len(self._routes) < _MAX_ROUTES:
+        if len(self._routes) < _MAX_CACHED_ROUTES:
             self._routes[key] = route
         return route
 
     def _track(self, machine: str, name: str) -> _Track:
-        if machine not in self._tracks and self._most_bytes is not None:
+        if machine not in self._tracks and self._max_bytes is not None:
             if len(self._tracks) == MAX_MACHINES:
                 raise SkippedError(Cause.TOO_MANY_MACHINES)
-            self._channel_bytes = self._most_bytes // (len(self._tracks) + 1) // len(self._sources)
-        valid = self._channels[name].range if name in self._channels else (-math.inf, math.inf)
+            self._channel_bytes = self._max_bytes // (len(self._tracks) + 1) // len(self._sources)
+        valid_range = self._channels[name].range if name in self._channels else (-math.inf, math.inf)
         tracks = self._tracks.setdefault(machine, {})
-        return tracks.setdefault(name, _Track(machine, name, self._sources[name], valid))
+        return tracks.setdefault(name, _Track(machine, name, self._sources[name], valid_range))
 
     def _value(self, cell: Any, track: _Track) -> float:
         if isinstance(cell, str):
@@ -219,31 +220,31 @@ class LogReader:
             return value
         if track.name not in self._units:
             channel = self._channels.get(track.name)
-            wanted = channel.unit if channel and track.source.scale == 1 else unit
-            self._units[track.name] = wanted if log_numbers.is_convertible(unit, wanted) else unit
+            target_unit = channel.unit if channel and track.source.scale == 1 else unit
+            self._units[track.name] = target_unit if log_numbers.is_convertible(unit, target_unit) else unit
         return log_numbers.convert(value, unit, self._units[track.name])
 
     def _add_label(self, machine: str, time: float, value: Any) -> None:
-        """Keep a label like a reading, as its number."""
+        """Store a label's number in the format of a reading."""
         try:
             label = payloads.label_of(value)
-            if label not in self._labels and len(self._labels) > _MAX_LABELS:
+            if label not in self._labels and len(self._labels) > _MAX_DISTINCT_LABELS:
                 raise SkippedError(Cause.BAD_LABEL)
         except SkippedError as error:
-            self._skipped[LABELS, error.cause] += 1
+            self._skipped[LABELS_CHANNEL, error.cause] += 1
             label = ""
-        self._labeled[machine] += _PACKED.pack(time, self._labels.setdefault(label, len(self._labels)))
+        self._labeled[machine] += _READING_STRUCT.pack(time, self._labels.setdefault(label, len(self._labels)))
         # A long table has a label for each reading of every channel.
-        self._trim(LABELS, self._labeled[machine], self._channel_bytes * len(self._sources))
+        self._trim(LABELS_CHANNEL, self._labeled[machine], self._channel_bytes * len(self._sources))
 
-    def _trim(self, name: str, packed: bytearray, most_bytes: float) -> None:
-        while len(packed) > most_bytes:
-            del packed[: _PACKED.size]
+    def _trim(self, name: str, packed: bytearray, max_bytes: float) -> None:
+        while len(packed) > max_bytes:
+            del packed[: _READING_STRUCT.size]
             self._skipped[name, Cause.NOT_STORED] += 1
 
 
-def unambiguous(readings: Array, name: str, skipped: Skipped) -> Array:
-    """Return a channel's array of `READING` in order, with each time once. Times with several values are skipped."""
+def drop_ambiguous(readings: Array, name: str, skipped: Skipped) -> Array:
+    """Return a channel's `READING_DTYPE` array, sorted and without duplicates. Skip times with several values."""
     readings = readings[np.argsort(readings["time"], kind="stable")]
     times = readings["time"]
     is_repeated = np.diff(times, prepend=-np.inf) == 0
@@ -251,5 +252,5 @@ def unambiguous(readings: Array, name: str, skipped: Skipped) -> Array:
     is_ambiguous = np.isin(times, times[is_repeated & has_changed])
     if is_ambiguous.any():
         skipped[name, Cause.AMBIGUOUS] += int(is_ambiguous.sum())
-    kept: Array = readings[~is_repeated & ~is_ambiguous]
-    return kept
+    unique: Array = readings[~is_repeated & ~is_ambiguous]
+    return unique

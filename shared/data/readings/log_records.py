@@ -18,15 +18,15 @@ from fleetfed.shared.data.text_table import TextTable, read_lines
 from fleetfed.shared.errors import ConfigError
 
 Record = dict[str, Any]
-UNNAMED: Final = "(unnamed)"
+UNNAMED_COLUMN: Final = "(unnamed)"
 """The name of a column without one, such as the index of pandas."""
-_LONGEST_PREAMBLE: Final = 40
+_MAX_PREAMBLE_LINES: Final = 40
 _HEAD_CHARACTERS: Final = 1 << 16
 _INFLUX_HEADER: Final = ",result,table,"
 
 
 def read_records(path: Path, skipped: Skipped, *, may_grow: bool = True) -> Generator[Record, None, None]:
-    """Yield each record, and count corrupt lines. If the log may grow, a row without a line break counts as torn.
+    """Yield each record, and count corrupt lines. If the log may grow, a row without a line break is truncated.
 
     Raises:
         DataError: the file is missing, or is not a table.
@@ -37,7 +37,7 @@ def read_records(path: Path, skipped: Skipped, *, may_grow: bool = True) -> Gene
 
     with files.data_errors(path):
         with files.text_of(path) as text:
-            head = io.StringIO(text.read(_HEAD_CHARACTERS)).readlines()[: 3 * _LONGEST_PREAMBLE]
+            head = io.StringIO(text.read(_HEAD_CHARACTERS)).readlines()[: 3 * _MAX_PREAMBLE_LINES]
         with files.text_of(path) as text:
             if records.is_records(path) and not files.head_of(path).startswith(b"PAR1"):
                 yield from _json_records(text, skip)
@@ -47,7 +47,7 @@ def read_records(path: Path, skipped: Skipped, *, may_grow: bool = True) -> Gene
                 for _ in range(_preamble_length(head)):
                     text.readline()
                 table = TextTable(str(path), text, key="time", needed=False)
-                names = _numbered(table.names)
+                names = _deduplicate_names(table.names)
                 for _, cells in table.rows(skip):
                     if may_grow and table.is_truncated:
                         skip()
@@ -57,7 +57,7 @@ def read_records(path: Path, skipped: Skipped, *, may_grow: bool = True) -> Gene
 
 def _preamble_length(head: list[str]) -> int:
     """Return the number of lines before the first header that most rows fit."""
-    for length in range(min(len(head), _LONGEST_PREAMBLE)):
+    for length in range(min(len(head), _MAX_PREAMBLE_LINES)):
         with suppress(ConfigError):
             table = TextTable("", io.StringIO("".join(head[length:])), key="time", needed=False)
             if not any(character.isalpha() for character in "".join(table.names)):
@@ -66,31 +66,31 @@ def _preamble_length(head: list[str]) -> int:
             rows = [cells for _, cells in table.rows(errors.append)]
             # A title has spaces, and so has a row with a date and a time.
             is_title = table.separator == " " and any(mark in head[-1] for mark in ",;\t")
-            named = sum(map(bool, table.names))
-            if len(rows) > len(errors) and 2 * named >= len(table.names) > 1 and not is_title:
+            named_count = sum(map(bool, table.names))
+            if len(rows) > len(errors) and 2 * named_count >= len(table.names) > 1 and not is_title:
                 return length
     return 0
 
 
-def _numbered(names: list[str]) -> list[str]:
+def _deduplicate_names(names: list[str]) -> list[str]:
     """Number repeated names, so that no column hides another."""
-    seen: Counter[str] = Counter()
+    occurrences: Counter[str] = Counter()
     unique = []
     for name in names:
-        name = name or UNNAMED
-        seen[name] += 1
-        unique.append(f"{name} {seen[name]}" if seen[name] > 1 else name)
+        name = name or UNNAMED_COLUMN
+        occurrences[name] += 1
+        unique.append(f"{name} {occurrences[name]}" if occurrences[name] > 1 else name)
     return unique
 
 
 def _json_records(text: TextIO, skip: Callable[[], None]) -> Iterator[Record]:
     for _, line in read_lines(text):
-        found = []
+        line_records = []
         with suppress(SkippedError):
-            found = [each for each in payloads.parse(line.encode()) if isinstance(each, dict)]
-        if not found:
+            line_records = [record for record in payloads.parse(line.encode()) if isinstance(record, dict)]
+        if not line_records:
             skip()
-        yield from found
+        yield from line_records
 
 
 def _influx_records(text: TextIO, skip: Callable[[], None]) -> Iterator[Record]:

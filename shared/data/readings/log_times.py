@@ -12,19 +12,19 @@ from typing import Any, Final
 from fleetfed.shared.data.readings import payloads
 from fleetfed.shared.data.readings.payloads import Cause, SkippedError
 
-CLOCK: Final = re.compile(
+TIME_OF_DAY_PATTERN: Final = re.compile(
     r"(\d\d?):(\d\d?)(?::(\d\d?(?:[.,]\d+)?))?\s*([AP]M)?\s*(?:Z|UTC|GMT)?(?:([+-])(\d\d):?(\d\d)?)?(?: [A-Z]{3,4})?",
     re.IGNORECASE,
 )
-_DATE_AND_CLOCK: Final = re.compile(r"(.+?)(?:[ T,_]+(\d\d?:.*|(?<=[./-]\d\d )\d\d|(?<=\d{4} )\d\d))?")
-_EITHER_ORDER: Final = re.compile(r"\s*(\d\d?)([/ -])(\d\d?)\2(\d{4}|\d\d)(?!\d)")
-_DATES: Final = (
+_DATE_AND_TIME_PATTERN: Final = re.compile(r"(.+?)(?:[ T,_]+(\d\d?:.*|(?<=[./-]\d\d )\d\d|(?<=\d{4} )\d\d))?")
+_AMBIGUOUS_DATE_PATTERN: Final = re.compile(r"\s*(\d\d?)([/ -])(\d\d?)\2(\d{4}|\d\d)(?!\d)")
+_DATE_FORMATS: Final = (
     *("%d.%m.%Y", "%d.%m.%y", "%Y-%m-%d", "%Y/%m/%d", "%Y.%m.%d", "%Y%m%d"),
     *("%d-%b-%Y", "%d-%b-%y", "%d %b %Y", "%b %d, %Y"),
 )
-_SHORT_DOTTED: Final = re.compile(r"\s*(\d\d\.\d\d\.\d\d)\b")
-YEAR_FIRST: Final = "%y.%m.%d"
-_MONTHS: Final = 12
+_SHORT_DOTTED_DATE_PATTERN: Final = re.compile(r"\s*(\d\d\.\d\d\.\d\d)\b")
+YEAR_FIRST_FORMAT: Final = "%y.%m.%d"
+_MONTHS_PER_YEAR: Final = 12
 
 
 def time_cell(record: dict[str, Any], column: str) -> Any:
@@ -55,7 +55,7 @@ def parse_time(cell: Any, time_format: str = "") -> float:
     try:
         if "%H" in time_format or "%I" in time_format:
             return _strptime(text, time_format)
-        if parts := _DATE_AND_CLOCK.fullmatch(text):
+        if parts := _DATE_AND_TIME_PATTERN.fullmatch(text):
             clock = parts[2] or "0"
             return _midnight(parts[1], time_format) + _seconds_of_day(clock if ":" in clock else f"{clock}:00")
     except (ValueError, re.error):
@@ -70,28 +70,28 @@ def is_date(cell: Any) -> bool:
     try:
         parse_time(cell)
     except SkippedError:
-        return has_either_order(cell)
+        return is_ambiguous_date(cell)
     return True
 
 
-def has_either_order(cell: Any) -> bool:
+def is_ambiguous_date(cell: Any) -> bool:
     """Return whether a date has a form such as 03/04/2030, which may begin with the day or the month."""
-    return isinstance(cell, str) and _EITHER_ORDER.match(cell) is not None
+    return isinstance(cell, str) and _AMBIGUOUS_DATE_PATTERN.match(cell) is not None
 
 
 def fitting_formats(cells: Iterable[Any]) -> set[str]:
-    """Return the formats that dates such as 03/04/2030 prove by a day after the 12th."""
+    """Return the formats that dates such as 03/04/2030 reveal through a day after the 12th."""
     formats = set()
     for cell in cells:
-        if found := _EITHER_ORDER.match(str(cell)):
-            first, mark, second, year = found.groups()
+        if match := _AMBIGUOUS_DATE_PATTERN.match(str(cell)):
+            first, mark, second, year = match.groups()
             # 30-04-03 may also begin with the year.
             if mark != "/" and len(year) == 2:
                 continue
             year_format = "%Y" if len(year) == 4 else "%y"
-            if int(first) > _MONTHS >= int(second):
+            if int(first) > _MONTHS_PER_YEAR >= int(second):
                 formats.add(mark.join(("%d", "%m", year_format)))
-            elif int(second) > _MONTHS >= int(first):
+            elif int(second) > _MONTHS_PER_YEAR >= int(first):
                 formats.add(mark.join(("%m", "%d", year_format)))
     return formats
 
@@ -100,7 +100,7 @@ def symmetric_format(cells: Iterable[Any]) -> str:
     """Return a format if the order does not matter, because every date is like 11/11/2030; else an empty string."""
     date_format = ""
     for cell in cells:
-        if match := _EITHER_ORDER.match(str(cell)):
+        if match := _AMBIGUOUS_DATE_PATTERN.match(str(cell)):
             first, mark, second, year = match.groups()
             if int(first) != int(second) or (mark != "/" and len(year) == 2):
                 return ""
@@ -109,27 +109,27 @@ def symmetric_format(cells: Iterable[Any]) -> str:
 
 
 def begins_with_year(cells: Iterable[Any]) -> bool:
-    """Return whether dates such as 21.04.08 are `YEAR_FIRST`, because the first two are then within a month."""
+    """Return whether dates such as 21.04.08 begin with the year: the first two are then less than a month apart."""
     first = ""
     for cell in filter(None, cells):
-        match = _SHORT_DOTTED.match(str(cell))
+        match = _SHORT_DOTTED_DATE_PATTERN.match(str(cell))
         if match is None:
             return False
         first = first or match[1]
         if match[1] != first:
             try:
-                return abs(_strptime(match[1], YEAR_FIRST) - _strptime(first, YEAR_FIRST)) < 28 * 86_400
+                return abs(_strptime(match[1], YEAR_FIRST_FORMAT) - _strptime(first, YEAR_FIRST_FORMAT)) < 28 * 86_400
             except ValueError:
                 return False
     return False
 
 
 def format_choices(cell: str) -> str:
-    """Return both formats of a date for which `has_either_order` holds, for a message."""
-    found = _EITHER_ORDER.match(cell)
-    assert found is not None
-    mark = found[2]
-    year = "%Y" if len(found[4]) == 4 else "%y"
+    """Return both formats of a date for which `is_ambiguous_date` holds, for a message."""
+    match = _AMBIGUOUS_DATE_PATTERN.match(cell)
+    assert match is not None
+    mark = match[2]
+    year = "%Y" if len(match[4]) == 4 else "%y"
     return f'"%d{mark}%m{mark}{year}" or "%m{mark}%d{mark}{year}"'
 
 
@@ -140,23 +140,23 @@ def _strptime(text: str, time_format: str) -> float:
 
 @functools.lru_cache(maxsize=64)
 def _midnight(date: str, date_format: str) -> float:
-    for each in (date_format,) if date_format else _DATES:
+    for candidate_format in (date_format,) if date_format else _DATE_FORMATS:
         with suppress(ValueError):
-            return _strptime(date, each)
+            return _strptime(date, candidate_format)
     raise ValueError(date)
 
 
 def _seconds_of_day(clock: str) -> float:
-    found = CLOCK.fullmatch(clock)
-    if found is None:
+    match = TIME_OF_DAY_PATTERN.fullmatch(clock)
+    if match is None:
         raise ValueError(clock)
-    hours, minutes, seconds, half, sign, offset_hours, offset_minutes = found.groups("0")
+    hours, minutes, seconds, meridiem, sign, offset_hours, offset_minutes = match.groups("0")
     hour = int(hours)
     minute = int(minutes)
     second = float(seconds.replace(",", "."))
     if hour > 24 or minute > 59 or second >= 61:
         raise ValueError(clock)
-    if found[4]:
-        hour = hour % 12 + (12 if half.upper() == "PM" else 0)
+    if match[4]:
+        hour = hour % 12 + (12 if meridiem.upper() == "PM" else 0)
     offset = 3600 * int(offset_hours) + 60 * int(offset_minutes)
     return 3600 * hour + 60 * minute + second + (offset if sign == "-" else -offset)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings import log_times
-from fleetfed.shared.data.readings.layout import Layout, matching
+from fleetfed.shared.data.readings.layout import Layout, best_matches
 from fleetfed.shared.data.readings.log_reader import LogReader
 from fleetfed.shared.data.readings.log_records import read_records
 from fleetfed.shared.data.readings.payloads import Skipped
@@ -34,7 +34,7 @@ def is_log(path: Path, config: DataConfig, card: ModelCard) -> bool:
     lists = {name for name, cells in layout.columns.items() if cells and isinstance(cells[0], list)}
     scalars = layout.columns.keys() - lists
     has_windows = config.x in lists or len(layout.columns) > math.prod(card.input_shape)
-    has_channels = card.series is not None and all(matching(name, scalars) for name in card.series.names)
+    has_channels = card.series is not None and all(best_matches(name, scalars) for name in card.series.names)
     return bool(layout.time) and (has_channels or not has_windows)
 
 
@@ -45,8 +45,8 @@ def read_log(path: Path, config: DataConfig, series: Series, skipped: Skipped) -
         DataError: the file is missing or has no time column, or its dates or the names of its columns are ambiguous.
     """
     layout = Layout(path)
-    given = config.sensors.channels if config.sensors else {}
-    sources = complete_sources({name: given.get(name, ChannelSource()) for name in series.names}, layout)
+    configured = config.sensors.channels if config.sensors else {}
+    sources = complete_sources({name: configured.get(name, ChannelSource()) for name in series.names}, layout)
     if layout.columns and not all(source.time for source in sources.values()):
         problem = f"{path} has no column named time (found {first_names(list(layout.columns))})"
         raise DataError(DataProblem.UNFIT, f"{problem}. Set `time` for each of data.sensors.channels")
@@ -55,14 +55,16 @@ def read_log(path: Path, config: DataConfig, series: Series, skipped: Skipped) -
         sources[name] = replace(source, time_format=source.time_format or format_of(source.time))
     label = layout.find([key_of(name) for name in config.label_columns])
     reader = LogReader(
-        layout, sources, skipped, channels=series.channels, label=label, most_bytes=config.readings_bytes, units={}
+        layout, sources, skipped, channels=series.channels, label=label, max_bytes=config.readings_bytes, units={}
     )
     for record in read_records(path, skipped):
         reader.add(record)
-    return {name: Recording(each, reader.stretches(name, series.period)) for name, each in reader.readings().items()}
+    return {
+        name: Recording(readings, reader.stretches(name, series.period)) for name, readings in reader.readings().items()
+    }
 
 
-def complete_sources(given: Mapping[str, ChannelSource], layout: Layout) -> dict[str, ChannelSource]:
+def complete_sources(configured: Mapping[str, ChannelSource], layout: Layout) -> dict[str, ChannelSource]:
     """Fill in each channel's ``field``, ``where`` and ``time`` from the names of the columns and tags.
 
     Raises:
@@ -70,13 +72,13 @@ def complete_sources(given: Mapping[str, ChannelSource], layout: Layout) -> dict
     """
     tags: list[str] = []
     sources = {}
-    for name, source in given.items():
+    for name, source in configured.items():
         field = source.field or _only_match(name, list(layout.columns), layout) or layout.value or name
         where = dict(source.where)
         if field == layout.value and layout.tag not in where:
-            tags = tags or [each[layout.tag] for each in layout.combinations([layout.tag])]
+            tags = tags or [combination[layout.tag] for combination in layout.combinations([layout.tag])]
             tag = _only_match(name, tags, layout)
-            is_chosen = source.field or matching(name, [field]) or any(each != "+" for each in where.values())
+            is_chosen = source.field or best_matches(name, [field]) or any(value != "+" for value in where.values())
             if tag or not is_chosen:
                 where[layout.tag] = tag or name
         sources[name] = replace(source, field=field, where=where, time=source.time or layout.time)
@@ -84,17 +86,17 @@ def complete_sources(given: Mapping[str, ChannelSource], layout: Layout) -> dict
 
 
 def _only_match(name: str, candidates: list[str], layout: Layout) -> str:
-    found = matching(name, candidates)
-    if len(found) > 1:
-        problem = f"{layout.path}: {first_names(found)} all fit the channel {name}"
+    matches = best_matches(name, candidates)
+    if len(matches) > 1:
+        problem = f"{layout.path}: {first_names(matches)} all fit the channel {name}"
         raise DataError(DataProblem.UNFIT, f"{problem}. Choose one with `field` or `where` in data.sensors.channels")
-    return found[0] if found else ""
+    return matches[0] if matches else ""
 
 
 def _date_format(layout: Layout, column: str) -> str:
-    example = layout.unclear_date(column)
+    example = layout.ambiguous_date(column)
     if not example:
-        return log_times.YEAR_FIRST if log_times.begins_with_year(layout.times(column)) else ""
+        return log_times.YEAR_FIRST_FORMAT if log_times.begins_with_year(layout.times(column)) else ""
     if symmetric := log_times.symmetric_format(layout.times(column)):
         return symmetric
     formats = layout.date_formats(column)

@@ -11,19 +11,18 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
 
-LARGEST: Final = 64 << 10
-"""The bytes of the largest payload."""
-_LARGEST_BATCH: Final = 1000
-_LARGEST_VALUE: Final = 1e30
-_LONGEST_NAME: Final = 100
-_LATEST: Final = 1e11
+MAX_PAYLOAD_BYTES: Final = 64 << 10
+_MAX_BATCH_RECORDS: Final = 1000
+_MAX_VALUE_MAGNITUDE: Final = 1e30
+_MAX_NAME_CHARS: Final = 100
+_MAX_UNIX_SECONDS: Final = 1e11
 """A larger Unix time is in milliseconds, microseconds or nanoseconds."""
-_BATCHES: Final = ("metrics", "values", "Messages")
-"""The lists of records of Telegraf and Sparkplug, of Kepware, and of OPC UA."""
-_LARGEST_ENVELOPE: Final = 100
-_WORDS: Final = {"on": 1.0, "off": 0.0, "true": 1.0, "false": 0.0}
-_INFLUX_LINE: Final = re.compile(r'((?:\\.|[^ \\])++) ((?:"(?:\\.|[^"\\])*+"|\\.|[^ "\\])++)(?: (\d{1,19}))?')
-_INFLUX_FIELD: Final = re.compile(r'(?:"(?:\\.|[^"\\])*+"|\\.|[^,"\\])++')
+_BATCH_KEYS: Final = ("metrics", "values", "Messages")
+"""The keys under which Telegraf and Sparkplug, Kepware, and OPC UA list their records."""
+_MAX_ENVELOPE_FIELDS: Final = 100
+_SWITCH_STATE_VALUES: Final = {"on": 1.0, "off": 0.0, "true": 1.0, "false": 0.0}
+_INFLUX_LINE_PATTERN: Final = re.compile(r'((?:\\.|[^ \\])++) ((?:"(?:\\.|[^"\\])*+"|\\.|[^ "\\])++)(?: (\d{1,19}))?')
+_INFLUX_FIELD_PATTERN: Final = re.compile(r'(?:"(?:\\.|[^"\\])*+"|\\.|[^,"\\])++')
 
 
 class Cause(StrEnum):
@@ -56,7 +55,7 @@ class SkippedError(Exception):
 
 Skipped = Counter[tuple[str, Cause]]
 """The amount of skipped input, by channel and cause."""
-LABELS: Final = "(labels)"
+LABELS_CHANNEL: Final = "(labels)"
 ANY_CHANNEL: Final = "(all)"
 """These two take a channel's place in `Skipped`. No channel has such a name."""
 
@@ -73,14 +72,14 @@ def machine_of(pattern: str, topic: str) -> str | None:
     name = topic[len(start) : len(topic) - len(end)]
     if "/" in name or start + name + end != topic:
         return None
-    if not 0 < len(name) <= _LONGEST_NAME or not name.isprintable() or "+" in name or "#" in name:
+    if not 0 < len(name) <= _MAX_NAME_CHARS or not name.isprintable() or "+" in name or "#" in name:
         raise SkippedError(Cause.BAD_MACHINE)
     return name
 
 
 def parse(payload: bytes) -> list[Any]:
     """Return the records in a payload: JSON, a batch in JSON, a bare value, or InfluxDB's line protocol."""
-    if len(payload) > LARGEST:
+    if len(payload) > MAX_PAYLOAD_BYTES:
         raise SkippedError(Cause.TOO_LARGE)
     text = payload.decode(errors="replace").strip("\ufeff\0 \t\r\n")
     try:
@@ -90,11 +89,11 @@ def parse(payload: bytes) -> list[Any]:
             raise SkippedError(Cause.NOT_JSON) from None
         if "=" not in text:
             return [text]
-        return [_parse_influx(line) for line in _limited(text.splitlines())]
+        return [_parse_influx(line) for line in _check_batch_size(text.splitlines())]
     records = []
     for message in document if _is_batch(document) else [document]:
         records += _unpack(message)
-        _limited(records)
+        _check_batch_size(records)
     return records
 
 
@@ -107,37 +106,37 @@ class BatchRecord(dict[str, Any]):
 
 
 def _is_batch(value: Any) -> bool:
-    return isinstance(value, list) and bool(value) and all(isinstance(each, dict) for each in value)
+    return isinstance(value, list) and bool(value) and all(isinstance(item, dict) for item in value)
 
 
 def _unpack(message: Any) -> list[Any]:
-    for key in _BATCHES:
+    for key in _BATCH_KEYS:
         if isinstance(message, dict) and _is_batch(message.get(key)):
-            batch = _limited(message.pop(key))
-            if len(message) > _LARGEST_ENVELOPE:
+            batch = _check_batch_size(message.pop(key))
+            if len(message) > _MAX_ENVELOPE_FIELDS:
                 raise SkippedError(Cause.TOO_LARGE)
             return [BatchRecord(message, record) for record in batch]
     return [message]
 
 
-def _limited(batch: list[Any]) -> list[Any]:
-    if len(batch) > _LARGEST_BATCH:
+def _check_batch_size(batch: list[Any]) -> list[Any]:
+    if len(batch) > _MAX_BATCH_RECORDS:
         raise SkippedError(Cause.TOO_LARGE)
     return batch
 
 
 def _parse_influx(line: str) -> dict[str, Any]:
     """Return a line of InfluxDB's protocol in the form of Telegraf's JSON."""
-    found = _INFLUX_LINE.fullmatch(line)
-    if found is None:
+    match = _INFLUX_LINE_PATTERN.fullmatch(line)
+    if match is None:
         raise SkippedError(Cause.NOT_JSON)
     fields = {}
-    for pair in _INFLUX_FIELD.findall(found[2]):
+    for pair in _INFLUX_FIELD_PATTERN.findall(match[2]):
         name, _, value = pair.partition("=")
         fields[name.replace("\\", "")] = value.rstrip("iu").strip('"')
-    measurement, *pairs = (part.replace("\\", "") for part in re.split(r"(?<!\\),", found[1]))
+    measurement, *pairs = (part.replace("\\", "") for part in re.split(r"(?<!\\),", match[1]))
     tags = dict(pair.partition("=")[::2] for pair in pairs)
-    return {"name": measurement, "tags": tags, "fields": fields, "timestamp": found[3]}
+    return {"name": measurement, "tags": tags, "fields": fields, "timestamp": match[3]}
 
 
 def pick(document: Any, path: str) -> Any:
@@ -149,10 +148,10 @@ def pick(document: Any, path: str) -> Any:
 
 def walk(document: Any, path: str) -> Iterator[tuple[str, Any]]:
     """Yield the objects and lists that a path leads through, each with the part of the path before it."""
-    rest = path
-    while rest:
-        yield path.removesuffix(rest), document
-        document, rest = _descend(document, rest)
+    remaining_path = path
+    while remaining_path:
+        yield path.removesuffix(remaining_path), document
+        document, remaining_path = _descend(document, remaining_path)
 
 
 def _descend(document: Any, path: str) -> tuple[Any, str]:
@@ -164,21 +163,21 @@ def _descend(document: Any, path: str) -> tuple[Any, str]:
                 return document[key], path[len(key) + 1 :]
             key = key.rpartition(".")[0]
     elif isinstance(document, list):
-        index, _, rest = path.partition(".")
+        index, _, remaining_path = path.partition(".")
         with suppress(IndexError, ValueError):
-            return document[int(index)], rest
+            return document[int(index)], remaining_path
     raise SkippedError(Cause.NOT_JSON if isinstance(document, str) else Cause.NO_FIELD)
 
 
-def number_of(found: Any, scale: float = 1.0, offset: float = 0.0) -> float:
+def number_of(raw_value: Any, scale: float = 1.0, offset: float = 0.0) -> float:
     """Return ``value * scale + offset`` for a number, its text, or the state of a switch."""
-    if isinstance(found, str):
-        found = _WORDS.get(found.strip().lower(), found)
+    if isinstance(raw_value, str):
+        raw_value = _SWITCH_STATE_VALUES.get(raw_value.strip().lower(), raw_value)
     try:
-        value = float(found) * scale + offset
+        value = float(raw_value) * scale + offset
     except (TypeError, ValueError, OverflowError):
         raise SkippedError(Cause.NOT_A_NUMBER) from None
-    if not abs(value) < _LARGEST_VALUE:
+    if not abs(value) < _MAX_VALUE_MAGNITUDE:
         raise SkippedError(Cause.NOT_A_NUMBER)
     return value
 
@@ -189,12 +188,12 @@ def time_of(document: Any, path: str, *, assume_utc: bool = False) -> float:
     A time without an offset is ambiguous, and is skipped unless ``assume_utc`` is set.
     """
     try:
-        found = pick(document, path)
-        seconds = _parse_time(found, assume_utc) if isinstance(found, str) else float(found)
+        raw_time = pick(document, path)
+        seconds = _parse_time(raw_time, assume_utc) if isinstance(raw_time, str) else float(raw_time)
     except (SkippedError, TypeError, ValueError, OverflowError):
         raise SkippedError(Cause.BAD_TIME) from None
     for unit in (1, 1e3, 1e6, 1e9):
-        if 0 <= seconds / unit < _LATEST:
+        if 0 <= seconds / unit < _MAX_UNIX_SECONDS:
             return seconds / unit
     raise SkippedError(Cause.BAD_TIME)
 
@@ -207,7 +206,7 @@ def _parse_time(text: str, assume_utc: bool) -> float:
     if moment.tzinfo is None and not assume_utc:
         raise ValueError
     seconds = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
-    if seconds >= _LATEST:
+    if seconds >= _MAX_UNIX_SECONDS:
         raise ValueError
     return seconds
 
@@ -219,6 +218,6 @@ def label_of(value: Any) -> str:
     if not isinstance(value, str | int | float):
         raise SkippedError(Cause.BAD_LABEL)
     text = str(value).strip()
-    if len(text) > _LONGEST_NAME or not text.isprintable():
+    if len(text) > _MAX_NAME_CHARS or not text.isprintable():
         raise SkippedError(Cause.BAD_LABEL)
     return re.sub(r"^(\d+)[.,]0+$", r"\1", text)

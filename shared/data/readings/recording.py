@@ -11,13 +11,13 @@ import numpy as np
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import find_normal_class
 
-READING: Final = np.dtype([("time", "<f8"), ("value", "<f4")])
+READING_DTYPE: Final = np.dtype([("time", "<f8"), ("value", "<f4")])
 """One reading: its Unix time in seconds, and its value in the channel's unit."""
-ALARM: Final = ""
-"""The label of a stretch that raised an alarm. Any label of the owner overrides it."""
-NO_END: Final = 1e11
+ALARM_LABEL: Final = ""
+"""Marks a stretch that raised an alarm. Any label from the owner overrides it."""
+OPEN_END_UNIX_SECONDS: Final = 1e11
 """The end of an alarm that is still open."""
-_NORMAL: Final = frozenset({"normal", "0", "false", "no", "none", "ok", "good", "healthy"})
+_NORMAL_LABELS: Final = frozenset({"normal", "0", "false", "no", "none", "ok", "good", "healthy"})
 
 
 class Stretch(NamedTuple):
@@ -30,10 +30,10 @@ class Stretch(NamedTuple):
     @property
     def is_normal(self) -> bool:
         """Whether the label declares the stretch free of faults."""
-        return self.label.lower() in _NORMAL
+        return self.label.lower() in _NORMAL_LABELS
 
     def find_class(self, names: Sequence[str]) -> int | None:
-        """Return the number of the class that the label names in any case, or by its number; else None."""
+        """Return the class that the label names, ignoring case, or that it gives by number; otherwise None."""
         if self.label in names:
             return names.index(self.label)
         lowered = [name.lower() for name in names]
@@ -53,7 +53,7 @@ class Recording:
     """What is known about one machine.
 
     Attributes:
-        readings: an array of `READING` for each channel's name, in any order.
+        readings: an array of `READING_DTYPE` for each channel's name, in any order.
         stretches: alarms and labels. A later one overrides an earlier one.
         serial: a number that differs from that of an erased machine with the same name; 0 for a log, or if it is lost.
     """

@@ -1,4 +1,4 @@
-"""Select a channel's records with ``where``, and tell who sent a record. Messages and logs share these rules."""
+"""Select a channel's records with ``where``, and identify a record's sender. Messages and logs share these rules."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ TAG_KEYS: Final = (
     *("tagindex", "nodeid", "variable", "parameter", "metric", "series", "signal", "sensor", "sensorname"),
     *("sensorid", "channel", "measurement", "name", "alias"),
 )
-"""The usual names, as `key_of` gives them, of a field that says what was measured."""
+"""The usual names, normalized by `key_of`, of a field that specifies what was measured."""
 MACHINE_KEYS: Final = (
     *("machine", "machineid", "machinename", "maschine", "anlage", "device", "deviceid", "devicename", "deveui"),
     *("asset", "assetid", "equipment", "equipmentid", "unitid", "host", "hostname", "mac", "serial", "station"),
     *("tags", "publisherid", "datasetwriterid", "id", "model"),
 )
-"""The usual names of a field that says where it was measured."""
+"""The usual names of a field that specifies where it was measured."""
 VALUE_KEYS: Final = ("value", "varvalue", "state", "payload", "val", "v", "wert", "reading", "floatvalue")
 QUANTITY_KEYS: Final = ("signal", "measurement", "field")
-"""With a number, these fields are readings instead of names."""
+"""If they hold a number, these fields are readings instead of names."""
 _SENDER_KEYS: Final = frozenset((*TAG_KEYS, *MACHINE_KEYS))
-_SENDER_OBJECTS: Final = ("tags", "deviceInfo", "end_device_ids")
+_SENDER_OBJECT_KEYS: Final = ("tags", "deviceInfo", "end_device_ids")
 """Where Telegraf, ChirpStack and The Things Stack name the sender."""
-_OPC_UA_BAD: Final = 1 << 31
-_LONGEST_KEY: Final = 20
+_OPC_UA_MIN_BAD_STATUS: Final = 1 << 31
+_MAX_SENDER_KEY_CHARS: Final = 20
 
 
 @functools.lru_cache(maxsize=1024)
@@ -53,16 +53,16 @@ def select(record: Any, where: Mapping[str, str | int | bool], machine: str = ""
     """
     wildcard = None
     for path, value in where.items():
-        wanted = text_of(value)
-        if wanted == ANY_VALUE:
+        expected = text_of(value)
+        if expected == ANY_VALUE:
             continue
-        found = text_of(payloads.pick(record, path))
-        if wanted == "+":
+        actual = text_of(payloads.pick(record, path))
+        if expected == "+":
             # The name becomes one level of the results' topic.
-            wildcard = wanted, found.replace("%", "%25").replace("/", "%2F").replace("#", "%23").replace("+", "%2B")
-        elif has_wildcard(wanted):
-            wildcard = wanted, found
-        elif found != wanted:
+            wildcard = expected, actual.replace("%", "%25").replace("/", "%2F").replace("#", "%23").replace("+", "%2B")
+        elif has_wildcard(expected):
+            wildcard = expected, actual
+        elif actual != expected:
             return None
     return payloads.machine_of(*wildcard) if wildcard else machine
 
@@ -75,11 +75,11 @@ def sender_of(record: Any, field: str) -> dict[str, str]:
     """
     objects = [(prefix, part) for prefix, part in payloads.walk(record, field) if isinstance(part, dict)]
     if isinstance(record, dict):
-        objects += [(f"{key}.", record[key]) for key in _SENDER_OBJECTS if isinstance(record.get(key), dict)]
+        objects += [(f"{key}.", record[key]) for key in _SENDER_OBJECT_KEYS if isinstance(record.get(key), dict)]
     names = {}
     for prefix, part in objects:
         for key, value in part.items():
-            is_name = prefix == "tags." or (len(key) <= _LONGEST_KEY and key_of(key) in _SENDER_KEYS)
+            is_name = prefix == "tags." or (len(key) <= _MAX_SENDER_KEY_CHARS and key_of(key) in _SENDER_KEYS)
             is_name = is_name and (isinstance(value, str) or key.lower() not in QUANTITY_KEYS)
             if is_name and isinstance(value, str | int) and prefix + key != field:
                 names[prefix + key] = text_of(value)
@@ -95,5 +95,5 @@ def has_bad_quality(record: Any, field: str) -> bool:
             status = part.get("StatusCode", part.get("Status"))
             if isinstance(status, dict):
                 status = status.get("Code", status.get("Symbol"))
-            return status >= _OPC_UA_BAD if isinstance(status, int) else str(status).startswith("Bad")
+            return status >= _OPC_UA_MIN_BAD_STATUS if isinstance(status, int) else str(status).startswith("Bad")
     return False

@@ -22,9 +22,15 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.data.readings.faults import distance_from_onset, is_kept, kept_spans
-from fleetfed.shared.data.readings.recording import ALARM, NO_END, READING, Recording, Stretch
+from fleetfed.shared.data.readings.recording import (
+    ALARM_LABEL,
+    OPEN_END_UNIX_SECONDS,
+    READING_DTYPE,
+    Recording,
+    Stretch,
+)
 from fleetfed.shared.data.readings.thinning import drop_priority
-from fleetfed.shared.data.retention import CLOCK_SCHEMA, DatedRows, RetentionClock
+from fleetfed.shared.data.retention import CLOCK_SCHEMA_SQL, DatedRows, RetentionClock
 from fleetfed.shared.errors import CorruptStateError, DataError, DataProblem, StorageError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system import salvage
@@ -39,8 +45,8 @@ from fleetfed.shared.system.fatal import find_disk_problem
 
 _log = logging.getLogger(__name__)
 
-VERSION: Final = 1
-SCHEMA: Final = f"""
+SCHEMA_VERSION: Final = 1
+SCHEMA_SQL: Final = f"""
 CREATE TABLE readings (
     id INTEGER PRIMARY KEY, machine TEXT NOT NULL, channel TEXT NOT NULL, unit TEXT NOT NULL,
     earliest REAL NOT NULL, latest REAL NOT NULL, packed BLOB NOT NULL, corrected REAL
@@ -54,29 +60,29 @@ CREATE TABLE stretches (
 );
 CREATE TABLE machines (name TEXT PRIMARY KEY, state BLOB NOT NULL, serial INTEGER);
 CREATE INDEX fault_times ON fault_readings (machine, latest, earliest);
-{CLOCK_SCHEMA}"""
-_ROWS: Final = DatedRows(table="readings", time="coalesce(corrected, latest)", correction="corrected")
-_ADD_LOST_MACHINES: Final = """
+{CLOCK_SCHEMA_SQL}"""
+_DATED_READINGS: Final = DatedRows(table="readings", time="coalesce(corrected, latest)", correction="corrected")
+_ADD_LOST_MACHINES_SQL: Final = """
 INSERT OR IGNORE INTO machines (name, state, serial) SELECT machine, x'', 0 FROM readings
 """
-_SHORTEST_HISTORY: Final = """
+_SHORTEST_HISTORY_SQL: Final = """
 SELECT max(seconds), max(span) FROM (
     SELECT machine, sum(latest - earliest + :period) AS seconds, max(latest) - min(earliest) + :period AS span
     FROM readings GROUP BY machine, channel
 ) GROUP BY machine ORDER BY 1 LIMIT 1
 """
-_LARGEST_MACHINE: Final = """
+_LARGEST_MACHINE_SQL: Final = """
 SELECT machine, sum(is_fault * bytes) > sum(bytes) / 2 FROM (
     SELECT machine, length(packed) AS bytes, 0 AS is_fault FROM readings
     UNION ALL SELECT machine, length(packed), 1 FROM fault_readings
 ) GROUP BY machine ORDER BY sum(bytes) DESC LIMIT 1
 """
-_ERASE_UNUSED_STRETCHES: Final = """
+_ERASE_UNUSED_STRETCHES_SQL: Final = """
 DELETE FROM stretches
 WHERE (until <= (SELECT coalesce(min(earliest), ?) FROM readings) OR machine NOT IN (SELECT name FROM machines))
 AND NOT EXISTS (SELECT 1 FROM fault_readings WHERE machine = stretches.machine AND earliest < until AND latest >= since)
 """
-_STEPS: Final = 20
+_DROP_ONE_IN_ROWS: Final = 20
 """A full store drops one in this many of a machine's rows at a time."""
 
 
@@ -105,7 +111,7 @@ class ReadingStore:
     Args:
         path: the file.
         units: the unit of each channel.
-        most_bytes: the size beyond which old readings are thinned.
+        max_bytes: the size beyond which old readings are thinned.
 
     Attributes:
         period: the seconds between stored readings. It determines how much is kept before a fault.
@@ -114,10 +120,10 @@ class ReadingStore:
         StorageError: the file cannot be used. All methods raise this.
     """
 
-    def __init__(self, path: Path, units: Mapping[str, str], *, most_bytes: int) -> None:
+    def __init__(self, path: Path, units: Mapping[str, str], *, max_bytes: int) -> None:
         self._path = path
         self._units = units
-        self._most_bytes = most_bytes
+        self._max_bytes = max_bytes
         self.period = 1.0
         self._connect()
 
@@ -144,12 +150,12 @@ class ReadingStore:
             raise
         except CorruptStateError as error:
             _log.error("some stored readings or labels are lost, and the device keeps the readable ones: %s", error)
-        salvage.rebuild(self._path, SCHEMA, _ADD_LOST_MACHINES)
+        salvage.rebuild(self._path, SCHEMA_SQL, _ADD_LOST_MACHINES_SQL)
         return self._open()
 
     def _open(self) -> sqlite3.Connection:
         pragmas = ("secure_delete = ON", "cache_size = 64", "journal_size_limit = 4194304")
-        return open_database(self._path, schema=SCHEMA, version=VERSION, pragmas=pragmas)
+        return open_database(self._path, schema=SCHEMA_SQL, version=SCHEMA_VERSION, pragmas=pragmas)
 
     def close(self) -> None:
         """Close the file."""
@@ -167,22 +173,22 @@ class ReadingStore:
         return secrets.randbits(48) if stored is None else stored
 
     def shortest_history(self) -> tuple[float, float]:
-        """Return the seconds of readings of the machine with the fewest, and the seconds over which they are spread."""
+        """Return the seconds of readings of the machine that has the fewest, and the seconds that they span."""
         with storage_errors(self._path):
-            seconds, span = self._db.execute(_SHORTEST_HISTORY, {"period": self.period}).fetchone() or (0.0, 0.0)
+            seconds, span = self._db.execute(_SHORTEST_HISTORY_SQL, {"period": self.period}).fetchone() or (0.0, 0.0)
         return min(seconds, span), span
 
     def count_labels(self, machine: str, since: float = 0.0) -> int:
         """Return the number of a machine's labels that end after a Unix time."""
         query = "SELECT count(*) FROM stretches WHERE machine = ? AND label != ? AND until > ?"
         with storage_errors(self._path):
-            return int(self._db.execute(query, (machine, ALARM, since)).fetchone()[0])
+            return int(self._db.execute(query, (machine, ALARM_LABEL, since)).fetchone()[0])
 
     def open_alarm(self, machine: str) -> float | None:
         """Return the Unix time at which a machine's open alarm began, or None."""
         query = "SELECT max(since) FROM stretches WHERE machine = ? AND label = ? AND until = ?"
         with storage_errors(self._path):
-            since: float | None = self._db.execute(query, (machine, ALARM, NO_END)).fetchone()[0]
+            since: float | None = self._db.execute(query, (machine, ALARM_LABEL, OPEN_END_UNIX_SECONDS)).fetchone()[0]
         return since
 
     def recent(self, machine: str, since: float) -> dict[str, Array]:
@@ -201,11 +207,11 @@ class ReadingStore:
         """Store the changes of all machines at once, so that no reading is visible without its alarm."""
         self._require_writable()
         with storage_errors(self._path), transaction(self._db):
-            for machine, each in changes.items():
-                self._write(machine, each)
-            while self._used_bytes() > self._most_bytes:
-                # The machine with the most readings makes room, so that its flood costs no other.
-                largest = self._db.execute(_LARGEST_MACHINE).fetchone()
+            for machine, machine_changes in changes.items():
+                self._write(machine, machine_changes)
+            while self._used_bytes() > self._max_bytes:
+                # The machine with the most readings makes room, so that its flood of readings affects no other.
+                largest = self._db.execute(_LARGEST_MACHINE_SQL).fetchone()
                 if largest is None:
                     break
                 machine, has_mostly_faults = largest
@@ -219,18 +225,18 @@ class ReadingStore:
         rows = self._db.execute("SELECT id, latest FROM readings WHERE machine = ? ORDER BY id", (machine,)).fetchall()
         older_half = rows[: len(rows) // 2 + 1]
         priorities = drop_priority(np.array([latest for _, latest in older_half]), self.period)
-        for index in np.argsort(-priorities, kind="stable")[: len(rows) // _STEPS + 1]:
-            number, _ = older_half[index]
-            self._keep_faults(number, spans, NO_END)
-            self._db.execute("DELETE FROM readings WHERE id = ?", (number,))
+        for index in np.argsort(-priorities, kind="stable")[: len(rows) // _DROP_ONE_IN_ROWS + 1]:
+            row_id, _ = older_half[index]
+            self._keep_faults(row_id, spans, OPEN_END_UNIX_SECONDS)
+            self._db.execute("DELETE FROM readings WHERE id = ?", (row_id,))
 
     def _shorten_faults(self, machine: str) -> None:
-        """Drop the rows that are farthest from the beginning of a fault, so that a long one displaces no short one."""
+        """Drop the rows that are farthest from a fault's onset, so that a long fault does not displace a short one."""
         query = "SELECT id, (earliest + latest) / 2 FROM fault_readings WHERE machine = ?"
-        numbers, times = np.array(self._db.execute(query, (machine,)).fetchall()).T
+        row_ids, times = np.array(self._db.execute(query, (machine,)).fetchall()).T
         farthest_first = np.argsort(-distance_from_onset(times, self._spans(machine)))
-        for number in numbers[farthest_first[: len(numbers) // _STEPS + 1]]:
-            self._db.execute("DELETE FROM fault_readings WHERE id = ?", (int(number),))
+        for row_id in row_ids[farthest_first[: len(row_ids) // _DROP_ONE_IN_ROWS + 1]]:
+            self._db.execute("DELETE FROM fault_readings WHERE id = ?", (int(row_id),))
 
     def _spans(self, machine: str) -> Array:
         # A model with a shorter period must not shorten what is already kept.
@@ -238,16 +244,16 @@ class ReadingStore:
         (earlier_period,) = self._db.execute(query, (machine,)).fetchone()
         return kept_spans(_stretches(self._db, machine), max(self.period, earlier_period))
 
-    def _keep_faults(self, number: int, spans: Array, before: float) -> None:
-        """Copy those of a row's readings to ``fault_readings`` that are in the spans and before a Unix time."""
-        (packed,) = self._db.execute("SELECT packed FROM readings WHERE id = ?", (number,)).fetchone()
+    def _keep_faults(self, row_id: int, spans: Array, before: float) -> None:
+        """Copy a row's readings to ``fault_readings`` if they are in the spans and before a Unix time."""
+        (packed,) = self._db.execute("SELECT packed FROM readings WHERE id = ?", (row_id,)).fetchone()
         readings = _unpack(packed, 0.0)
-        kept = readings[is_kept(readings["time"], spans) & (readings["time"] < before)]
-        if len(kept):
+        fault_readings = readings[is_kept(readings["time"], spans) & (readings["time"] < before)]
+        if len(fault_readings):
             self._db.execute(
                 "INSERT INTO fault_readings (machine, channel, unit, earliest, latest, packed, period) "
                 "SELECT machine, channel, unit, ?, ?, ?, ? FROM readings WHERE id = ?",
-                (*_pack(kept), self.period, number),
+                (*_pack(fault_readings), self.period, row_id),
             )
 
     def _write(self, machine: str, changes: Changes) -> None:
@@ -257,9 +263,9 @@ class ReadingStore:
                 (machine, channel, self._units[channel], *_pack(readings)),
             )
         for stretch in changes.stretches:
-            if stretch.label == ALARM:
-                same = "DELETE FROM stretches WHERE machine = ? AND since = ? AND label = ?"
-                self._db.execute(same, (machine, stretch.since, ALARM))
+            if stretch.label == ALARM_LABEL:
+                delete_same_alarm = "DELETE FROM stretches WHERE machine = ? AND since = ? AND label = ?"
+                self._db.execute(delete_same_alarm, (machine, stretch.since, ALARM_LABEL))
             insert = "INSERT INTO stretches (machine, since, until, label) VALUES (?, ?, ?, ?)"
             self._db.execute(insert, (machine, *stretch))
         upsert = (
@@ -272,12 +278,12 @@ class ReadingStore:
         return int(self._db.execute(query + "pragma_page_count, pragma_freelist_count, pragma_page_size").fetchone()[0])
 
     def read_clock(self, now: float) -> RetentionClock:
-        """Return the clock of the last `forget`. ``now`` is the Unix time."""
+        """Return the clock of the last `erase_expired`. ``now`` is the Unix time."""
         with storage_errors(self._path):
-            return _ROWS.read_clock(self._db, now)
+            return _DATED_READINGS.read_clock(self._db, now)
 
-    def forget(self, clock: RetentionClock, keep_seconds: float, now: float, *, keeps_faults: bool) -> None:
-        """Store the clock. Erase what has expired by it, and the machines that have neither readings nor an alarm.
+    def erase_expired(self, clock: RetentionClock, keep_seconds: float, now: float, *, keeps_faults: bool) -> None:
+        """Store the clock, and erase expired readings and the machines that have neither readings nor an alarm.
 
         With ``keeps_faults``, labeled faults do not expire. They also outlast their machine.
         """
@@ -285,21 +291,21 @@ class ReadingStore:
         before = clock.cutoff(keep_seconds, now)
         with storage_errors(self._path):
             with transaction(self._db):
-                _ROWS.write_clock(self._db, clock, now)
+                _DATED_READINGS.write_clock(self._db, clock, now)
                 changes = self._db.total_changes
                 if keeps_faults:
                     self._keep_expiring_faults(before)
                 self._erase_faults(0.0 if keeps_faults else before)
-                _ROWS.erase_expired(self._db, clock, keep_seconds, now)
+                _DATED_READINGS.erase_expired(self._db, clock, keep_seconds, now)
                 partly_old = "SELECT id FROM readings WHERE earliest < ? AND corrected IS NULL"
-                for (number,) in self._db.execute(partly_old, (before,)).fetchall():
-                    self._shorten(number, before)
+                for (row_id,) in self._db.execute(partly_old, (before,)).fetchall():
+                    self._shorten(row_id, before)
                 self._db.execute(
                     "DELETE FROM machines WHERE name NOT IN "
                     "(SELECT machine FROM readings UNION SELECT machine FROM stretches WHERE until = ?)",
-                    (NO_END,),
+                    (OPEN_END_UNIX_SECONDS,),
                 )
-                self._db.execute(_ERASE_UNUSED_STRETCHES, (before,))
+                self._db.execute(_ERASE_UNUSED_STRETCHES_SQL, (before,))
             if self._db.total_changes != changes:
                 # The log still holds the old pages.
                 self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -307,22 +313,22 @@ class ReadingStore:
     def _keep_expiring_faults(self, before: float) -> None:
         query = "SELECT id, machine, corrected FROM readings WHERE coalesce(corrected, earliest) < ? ORDER BY id"
         spans_of = cache(self._spans)
-        for number, machine, corrected in self._db.execute(query, (before,)).fetchall():
+        for row_id, machine, corrected in self._db.execute(query, (before,)).fetchall():
             # A row with a corrected time expires as a whole.
-            self._keep_faults(number, spans_of(machine), before if corrected is None else NO_END)
+            self._keep_faults(row_id, spans_of(machine), before if corrected is None else OPEN_END_UNIX_SECONDS)
 
     def _erase_faults(self, before: float) -> None:
         """Erase the kept readings before a Unix time, and those whose fault a later label has overridden."""
         spans_of = cache(self._spans)
-        for number, machine in self._db.execute("SELECT id, machine FROM fault_readings").fetchall():
-            (packed,) = self._db.execute("SELECT packed FROM fault_readings WHERE id = ?", (number,)).fetchone()
+        for row_id, machine in self._db.execute("SELECT id, machine FROM fault_readings").fetchall():
+            (packed,) = self._db.execute("SELECT packed FROM fault_readings WHERE id = ?", (row_id,)).fetchone()
             readings = _unpack(packed, before)
-            kept = readings[is_kept(readings["time"], spans_of(machine))]
-            if not len(kept):
-                self._db.execute("DELETE FROM fault_readings WHERE id = ?", (number,))
-            elif kept.nbytes < len(packed):
+            retained = readings[is_kept(readings["time"], spans_of(machine))]
+            if not len(retained):
+                self._db.execute("DELETE FROM fault_readings WHERE id = ?", (row_id,))
+            elif retained.nbytes < len(packed):
                 update = "UPDATE fault_readings SET earliest = ?, latest = ?, packed = ? WHERE id = ?"
-                self._db.execute(update, (*_pack(kept), number))
+                self._db.execute(update, (*_pack(retained), row_id))
 
     def remove(self, machine: str) -> bool:
         """Erase one machine, and return whether anything was stored about it."""
@@ -337,10 +343,10 @@ class ReadingStore:
             self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         return self._db.total_changes != changes
 
-    def _shorten(self, number: int, before: float) -> None:
-        (packed,) = self._db.execute("SELECT packed FROM readings WHERE id = ?", (number,)).fetchone()
-        kept = _unpack(packed, before).tobytes()
-        self._db.execute("UPDATE readings SET earliest = ?, packed = ? WHERE id = ?", (before, kept, number))
+    def _shorten(self, row_id: int, before: float) -> None:
+        (packed,) = self._db.execute("SELECT packed FROM readings WHERE id = ?", (row_id,)).fetchone()
+        retained = _unpack(packed, before).tobytes()
+        self._db.execute("UPDATE readings SET earliest = ?, packed = ? WHERE id = ?", (before, retained, row_id))
 
 
 def _open_unwritable(path: Path) -> sqlite3.Connection:
@@ -348,11 +354,11 @@ def _open_unwritable(path: Path) -> sqlite3.Connection:
     with suppress(StorageError, sqlite3.Error, OSError, UnicodeDecodeError), ExitStack() as opened:
         db = opened.enter_context(closing(salvage.open_read_only(path)))
         check_integrity(db, path)
-        if db.execute("PRAGMA user_version").fetchone() == (VERSION,):
+        if db.execute("PRAGMA user_version").fetchone() == (SCHEMA_VERSION,):
             opened.pop_all()
             return db
     db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-    db.executescript(SCHEMA)
+    db.executescript(SCHEMA_SQL)
     with suppress(sqlite3.Error, OSError):
         salvage.copy_readable_rows(path, db, ("machines", "stretches"))
     return db
@@ -384,9 +390,11 @@ def copy_store(source: Path, target: Path) -> None:
                 db.backup(copy)
                 copy.execute("PRAGMA secure_delete = ON")
                 copy.execute("UPDATE machines SET state = x''")
-                # No result would end an open alarm, which must still stay out of the statistics.
-                end = "UPDATE stretches SET until = coalesce((SELECT max(latest) FROM readings), since) WHERE until = ?"
-                copy.execute(end, (NO_END,))
+                # No result would end an open alarm in the copy, and the alarm must still stay out of the statistics.
+                close_alarms = (
+                    "UPDATE stretches SET until = coalesce((SELECT max(latest) FROM readings), since) WHERE until = ?"
+                )
+                copy.execute(close_alarms, (OPEN_END_UNIX_SECONDS,))
         partial.replace(target)
     finally:
         partial.unlink(missing_ok=True)
@@ -426,7 +434,7 @@ def _serial(db: sqlite3.Connection, machine: str) -> int | None:
 
 def _stretches(db: sqlite3.Connection, machine: str) -> list[Stretch]:
     alarms_first = "SELECT since, until, label FROM stretches WHERE machine = ? ORDER BY label != ?, id"
-    return [Stretch(*row) for row in db.execute(alarms_first, (machine, ALARM))]
+    return [Stretch(*row) for row in db.execute(alarms_first, (machine, ALARM_LABEL))]
 
 
 def _readings(
@@ -441,11 +449,11 @@ def _readings(
 
 
 def _join(rows: Iterator[tuple[str, str, bytes]], units: Mapping[str, str], since: float) -> dict[str, Array]:
-    found = {channel: bytearray() for channel in units}
+    packed_by_channel = {channel: bytearray() for channel in units}
     for channel, unit, packed in rows:
         if units.get(channel) == unit:
-            found[channel] += packed
-    return {channel: _unpack(found.pop(channel), since) for channel in units}
+            packed_by_channel[channel] += packed
+    return {channel: _unpack(packed_by_channel.pop(channel), since) for channel in units}
 
 
 def _pack(readings: Array) -> tuple[float, float, bytes]:
@@ -454,6 +462,6 @@ def _pack(readings: Array) -> tuple[float, float, bytes]:
 
 
 def _unpack(packed: bytes | bytearray, since: float) -> Array:
-    readings = np.frombuffer(packed, READING, count=len(packed) // READING.itemsize)
-    kept: Array = readings[readings["time"] >= since]
-    return kept
+    readings = np.frombuffer(packed, READING_DTYPE, count=len(packed) // READING_DTYPE.itemsize)
+    recent: Array = readings[readings["time"] >= since]
+    return recent

@@ -9,11 +9,11 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
 
-_MIN_CHANGES: Final = 20
+_MIN_VALUE_CHANGES: Final = 20
 """A channel with fewer changes may be a set point, and is never stuck."""
-_USUAL: Final = 3
-"""A pause that occurred this often is usual, such as that of a machine that stands still at night."""
-_FACTOR: Final = 4
+_MIN_USUAL_PAUSE_COUNT: Final = 3
+"""A pause that occurred this often is normal, as for a machine that stands still at night."""
+_STUCK_PAUSE_FACTOR: Final = 4
 
 
 def is_switch(values: Array) -> bool:
@@ -22,7 +22,7 @@ def is_switch(values: Array) -> bool:
 
 
 def find_stuck(values: Array, window: int, is_declared: NDArray[np.bool_]) -> tuple[int, NDArray[np.bool_]]:
-    """Return after how many equal rows a channel is stuck, or 0 for never, and in which rows it was.
+    """Return the number of equal rows after which a channel is stuck (0 for never), and the rows where it was.
 
     Args:
         values: the channel's consecutive values, shape (n,). Missing ones are NaN.
@@ -32,12 +32,12 @@ def find_stuck(values: Array, window: int, is_declared: NDArray[np.bool_]) -> tu
     is_known = np.isfinite(values)
     is_stuck = np.zeros(len(values), np.bool_)
     changes = np.flatnonzero(np.diff(values[is_known])) + 1
-    if len(changes) < _MIN_CHANGES or is_switch(values[is_known]):
+    if len(changes) < _MIN_VALUE_CHANGES or is_switch(values[is_known]):
         return 0, is_stuck
     pauses = np.diff(changes, prepend=0, append=is_known.sum()).astype(np.intp)
     # The last pause has not ended, and must not raise its own limit.
-    usual = np.sort(pauses[:-1])[-_USUAL]
-    declared = np.add.reduceat(is_declared[is_known], np.insert(changes, 0, 0), dtype=np.intp).max()
-    limit = max(window, _FACTOR * int(max(usual, declared)))
+    usual_pause = np.sort(pauses[:-1])[-_MIN_USUAL_PAUSE_COUNT]
+    declared_pause = np.add.reduceat(is_declared[is_known], np.insert(changes, 0, 0), dtype=np.intp).max()
+    limit = max(window, _STUCK_PAUSE_FACTOR * int(max(usual_pause, declared_pause)))
     is_stuck[is_known] = np.repeat(pauses >= limit, pauses)
     return limit, is_stuck

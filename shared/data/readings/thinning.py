@@ -1,6 +1,6 @@
 """Decide which old readings a full store keeps. Pure.
 
-The newer half of a machine's readings stays whole. The older half becomes an even sample of all days, because a
+The newer half of a machine's readings is kept complete. The older half becomes an even sample of all days, because a
 calibration from the last hours alone would raise an alarm at every other time of day.
 """
 
@@ -16,7 +16,7 @@ from fleetfed.shared.model.arrays import Array
 _MIN_BLOCK_SECONDS: Final = 600.0
 _MIN_BLOCK_PERIODS: Final = 200
 _GOLDEN_RATIO: Final = (1 + math.sqrt(5)) / 2
-"""The fractions of its multiples are spread evenly, and align with no cycle of a machine."""
+"""The fractional parts of its multiples are spread evenly, and align with no cycle of a machine."""
 
 
 def drop_priority(times: Array, period: float) -> Array:

@@ -12,22 +12,22 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.readings.recording import READING, Recording
+from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Channel, Series
 
 Rows = NDArray[np.int64]
 """Numbers of rows."""
 
-DAY: Final = 86_400.0
-_DAYS: Final = 7
-_ROUNDING: Final = 1e-5
-"""Seconds by which a reading may follow its row. Neither a time nor a period is exact in binary."""
+DAY_SECONDS: Final = 86_400.0
+_EARLIER_DAY_COUNT: Final = 7
+_ROUNDING_TOLERANCE_SECONDS: Final = 1e-5
+"""A reading may be this much later than its row, because neither times nor periods are exact in binary."""
 
 
 def row_of(time: float, period: float) -> int:
     """Return the number of the first row that can hold a reading from this Unix time."""
-    return math.ceil((time - _ROUNDING) / period)
+    return math.ceil((time - _ROUNDING_TOLERANCE_SECONDS) / period)
 
 
 def day_lags(series: Series) -> Rows:
@@ -35,16 +35,16 @@ def day_lags(series: Series) -> Rows:
 
     The shape is (2, 7), for the last row's time of day and for the target's. No lag is negative.
     """
-    lags = np.round(_days_back(series) * DAY / series.period).astype(np.int64)
+    lags = np.round(_days_back(series) * DAY_SECONDS / series.period).astype(np.int64)
     return np.stack([lags, lags - series.horizon])
 
 
 def _days_back(series: Series) -> Rows:
-    return row_of(series.horizon * series.period, DAY) + np.arange(_DAYS, dtype=np.int64)
+    return row_of(series.horizon * series.period, DAY_SECONDS) + np.arange(_EARLIER_DAY_COUNT, dtype=np.int64)
 
 
 def join_days(days: Array, windows: Array) -> NDArray[np.float32]:
-    """Put the result of `Grid.earlier_days` before windows. The last value replaces what no earlier day has."""
+    """Prepend the result of `Grid.earlier_days` to windows. A window's last value fills in missing days."""
     return np.concatenate([np.where(np.isnan(days), windows[:, -1:], days), windows], axis=1)
 
 
@@ -54,7 +54,7 @@ class Grid:
     def __init__(self, series: Series, recording: Recording, keep_seconds: float = math.inf) -> None:
         self._series = series
         self._keep_seconds = keep_seconds
-        self._channels = [_Held(each, recording, series.period) for each in series.channels]
+        self._channels = [_SampleAndHold(channel, recording, series.period) for channel in series.channels]
 
     def values(self, rows: Rows) -> NDArray[np.float32]:
         """Return the values of some rows, of shape (*rows.shape, channels). A missing value is NaN."""
@@ -74,7 +74,7 @@ class Grid:
 
         The median replaces a missing day. It is NaN if all seven are missing.
         """
-        same_weekday = int(np.argmin(_days_back(self._series) % _DAYS))
+        same_weekday = int(np.argmin(_days_back(self._series) % _EARLIER_DAY_COUNT))
         parts = []
         for lags in day_lags(self._series):
             days = self.values(ends[:, None] - lags)
@@ -84,22 +84,22 @@ class Grid:
             parts += [np.where(np.isnan(single_days), median, single_days), median]
         return np.concatenate(parts, axis=1)
 
-    def rows_of_any_channel(self, most: int) -> Rows:
+    def rows_of_any_channel(self, max_rows: int) -> Rows:
         """Return the latest rows in which any channel has a value, in order."""
-        rows = self.recorded_rows(most)
+        rows = self.recorded_rows(max_rows)
         for index in range(1, len(self._channels)):
-            more = self.recorded_rows(most, index)
-            if not np.array_equal(rows, more):
-                rows = np.union1d(rows, more)[-most:]
+            channel_rows = self.recorded_rows(max_rows, index)
+            if not np.array_equal(rows, channel_rows):
+                rows = np.union1d(rows, channel_rows)[-max_rows:]
         return rows
 
-    def recorded_rows(self, most: int, index: int = 0) -> Rows:
+    def recorded_rows(self, max_rows: int, index: int = 0) -> Rows:
         """Return the latest rows in which one channel has a value, in order. A gap of years costs nothing."""
         channel = self._channels[index]
-        latest = max(int(each.first[-1]) for each in self._channels)
+        latest = max(int(other_channel.first[-1]) for other_channel in self._channels)
         following = np.append(channel.first[1:], latest + 1)
         lengths = np.minimum(channel.last + 1, following) - channel.first
-        is_recent = np.cumsum(lengths[::-1])[::-1] <= most
+        is_recent = np.cumsum(lengths[::-1])[::-1] <= max_rows
         starts = channel.first[is_recent]
         lengths = lengths[is_recent].astype(np.intp)
         earlier = np.cumsum(lengths) - lengths
@@ -109,22 +109,22 @@ class Grid:
 
 def _median_of_known(days: Array) -> Array:
     """Return the median along the second axis. `np.nanmedian` would warn about each machine's first day."""
-    known = np.isfinite(days).sum(axis=1, keepdims=True)
-    middle = np.concatenate([(known - 1) // 2, known // 2], axis=1)
+    known_count = np.isfinite(days).sum(axis=1, keepdims=True)
+    middle = np.concatenate([(known_count - 1) // 2, known_count // 2], axis=1)
     median: Array = np.take_along_axis(np.sort(days, axis=1), middle, axis=1).mean(axis=1, keepdims=True)
     return median
 
 
-class _Held:
+class _SampleAndHold:
     """One channel's valid readings in order of time, each with the first and the last row that may hold it."""
 
     def __init__(self, channel: Channel, recording: Recording, period: float) -> None:
-        readings = recording.readings.get(channel.name, np.zeros(0, READING))
+        readings = recording.readings.get(channel.name, np.zeros(0, READING_DTYPE))
         low, high = np.array(channel.range, np.float32)
         readings = readings[(readings["value"] >= low) & (readings["value"] <= high)]
         readings = readings[np.argsort(readings["time"], kind="stable")]
-        first = np.ceil((readings["time"] - _ROUNDING) / period).astype(np.int64)
-        last = np.floor((readings["time"] + channel.max_gap + _ROUNDING) / period).astype(np.int64)
+        first = np.ceil((readings["time"] - _ROUNDING_TOLERANCE_SECONDS) / period).astype(np.int64)
+        last = np.floor((readings["time"] + channel.max_gap + _ROUNDING_TOLERANCE_SECONDS) / period).astype(np.int64)
         # An entry that no row holds comes first, so that every row follows some entry.
         never = -(1 << 60)
         self.first: Rows = np.insert(first, 0, never)

@@ -8,9 +8,9 @@ from typing import Any
 
 from fleetfed_testing.waiting import PATIENCE
 
-from fleetfed.broker.check.access import Access
+from fleetfed.broker.check.access import AccessChecks
 from fleetfed.broker.check.client import Client
-from fleetfed.broker.check.features import Features
+from fleetfed.broker.check.features import FeatureChecks
 from fleetfed.broker.check.target import open_targets
 from tests.broker.check.command import RETAINED, Command
 
@@ -32,8 +32,8 @@ class Checks:
     """The checks of one member's connection."""
 
     client: Client
-    features: Features
-    access: Access
+    features: FeatureChecks
+    access: AccessChecks
 
 
 async def checks_of(
@@ -43,9 +43,9 @@ async def checks_of(
     with open_targets(command.write(name, broker), take_over=False) as (target,):
         client = client_type(target.connection, timeout=PATIENCE)
     client.version5 = version5
-    features = Features(client, target)
+    features = FeatureChecks(client, target)
     await features.find_echo()
-    return Checks(client, features, Access(client, target, features.no_echo))
+    return Checks(client, features, AccessChecks(client, target, features.no_echo))
 
 
 async def retain(broker: Any) -> None:

@@ -11,7 +11,7 @@ from fleetfed_testing.brokers import Mosquitto
 from fleetfed_testing.local_fleet import running
 
 from fleetfed.broker.check.client import Client
-from fleetfed.sdk.local.layout import COORDINATOR
+from fleetfed.sdk.local.layout import COORDINATOR_ID
 from tests.broker.check.command import RETAINED, Command, having, retain_presences
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("mosquitto")]
@@ -44,11 +44,11 @@ async def test_broker_check_does_not_disrupt_a_running_round(tmp_path: Path, com
             (fleet.directory.operator, 0),
             (fleet.directory.config("d-03"), 0),
             (fleet.directory.config("d-01"), 2),
-            (fleet.directory.config(COORDINATOR), 2),
+            (fleet.directory.config(COORDINATOR_ID), 2),
         ):
             status, text = await asyncio.to_thread(command.run, path)
             assert status == expected, text
         fleet.release()
         assert (await fleet.finished())["contributors"] == 2
-    for name in (COORDINATOR, *(each.id for each in fleet.tree.gateways)):
+    for name in (COORDINATOR_ID, *(each.id for each in fleet.tree.gateways)):
         assert not fleet.directory.status(name)["rejected"]

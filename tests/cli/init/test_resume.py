@@ -77,7 +77,7 @@ def test_unsuitable_machine_gets_no_keys(fleet: NewFleet, tmp_path: Path, monkey
         attempt(fleet)
     with pytest.raises(ConfigError, match="has joined a fleet"):
         attempt(fleet, joined="ab12")
-    monkeypatch.setattr(layout, "STATE", tmp_path)
+    monkeypatch.setattr(layout, "STATE_DIRECTORY", tmp_path)
     with pytest.raises(ConfigError, match="is for the services"):
         attempt(fleet)
     assert not list(tmp_path.iterdir())

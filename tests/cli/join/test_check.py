@@ -12,9 +12,9 @@ from fleetfed_testing.waiting import wait_until
 
 from fleetfed.cli.join import persistence
 from fleetfed.cli.join.command import main
-from fleetfed.cloud_coordinator.authority.enrollment.authority import CRL, import_files, public_files
+from fleetfed.cloud_coordinator.authority.enrollment.authority import CRL_FILE, import_files, public_files
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import read_tls_files
-from fleetfed.cloud_coordinator.authority.enrollment.decisions import REVOCATIONS
+from fleetfed.cloud_coordinator.authority.enrollment.decisions import REVOCATIONS_FILE
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
@@ -23,7 +23,7 @@ from fleetfed.shared.system import health
 
 @pytest.fixture(autouse=True)
 def _frequent_status(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health, "EVERY", 0.05)
+    monkeypatch.setattr(health, "HEARTBEAT_SECONDS", 0.05)
 
 
 def write_status(state: Path, **status: str) -> None:
@@ -31,7 +31,7 @@ def write_status(state: Path, **status: str) -> None:
     (state / "status.json").write_text(json.dumps({"updated": 1, **status}))
 
 
-@pytest.mark.parametrize("name", [REVOCATIONS, CRL])
+@pytest.mark.parametrize("name", [REVOCATIONS_FILE, CRL_FILE])
 def test_hub_with_a_corrupt_revocation_list_is_unhealthy_until_it_gets_a_new_one(hub: JoinedHub, name: str) -> None:
     keyring = Keyring.load(Path("keys"))
     keyring.revoke(["g-main"], now=unix_ms())
@@ -75,7 +75,7 @@ def test_state_that_a_reboot_may_erase_gets_a_warning(hub: JoinedHub, monkeypatc
 
 
 def test_flipped_bit_in_a_tls_revocation_list_is_detected(hub: JoinedHub) -> None:
-    path = Path("hub/enroller/authority", CRL)
+    path = Path("hub/enroller/authority", CRL_FILE)
     _, intact = read_tls_files(path.parent)
     first_end = intact.index(b"-----END")
     for position in (2, 40, 100, first_end - 20, first_end + 2, len(intact) - 3):

@@ -20,7 +20,7 @@ from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.device import config as device_config
 from fleetfed.device.enrollment.invited import InvitedDevice
 from fleetfed.shared import config
-from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.clock import DAY_MS, unix_ms
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.invitation import parse_invitation
 from fleetfed.shared.wire.enrollment import IMAGE_PREFIX
@@ -60,7 +60,7 @@ def test_unusable_invitation_gets_a_clear_error_and_leaves_nothing_behind(hub: J
     hub.run(f"join {used} --dir first")
     hub.run(f"revoke {revoked['label']}")
     secret, grant = admissions.invite(Keyring.load(Path("keys")), now=unix_ms())
-    hub.enroller.add_token(grant, lifetime=1, trust=(b"", b"", b""), now=unix_ms() - DAY)
+    hub.enroller.add_token(grant, lifetime=1, trust=(b"", b"", b""), now=unix_ms() - DAY_MS)
     server = parse_invitation(Path("hub.invitation").read_text())
     authority = Keyring.load(Path("keys")).signing_key
     for text, words in {

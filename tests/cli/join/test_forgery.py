@@ -13,7 +13,7 @@ from fleetfed_testing.trust_repository import Owners, keys
 from fleetfed.cli.join.anchor import Anchor, Offer
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
-from fleetfed.cloud_coordinator.authority.keys.provision import online_of, owners_of
+from fleetfed.cloud_coordinator.authority.keys.provision import online_services_of, owners_of
 from fleetfed.shared import toml_text
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
@@ -111,30 +111,30 @@ def test_a_joined_machine_follows_a_rotated_root_but_not_a_foreign_one(hub: Join
     hub.run("keys sign")
     hub.run("invite operator ann")
     new = Offer.of(read("ann.invitation"))
-    anchor = Anchor.first(old).after(new)
+    anchor = Anchor.first(old).accept(new)
     assert len(anchor.roots) == 2
-    assert anchor.after(old) == anchor == Anchor.first(new)
+    assert anchor.accept(old) == anchor == Anchor.first(new)
     with pytest.raises(ConfigError, match="does not follow"):
-        Anchor.pinned(new).after(old)
+        Anchor.pinned(new).accept(old)
     hub.run("init acme --hub localhost --model digits --dir other --out other")
     foreign = Offer.of(read("other/hub.invitation"))
     for offer in (replace(foreign, authority=old.authority), replace(new, root=foreign.root)):
         with pytest.raises(ConfigError, match="does not follow"):
-            anchor.after(offer)
+            anchor.accept(offer)
 
 
 def test_only_a_key_with_every_role_in_the_owners_metadata_succeeds_the_authority(hub: JoinedHub) -> None:
     old, keyring = Offer.of(read("hub.invitation")), Keyring.load(Path("keys"))
     anchor, successor, owners = Anchor.first(old), SigningKey.generate().public, owners_of(keyring)
     with pytest.raises(ConfigError, match="have not named"):
-        anchor.after(replace(old, authority=keyring.authorities()[1].public_key))
-    online = replace(online_of(keyring), authorities={"next": Authority(successor, frozenset(Role))})
+        anchor.accept(replace(old, authority=keyring.authorities()[1].public_key))
+    online = replace(online_services_of(keyring), authorities={"next": Authority(successor, frozenset(Role))})
     owners.stage_targets(now=unix_ms(), online=online)
     owners.sign()
-    anchor = anchor.after(replace(old, authority=successor, bundle=owners.bundle()))
+    anchor = anchor.accept(replace(old, authority=successor, bundle=owners.bundle()))
     assert anchor.authority == successor.hex()
     with pytest.raises(ConfigError, match="have not named"):
-        anchor.after(old)
+        anchor.accept(old)
 
 
 def test_replaced_targets_keys_can_name_an_authority_until_the_machine_joins_again() -> None:
@@ -144,7 +144,7 @@ def test_replaced_targets_keys_can_name_an_authority_until_the_machine_joins_aga
     forged = Offer(authority=thief.authority.public, root=owners.roots[0], bundle=thief.bundle())
     owners.targets_keys = keys("targets", generation=2)
     rotated = Offer(authority=owners.authority.public, root=owners.root_(), bundle=owners.bundle())
-    assert anchor.after(forged).authority == thief.authority.public.hex()
-    joined_again = anchor.after(rotated)
+    assert anchor.accept(forged).authority == thief.authority.public.hex()
+    joined_again = anchor.accept(rotated)
     with pytest.raises(ConfigError, match="have not named"):
-        joined_again.after(forged)
+        joined_again.accept(forged)

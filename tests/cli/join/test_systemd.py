@@ -11,7 +11,9 @@ from fleetfed.shared.control.errors import CommandFailedError
 
 def test_release_that_cannot_read_its_state_is_rolled_back_during_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     problem = "the gateway takes part in no round: trust.bin is corrupt"
-    monkeypatch.setattr(systemd, "_show", lambda *_: {"ActiveState": "active", "SubState": "running", "MainPID": "7"})
+    monkeypatch.setattr(
+        systemd, "_unit_properties", lambda *_: {"ActiveState": "active", "SubState": "running", "MainPID": "7"}
+    )
     monkeypatch.setattr(systemd, "_run", lambda *_: problem)
     monkeypatch.setattr(LocalService, "problem", lambda *_: problem)
     new = systemd.wait(systemd.local_service("gateway"), 0)

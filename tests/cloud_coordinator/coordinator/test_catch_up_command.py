@@ -12,7 +12,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import write_model
 from fleetfed_testing.trust_repository import save_online_keys
 
-from fleetfed.cloud_coordinator.coordinator.catch_up_command import CatchUpOnce, Given
+from fleetfed.cloud_coordinator.coordinator.catch_up_command import CatchUpOnce, CatchUpOverrides
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import run_coordinator
 from fleetfed.shared.control.states import State
@@ -32,7 +32,7 @@ def config(tmp_path: Path, embedded_broker: Callable[..., Embedded]) -> Coordina
 
 async def test_catch_up_adopts_the_given_model_version_and_round(config: CoordinatorConfig, tmp_path: Path) -> None:
     model = write_model(tmp_path / "fleet", seed=2)
-    once = CatchUpOnce(config, given={"": Given(7, 12, model)}, wait=0)
+    once = CatchUpOnce(config, overrides={"": CatchUpOverrides(7, 12, model)}, wait=0)
     await once.run()
     latest, machine = once.coordinator.versions.recent[0], once.coordinator.machine
     assert latest.version > 7
@@ -42,4 +42,4 @@ async def test_catch_up_adopts_the_given_model_version_and_round(config: Coordin
 
 def test_a_version_without_any_model_is_rejected(config: CoordinatorConfig) -> None:
     with pytest.raises(ConfigError, match="--model"):
-        run_coordinator(config, lambda: CatchUpOnce(config, given={"": Given(7)}, wait=0))
+        run_coordinator(config, lambda: CatchUpOnce(config, overrides={"": CatchUpOverrides(7)}, wait=0))

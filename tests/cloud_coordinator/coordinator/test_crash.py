@@ -16,7 +16,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.config import OptimizerConfig, OptimizerName, StorageConfig
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import Verb
@@ -54,7 +54,7 @@ MASKED = {"rounds": 1, "mode": Mode.SECURE, "minimum_cohort": 2}
 async def drive(directory: Path, fuse: Fuse, settings: dict[str, Any]) -> tuple[list[tuple[bytes, int]], int]:
     """Run all rounds; returns each version's hash with its contributors, and how often the coordinator died."""
     store, blobs = fused(fuse)
-    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
     rounds = settings["rounds"]
     gateways = [
         Stubborn(ScriptedGateway(fleet, "north", ["a", "b", "c", "f"])),
@@ -78,7 +78,7 @@ async def drive(directory: Path, fuse: Fuse, settings: dict[str, Any]) -> tuple[
                 world.open()
                 running = True
                 await world.join(*(each.gateway for each in gateways))
-            if world.store.made_since(1) == rounds:
+            if world.store.count_versions_since(1) == rounds:
                 break
             for act in ("propose", "reveal"):
                 for gateway in gateways:

@@ -8,7 +8,7 @@ from typing import Any
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway, members_of
 
-from fleetfed.shared.control.access import NOT_ALLOWED
+from fleetfed.shared.control.access import NOT_ALLOWED_LABEL
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.envelope import MessageKind
@@ -68,4 +68,4 @@ async def test_a_gateway_that_lists_a_foreign_device_does_not_change_who_may_qua
         request = Request(command="fleet.quarantine", arguments={"id": "a"})
         message = signer.sign(MessageKind.REQUEST, request, now=world.clock.now, lifetime=60_000)
         errors[site] = (await world.ask_again(message, f"op-{site}")).error
-    assert errors == {"south": NOT_ALLOWED, "north": ""}
+    assert errors == {"south": NOT_ALLOWED_LABEL, "north": ""}

@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.privacy import CoordinatorN
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.monitoring import catalog
 from fleetfed.shared.monitoring.catalog import of_role
-from fleetfed.shared.monitoring.failures import MODES
+from fleetfed.shared.monitoring.failures import COUNTED_MODES
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.statistics import SessionStatistics
@@ -93,7 +93,7 @@ async def test_committed_round_updates_round_and_site_metrics(worlds: Callable[.
 async def test_sites_beyond_the_label_limit_are_grouped_as_other(
     worlds: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(monitoring, "_MAX_SITES", 1)
+    monkeypatch.setattr(monitoring, "_MAX_LABELED_SITES", 1)
     world = worlds(rounds=plain_rounds(weight_cap=50))
     gateways = [ScriptedGateway(world.fleet, f"g{number}", [f"d{number}"]) for number in range(3)]
     await world.join(*gateways)
@@ -132,7 +132,7 @@ async def test_aborted_round_updates_failure_and_abort_metrics(worlds: Callable[
     # Gateways count what they reject.
     assert seen.value("fleetfed_failures_total", "poisoning") == 0
     assert seen.value("fleetfed_participation_ratio") == 0
-    assert {str(mode) for mode in MODES} == {labels[0] for labels in seen._values["fleetfed_failures_total"]}
+    assert {str(mode) for mode in COUNTED_MODES} == {labels[0] for labels in seen._values["fleetfed_failures_total"]}
     await world.restart()
     # What is in the database outlives the process.
     assert look(world).value("fleetfed_consecutive_aborts") == 1
@@ -190,7 +190,7 @@ async def test_coordinator_exports_its_cataloged_metrics(worlds: Callable[..., W
     commit, commit_hash, _ = world.commits("north")[-1]
     await world.deliver("north", Verb.REVEAL, gateway.reveal(plan, ring, commit, commit_hash))
     world.coordinator.counters.count_reveal(failed=True)
-    world.coordinator.counters.aborts["late", MODES[0]] += 1
+    world.coordinator.counters.aborts["late", COUNTED_MODES[0]] += 1
     world.coordinator.context.rejected.add("late")
     seen = set(parsed(generate_latest(look(world)).decode()).kinds)
     of_process = {name for name in of_role(catalog.MetricSource.COORDINATOR) if name.startswith("process_")}

@@ -30,7 +30,7 @@ from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import part_count, unwrap
@@ -171,7 +171,7 @@ async def connected(*gateways: LiveGateway) -> AsyncIterator[None]:
 
 @pytest.mark.long
 async def test_rounds_over_a_real_broker_publish_versions_and_status(tmp_path: Path, any_broker: Any) -> None:
-    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
     north = LiveGateway(any_broker, fleet, "north", ["a", "b", "c"])
     south = LiveGateway(any_broker, fleet, "south", ["d", "e"])
     config = config_of(tmp_path, any_broker, fleet)
@@ -191,7 +191,7 @@ async def test_rounds_over_a_real_broker_publish_versions_and_status(tmp_path: P
 
 @pytest.mark.long
 async def test_run_resumes_after_restart_and_new_gateway_gets_the_model(tmp_path: Path, any_broker: Any) -> None:
-    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
     config = config_of(tmp_path, any_broker, fleet)
     north = LiveGateway(any_broker, fleet, "north", ["a", "b", "c", "d", "e"])
     async with connected(north):
@@ -212,7 +212,7 @@ async def test_run_resumes_after_restart_and_new_gateway_gets_the_model(tmp_path
 async def test_a_coordinator_without_its_state_continues_from_the_brokers_model(
     tmp_path: Path, any_broker: Any
 ) -> None:
-    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
     config = config_of(tmp_path, any_broker, fleet)
     north = LiveGateway(any_broker, fleet, "north", ["a", "b", "c", "d", "e"])
     async with connected(north):
@@ -233,7 +233,7 @@ async def test_model_is_republished_after_broker_loses_retained_messages(
     tmp_path: Path, embedded_broker: Callable[..., Any]
 ) -> None:
     broker = embedded_broker(tls=False)
-    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
     config = config_of(tmp_path, broker, fleet, autostart=False)
     async with running(config):
         first = LiveGateway(broker, fleet, "first", [])
@@ -255,7 +255,7 @@ async def test_invalid_config_or_corrupt_database_fails_at_startup(tmp_path: Pat
 
             return ConnectionConfig(host="localhost", port=1, client_id=name)
 
-    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
     missing = config_of(tmp_path, Nowhere(), fleet, model=ModelConfig(file=tmp_path / "none.tflite"))
     with pytest.raises(ConfigError, match=r"none\.tflite: No such file"):
         Runtime(missing)
@@ -266,7 +266,7 @@ async def test_invalid_config_or_corrupt_database_fails_at_startup(tmp_path: Pat
 
 @pytest.mark.long
 async def test_stop_at_any_point_of_startup_does_not_hang(tmp_path: Path, embedded_broker: Callable[..., Any]) -> None:
-    config = config_of(tmp_path, embedded_broker(tls=False), SignedFleet(policy=UNRESTRICTED, predictable=True))
+    config = config_of(tmp_path, embedded_broker(tls=False), SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True))
     for moment in range(25):
         async with asyncio.timeout(PATIENCE), running(config):
             await asyncio.sleep(0.0015 * moment)
@@ -279,7 +279,7 @@ async def test_clock_before_own_certificate_validity_is_reported(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(runtime, "unix_ms", lambda: 1_000_000_000_000)
-    config = config_of(tmp_path, embedded_broker(tls=False), SignedFleet(policy=UNRESTRICTED, predictable=True))
+    config = config_of(tmp_path, embedded_broker(tls=False), SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True))
     async with running(config):
         status = config.state / "status.json"
         await eventually(status.exists)

@@ -14,9 +14,9 @@ from fleetfed_testing.open_round import NORTH, reasons
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_table
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire import messages
-from fleetfed.shared.wire.envelope import BODY_LIMITS, Digest, MessageKind
+from fleetfed.shared.wire.envelope import MAX_BODY_BYTES_BY_KIND, Digest, MessageKind
 from fleetfed.shared.wire.messages import Commit
-from fleetfed.shared.wire.topics import VERBS, MemberKind, Verb
+from fleetfed.shared.wire.topics import VERB_RULES, MemberKind, Verb
 
 # --- Reveals ----------------------------------------------------------------------------------------------------------
 
@@ -135,7 +135,7 @@ async def test_oversized_reveal_is_rejected_by_its_header(opened: Any) -> None:
 
 def test_protocol_has_no_message_for_seeds_or_single_masked_updates() -> None:
     """What may be said to the coordinator, by whom, and what it says: a new way to ask would have to be added here."""
-    up = {verb for verb, rule in VERBS.items() if MemberKind.GATEWAY in rule.kinds and rule.direction == "up"}
+    up = {verb for verb, rule in VERB_RULES.items() if MemberKind.GATEWAY in rule.kinds and rule.direction == "up"}
     assert up == {
         Verb.STATE,
         Verb.NEED,
@@ -145,9 +145,9 @@ def test_protocol_has_no_message_for_seeds_or_single_masked_updates() -> None:
         Verb.REVEAL,
         Verb.HELD,
     }
-    down = {verb for verb, rule in VERBS.items() if MemberKind.GATEWAY in rule.kinds and rule.direction == "dn"}
+    down = {verb for verb, rule in VERB_RULES.items() if MemberKind.GATEWAY in rule.kinds and rule.direction == "dn"}
     assert down == {Verb.RECEIPT, Verb.COMMIT, Verb.FETCH}
-    assert set(BODY_LIMITS) == set(MessageKind)
+    assert set(MAX_BODY_BYTES_BY_KIND) == set(MessageKind)
     assert set(messages.Commit.__dataclass_fields__) == {"plan", "gateway", "proposal", "members", "excluded"}
     assert set(messages.Receipt.__dataclass_fields__) == {"message_id", "header", "reason", "detail", "held"}
 

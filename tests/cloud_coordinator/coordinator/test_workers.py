@@ -127,12 +127,12 @@ async def test_a_round_survives_a_dask_cluster_without_workers_or_scheduler(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     distributed = pytest.importorskip("distributed")
-    monkeypatch.setattr(workers, "_PATIENCE", 0.1)
+    monkeypatch.setattr(workers, "_BASE_TASK_TIMEOUT_SECONDS", 0.1)
     expected = await masked_round(tmp_path / "thread", WorkerConfig())
     with distributed.LocalCluster(n_workers=0, host="127.0.0.1", dashboard_address=None) as cluster:
         config = WorkerConfig(dask=cluster.scheduler_address)
         assert await masked_round(tmp_path / "idle", config) == expected
-    monkeypatch.setattr(workers, "_CONNECT", 0.1)
+    monkeypatch.setattr(workers, "_DASK_CONNECT_TIMEOUT_SECONDS", 0.1)
     assert await masked_round(tmp_path / "gone", config) == expected
     assert caplog.text.count(f"{config.dask} failed, so the coordinator computes") == 2 * 3
 

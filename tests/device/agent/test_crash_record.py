@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fleetfed.device.agent import crash_record
-from fleetfed.device.agent.crash_record import FORGOTTEN, STABLE, CrashRecord
+from fleetfed.device.agent.crash_record import CRASH_RESET_UPTIME_MS, STABLE_UPTIME_MS, CrashRecord
 from fleetfed.shared.errors import NotReadyError
 
 
@@ -33,7 +33,9 @@ def test_outside_cause_makes_no_loop(tmp_path: Path, error: Exception) -> None:
     assert not CrashRecord(tmp_path, [""]).problem
 
 
-@pytest.mark.parametrize(("name", "other"), [("VERSION", "0.0"), ("_BOOT_ID", Path(__file__))], ids=["release", "boot"])
+@pytest.mark.parametrize(
+    ("name", "other"), [("VERSION", "0.0"), ("_BOOT_ID_FILE", Path(__file__))], ids=["release", "boot"]
+)
 def test_another_release_or_boot_inherits_no_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, other: object
 ) -> None:
@@ -43,7 +45,7 @@ def test_another_release_or_boot_inherits_no_loop(
     assert not CrashRecord(tmp_path, [""]).problem
 
 
-@pytest.mark.parametrize(("uptime", "loops_again"), [(STABLE, True), (FORGOTTEN, False)])
+@pytest.mark.parametrize(("uptime", "loops_again"), [(STABLE_UPTIME_MS, True), (CRASH_RESET_UPTIME_MS, False)])
 def test_loop_ends_once_every_task_has_lasted_and_is_forgotten_later(
     tmp_path: Path, uptime: int, loops_again: bool
 ) -> None:
@@ -64,9 +66,9 @@ def test_device_that_crashes_in_every_round_is_not_ready_in_between(tmp_path: Pa
         fail_twice(tmp_path, KeyError("oops"))
     now = 0
     record = CrashRecord(tmp_path, [""], lambda: now)
-    now = FORGOTTEN - 1
+    now = CRASH_RESET_UPTIME_MS - 1
     record.on_idle("", has_contributed=False)
     assert record.problem
-    now = FORGOTTEN
+    now = CRASH_RESET_UPTIME_MS
     record.on_idle("", has_contributed=False)
     assert not record.problem

@@ -35,13 +35,13 @@ from fleetfed.device.training.trainer import Trained, TrainingTask
 from fleetfed.models import zoo
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RemoteProtocolError
-from fleetfed.shared.mqtt.diagnosis import CertificateWatch, ConnectionTrouble
+from fleetfed.shared.mqtt.diagnosis import CertificateWatch, ConnectionFailureLog
 from fleetfed.shared.mqtt.meter import ByteMeter
 from fleetfed.shared.mqtt.quota import QuotaRejections
 from fleetfed.shared.patch.delta import make_patch
 from fleetfed.shared.system.files import Disk
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.chunks import Assembler
 from fleetfed.shared.wire.envelope import MessageKind
@@ -51,7 +51,7 @@ from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
 MODEL = zoo.load("digits", seed=1)
 CARD = MODEL.card
-FLEET = SignedFleet(policy=UNRESTRICTED, live=True)
+FLEET = SignedFleet(policy=UNRESTRICTED_POLICY, live=True)
 DEVICE = FLEET.identity("d-1", Role.DEVICE)
 COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
 GATEWAY = FLEET.signer("g-north", Role.GATEWAY)
@@ -112,7 +112,7 @@ class FakeSession:
 
     def __init__(self, config: Any, *, events: queue.Queue[Any], subscriptions: list[str], **_: Any) -> None:
         self.meter = ByteMeter()
-        self.trouble, self.certificates = ConnectionTrouble(), CertificateWatch(config)
+        self.trouble, self.certificates = ConnectionFailureLog(), CertificateWatch(config)
         self.quota = QuotaRejections(config, None)
         self.filters = set(subscriptions)
         self._events = events

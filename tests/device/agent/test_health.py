@@ -18,7 +18,7 @@ from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.supervisor import TrainerProcess
 from fleetfed.device.trial import run_trial
 from fleetfed.shared.errors import DataError, DataProblem
-from fleetfed.shared.system.health import find_death
+from fleetfed.shared.system.health import find_dead_process
 from fleetfed.shared.wire.messages import DeclineReason, MemberState, Training
 from tests.device.command import run
 
@@ -31,8 +31,8 @@ def health(site: Site) -> int:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.2)
-    monkeypatch.setattr(updater, "FIRST_PAUSE", 100)
+    monkeypatch.setattr(worker, "RETRY_SECONDS", 0.2)
+    monkeypatch.setattr(updater, "FIRST_RETRY_DELAY_MS", 100)
     monkeypatch.setattr(sys, "path", list(sys.path))
 
 
@@ -77,11 +77,11 @@ def test_device_without_data_is_healthy(site: Site) -> None:
 def test_device_stays_healthy_under_plans_with_an_impossible_setting(site: Site) -> None:
     site.publish_model()
     site.thread()
-    for number in range(1, worker.MAX_FAILURES + 2):
+    for number in range(1, worker.MAX_CONSECUTIVE_FAILURES + 2):
         site.next_plan(training=Training(class_weight={"no such class": 2.0}))
         site.gateway.wait(lambda number=number: len(site.gateway.declines) >= number)  # type: ignore[misc]
     assert {decline.reason for _, decline in site.gateway.declines} == {DeclineReason.TRAINING_FAILED}
-    site.wait_status(lambda s: len(s["rounds"]) > worker.MAX_FAILURES)
+    site.wait_status(lambda s: len(s["rounds"]) > worker.MAX_CONSECUTIVE_FAILURES)
     assert health(site) == 0
 
 
@@ -163,12 +163,12 @@ def test_device_is_not_ready_until_its_sensor_process_stops_crashing(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fault = plant_fault(site.directory, monkeypatch, "device.sensors", "raise ImportError('broken on purpose')")
-    monkeypatch.setattr(supervisor, "_FIRST_PAUSE", 0.1)
+    monkeypatch.setattr(supervisor, "_FIRST_RESTART_DELAY_SECONDS", 0.1)
     site.thread(text=SENSORS.format(1))
     wait_for_presence(site, MemberState.NOT_READY, "sensor_crash_loop")
     site.wait_status(lambda s: "broken on purpose" in s["not_ready_reason"])
     assert health(site) == 1
-    monkeypatch.setattr(supervisor, "STABLE_SECONDS", 0.1)
+    monkeypatch.setattr(supervisor, "STABLE_UPTIME_SECONDS", 0.1)
     fault.unlink()
     wait_for_presence(site, MemberState.READY)
     site.wait_status(lambda s: not s["not_ready_reason"])
@@ -206,4 +206,4 @@ def test_killed_device_is_unhealthy_at_once_unless_its_pid_is_from_another_conta
     run("status", "--config", site.directory / "device.toml")
     assert "it is not running" in capsys.readouterr().out
     assert health(site) == 1
-    assert not find_death({"pid": process.pid, "pid_namespace": "another"})
+    assert not find_dead_process({"pid": process.pid, "pid_namespace": "another"})

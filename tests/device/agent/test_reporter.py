@@ -44,7 +44,7 @@ def test_full_disk_stops_the_device_and_reports_it_as_not_ready(site: Site) -> N
 
 
 def test_device_is_not_ready_until_its_missing_data_appears(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.05)
+    monkeypatch.setattr(worker, "RETRY_SECONDS", 0.05)
     data, away = site.directory / "data.npz", site.directory / "away"
     data.rename(away)
     site.thread()

@@ -11,7 +11,7 @@ import pytest
 from fleetfed_testing.device_site import CARD, MODEL, Site, end
 from fleetfed_testing.newer_data import signed_with_limit, with_limit
 
-from fleetfed.device.serving.applications import choose
+from fleetfed.device.serving.applications import choose_release
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.device.storage.store import DeviceStore
@@ -75,7 +75,9 @@ def test_unknown_release_stays_for_applications_and_keeps_older_decisions_out(tm
 
     def is_chosen(decided: int) -> bool:
         release = Release(version=1, sha256=model.sha256, card=stored.CARD.ref, file=stored.CARD.ref, decided=decided)
-        return choose((release,), store, directory, device="d-1", site="north", labels={}, reuse=True) is not None
+        return (
+            choose_release((release,), store, directory, device="d-1", site="north", labels={}, reuse=True) is not None
+        )
 
     assert (is_chosen(10), is_chosen(30)) == (False, True)
     store.close()

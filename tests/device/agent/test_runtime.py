@@ -32,7 +32,7 @@ from fleetfed.shared.trust.certificates import Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader
 from fleetfed.shared.wire.messages import (
-    NO_MESSAGE,
+    NO_MESSAGE_ID,
     DeclineReason,
     MemberState,
     Receipt,
@@ -194,7 +194,7 @@ def test_certificate_renewal_takes_effect_and_keeps_the_pending_update(site: Sit
 
 
 def test_device_rests_while_its_ready_command_fails(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(readiness, "INTERVAL", 0.02)
+    monkeypatch.setattr(readiness, "CHECK_INTERVAL_SECONDS", 0.02)
     plugged = site.directory / "plugged"
     text = f'[data]\npath = "data.npz"\n[ready]\ncommand = "test -e {plugged}"'
     batches = 0
@@ -230,7 +230,7 @@ def test_device_rests_while_its_ready_command_fails(site: Site, monkeypatch: pyt
 
 
 def test_run_once_completes_pending_work_and_exits(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(on_demand, "QUIET", 0.5)
+    monkeypatch.setattr(on_demand, "IDLE_EXIT_SECONDS", 0.5)
     site.publish_model()
     site.next_plan()
 
@@ -338,7 +338,7 @@ def test_revoked_device_reports_its_revocation_and_stops_training(site: Site, re
         serial += 1000
         site.runtime._queue.put(CertificateRenewed(_renewed(site, serial)))
         site.gateway.wait(lambda: site.gateway.presence["d-1"].serial == serial)
-    body = Receipt(message_id=NO_MESSAGE, header=revoked_header(serial, 2), reason=RejectReason.REVOKED)
+    body = Receipt(message_id=NO_MESSAGE_ID, header=revoked_header(serial, 2), reason=RejectReason.REVOKED)
     word = site.gateway.signer.sign(MessageKind.RECEIPT, body, now=unix_ms()).encode()
     site.gateway.session.publish(site.gateway.topics.down(MemberKind.DEVICE, "d-1", Verb.RECEIPT), word)
     site.wait_status(lambda s: "own certificate was revoked" in s["not_ready_reason"])

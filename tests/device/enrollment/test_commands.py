@@ -10,7 +10,7 @@ from fleetfed_testing.enrollment import EnrollmentHarness
 
 from fleetfed.cli.app import run
 from fleetfed.device.cli import main
-from fleetfed.shared.trust.enrollment import REQUEST
+from fleetfed.shared.trust.enrollment import REQUEST_SEAL
 from fleetfed.shared.trust.identity import Identity
 
 
@@ -38,7 +38,7 @@ def test_enroll_and_renew_work_offline_with_request_and_response_files(
     assert main(["renew", *device, "--response", str(answer)]) == 2
     assert "no pending request" in capsys.readouterr().err
     assert main(["renew", *device, "--request", str(request)]) == 0
-    assert REQUEST.open(request.read_bytes()).body.purpose == "renew"
+    assert REQUEST_SEAL.open(request.read_bytes()).body.purpose == "renew"
     # Signed offline in the past, it is too early, and gives the same certificate.
     assert run(["enroller", "sign", str(request), "--out", str(answer), "--dir", str(enrollment.directory)]) == 0
     assert main(["renew", *device, "--response", str(answer)]) == 0

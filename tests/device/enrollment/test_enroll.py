@@ -14,9 +14,9 @@ from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.node.hub_client import fetch_ca
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.trust.enrollment import ANSWER
+from fleetfed.shared.trust.enrollment import ANSWER_SEAL
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.wire.enrollment import SPENT_ALL
+from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS
 
 
 def test_keys_are_generated_once_per_invitation_with_owner_only_permissions(enrollment: EnrollmentHarness) -> None:
@@ -26,7 +26,7 @@ def test_keys_are_generated_once_per_invitation_with_owner_only_permissions(enro
     before = (directory / "signing.key").read_bytes(), (directory / "tls" / "key.pem").read_bytes()
     request = enrollment.request("d1", token, hardware="renamed")
     assert before == ((directory / "signing.key").read_bytes(), (directory / "tls" / "key.pem").read_bytes())
-    for path in (directory / "signing.key", directory / "tls" / "key.pem", directory / enroll.PENDING):
+    for path in (directory / "signing.key", directory / "tls" / "key.pem", directory / enroll.PENDING_REQUEST_FILE):
         assert path.stat().st_mode & 0o077 == 0
     assert before[0] not in request
     assert csr.seed_of(before[1]) not in request
@@ -58,7 +58,7 @@ def test_accepting_a_response_can_be_retried_after_a_crash_at_any_write(
                 identity = enroll.accept_answer(directory, answer)
                 break
             except PowerCutError:
-                assert (directory / enroll.PENDING).exists()
+                assert (directory / enroll.PENDING_REQUEST_FILE).exists()
                 with pytest.raises(ConfigError):
                     Identity.load(directory)
     assert survives > 3
@@ -86,12 +86,12 @@ def test_enrollment_response_for_another_device_is_rejected(enrollment: Enrollme
 def test_invalid_enrollment_response_is_rejected_and_request_stays_pending(
     enrollment: EnrollmentHarness, changes: dict[str, object]
 ) -> None:
-    honest = ANSWER.open(enrollment.enroller.answer(enrollment.request("d1", enrollment.token()), now=NOW)).body
-    bent = ANSWER.close(dataclasses.replace(honest, **changes), enrollment.enroller.identity.key)  # type: ignore[arg-type]
+    honest = ANSWER_SEAL.open(enrollment.enroller.answer(enrollment.request("d1", enrollment.token()), now=NOW)).body
+    bent = ANSWER_SEAL.close(dataclasses.replace(honest, **changes), enrollment.enroller.identity.key)  # type: ignore[arg-type]
     with pytest.raises(RemoteProtocolError):
         enroll.accept_answer(enrollment.path / "d1", bent)
     assert not (enrollment.path / "d1" / "fleet.toml").exists()
-    assert (enrollment.path / "d1" / enroll.PENDING).exists()
+    assert (enrollment.path / "d1" / enroll.PENDING_REQUEST_FILE).exists()
 
 
 @pytest.mark.parametrize("url", ["http://localhost", "localhost", "https://", "https://u@localhost"])
@@ -106,8 +106,8 @@ def test_reenrollment_with_a_new_key_starts_with_an_exhausted_privacy_budget(enr
     notes = EnrollmentConfig(hardware="SN-d1")
     request = enroll.first_request(enrollment.path / "again", enrollment.token(), config=notes, now=NOW)
     again = enroll.accept_answer(enrollment.path / "again", enrollment.enroller.answer(request, now=NOW))
-    assert Identity.load(enrollment.path / "again").spent == SPENT_ALL
-    assert PrivacySpending().with_at_least(again.spent).participations == SPENT_ALL
+    assert Identity.load(enrollment.path / "again").spent == EXHAUSTED_PARTICIPATIONS
+    assert PrivacySpending().with_at_least(again.spent).participations == EXHAUSTED_PARTICIPATIONS
     assert PrivacySpending(participations=3).with_at_least(first.spent).participations == 3
 
 

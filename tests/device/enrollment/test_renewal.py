@@ -14,11 +14,11 @@ import pytest
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness
 
 from fleetfed.device.enrollment import enroll
-from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal, due
-from fleetfed.shared.clock import DAY
+from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal, renewal_time
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.node.hub_client import NotReachedError
-from fleetfed.shared.trust.enrollment import ANSWER
+from fleetfed.shared.trust.enrollment import ANSWER_SEAL
 from fleetfed.shared.trust.identity import Identity
 
 URL = "https://localhost:1"
@@ -42,18 +42,18 @@ def renewal(enrollment: EnrollmentHarness, clock: Clock, done: list[CertificateR
 
 def test_certificate_is_renewed_only_after_half_its_lifetime(enrollment: EnrollmentHarness) -> None:
     certificate = enrollment.enroll("d1", url=URL).certificate
-    assert certificate.not_before + 15 * DAY <= due(certificate) <= certificate.not_before + 18 * DAY
+    assert certificate.not_before + 15 * DAY_MS <= renewal_time(certificate) <= certificate.not_before + 18 * DAY_MS
     clock = Clock()
     done: list[Any] = []
     each = renewal(enrollment, clock, done)
     assert 0 < each.step() <= 3600
-    clock.now = due(certificate) - 5000
+    clock.now = renewal_time(certificate) - 5000
     assert each.step() == 5
     assert not done
-    clock.now = due(certificate)
+    clock.now = renewal_time(certificate)
     each.step()
     (news,) = done
-    assert news.identity.certificate.not_after == clock.now + 30 * DAY
+    assert news.identity.certificate.not_after == clock.now + 30 * DAY_MS
     assert Identity.load(enrollment.path / "d1") == news.identity
     assert each.step() > 0
     assert len(done) == 1
@@ -67,7 +67,7 @@ def test_failed_renewal_is_retried_with_exponential_backoff(
     certificate = enrollment.enroll("d1", url=URL).certificate
     clock = Clock()
     done: list[Any] = []
-    clock.now = due(certificate)
+    clock.now = renewal_time(certificate)
 
     def away(url: str, request: bytes) -> bytes:
         raise NotReachedError(f"{url}: away")
@@ -89,7 +89,7 @@ def test_renewal_of_a_revoked_device_logs_advice_to_enroll_again(
     enrollment.revoke([certificate.id], now=NOW)
     clock = Clock()
     done: list[Any] = []
-    clock.now = due(certificate)
+    clock.now = renewal_time(certificate)
     renewal(enrollment, clock, done).step()
     assert "revoked" in caplog.text
     assert "fleetfed join --replace" in caplog.text
@@ -101,11 +101,11 @@ def test_renewal_response_from_another_fleet_is_rejected(enrollment: EnrollmentH
     before = enrollment.enroll("d1", url=URL)
     other = EnrollmentHarness(tmp_path / "other")
     try:
-        request = enroll.renewal_request(enrollment.path / "d1", now=NOW + 19 * DAY)
-        honest = ANSWER.open(enrollment.enroller.answer(request, now=NOW + 19 * DAY)).body
+        request = enroll.renewal_request(enrollment.path / "d1", now=NOW + 19 * DAY_MS)
+        honest = ANSWER_SEAL.open(enrollment.enroller.answer(request, now=NOW + 19 * DAY_MS)).body
         bent = dataclasses.replace(honest, authority=other.keyring.authority_key)
         with pytest.raises(RemoteProtocolError):
-            enroll.accept_answer(enrollment.path / "d1", ANSWER.close(bent, enrollment.enroller.identity.key))
+            enroll.accept_answer(enrollment.path / "d1", ANSWER_SEAL.close(bent, enrollment.enroller.identity.key))
         assert Identity.load(enrollment.path / "d1") == before
     finally:
         other.enroller.close()
@@ -126,10 +126,10 @@ def test_device_with_a_stale_clock_asks_once_per_doubt_and_the_service_decides(e
     done: list[CertificateRenewed] = []
     days = [1, 2000]
     each = renewal(
-        enrollment, Clock(), done, lambda _, data: enrollment.enroller.answer(data, now=NOW + days.pop(0) * DAY)
+        enrollment, Clock(), done, lambda _, data: enrollment.enroller.answer(data, now=NOW + days.pop(0) * DAY_MS)
     )
-    for expected in ([], [NOW + 2030 * DAY]):
-        each.doubt()
+    for expected in ([], [NOW + 2030 * DAY_MS]):
+        each.request_check()
         each.step()
         each.step()
         assert [news.identity.certificate.not_after for news in done] == expected
@@ -141,6 +141,6 @@ def test_device_learns_of_its_move_within_a_day_without_a_gateway(enrollment: En
     each = renewal(enrollment, Clock(), done)
     each.step()
     assert not done
-    os.utime(enrollment.path / "d1" / "enroll.toml", ((NOW - DAY) / 1000,) * 2)
+    os.utime(enrollment.path / "d1" / "enroll.toml", ((NOW - DAY_MS) / 1000,) * 2)
     each.step()
     assert [news.identity.certificate.site for news in done] == ["south"]

@@ -5,12 +5,12 @@ from pathlib import Path
 from fleetfed_testing.bulletins import Bulletins
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.device.incoming.bulletin import FETCH_AGAIN, MAX_FETCHED, BulletinReader
+from fleetfed.device.incoming.bulletin import MAX_FETCHED_TOPICS, RESUBSCRIBE_AFTER_MS, BulletinReader
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.shared.mqtt.download import WINDOW
+from fleetfed.shared.mqtt.download import WINDOW_CHUNKS
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.bulletin import TOPICS, MessageCache
+from fleetfed.shared.wire.bulletin import BULLETIN_TOPICS, MessageCache
 from fleetfed.shared.wire.results import RoundResult
 from fleetfed.shared.wire.topics import DEVICE_BROADCASTS, Broadcast, SiteTopics
 
@@ -33,7 +33,7 @@ class Link:
     def subscribe(self, *filters: str) -> None:
         self.filters.update(filters)
         self.asked += filters
-        assert len(self.filters) <= MAX_FETCHED
+        assert len(self.filters) <= MAX_FETCHED_TOPICS
 
     def unsubscribe(self, *filters: str) -> None:
         self.filters.difference_update(filters)
@@ -44,7 +44,7 @@ class Link:
         cosign = FLEET.cosign(plan, signed.header.hash, FLEET.signer("g-north", Role.GATEWAY))
         results = FLEET.results(RoundResult(round=number, plan=signed.header.hash[:8]))
         payloads = FLEET.manifest(number), results, signed.encode(), cosign.encode()
-        messages, bulletins = dict(zip(map(SITE.broadcast, TOPICS), payloads, strict=True)), []
+        messages, bulletins = dict(zip(map(SITE.broadcast, BULLETIN_TOPICS), payloads, strict=True)), []
         for topic, payload in messages.items():
             self.retained.update(self.bulletins.announce(topic, payload))
             bulletins.append(self.retained[BULLETIN])
@@ -63,7 +63,7 @@ class Link:
 
 
 def test_a_device_stays_within_the_subscription_limit() -> None:
-    assert len(DEVICE_BROADCASTS) + 1 + MAX_FETCHED + WINDOW <= limits.MAX_SUBSCRIPTIONS
+    assert len(DEVICE_BROADCASTS) + 1 + MAX_FETCHED_TOPICS + WINDOW_CHUNKS <= limits.MAX_SUBSCRIPTIONS
 
 
 def test_without_a_gap_each_message_arrives_once_and_nothing_is_subscribed() -> None:
@@ -112,10 +112,10 @@ def test_unanswered_subscription_is_renewed_after_a_timeout() -> None:
     link = Link()
     bulletins, _ = link.publish_round(1)
     link.hear(bulletins[-1], bulletins[-1])
-    assert len(link.asked) == MAX_FETCHED
-    link.now += FETCH_AGAIN
+    assert len(link.asked) == MAX_FETCHED_TOPICS
+    link.now += RESUBSCRIBE_AFTER_MS
     link.hear(bulletins[-1])
-    assert len(link.asked) == 2 * MAX_FETCHED
+    assert len(link.asked) == 2 * MAX_FETCHED_TOPICS
 
 
 def test_stale_subscription_from_a_previous_process_is_removed() -> None:

@@ -16,12 +16,12 @@ from fleetfed.device.round import events
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import (
-    NO_MESSAGE,
+    NO_MESSAGE_ID,
     MemberState,
     Outcome,
     Plan,
@@ -35,7 +35,7 @@ from fleetfed.shared.wire.revocations import extension_of, revoked_header, short
 from fleetfed.shared.wire.selection import site_limit, with_fraction
 
 NOW = unix_ms()
-FLEET = SignedFleet(policy=UNRESTRICTED, live=True)
+FLEET = SignedFleet(policy=UNRESTRICTED_POLICY, live=True)
 DEVICE = FLEET.identity("d-1", Role.DEVICE)
 COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
 GATEWAY = FLEET.signer("g-1", Role.GATEWAY)
@@ -187,7 +187,7 @@ def test_revocation_receipt_applies_to_one_certificate_until_a_newer_list() -> N
     device = receiver()
 
     def tell(serial: int, version: int) -> None:
-        body = Receipt(message_id=NO_MESSAGE, header=revoked_header(serial, version), reason=RejectReason.REVOKED)
+        body = Receipt(message_id=NO_MESSAGE_ID, header=revoked_header(serial, version), reason=RejectReason.REVOKED)
         device.receive(f"{ROOT}/d/d-1/dn/receipt", GATEWAY.sign(MessageKind.RECEIPT, body, now=NOW).encode(), NOW)
 
     tell(DEVICE.certificate.serial + 1, 2)
@@ -248,7 +248,7 @@ def test_a_plan_waits_for_the_revocation_list_that_the_timestamp_names() -> None
 
 def revocation_notice(signer: Signer, version: int) -> bytes:
     header = revoked_header(DEVICE.certificate.serial, version)
-    body = Receipt(message_id=NO_MESSAGE, header=header, reason=RejectReason.REVOKED)
+    body = Receipt(message_id=NO_MESSAGE_ID, header=header, reason=RejectReason.REVOKED)
     return signer.sign(MessageKind.RECEIPT, body, now=NOW).encode()
 
 

@@ -102,7 +102,7 @@ class Syncing:
         self.sync = ModelSync(
             everything,
             everything,
-            largest=LARGEST,
+            max_model_bytes=LARGEST,
             policy=Policy,
             on_rejection=lambda reason, _: self.rejections.append(reason),
             on_progress=lambda _: None,

@@ -30,7 +30,7 @@ from fleetfed.models import zoo
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import DeclineReason, Mode
 from fleetfed.shared.wire.topics import Broadcast
 
@@ -196,7 +196,7 @@ def test_device_trusts_listed_coordinators_and_enforces_a_new_policy(site: Site)
     site.publish_plan(1)
     site.gateway.wait(lambda: len(site.gateway.updates) == 1)
     # A policy that comes while it runs: the same plan would be too weak now.
-    site.owners.policy = replace(UNRESTRICTED, version=2, modes=(Mode.SECURE,))
+    site.owners.policy = replace(UNRESTRICTED_POLICY, version=2, modes=(Mode.SECURE,))
     site.owners.next("targets")
     site.publish_trust()
     site.wait_status(lambda status: status["trust"]["policy"] == 2)
@@ -241,13 +241,13 @@ def test_a_plan_that_comes_before_the_trust_metadata_waits_for_it(site: Site) ->
 
 
 def test_a_plan_that_only_an_older_policy_forbids_waits_for_the_newer_one(site: Site) -> None:
-    site.owners.policy = replace(UNRESTRICTED, version=1, modes=(Mode.SECURE,))
+    site.owners.policy = replace(UNRESTRICTED_POLICY, version=1, modes=(Mode.SECURE,))
     site.device = replace(site.device, bundle=site.owners.bundle())
     site.start()
     site.publish_model()
     site.wait_status(lambda status: status["model_version"] == 1)
     site.publish_plan(1, policy=2)
-    site.owners.policy = replace(UNRESTRICTED, version=2)
+    site.owners.policy = replace(UNRESTRICTED_POLICY, version=2)
     site.owners.next("targets")
     site.publish_trust()
     site.gateway.wait(lambda: len(site.gateway.updates) == 1)
@@ -281,7 +281,7 @@ def test_missed_trust_metadata_is_fetched_again(site: Site, miss_once: set[str],
 
 
 def test_device_with_stale_trust_metadata_sends_no_update(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state_machine, "TRUST_WAIT", 100)
+    monkeypatch.setattr(state_machine, "TRUST_WAIT_MS", 100)
     site.owners.now -= 2 * DAY
     withheld = site.owners.bundle()
     site.owners.now += 2 * DAY

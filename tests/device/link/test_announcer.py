@@ -38,7 +38,7 @@ def broker() -> Broker:
 @pytest.fixture
 def announcer(broker: Broker) -> Announcer:
     certificate = SignedFleet(live=True).identity("d-1", Role.DEVICE).certificate
-    clock = FleetClock(certificate, own=unix_ms, steady=steady_ms)
+    clock = FleetClock(certificate, wall_clock=unix_ms, steady=steady_ms)
     return Announcer(OwnPresence(certificate, clock, software="test"), cast("Sender", broker))
 
 

@@ -41,7 +41,7 @@ def sender(session: Session) -> Sender:
 
 @pytest.fixture
 def uploader(sender: Sender) -> Uploader:
-    return Uploader(sender, clock=lambda: 0, on_progress=lambda _: None, chunk=50)
+    return Uploader(sender, clock=lambda: 0, on_progress=lambda _: None, chunk_bytes=50)
 
 
 def test_each_publish_acknowledgment_releases_one_more_chunk(uploader: Uploader, session: Session) -> None:

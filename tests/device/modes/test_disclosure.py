@@ -13,12 +13,12 @@ from fleetfed_testing.documents import ROOT
 from fleetfed_testing.small_models import manifest_of
 from fleetfed_testing.trust_repository import Owners
 
-from fleetfed.device.modes.disclosure import FIELDS, Disclosure, _classify, allowed_disclosure, redact
+from fleetfed.device.modes.disclosure import FIELD_DISCLOSURES, Disclosure, _classify, allowed_disclosure, redact
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.table import write_weights
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, PrivacyFloor
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY, Policy, PrivacyFloor
 from fleetfed.shared.wire.messages import Decline, DeclineReason, MemberState, Plan, Presence, Release
 from fleetfed.shared.wire.telemetry import Telemetry
 from fleetfed.shared.wire.topics import Broadcast, Direction, MemberKind, Verb, verbs
@@ -47,9 +47,9 @@ def test_every_field_that_a_device_sends_is_classified() -> None:
         Verb.UPDATE,
         Verb.NEED,
     }
-    for message, levels in FIELDS.items():
+    for message, levels in FIELD_DISCLOSURES.items():
         assert set(levels) == names(message), message
-    revealing = {name for levels in FIELDS.values() for name, level in levels.items() if level}
+    revealing = {name for levels in FIELD_DISCLOSURES.values() for name, level in levels.items() if level}
     assert not (revealing | names(Contribution)) - documented("What leaves a device")
 
 
@@ -67,11 +67,11 @@ def test_every_field_that_can_treat_devices_differently_is_classified() -> None:
 @pytest.mark.parametrize(
     ("policy", "spending", "allowed"),
     [
-        (UNRESTRICTED, PrivacySpending(), Disclosure.CONTENT),
-        (replace(UNRESTRICTED, same_work=True), PrivacySpending(), Disclosure.AMOUNT),
-        (replace(UNRESTRICTED, privacy=PrivacyFloor()), PrivacySpending(), Disclosure.PARTICIPATION),
-        (UNRESTRICTED, PrivacySpending(most=10), Disclosure.PARTICIPATION),
-        (UNRESTRICTED, PrivacySpending(participations=1), Disclosure.PARTICIPATION),
+        (UNRESTRICTED_POLICY, PrivacySpending(), Disclosure.CONTENT),
+        (replace(UNRESTRICTED_POLICY, same_work=True), PrivacySpending(), Disclosure.AMOUNT),
+        (replace(UNRESTRICTED_POLICY, privacy=PrivacyFloor()), PrivacySpending(), Disclosure.PARTICIPATION),
+        (UNRESTRICTED_POLICY, PrivacySpending(most=10), Disclosure.PARTICIPATION),
+        (UNRESTRICTED_POLICY, PrivacySpending(participations=1), Disclosure.PARTICIPATION),
     ],
 )
 def test_policy_and_ledger_determine_which_fields_are_redacted(
@@ -94,9 +94,9 @@ def test_policy_and_ledger_determine_which_fields_are_redacted(
 @pytest.mark.parametrize(
     ("policy", "told"),
     [
-        (UNRESTRICTED, "model_worse"),
+        (UNRESTRICTED_POLICY, "model_worse"),
         (Policy(largest_step=0.0), ""),
-        (replace(UNRESTRICTED, privacy=PrivacyFloor()), ""),
+        (replace(UNRESTRICTED_POLICY, privacy=PrivacyFloor()), ""),
     ],
     ids=["no limits", "default", "privacy floor"],
 )

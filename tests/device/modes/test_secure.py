@@ -26,19 +26,19 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.secure import masking
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, PrivacyFloor
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY, Policy, PrivacyFloor
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import Digest, MessageKind
 from fleetfed.shared.wire.masking import Cosign
 from fleetfed.shared.wire.messages import Mode, Plan
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
-from fleetfed.shared.wire.update import BOX_SIZE, UpdateExtension
+from fleetfed.shared.wire.update import BOX_BYTES, UpdateExtension
 
 NOW = unix_ms()
 MODEL = zoo.load("digits", seed=1)
 CARD = MODEL.card
 SIZES = tuple(slot.size for slot in CARD.tensors)
-FLEET = SignedFleet(policy=UNRESTRICTED, live=True)
+FLEET = SignedFleet(policy=UNRESTRICTED_POLICY, live=True)
 DEVICE = FLEET.identity("d-1", Role.DEVICE)
 COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
 GATEWAY_IDENTITY = FLEET.identity("g-north", Role.GATEWAY)
@@ -82,14 +82,14 @@ def test_a_good_secure_plan_is_accepted() -> None:
     ("policy", "changes", "rule"),
     [
         (
-            replace(UNRESTRICTED, modes=(Mode.SECURE,)),
+            replace(UNRESTRICTED_POLICY, modes=(Mode.SECURE,)),
             {"mode": Mode.PLAIN, "secure": None},
             "mode plain is not allowed",
         ),
-        (replace(UNRESTRICTED, minimum_cohort=5), {}, "minimum_cohort is 2"),
-        (replace(UNRESTRICTED, minimum_owners=2), {}, "minimum_owners is 1"),
+        (replace(UNRESTRICTED_POLICY, minimum_cohort=5), {}, "minimum_cohort is 2"),
+        (replace(UNRESTRICTED_POLICY, minimum_owners=2), {}, "minimum_owners is 1"),
         (
-            replace(UNRESTRICTED, version=3),
+            replace(UNRESTRICTED_POLICY, version=3),
             {"policy": 2},
             "the plan was made under policy 2, but the active policy is 3",
         ),
@@ -122,7 +122,7 @@ def test_default_policy_rejects_plans_that_weaken_secure_aggregation() -> None:
 
 def test_plan_verdict_includes_the_privacy_floor_of_the_policy() -> None:
     floor = PrivacyFloor(max_participations=4)
-    assert judged(plan(), replace(UNRESTRICTED, privacy=floor)).floor == floor
+    assert judged(plan(), replace(UNRESTRICTED_POLICY, privacy=floor)).floor == floor
 
 
 @pytest.mark.parametrize("changes", [{"secure": None}, {"mode": Mode.PLAIN}])
@@ -252,7 +252,7 @@ def test_secure_update_header_specifies_mode_suite_boxes_and_body_size() -> None
     ring = derive_scheme(asked, SIZES).ring
     header = message.header.fields
     assert extension.mode == 1
-    assert [len(box) for box in extension.boxes] == [BOX_SIZE] * 2
+    assert [len(box) for box in extension.boxes] == [BOX_BYTES] * 2
     assert header.body_size == header.raw_size == masking.body_size(ring.layout.n_words) == len(message.body)
     assert not header.compressed
 

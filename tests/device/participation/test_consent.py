@@ -19,7 +19,7 @@ def test_timed_pause_expires_without_granting_consent(tmp_path: Path) -> None:
     file = tmp_path / "consent.json"
 
     def paused(now: int) -> tuple[bool, ...]:
-        return tuple(bool(consent.why_paused(file, required=required, now=now)) for required in (False, True))
+        return tuple(bool(consent.pause_reason(file, required=required, now=now)) for required in (False, True))
 
     assert paused(1) == (False, True)
     consent.pause(file, until=100)
@@ -36,9 +36,9 @@ def test_timed_pause_expires_without_granting_consent(tmp_path: Path) -> None:
 def test_a_corrupt_file_pauses_the_device_and_can_be_replaced(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "consent.json"
     file.write_bytes(content)
-    assert f"cannot read {file}" in consent.why_paused(file, required=False, now=1)
+    assert f"cannot read {file}" in consent.pause_reason(file, required=False, now=1)
     consent.pause(file, until=1)
-    assert not consent.why_paused(file, required=False, now=1)
+    assert not consent.pause_reason(file, required=False, now=1)
 
 
 def test_config_copy_with_another_state_directory_keeps_the_consent_file(directory: Path) -> None:
@@ -59,8 +59,8 @@ def test_pause_with_an_invalid_until_time_is_rejected(
 def test_device_sends_no_information_about_its_data_before_consent(
     site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(consent, "INTERVAL", 0.02)
-    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.02)
+    monkeypatch.setattr(consent, "POLL_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr(worker, "RETRY_SECONDS", 0.02)
     (site.directory / "data.npz").unlink()
     stop = site.thread(text='[data]\npath = "data.npz"\n[consent]\nrequired = true')
     file = site.directory / "device.toml"

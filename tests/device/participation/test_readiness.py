@@ -15,7 +15,7 @@ from fleetfed_testing.device_driver import answer
 
 from fleetfed.device.config import PowerSource, ReadyConfig
 from fleetfed.device.participation import readiness
-from fleetfed.device.participation.readiness import Condition, Conditions, Hardware, Readiness, Watcher
+from fleetfed.device.participation.readiness import Condition, Conditions, Hardware, Readiness, ReadinessWatcher
 from fleetfed.device.storage.records import AnswerOutcome
 from fleetfed.shared.data.config import DataConfig
 
@@ -156,7 +156,7 @@ def test_command_condition_is_met_only_on_exit_status_0(board: Board, monkeypatc
     assert board.check(command="true") == ""
     assert board.check(command="false") == "false exited with status 1"
     assert "command cannot be read: " in board.check(command="no-such-program")
-    monkeypatch.setattr(readiness, "_COMMAND_SECONDS", 0.05)
+    monkeypatch.setattr(readiness, "_COMMAND_TIMEOUT_SECONDS", 0.05)
     assert "took more than" in board.check(command=f"{sys.executable} -c 'import time; time.sleep(60)'")
 
 
@@ -164,11 +164,11 @@ def test_readiness_changes_only_after_two_consecutive_checks_agree() -> None:
     hot, cool = Readiness(Condition.TEMPERATURE, "hot"), Readiness()
     found = iter([cool, hot, cool, hot, hot, hot, cool, cool])
     changes: list[Readiness] = []
-    watcher = Watcher(lambda: next(found), changes.append)
+    watcher = ReadinessWatcher(lambda: next(found), changes.append)
     assert watcher.start() == cool
     watcher.stop()
     for _ in range(7):
-        watcher.look()
+        watcher.poll()
     assert changes == [hot, cool]
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from fleetfed_testing.device_driver import UPDATE, answer
 from fleetfed_testing.small_models import manifest_of, plan_for, small_model
 
-from fleetfed.device.reporting.round_log import Recorder
+from fleetfed.device.reporting.round_log import RoundRecorder
 from fleetfed.device.reporting.status import StatusFile
 from fleetfed.device.reporting.telemetry import TelemetryReporter
 from fleetfed.device.storage.ledger import PrivacySpending
@@ -22,17 +22,17 @@ from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.wire.telemetry import Telemetry
 
 
-def recorded(directory: Path, *steps: Callable[[Recorder], None]) -> tuple[dict[str, Any], Telemetry]:
+def recorded(directory: Path, *steps: Callable[[RoundRecorder], None]) -> tuple[dict[str, Any], Telemetry]:
     status, telemetry = (
         StatusFile(directory / "status.json", device="d-1", software="test"),
         TelemetryReporter(started=0),
     )
-    recorder = Recorder(status, telemetry, traffic=ByteCount, clock=lambda: 0, steady=lambda: 0)
+    recorder = RoundRecorder(status, telemetry, traffic=ByteCount, clock=lambda: 0, steady_clock=lambda: 0)
     for step in steps:
         step(recorder)
     status.write(0, ByteCount(), {})
     report = telemetry.report(
-        0, wire=ByteCount(), model_version=1, released_version=1, spending=PrivacySpending(), cpu=0, memory=0, peak=0
+        0, wire=ByteCount(), model_version=1, released_version=1, spending=PrivacySpending(), cpu_ms=0, memory=0, peak=0
     )
     return json.loads((directory / "status.json").read_text()), report
 
@@ -66,8 +66,8 @@ def test_start_and_reading_are_neither_training_time_nor_extrapolated(tmp_path: 
     delays = Delays(waiting=7, reading=9)
     status = StatusFile(tmp_path / "status.json", device="d-1", software="test")
     telemetry = TelemetryReporter(started=0)
-    recorder = Recorder(
-        status, telemetry, traffic=ByteCount, clock=lambda: now, steady=lambda: now, delays=lambda: delays
+    recorder = RoundRecorder(
+        status, telemetry, traffic=ByteCount, clock=lambda: now, steady_clock=lambda: now, delays=lambda: delays
     )
     data, card = small_model()
     plan = plan_for(card, manifest_of(data, card, version=1, sha256=bytes(32))[0])
@@ -79,7 +79,14 @@ def test_start_and_reading_are_neither_training_time_nor_extrapolated(tmp_path: 
     one_step_of_24 = replace(UPDATE, training=replace(UPDATE.training, planned=24))
     recorder.on_update_made(answer(plan.round), one_step_of_24)
     report = telemetry.report(
-        now, wire=ByteCount(), model_version=1, released_version=1, spending=PrivacySpending(), cpu=0, memory=0, peak=0
+        now,
+        wire=ByteCount(),
+        model_version=1,
+        released_version=1,
+        spending=PrivacySpending(),
+        cpu_ms=0,
+        memory=0,
+        peak=0,
     )
     assert recorder.work_time == 3000 + 24 * 500
     assert report.trained == recorder.usage().training == 500

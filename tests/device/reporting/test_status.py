@@ -7,7 +7,7 @@ from pathlib import Path
 
 from fleetfed_testing.device_driver import answer
 
-from fleetfed.device.reporting.status import TOUCH_INTERVAL, StatusFile
+from fleetfed.device.reporting.status import TOUCH_INTERVAL_SECONDS, StatusFile
 from fleetfed.device.storage.records import AnswerKind, AnswerOutcome
 from fleetfed.shared.mqtt.meter import ByteCount
 
@@ -19,7 +19,7 @@ def test_unchanged_status_file_is_touched_periodically(tmp_path: Path) -> None:
     path.write_text("{}")
     status = StatusFile(path, device="d-0", software="test")
     os.utime(path, (0, 0))
-    assert status.touch_if_due(NOW) == NOW + TOUCH_INTERVAL * 1000
+    assert status.touch_if_due(NOW) == NOW + TOUCH_INTERVAL_SECONDS * 1000
     assert path.stat().st_mtime > 0
     os.utime(path, (0, 0))
     status.touch_if_due(NOW + 1000)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from fleetfed.device.reporting.telemetry import HOUR, MINUTE, TelemetryReporter
+from fleetfed.device.reporting.telemetry import HOUR_MS, MINUTE_MS, TelemetryReporter
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.telemetry import MAX_TELEMETRY, Telemetry
+from fleetfed.shared.wire.telemetry import MAX_TELEMETRY_BYTES, Telemetry
 
 NOW = 1_700_000_000_000
 
@@ -18,7 +18,7 @@ def tell(reporter: TelemetryReporter, now: int = NOW, spending: PrivacySpending 
         model_version=3,
         released_version=2,
         spending=spending or PrivacySpending(),
-        cpu=100,
+        cpu_ms=100,
         memory=50_000_000,
         peak=60_000_000,
     )
@@ -28,17 +28,17 @@ def test_telemetry_is_sent_hourly_when_idle_and_within_a_minute_of_a_change() ->
     reporter = TelemetryReporter(started=NOW)
     assert reporter.next_deadline(NOW) == NOW
     tell(reporter)
-    assert reporter.next_deadline(NOW) == NOW + HOUR
+    assert reporter.next_deadline(NOW) == NOW + HOUR_MS
     reporter.count_outcome("accepted")
-    assert reporter.next_deadline(NOW + 5) == NOW + MINUTE
-    tell(reporter, NOW + MINUTE)
-    assert reporter.next_deadline(NOW + MINUTE) == NOW + MINUTE + HOUR
+    assert reporter.next_deadline(NOW + 5) == NOW + MINUTE_MS
+    tell(reporter, NOW + MINUTE_MS)
+    assert reporter.next_deadline(NOW + MINUTE_MS) == NOW + MINUTE_MS + HOUR_MS
 
 
 def test_telemetry_is_due_immediately_after_the_clock_moves_backward() -> None:
     reporter = TelemetryReporter(started=NOW)
     tell(reporter)
-    assert reporter.next_deadline(NOW - HOUR) == NOW - HOUR
+    assert reporter.next_deadline(NOW - HOUR_MS) == NOW - HOUR_MS
 
 
 def test_report_at_once_makes_telemetry_due_immediately() -> None:
@@ -79,6 +79,6 @@ def test_largest_telemetry_message_fits_the_size_limit() -> None:
         reporter.count_outcome(f"declined:a_reason_of_common_length_{number}")
         reporter.count_rejection(f"a_reason_of_common_length_{number}")
     encoded = codec.encode(tell(reporter))
-    assert len(encoded) <= MAX_TELEMETRY
-    assert codec.decode(Telemetry, encoded, limit=MAX_TELEMETRY).rounds == {"declined": 100}
+    assert len(encoded) <= MAX_TELEMETRY_BYTES
+    assert codec.decode(Telemetry, encoded, limit=MAX_TELEMETRY_BYTES).rounds == {"declined": 100}
     assert len(codec.encode(tell(TelemetryReporter(started=NOW)))) < 250

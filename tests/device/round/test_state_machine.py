@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.round import events
 from fleetfed.device.round.state_machine import (
-    FIRST_RESEND,
-    LONGEST_RESEND,
-    SLOW_CLOCK,
-    TOO_SLOW,
-    TRUST_WAIT,
+    FIRST_RESEND_INTERVAL_MS,
+    MAX_CLOCK_LAG_MS,
+    MAX_RESEND_INTERVAL_MS,
+    TOO_SLOW_MESSAGE,
+    TRUST_WAIT_MS,
     DeviceMachine,
     DeviceState,
 )
@@ -25,7 +25,7 @@ from fleetfed.device.storage.records import AnswerKind, AnswerOutcome, DurableSt
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.wire.envelope import Digest
-from fleetfed.shared.wire.messages import NO_MESSAGE, DeclineReason, Eligibility, Outcome, RoundEnd, Training
+from fleetfed.shared.wire.messages import NO_MESSAGE_ID, DeclineReason, Eligibility, Outcome, RoundEnd, Training
 
 # --- A round ----------------------------------------------------------------------------------------------------------
 
@@ -76,23 +76,23 @@ def test_another_plan_of_an_answered_round_is_a_conflict(ready: Driver) -> None:
 def test_training_time_budget_subtracts_the_last_upload_duration(ready: Driver) -> None:
     given = Training(seconds=10.0)
     (train,) = ready.plan(1, training=given)
-    assert train.time == 10_000
+    assert train.time_limit_ms == 10_000
     ready.train()
     ready(events.AnswerStored(answer()))
     ready.now += 3_000
     ready(receipt())
     (train,) = ready.plan(2, training=given)
-    assert train.time == 7_000, "the last update took three seconds to deliver"
+    assert train.time_limit_ms == 7_000, "the last update took three seconds to deliver"
 
 
 def test_training_time_starts_after_a_rest_and_ends_by_the_deadline(ready: Driver) -> None:
     ready(events.ReadinessChanged(False))
     ready.plan(training=Training(seconds=10.0))
     ready.now += 20_000
-    assert ready(events.ReadinessChanged(True))[0].time == 10_000
+    assert ready(events.ReadinessChanged(True))[0].time_limit_ms == 10_000
     ready(events.PauseChanged(True))
     ready.now = plan().deadline - 4000
-    assert ready(events.PauseChanged(False))[0].time == 4000
+    assert ready(events.PauseChanged(False))[0].time_limit_ms == 4000
 
 
 def test_resting_device_defers_a_plan_until_it_is_ready(ready: Driver) -> None:
@@ -132,7 +132,7 @@ def test_an_older_plan_is_rejected(ready: Driver) -> None:
 
 def test_quarantine_receipt_prevents_training_in_that_round(ready: Driver) -> None:
     def told(round_: int) -> events.ReceiptArrived:
-        return receipt(reason=RejectReason.QUARANTINED, message_id=NO_MESSAGE, header=signed(round_).hash)
+        return receipt(reason=RejectReason.QUARANTINED, message_id=NO_MESSAGE_ID, header=signed(round_).hash)
 
     assert ready(told(1)) + ready.plan(1) == []
     assert kinds(ready.plan(2)) == ["Train"]
@@ -164,13 +164,13 @@ def test_a_plan_that_current_trust_metadata_forbids_is_declined(ready: Driver) -
 def test_a_plan_does_not_wait_for_trust_metadata_forever(ready: Driver) -> None:
     began = ready.now
     ready(events.PlanArrived(signed(), _STALE))
-    assert ready.machine.next_deadline() == began + TRUST_WAIT
-    assert kinds(ready(TimerFired(), now=began + TRUST_WAIT)) == ["CountRejection", "SignDecline"]
+    assert ready.machine.next_deadline() == began + TRUST_WAIT_MS
+    assert kinds(ready(TimerFired(), now=began + TRUST_WAIT_MS)) == ["CountRejection", "SignDecline"]
 
 
 def test_a_plan_waits_for_trust_metadata_as_long_as_the_link_is_busy(ready: Driver) -> None:
     ready(events.PlanArrived(signed(), _STALE))
-    due = ready.now + TRUST_WAIT
+    due = ready.now + TRUST_WAIT_MS
     assert ready(events.LinkBusy(), TimerFired(), now=due) == []
     assert ready.state is DeviceState.WAITING
 
@@ -200,7 +200,10 @@ def test_training_that_fails_is_declined(ready: Driver) -> None:
 
 
 def test_plan_that_opens_in_the_future_delays_training(ready: Driver) -> None:
-    assert ready.plan(opened=SLOW_CLOCK + 5000, deadline=SLOW_CLOCK + 9000, expires=SLOW_CLOCK + 9999) == []
+    assert (
+        ready.plan(opened=MAX_CLOCK_LAG_MS + 5000, deadline=MAX_CLOCK_LAG_MS + 9000, expires=MAX_CLOCK_LAG_MS + 9999)
+        == []
+    )
     assert ready.state is DeviceState.WAITING
     assert ready.machine.next_deadline() == 5000
     assert kinds(ready(TimerFired(), now=5000)) == ["Train"]
@@ -213,7 +216,10 @@ def test_device_with_a_slow_clock_starts_training_immediately(ready: Driver) -> 
 def test_the_deadline_stops_training(ready: Driver) -> None:
     ready.plan()
     assert ready.machine.next_deadline() == 60_000
-    assert ready(TimerFired(), now=60_000) == [events.CancelTraining(), events.RecordRound(1, "cancelled", TOO_SLOW)]
+    assert ready(TimerFired(), now=60_000) == [
+        events.CancelTraining(),
+        events.RecordRound(1, "cancelled", TOO_SLOW_MESSAGE),
+    ]
     assert ready(trained(1)) == []
 
 
@@ -227,7 +233,7 @@ def test_a_later_plan_stops_training(ready: Driver) -> None:
     out = ready.plan(2)
     assert out == [
         events.CancelTraining(),
-        events.RecordRound(1, "cancelled", TOO_SLOW),
+        events.RecordRound(1, "cancelled", TOO_SLOW_MESSAGE),
         events.Train(signed(2), held(1)),
     ]
     assert ready(trained(1)) == []
@@ -237,7 +243,7 @@ def test_the_end_of_the_round_stops_training(ready: Driver) -> None:
     ready.plan(3)
     assert ready(events.RoundEnded(RoundEnd(round=2, plan=hash_of(2), outcome=Outcome.COMMITTED))) == []
     out = ready(events.RoundEnded(RoundEnd(round=3, plan=hash_of(3), outcome=Outcome.ABORTED)))
-    assert out == [events.CancelTraining(), events.RecordRound(3, "cancelled", TOO_SLOW)]
+    assert out == [events.CancelTraining(), events.RecordRound(3, "cancelled", TOO_SLOW_MESSAGE)]
     assert ready.plan(3) == []
 
 
@@ -280,9 +286,9 @@ def test_small_answer_polls_for_a_receipt_with_backoff_and_is_resent_on_connect(
         assert deadline is not None
         waits.append(deadline - ready.now)
         assert ready(TimerFired(), now=deadline) == [events.AskForReceipt(kept)]
-    assert waits[0] == FIRST_RESEND
+    assert waits[0] == FIRST_RESEND_INTERVAL_MS
     assert waits == sorted(waits)
-    assert waits[-1] == LONGEST_RESEND
+    assert waits[-1] == MAX_RESEND_INTERVAL_MS
     ready(events.Disconnected())
     assert ready.machine.next_deadline() == 10_000_000
     assert ready(events.Connected()) == [events.Announce(), events.SendAnswer(kept)]

@@ -53,9 +53,9 @@ class Device:
         self.start()
 
     def start(self, most_bytes: int = 1 << 26) -> None:
-        self.store = ReadingStore(self.path, UNITS, most_bytes=most_bytes)
+        self.store = ReadingStore(self.path, UNITS, max_bytes=most_bytes)
         self.collector = Collector(SENSORS, self.store, "out/+/label", self.now)
-        self.collector.use([(self.series, WINDOW)], self.now)
+        self.collector.set_windows([(self.series, WINDOW)], self.now)
 
     def restart(self, **changes: Any) -> None:
         self.collector.save(self.now)
@@ -283,7 +283,7 @@ def test_a_label_that_arrives_later_trains_a_classifier(device: Device) -> None:
 
 
 def test_a_flood_is_bounded_and_costs_no_other_machine(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(buffer, "BURST", 50)
+    monkeypatch.setattr(buffer, "MAX_BURST_READINGS", 50)
     device.run(rows(5))
     for number in range(100):
         device.send("plant/fast", time=device.now - number / 1000, flow=1, current=1)
@@ -320,7 +320,7 @@ def test_a_retired_machines_fault_trains_only_a_classifier_until_it_is_forgotten
 
 
 def test_a_fault_trains_even_if_later_rows_fill_the_memory(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(examples, "_MAX_VALUES", 4 * 200)
+    monkeypatch.setattr(examples, "_MAX_CANDIDATE_VALUES", 4 * 200)
     device.run(rows(400))
     device.send("out/p1/label", label="worn", since=START + 51, before=START + 71)
     assert device.examples("classifier").y.tolist() == [1] * 13
@@ -419,7 +419,7 @@ async def test_a_release_that_does_not_load_is_reported_until_one_does(
     monkeypatch.setattr(SensorLink, "publish", lambda _, topic, payload: sent.update({topic: payload}))
     device.run(rows(WINDOW))
     device.restart()
-    setup = Setup.of(device.config.data, device.config.state, device="d", task="")
+    setup = Setup.for_task(device.config.data, device.config.state, device="d", task="")
     service = SensorService(setup, device.store, lambda: None)
     result, problem = step()
     assert (result["state"], problem) == ("learning", "")

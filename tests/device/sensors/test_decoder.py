@@ -24,7 +24,7 @@ def decode(payload: str | bytes, *, topic: str = "a/p1/b", retain: bool = False,
         model().card.series,
     )
     assert series
-    decoder.use([(series, WINDOW)])
+    decoder.set_windows([(series, WINDOW)])
     message = Message(topic, payload.encode() if isinstance(payload, str) else payload, retain, 0)
     readings = [(each.time - START, each.value) for each in decoder.readings(message, START)]
     return [*readings, *(cause for _, cause in decoder.skipped)]

@@ -19,7 +19,7 @@ from fleetfed.device import config
 from fleetfed.device.sensors import sharing
 from fleetfed.device.sensors.collector import Collector
 from fleetfed.device.sensors.supervisor import SensorProcess, Setup
-from fleetfed.shared.data.readings.recording import ALARM, NO_END, Stretch
+from fleetfed.shared.data.readings.recording import ALARM_LABEL, OPEN_END_UNIX_SECONDS, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore, list_machines, read_recording
 from fleetfed.shared.mqtt.message import Message
 
@@ -43,7 +43,7 @@ def setups(directory: Path, text: str) -> list[Setup]:
     for name, task in device.joined().items():
         task.state.mkdir(parents=True, exist_ok=True)
         if task.data.listens:
-            found.append(Setup.of(task.data, task.state, device="d", task=name).with_other_tasks(device))
+            found.append(Setup.for_task(task.data, task.state, device="d", task=name).with_other_tasks(device))
     return found
 
 
@@ -51,7 +51,7 @@ def setups(directory: Path, text: str) -> list[Setup]:
 def running(setup: Setup) -> Iterator[Collector]:
     sharing.inherit_readings(setup.store, setup.same_readings)
     relay = sharing.LabelRelay(setup.store, setup.same_machines, setup.abandoned)
-    with closing(ReadingStore(setup.store, UNITS, most_bytes=setup.most_bytes)) as store:
+    with closing(ReadingStore(setup.store, UNITS, max_bytes=setup.max_bytes)) as store:
         collector = Collector(setup.sensors, store, "+/label", START, relay)
         yield collector
         collector.save_if_due(START)
@@ -127,7 +127,7 @@ def test_forget_warns_of_a_task_that_the_device_has_left(tasks: list[Setup], tmp
 
 
 def test_a_label_that_finds_a_full_inbox_is_counted_and_applies_to_its_own_task(tasks, monkeypatch) -> None:
-    monkeypatch.setattr(sharing, "MAX_WAITING", 1)
+    monkeypatch.setattr(sharing, "MAX_INBOX_LABELS", 1)
     with running(tasks[0]) as collector:
         for label in "ab":
             send(collector, "label", label=label, since=START, before=START + 1)
@@ -149,8 +149,8 @@ def test_a_task_that_is_added_later_starts_with_readings_and_labels_but_no_open_
         send(collector, "sensors", flow=7)
         send(collector, "label", label="valve", since=START, before=START + 1)
     first, added = setups(tmp_path, table() + SECOND)
-    with closing(ReadingStore(first.store, UNITS, most_bytes=first.most_bytes)) as store:
-        store.write({"pump": Changes(stretches=[Stretch(START, NO_END, ALARM)], state=b"alarm")})
+    with closing(ReadingStore(first.store, UNITS, max_bytes=first.max_bytes)) as store:
+        store.write({"pump": Changes(stretches=[Stretch(START, OPEN_END_UNIX_SECONDS, ALARM_LABEL)], state=b"alarm")})
         with running(added) as collector:
             assert not collector.machines["pump"].monitor.has_alarm
     assert read_recording(added.store, "pump", UNITS).readings["flow"].tolist() == [(START, 7)]
@@ -175,7 +175,7 @@ def test_one_message_on_a_real_broker_reaches_both_sensor_processes(tmp_path: Pa
 
 
 def test_forget_passes_an_inbox_that_labels_have_filled(tasks, monkeypatch) -> None:
-    monkeypatch.setattr(sharing, "MAX_WAITING", 1)
+    monkeypatch.setattr(sharing, "MAX_INBOX_LABELS", 1)
     with running(tasks[0]) as collector:
         send(collector, "label", label="a", since=START, before=START + 1)
         send(collector, "label", label="forget")

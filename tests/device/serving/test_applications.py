@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.device_site import CARD, MODEL, digest
 from fleetfed_testing.small_models import manifest_of
 
-from fleetfed.device.serving.applications import choose
+from fleetfed.device.serving.applications import choose_release
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models import zoo
@@ -37,7 +37,7 @@ def test_current_and_previous_releases_are_not_downloaded_again(tmp_path: Path) 
         (tmp_path / "file").unlink()
     here = []
     for release in releases:
-        choice = choose((release,), store, directory, device="d", site="", labels={})
+        choice = choose_release((release,), store, directory, device="d", site="", labels={})
         assert choice is not None
         here.append(choice.card is not None)
     assert here == [False, True, True, True]
@@ -88,7 +88,7 @@ def test_downloads_do_not_reveal_which_release_was_held_back(tmp_path: Path, acc
         return release_of(manifest, decided=version)
 
     def is_fetched(release: Release) -> bool:
-        choice = choose((release,), store, directory, device="d", site="", labels={}, reuse=False)
+        choice = choose_release((release,), store, directory, device="d", site="", labels={}, reuse=False)
         assert choice is not None
         if choice.card is not None:
             store.keep_release(choice.model)

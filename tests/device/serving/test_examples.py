@@ -56,7 +56,9 @@ def test_stored_examples_load_with_class_indices_and_scaled_uint8_values(tmp_pat
     np.testing.assert_allclose(x[..., 0], X[:3] / 255, rtol=1e-6)
     assert y.tolist() == [2, 0, 1]
     assert (len(examples), examples.counts()) == (3, {"sun": 1, "rain": 1, "thunderstorm": 1})
-    assert not [path for path in (tmp_path / "new", tmp_path / "new" / store.FILE) if path.stat().st_mode & 0o007]
+    assert not [
+        path for path in (tmp_path / "new", tmp_path / "new" / store.DATABASE_FILE_NAME) if path.stat().st_mode & 0o007
+    ]
 
 
 def test_examples_may_have_several_inputs_array_targets_or_no_label(tmp_path: Path) -> None:
@@ -229,11 +231,11 @@ def test_killed_writer_loses_no_committed_examples_during_concurrent_reads(tmp_p
 
 def cut_power(directory: Path, copy: Path) -> None:
     """Copy a store while a transaction has overwritten a part of its file."""
-    with closing(sqlite3.connect(directory / store.FILE)) as connection:
-        before = (directory / store.FILE).read_bytes()
+    with closing(sqlite3.connect(directory / store.DATABASE_FILE_NAME)) as connection:
+        before = (directory / store.DATABASE_FILE_NAME).read_bytes()
         connection.execute("PRAGMA cache_size = 1")
         connection.execute("UPDATE examples SET arrays = zeroblob(length(arrays))")
-        assert (directory / store.FILE).read_bytes() != before
+        assert (directory / store.DATABASE_FILE_NAME).read_bytes() != before
         shutil.copytree(directory, copy)
 
 
@@ -269,7 +271,7 @@ def test_a_device_needs_only_read_access_through_the_group() -> None:
 
 def test_corrupt_store_raises_errors_in_both_writer_and_reader(tmp_path: Path) -> None:
     examples = Examples(tmp_path)
-    (tmp_path / store.FILE).write_bytes(b"garbage" * 1000)
+    (tmp_path / store.DATABASE_FILE_NAME).write_bytes(b"garbage" * 1000)
     with pytest.raises(StorageError, match="rename the directory"):
         examples.add([1])
     with pytest.raises(DataError, match="rename the directory"):

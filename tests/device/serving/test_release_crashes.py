@@ -27,11 +27,11 @@ from fleetfed_testing.small_models import manifest_of
 from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseStage
 from fleetfed.device.config import ReleaseConfig
 from fleetfed.device.incoming.sync import ChunkArrived, ManifestArrived, ModelSync
-from fleetfed.device.serving.applications import choose
+from fleetfed.device.serving.applications import choose_release
 from fleetfed.device.serving.release import Releases
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models.builder.tensors import build_from_tensors
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Manifest, Release
 
 # The files are tiny, since the state directory is copied a hundred times. Their format changes only the suffix.
@@ -92,8 +92,8 @@ class Device:
         self._sync = ModelSync(
             self._store,
             sender,
-            largest=1 << 20,
-            policy=lambda: UNRESTRICTED,
+            max_model_bytes=1 << 20,
+            policy=lambda: UNRESTRICTED_POLICY,
             on_rejection=unused,
             on_progress=lambda _: None,
         )
@@ -119,7 +119,7 @@ class Device:
         self._sync.on_manifest(ManifestArrived(wanted.manifest), 0)
         self._deliver()
         directory = self._releases.directory
-        look = partial(choose, self._sync.releases, self._store, directory, device="d", site="here", labels={})
+        look = partial(choose_release, self._sync.releases, self._store, directory, device="d", site="here", labels={})
         if (choice := look()) and choice.release and not choice.card:
             assert not wanted.back, "going back needs a download"
             self._sync.fetch_release(choice.release, 0)

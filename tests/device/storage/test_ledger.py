@@ -12,7 +12,7 @@ from fleetfed_testing.fragile_disk import FragileDisk, PowerCutError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fleetfed.device.modes.plan import mode_of
+from fleetfed.device.modes.plan import select_mode
 from fleetfed.device.storage.ledger import Ledger, PrivacySpending
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.shared.errors import LocalProtocolError, StorageError
@@ -38,13 +38,13 @@ def noisy(most: int, apart: int = 1) -> Privacy:
 def rejection(
     spending: PrivacySpending, asked: Plan, floor: PrivacyFloor | None = None
 ) -> tuple[DeclineReason, str] | None:
-    return mode_of(asked).privacy.rejection(spending, hash_of(asked.round % 251), floor)
+    return select_mode(asked).privacy.rejection(spending, hash_of(asked.round % 251), floor)
 
 
 def debit(
     spending: PrivacySpending, asked: Plan, floor: PrivacyFloor | None = None, signer: bytes = b""
 ) -> PrivacySpending:
-    after = mode_of(asked).privacy.debit(spending, hash_of(asked.round % 251), floor, signer)
+    after = select_mode(asked).privacy.debit(spending, hash_of(asked.round % 251), floor, signer)
     assert after is not None
     return after
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fleetfed.device.storage.outbox import KEPT
+from fleetfed.device.storage.outbox import MAX_KEPT_UPDATES
 from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.storage.store import DeviceStore
 
@@ -40,8 +40,8 @@ def test_an_update_with_a_receipt_is_deleted(store: DeviceStore, outcome: Answer
 
 def test_of_many_updates_without_a_receipt_only_the_latest_are_kept(store: DeviceStore) -> None:
     updates = [answered(store, round_, AnswerOutcome.UNANSWERED) for round_ in range(1, 21)]
-    assert [each for each in updates if store.has_message(each)] == updates[-KEPT:]
-    assert len(list((store.directory / "answers").iterdir())) == KEPT
+    assert [each for each in updates if store.has_message(each)] == updates[-MAX_KEPT_UPDATES:]
+    assert len(list((store.directory / "answers").iterdir())) == MAX_KEPT_UPDATES
 
 
 def test_an_update_without_a_receipt_outlasts_many_declines(store: DeviceStore) -> None:

@@ -14,7 +14,7 @@ import pytest
 from fleetfed_testing.fragile_disk import FragileDisk, PowerCutError
 
 from fleetfed.device.storage.ledger import PrivacySpending
-from fleetfed.device.storage.outbox import KEPT
+from fleetfed.device.storage.outbox import MAX_KEPT_UPDATES
 from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome, HeldModel
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models import zoo
@@ -220,9 +220,9 @@ def test_file_that_does_not_match_the_model_card_is_rejected(tmp_path: Path) -> 
 
 def test_oversized_or_malformed_model_card_is_rejected(tmp_path: Path) -> None:
     slot = MODEL.card.tensors[0]
-    absurd = dataclasses.replace(MODEL.card, tensors=(dataclasses.replace(slot, shape=(1 << 26, 64)),))
+    oversized = dataclasses.replace(MODEL.card, tensors=(dataclasses.replace(slot, shape=(1 << 26, 64)),))
     store = DeviceStore(tmp_path)
-    for raw in (absurd.encode(), b"\xff" * 100):
+    for raw in (oversized.encode(), b"\xff" * 100):
         ref = fetched(store, publishable(raw))
         with pytest.raises(RemoteProtocolError):
             store.install_card(ref, Policy())
@@ -408,7 +408,7 @@ def test_number_of_stored_answer_files_is_bounded(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     for round_ in range(1, 30):
         settle(store, put(store, round_), AnswerOutcome.ACCEPTED if round_ % 2 else AnswerOutcome.REJECTED)
-    assert len(list((tmp_path / "answers").iterdir())) <= KEPT + 1
+    assert len(list((tmp_path / "answers").iterdir())) <= MAX_KEPT_UPDATES + 1
     store.close()
     DeviceStore(tmp_path).close()
 

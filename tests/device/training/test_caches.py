@@ -69,7 +69,7 @@ def test_only_new_files_are_decoded_and_the_cache_is_bounded(tmp_path: Path, mon
 
 
 def test_idle_device_deletes_the_copy_of_a_deleted_file(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caches, "SWEEP_SECONDS", 0.02)
+    monkeypatch.setattr(caches, "SWEEP_INTERVAL_SECONDS", 0.02)
     photograph(site.directory, 1, 2, 3)
     site.thread(text='[data]\npath = "photos"')
     cache = site.directory / "state/decoded"
@@ -79,7 +79,7 @@ def test_idle_device_deletes_the_copy_of_a_deleted_file(site: Site, monkeypatch:
 
 
 def test_idle_device_deletes_the_features_of_forgotten_examples(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caches, "STORE_SWEEP_SECONDS", 0.02)
+    monkeypatch.setattr(caches, "STORE_SWEEP_INTERVAL_SECONDS", 0.02)
     site.thread(text='[data]\npath = "examples"')
     state, examples = site.directory / "state", Examples(site.directory / "examples")
     examples.extend(pretrained.X[:4], pretrained.Y[:4])

@@ -38,7 +38,7 @@ from fleetfed.shared.errors import DataError, DataProblem, RemoteProtocolError
 from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery, CountQuery
 from fleetfed.shared.wire.messages import EvaluatePurpose
-from fleetfed.shared.wire.metric import COUNTED, Metric
+from fleetfed.shared.wire.metric import COUNTED_METRICS, Metric
 from fleetfed.shared.wire.privacy import Mechanism
 from tests.device.training.test_contribution import SECURE, SIZES, dp_job
 
@@ -49,7 +49,7 @@ READS = itertools.count()
 
 def comparing(metric: Metric = Metric.ACCURACY, **changes: Any) -> TrainingJob:
     compare = ComparisonQuery(version=1, sha256=bytes(32), metric=metric)
-    analytics = AnalyticsQuery(compare=compare, counts=CountQuery(classes=10) if metric in COUNTED else None)
+    analytics = AnalyticsQuery(compare=compare, counts=CountQuery(classes=10) if metric in COUNTED_METRICS else None)
     return replace(job(analytics=analytics, **changes), release=RELEASE)
 
 
@@ -115,7 +115,7 @@ def test_both_versions_are_scored_on_one_reading_of_a_sensor(
         assert result.comparison is not None
         assert result.comparison.examples == result.holdout_examples
         assert (result.comparison.candidate == result.comparison.release) == is_same_file
-    assert trainer.data.at_hand(CARD) is not trainer.data.read(CARD)
+    assert trainer.data.read_if_available(CARD) is not trainer.data.read(CARD)
 
 
 def test_object_detector_reports_both_f1_scores_without_counts(tmp_path: Path) -> None:

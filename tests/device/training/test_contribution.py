@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from fleetfed_testing.training_jobs import CARD, Fixed, evaluation, job, plan, trained
 
-from fleetfed.device.purposes.statistics import Describe
+from fleetfed.device.purposes.statistics import ComputeStatistics
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.trainer import Evaluated, Signals, Trained, TrainingDeclinedError, TrainingTask
 from fleetfed.device.update import TrainingJob, make_update
@@ -122,9 +122,9 @@ def test_a_masked_sum_shows_held_out_scores_only_if_every_device_has_some(others
 def test_a_device_without_the_features_declines_statistics(row: list[float]) -> None:
     trainer = WithoutHoldout(None)
     trainer.data = TrainingData(DataConfig(), arrays=np.array([row] * 4))
-    assert Describe(StatisticsQuery())(trainer, Signals())
+    assert ComputeStatistics(StatisticsQuery())(trainer, Signals())
     with pytest.raises(TrainingDeclinedError, match="cannot_answer"):
-        Describe(StatisticsQuery(features=2))(trainer, Signals())
+        ComputeStatistics(StatisticsQuery(features=2))(trainer, Signals())
 
 
 def test_a_device_without_held_out_examples_declines_only_a_secure_evaluation() -> None:

@@ -53,10 +53,10 @@ def test_a_file_that_crashes_costs_one_round_at_most_and_never_reaches_applicati
     publish(site, BAD, 2)
     assert site.wait_status(lambda s: s["release"]["held_back"] == "model_crashes")["release"]["version"] == 1
     gateway.wait(lambda: len(gateway.declines) == plan_first)
-    for number in range(1, worker.MAX_FAILURES + 1):
+    for number in range(1, worker.MAX_CONSECUTIVE_FAILURES + 1):
         site.next_plan(training=adam)
         gateway.wait(lambda: len(gateway.declines) == plan_first + number)  # noqa: B023 - called at once
-    reasons = [DeclineReason.TRAINING_CRASHED] * plan_first + [DeclineReason.NO_MODEL] * worker.MAX_FAILURES
+    reasons = [DeclineReason.TRAINING_CRASHED] * plan_first + [DeclineReason.NO_MODEL] * worker.MAX_CONSECUTIVE_FAILURES
     assert [decline.reason for _, decline in gateway.declines] == reasons
     assert gateway.presence["d-1"].state is MemberState.READY
 

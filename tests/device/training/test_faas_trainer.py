@@ -50,7 +50,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FunctionServer]
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(faas, "FIRST_PAUSE", 0.0)
+    monkeypatch.setattr(faas, "FIRST_RETRY_DELAY_SECONDS", 0.0)
 
 
 def remote(server: FunctionServer, device: str = "d-01", **changes: Any) -> FunctionTrainer:

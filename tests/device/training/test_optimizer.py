@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fleetfed.device.training.optimizer import OptimizerState, rule_of
+from fleetfed.device.training.optimizer import OptimizerState, build_optimizer
 from fleetfed.models import zoo
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
@@ -53,10 +53,10 @@ def test_plan_training_settings_map_to_the_optimizer_rule(name: Name, rule: Opti
     training = Training(
         optimizer=name, learning_rate=0.01, momentum=0.8, beta1=0.7, nesterov=name is Name.SGD, clip_norm=2.0
     )
-    assert rule_of(training, noise=5) == rule
-    assert rule_of(replace(training, weight_decay=0.1, live_statistics=False, proximal=0.5), noise=5) == replace(
-        rule, weight_decay=0.1, live_statistics=False, proximal=0.5
-    )
+    assert build_optimizer(training, noise=5) == rule
+    assert build_optimizer(
+        replace(training, weight_decay=0.1, live_statistics=False, proximal=0.5), noise=5
+    ) == replace(rule, weight_decay=0.1, live_statistics=False, proximal=0.5)
 
 
 @pytest.mark.parametrize("rule", RULES)

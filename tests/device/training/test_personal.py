@@ -12,7 +12,7 @@ from fleetfed_testing.small_models import decision_for
 
 from fleetfed.device import CurrentModel
 from fleetfed.device.config import PersonalConfig, ReleaseConfig
-from fleetfed.device.serving.directory import Released
+from fleetfed.device.serving.directory import ReleasedVersion
 from fleetfed.device.serving.release import Releases, ReleaseState
 from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.training.personal import personal_tensors
@@ -35,7 +35,7 @@ class OneDevice:
     def examples(self, card: Any) -> tuple[Dataset, Dataset]:
         return SEVENS, self.holdout
 
-    def offer(self, version: int, personal: PersonalConfig | None = PERSONAL, *, busy: bool = False) -> Released:
+    def offer(self, version: int, personal: PersonalConfig | None = PERSONAL, *, busy: bool = False) -> ReleasedVersion:
         data, path = zoo.load("digits", version).data, self.directory / f"{version}.tflite"
         path.write_bytes(data)
         trainer: Any = self
@@ -49,7 +49,7 @@ class OneDevice:
         return current
 
 
-def changed(released: Released) -> list[str]:
+def changed(released: ReleasedVersion) -> list[str]:
     own, fleet = read_tensors(released.model, CARD), read_tensors(released.fleet_model, CARD)
     return [name for name in own if not np.array_equal(own[name], fleet[name])]
 

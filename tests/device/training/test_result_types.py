@@ -10,7 +10,7 @@ from typing import Any, get_args, get_type_hints
 
 import fleetfed.device.run_command  # noqa: F401 - imports every `Work`
 from fleetfed.device.training.child import Heartbeat, Raised, Returned
-from fleetfed.device.training.supervisor import _RESULT_NAMES
+from fleetfed.device.training.supervisor import _ALLOWED_RESULT_NAMES
 from fleetfed.device.training.trainer import HeldBackError, TrainingDeclinedError
 from fleetfed.shared.errors import DataError, RemoteProtocolError
 
@@ -37,4 +37,4 @@ def class_names(*hints: Any) -> Iterator[str]:
 def test_the_unpickler_allows_exactly_the_classes_in_results_and_errors() -> None:
     errors = HeldBackError, TrainingDeclinedError, DataError, RemoteProtocolError
     arguments = [hint for error in errors for hint in get_type_hints(error.__init__).values()]
-    assert set(class_names(Heartbeat, Returned, Raised, *work_results(), *arguments)) == _RESULT_NAMES
+    assert set(class_names(Heartbeat, Returned, Raised, *work_results(), *arguments)) == _ALLOWED_RESULT_NAMES

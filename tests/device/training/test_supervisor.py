@@ -24,7 +24,7 @@ from fleetfed.device.cli import main
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.training import supervisor
 from fleetfed.device.training.child import Heartbeat, Raised, UserCodeError
-from fleetfed.device.training.supervisor import ProcessFailedError, ProcessSlot, TrainerProcess, _Watch
+from fleetfed.device.training.supervisor import ProcessFailedError, ProcessSlot, TrainerProcess, _HangDetector
 from fleetfed.device.training.trainer import Signals, TrainingCancelledError
 from fleetfed.device.training.work import CheckData, Train
 from fleetfed.shared import clock
@@ -114,7 +114,7 @@ def test_training_process_survives_errors_is_reused_and_exits_when_idle(
     others = clock.processor_seconds() - time.process_time()
     first = pid()
     assert clock.processor_seconds() - time.process_time() > others + 0.01, "its processor time is the device's"
-    monkeypatch.setattr(supervisor, "IDLE_SECONDS", 0.01)
+    monkeypatch.setattr(supervisor, "IDLE_TIMEOUT_SECONDS", 0.01)
     assert pid() == first != os.getpid()
     wait_until(lambda: not is_alive(first))
     assert pid() != first
@@ -146,7 +146,7 @@ def test_hang_detection_distinguishes_slow_progress_from_a_hang(
 ) -> None:
     now = 0
     monkeypatch.setattr(supervisor, "time", type("Clock", (), {"monotonic": lambda: now}))
-    watch = _Watch(120, 20)
+    watch = _HangDetector(120, 20)
     for now in range(1, 4000):  # noqa: B007 - the clock reads it
         watch.on_heartbeat(Heartbeat(), Heartbeat(steps, processor))
         if watch.find_hang(cancelled=cancelled):
@@ -158,7 +158,7 @@ def test_hang_detection_distinguishes_slow_progress_from_a_hang(
 def test_a_frozen_device_does_not_blame_its_trainer(cancelled: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0
     monkeypatch.setattr(supervisor, "time", type("Clock", (), {"monotonic": lambda: now}))
-    watch = _Watch(120, 20)
+    watch = _HangDetector(120, 20)
     for now in range(135, 400):  # noqa: B007 - the clock reads it
         if watch.find_hang(cancelled=cancelled):
             break
@@ -178,7 +178,7 @@ def test_hung_training_loses_one_round_and_is_reported_in_presence(
 ) -> None:
     start(site)
     (sensor / "fault").write_text("time.sleep(10**6)")
-    monkeypatch.setattr(supervisor, "CANCEL_SECONDS", 0.1)
+    monkeypatch.setattr(supervisor, "CANCEL_TIMEOUT_SECONDS", 0.1)
     plan, plan_hash = site.next_plan()
     site.gateway.wait((sensor / "began").exists)
     (sensor / "fault").unlink()
@@ -197,11 +197,11 @@ def test_hung_training_loses_one_round_and_is_reported_in_presence(
 def test_repeated_crashes_make_a_device_not_ready_while_releases_continue(
     site: Site, sensor: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.2)
+    monkeypatch.setattr(worker, "RETRY_SECONDS", 0.2)
     gateway = site.gateway
     start(site)
     (sensor / "fault").write_text(SEGFAULT)
-    for number in range(1, worker.MAX_FAILURES + 1):
+    for number in range(1, worker.MAX_CONSECUTIVE_FAILURES + 1):
         assert gateway.presence["d-1"].state is MemberState.READY
         site.next_plan()
         gateway.wait(lambda: len(gateway.declines) == number)  # noqa: B023

@@ -210,7 +210,7 @@ def test_the_example_sensor_fits_the_wrist_model(files: Path, monkeypatch: pytes
 
 
 def test_memory_trim_does_not_change_training_results(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory._saving, "is_set", lambda: True)
+    monkeypatch.setattr(memory._is_saving_memory, "is_set", lambda: True)
     trainer = TfliteTrainer(settings(files))
     before = trainer.train(task(files)).delta
     for _ in range(3):

@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.training_jobs import CARD, plan, trained
 
 from fleetfed import simulate
-from fleetfed.device.training.weighting import weigh
+from fleetfed.device.training.weighting import assign_weight
 from fleetfed.sdk.data.datasets import digits
 from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.wire.messages import Training
@@ -25,7 +25,7 @@ def test_partial_work_is_compensated_mostly_by_update_weight(
     before = result.delta.copy()
     rest = (TensorKind.TRAINED,) * (len(CARD.table.splits()) - 1)
     card = dataclasses.replace(CARD, kinds=(TensorKind.VARIANCE, *rest))
-    assert weigh(result, plan(), Training(), card).weight == weight
+    assert assign_weight(result, plan(), Training(), card).weight == weight
     statistics, *weights = card.table.splits()
     np.testing.assert_array_equal(result.delta[statistics], before[statistics])
     for part in weights:
@@ -37,7 +37,7 @@ def test_large_norm_update_is_downweighted_only_as_far_as_its_work_explains(seen
     quantization = dataclasses.replace(plan().train.quantization, usual_work=100.0)
     result = dataclasses.replace(trained(examples=50), seen=seen)
     result.delta[:] = 2.2 * quantization.clips[0]
-    assert weigh(result, plan(quantization=quantization), Training(), CARD).weight == weight
+    assert assign_weight(result, plan(quantization=quantization), Training(), CARD).weight == weight
 
 
 @pytest.mark.parametrize(("usual_work", "rms", "weight"), [(100.0, 0.45, 22), (0.0, 2.2, 50)])
@@ -45,7 +45,7 @@ def test_a_large_update_keeps_its_weight_if_it_cannot_be_an_outlier(usual_work: 
     quantization = dataclasses.replace(plan().train.quantization, usual_work=usual_work)
     result = dataclasses.replace(trained(examples=50), seen=10_000)
     result.delta[:] = rms * quantization.clips[0]
-    assert weigh(result, plan(quantization=quantization), Training(), CARD).weight == weight
+    assert assign_weight(result, plan(quantization=quantization), Training(), CARD).weight == weight
 
 
 @pytest.mark.slow

@@ -20,13 +20,13 @@ from fleetfed.gateway.engine import executor
 from fleetfed.gateway.members.site import Members
 from fleetfed.gateway.round.closing import site_deadline
 from fleetfed.gateway.round.results import SiteResults
-from fleetfed.gateway.round.retry import RETRY
+from fleetfed.gateway.round.retry import FIRST_RETRY_DELAY_MS
 from fleetfed.gateway.round.saved_round import RoundState
 from fleetfed.gateway.storage.journal import Rows
 from fleetfed.shared.aggregate.accumulator import Accumulator, decode_words, encode_words
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import MemberState, Reveal
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
@@ -139,13 +139,13 @@ async def test_reveal_that_takes_long_to_compute_still_sets_the_timer_for_its_re
     assert not gateway.reveals()
     await gateway.quiet()
     assert gateway.timer_due is not None
-    assert gateway.timer_due <= gateway.fleet.now + RETRY
+    assert gateway.timer_due <= gateway.fleet.now + FIRST_RETRY_DELAY_MS
 
 
 async def test_round_end_during_reveal_computation_does_not_crash_the_gateway(gateway: GatewayHarness) -> None:
     site = await (await MaskedGatewayRound(gateway, 6).open()).answer()
     gate, waiting = threading.Event(), len(gateway.worker._queue)
-    gateway.worker.do(gate.wait, lambda _: None, small=False)
+    gateway.worker.submit(gate.wait, lambda _: None, small=False)
     gateway.commit(site.commit())
     # The reveal is to be made, behind what holds the thread.
     await eventually(lambda: len(gateway.worker._queue) > waiting and gateway.writer.idle)
@@ -263,7 +263,7 @@ async def test_update_of_a_revoked_device_is_removed_before_the_proposal(gateway
 
 
 async def test_large_models_are_decoded_off_the_loop_with_the_same_result(tmp_path: Path) -> None:
-    fleet = SignedFleet(policy=UNRESTRICTED, sizes=(300_000, 10))
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, sizes=(300_000, 10))
     gateway = GatewayHarness(fleet, tmp_path / "state")
     gateway.budget = 1 << 26
     await gateway.start()
@@ -288,7 +288,7 @@ async def test_memory_does_not_grow_with_the_number_of_devices(tmp_path: Path, d
     """Bodies and headers are on disk: what stays of an update is an entry of some hundred bytes."""
 
     async def grown(devices: int) -> int:
-        fleet = SignedFleet(policy=UNRESTRICTED, sizes=(20_000,), cohort=5000)
+        fleet = SignedFleet(policy=UNRESTRICTED_POLICY, sizes=(20_000,), cohort=5000)
         gateway = GatewayHarness(fleet, tmp_path / f"state-{devices}")
         await gateway.start()
         gateway.present("d-last")
@@ -306,7 +306,7 @@ async def test_memory_does_not_grow_with_the_number_of_devices(tmp_path: Path, d
                 await gateway.quiet()
                 gateway.below.sent.clear()
         # The worker thread holds its last batch until it is scheduled again. An empty job replaces that batch.
-        gateway.worker.do(lambda: None, lambda _: None, small=False)
+        gateway.worker.submit(lambda: None, lambda _: None, small=False)
         await gateway.quiet()
         after = tracemalloc.take_snapshot()
         tracemalloc.stop()
@@ -326,7 +326,7 @@ async def test_memory_does_not_grow_with_the_number_of_devices(tmp_path: Path, d
 async def test_updates_waiting_for_a_slow_disk_are_not_held_decoded_in_memory(tmp_path: Path) -> None:
     """A body of a few bytes may have a million values, so what waits must be as small as what is written."""
     values, devices = 1_000_000, 20
-    fleet = SignedFleet(policy=UNRESTRICTED, sizes=(values,))
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, sizes=(values,))
     gateway = GatewayHarness(fleet, tmp_path / "state")
     await gateway.start()
     gateway.present("d-last")
@@ -390,7 +390,7 @@ async def test_withdrawal_and_proposal_reach_the_disk_together(
 
     monkeypatch.setattr(gateway.journal, "write", write_and_read)
     # As with a large model, the subtraction runs in the worker's thread.
-    monkeypatch.setattr(executor, "SMALL", 0)
+    monkeypatch.setattr(executor, "MAX_INLINE_VALUES", 0)
     gateway.timer(plan.deadline - fleet.now)
     await gateway.quiet()
     assert on_disk == [(RoundState.PROPOSED, ["d-1"], ["revoked"])]

@@ -13,7 +13,7 @@ from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.node.member_limits import BURST
+from fleetfed.shared.node.member_limits import MAX_BURST_MESSAGES
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire import limits
@@ -87,7 +87,7 @@ async def test_update_with_trailing_bytes_is_rejected_as_malformed(scene: Scene)
 
 async def test_update_above_the_protocol_size_limit_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash)
-    fields = replace(message.header.fields, body_size=limits.MAX_UPDATE + 1, raw_size=limits.MAX_UPDATE + 1)
+    fields = replace(message.header.fields, body_size=limits.MAX_UPDATE_BYTES + 1, raw_size=limits.MAX_UPDATE_BYTES + 1)
     header = replace(message.header, fields=fields, signed=fields.encode() + message.header.extension)
     scene.gateway.update(DEVICE, SignedMessage(header, message.body))
     await scene.rejected(RejectReason.TOO_LARGE, receipt=False)
@@ -471,7 +471,7 @@ def planned(fleet: SignedFleet) -> tuple[Plan, Any]:
 async def test_update_is_rejected_as_overloaded_when_the_journal_is_full(fleet: SignedFleet, tmp_path: Path) -> None:
     gateway = GatewayHarness(fleet, tmp_path / "state")
     size = fleet.update("d-1", *planned(fleet)).header.message_size
-    gateway.context = replace(gateway.context, journal_limit=2 * size + 10)
+    gateway.context = replace(gateway.context, journal_limit_bytes=2 * size + 10)
     await gateway.start()
     gateway.present("d-1", "d-2", "d-3")
     plan, hash = gateway.open_round()
@@ -530,8 +530,8 @@ async def test_decline_flood_is_rate_limited_without_affecting_other_devices(sce
     await gateway.quiet()
     reasons = [answer.reason for answer in gateway.receipts(DEVICE)]
     assert reasons.count(RejectReason.OVERLOADED) == 1
-    assert len(reasons) <= BURST + 2
-    assert gateway.rejections.snapshot()["overloaded"] >= 5000 - BURST - 1
+    assert len(reasons) <= MAX_BURST_MESSAGES + 2
+    assert gateway.rejections.snapshot()["overloaded"] >= 5000 - MAX_BURST_MESSAGES - 1
     gateway.update("d-silent", gateway.fleet.update("d-silent", scene.plan, scene.hash, number=2))
     await gateway.quiet()
     assert gateway.receipts("d-silent")[0].reason is None
@@ -539,14 +539,14 @@ async def test_decline_flood_is_rate_limited_without_affecting_other_devices(sce
 
 async def test_member_whose_disconnect_was_rate_limited_does_not_stay_ready(gateway: GatewayHarness) -> None:
     gateway.present("d-good")
-    for _ in range(BURST + 10):
+    for _ in range(MAX_BURST_MESSAGES + 10):
         gateway.present(DEVICE)
     gateway.present(DEVICE, state=MemberState.DISCONNECTED)
     assert gateway.machine.members.state(MemberKind.DEVICE, DEVICE) is not MemberState.READY
 
 
 async def test_rate_limited_member_is_restored_after_its_flood_ends(gateway: GatewayHarness) -> None:
-    for _ in range(BURST + 10):
+    for _ in range(MAX_BURST_MESSAGES + 10):
         gateway.present(DEVICE)
     assert gateway.machine.members.state(MemberKind.DEVICE, DEVICE) is None
     gateway.fleet.now += 20_000

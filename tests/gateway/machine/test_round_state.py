@@ -30,23 +30,23 @@ from fleetfed_testing.signed_fleet import T0
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.machine.round_state import (
-    KEPT,
-    NEVER,
+    MAX_WAIT_AFTER_EXPIRY_MS,
+    NEVER_MS,
     GatewayContext,
     RoundMachine,
 )
 from fleetfed.gateway.modes.base import SiteComparison
-from fleetfed.gateway.round.closing import EMPTY_SITE_WAIT, site_deadline
-from fleetfed.gateway.round.retry import RETRY, RETRY_CAP
+from fleetfed.gateway.round.closing import EMPTY_SITE_WAIT_MS, site_deadline
+from fleetfed.gateway.round.retry import FIRST_RETRY_DELAY_MS, MAX_RETRY_DELAY_MS
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound
 from fleetfed.shared.errors import IllegalTransitionError, RejectReason, RemoteProtocolError
 from fleetfed.shared.machine import TimerFired
-from fleetfed.shared.node.attendance import Attendance
+from fleetfed.shared.node.absence import AbsenceTracker
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import SignedHeader, digest
 from fleetfed.shared.wire.messages import (
     DATA_REASONS,
-    TRAINING_MARGIN,
+    STRAGGLER_WAIT_FACTOR,
     DeclineReason,
     MemberState,
     Plan,
@@ -67,7 +67,7 @@ def make() -> Any:
     made: list[RoundMachine] = []
 
     def build(
-        *devices: str, gateways: tuple[str, ...] = (), plan: Plan = PLAN, attendance: Any = None, **context: Any
+        *devices: str, gateways: tuple[str, ...] = (), plan: Plan = PLAN, absences: Any = None, **context: Any
     ) -> RoundMachine:
         machine = RoundMachine(
             SavedRound(plan=plan, hash=HASH),
@@ -75,7 +75,7 @@ def make() -> Any:
             GatewayContext(**{"gateway": "g", "direct": True, "settled": 0, **context}),
             devices=devices,
             gateways=gateways,
-            attendance=attendance,
+            absences=absences,
             now=T0,
             connected=True,
         )
@@ -160,7 +160,7 @@ def test_round_with_a_quorum_gives_stragglers_the_planned_training_time(make: Ma
     slow, fast = make("a", "b", plan=plan), make("a", "b", plan=plan)
     for machine in (slow, fast):
         machine.handle(update("a"), T0)
-        assert machine.next_deadline() == T0 + round(2_000 * TRAINING_MARGIN)
+        assert machine.next_deadline() == T0 + round(2_000 * STRAGGLER_WAIT_FACTOR)
     fast.handle(update("b"), T0 + 1)
     assert fast.state is RoundState.PROPOSED, "nobody is awaited any more"
     assert kinds(slow.handle(TimerFired(), T0 + 2_399)) == []
@@ -323,8 +323,8 @@ def test_higher_gateway_tiers_close_the_round_later() -> None:
 
 def test_round_at_an_empty_site_closes_after_a_short_wait(make: Make) -> None:
     machine = make()
-    assert machine.next_deadline() == T0 + EMPTY_SITE_WAIT
-    assert kinds(machine.handle(TimerFired(), T0 + EMPTY_SITE_WAIT)) == ["MakeProposal"]
+    assert machine.next_deadline() == T0 + EMPTY_SITE_WAIT_MS
+    assert kinds(machine.handle(TimerFired(), T0 + EMPTY_SITE_WAIT_MS)) == ["MakeProposal"]
 
 
 def test_round_closes_immediately_if_no_present_device_is_selected(make: Make) -> None:
@@ -342,7 +342,7 @@ def test_round_stays_open_until_presence_has_settled_after_startup(make: Make) -
 
 
 def test_round_does_not_close_early_before_the_site_broker_is_connected(make: Make) -> None:
-    machine = make("a", settled=NEVER)
+    machine = make("a", settled=NEVER_MS)
     machine.handle(update("a"), T0)
     assert machine.next_deadline() == PLAN.deadline
     assert kinds(machine.handle(ev.SiteConnected(T0), T0)) == ["MakeProposal"]
@@ -419,15 +419,15 @@ def test_outliers_are_withdrawn_as_the_round_closes_and_keep_their_reason(make: 
 def test_silent_members_become_absent_and_so_does_one_whose_declines_cost_the_cohort(
     make: Make, cohort: int, absent: list[str]
 ) -> None:
-    attendance = {MemberKind.DEVICE: Attendance(), MemberKind.GATEWAY: Attendance()}
+    absences = {MemberKind.DEVICE: AbsenceTracker(), MemberKind.GATEWAY: AbsenceTracker()}
     plan = masked_plan(2.0, minimum_cohort=cohort)
     for _ in range(2):
-        machine = make(*"abcd", gateways=("g-1", "g-2"), plan=plan, attendance=attendance)
+        machine = make(*"abcd", gateways=("g-1", "g-2"), plan=plan, absences=absences)
         for answer in (update("a"), update("b"), declined("c"), child("g-1")):
             machine.handle(answer, T0)
         machine.handle(TimerFired(), plan.deadline)
-    assert attendance[MemberKind.DEVICE].absent() == absent
-    assert attendance[MemberKind.GATEWAY].absent() == ["g-2"]
+    assert absences[MemberKind.DEVICE].absent() == absent
+    assert absences[MemberKind.GATEWAY].absent() == ["g-2"]
 
 
 def test_resting_device_is_shown_as_awaited_only_while_the_cohort_needs_it(make: Make) -> None:
@@ -442,7 +442,7 @@ def test_resting_device_is_shown_as_awaited_only_while_the_cohort_needs_it(make:
 
 def test_abandoned_round_stops_repeating_its_proposal(make: Make) -> None:
     machine = proposed(make("a"), "a")
-    assert kinds(machine.handle(TimerFired(), PLAN.expires + KEPT)) == ["StoreDone"]
+    assert kinds(machine.handle(TimerFired(), PLAN.expires + MAX_WAIT_AFTER_EXPIRY_MS)) == ["StoreDone"]
     assert machine.next_deadline() is None
 
 
@@ -644,10 +644,17 @@ def test_proposal_and_reveal_are_resent_with_exponential_backoff(make: Make) -> 
         pauses.append(due - now)
         now = due
         assert machine.handle(TimerFired(), now) == [ev.SendProposal()]
-    assert pauses == [RETRY, 2 * RETRY, 4 * RETRY, 8 * RETRY, RETRY_CAP, RETRY_CAP]
+    assert pauses == [
+        FIRST_RETRY_DELAY_MS,
+        2 * FIRST_RETRY_DELAY_MS,
+        4 * FIRST_RETRY_DELAY_MS,
+        8 * FIRST_RETRY_DELAY_MS,
+        MAX_RETRY_DELAY_MS,
+        MAX_RETRY_DELAY_MS,
+    ]
     machine.handle(commit("a"), now)
     assert kinds(machine.handle(revealed(commit("a")), now)) == ["StoreReveal", "SendReveal"]
-    assert machine.next_deadline() == now + RETRY
+    assert machine.next_deadline() == now + FIRST_RETRY_DELAY_MS
 
 
 def test_proposal_is_held_during_an_upstream_outage_and_sent_on_reconnect(make: Make) -> None:
@@ -655,7 +662,7 @@ def test_proposal_is_held_during_an_upstream_outage_and_sent_on_reconnect(make: 
     machine.handle(ev.UpstreamLost(), T0)
     machine.handle(update("a"), T0)
     assert kinds(machine.handle(MADE, T0)) == ["StoreProposal"]
-    assert machine.next_deadline() == PLAN.expires + KEPT, "there is nobody to send it to"
+    assert machine.next_deadline() == PLAN.expires + MAX_WAIT_AFTER_EXPIRY_MS, "there is nobody to send it to"
     assert machine.handle(ev.UpstreamConnected(), T0) == [ev.SendProposal()]
 
 
@@ -663,7 +670,7 @@ def test_reveal_receipt_or_proposal_rejection_closes_the_round(make: Make) -> No
     machine = proposed(make("a"), "a")
     assert machine.handle(receipt("proposal", RejectReason.OVERLOADED), T0) == []
     assert machine.handle(receipt("proposal"), T0) == []
-    assert machine.next_deadline() == T0 + RETRY_CAP
+    assert machine.next_deadline() == T0 + MAX_RETRY_DELAY_MS
     machine.handle(commit("a"), T0)
     machine.handle(revealed(commit("a")), T0)
     assert machine.handle(receipt("unknown"), T0) == []
@@ -685,7 +692,7 @@ def test_round_is_abandoned_after_a_prolonged_upstream_outage(make: Make) -> Non
     for machine in (proposal, waits):
         machine.handle(ev.UpstreamLost(), T0)
         void = machine.next_deadline()
-        assert void == PLAN.expires + KEPT
+        assert void == PLAN.expires + MAX_WAIT_AFTER_EXPIRY_MS
         assert machine.handle(TimerFired(), void - 1) == []
         assert kinds(machine.handle(TimerFired(), void)) == ["StoreDone"]
         assert machine.next_deadline() is None
@@ -713,7 +720,7 @@ def test_commit_with_the_minimum_cohort_is_stored_and_ends_the_retries(make: Mak
     store, order = machine.handle(final, T0)
     assert store == ev.StoreCommit(final.raw)
     assert isinstance(order, ev.MakeReveal)
-    assert machine.next_deadline() == MASKED.expires + KEPT
+    assert machine.next_deadline() == MASKED.expires + MAX_WAIT_AFTER_EXPIRY_MS
 
 
 def test_commit_without_a_proposal_aborts_the_round_only_if_it_names_this_gateway(make: Make) -> None:
@@ -789,7 +796,7 @@ def test_reconnect_sends_the_reveal_again_and_resets_the_backoff(make: Make) -> 
     assert machine.handle(ev.UpstreamConnected(), T0) == []
     machine.handle(revealed(commit("a")), T0)
     assert machine.handle(ev.UpstreamConnected(), T0) == [ev.SendReveal()]
-    assert machine.next_deadline() == T0 + RETRY
+    assert machine.next_deadline() == T0 + FIRST_RETRY_DELAY_MS
 
 
 def test_incomplete_upload_resumes_after_what_the_tier_above_holds(make: Make) -> None:
@@ -854,7 +861,7 @@ def test_devices_that_are_away_are_wanted_only_to_fill_the_cohort(make: Make, co
     machine = restarted(empty, devices="abc", delayed="c", away={"d": False, "e": False})
     assert machine.devices.get("c").is_delayed
     machine.handle(update("a"), T0)
-    assert machine.answers_wanted == wanted
+    assert machine.expected_answers == wanted
 
 
 def test_decline_fails_the_cohort_only_if_another_device_has_trained(make: Make) -> None:

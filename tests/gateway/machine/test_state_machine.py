@@ -27,8 +27,8 @@ from fleetfed.gateway.machine.round_state import (
     RoundMachine,
 )
 from fleetfed.gateway.machine.state_machine import GatewayMachine, GatewayState
-from fleetfed.gateway.members.device_count import DEVICE_COUNT_EVERY, DEVICE_COUNT_SOON
-from fleetfed.gateway.members.roll_call import ROLL_CALL
+from fleetfed.gateway.members.device_count import DEVICE_COUNT_DELAY_MS, DEVICE_COUNT_MIN_INTERVAL_MS
+from fleetfed.gateway.members.liveness_check import LIVENESS_TIMEOUT_MS
 from fleetfed.gateway.round.closing import site_deadline
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound
 from fleetfed.gateway.storage.journal import Journal, round_rows
@@ -130,9 +130,9 @@ def test_absent_devices_are_awaited_again_only_if_the_training_work_changes(trai
         ready = Presence(state=MemberState.READY, session=1)
         machine.handle(ev.PresenceArrived(kind=MemberKind.DEVICE, member=device, presence=ready), T0)
     machine.handle(plan_event(1), T0)
-    attendance = machine.members.attendance[MemberKind.DEVICE]
-    while attendance.awaits("silent"):
-        attendance.record_round(answered={"b", "c"}, silent={"silent"}, missed={"silent"})
+    absences = machine.members.absences[MemberKind.DEVICE]
+    while absences.awaits("silent"):
+        absences.record_round(answered={"b", "c"}, silent={"silent"}, missed={"silent"})
     event = plan_event(2)
     machine.handle(replace(event, plan=changed_plan(event.plan, training=training)), T0)
     assert machine.round is not None
@@ -181,13 +181,13 @@ def test_presence_changes_are_batched_into_one_device_count() -> None:
             kind=MemberKind.DEVICE, member=f"d{number}", presence=Presence(state=MemberState.READY, session=1)
         )
         machine.handle(event, T0)
-    assert machine.next_deadline() == T0 + DEVICE_COUNT_SOON
-    sent = only(ev.PublishDeviceCount, machine.handle(TimerFired(), T0 + DEVICE_COUNT_SOON))
+    assert machine.next_deadline() == T0 + DEVICE_COUNT_DELAY_MS
+    sent = only(ev.PublishDeviceCount, machine.handle(TimerFired(), T0 + DEVICE_COUNT_DELAY_MS))
     assert (sent.device_count.devices, sent.device_count.ready) == (5, 5)
     machine.handle(ev.PresenceArrived(kind=MemberKind.DEVICE, member="d0", presence=None), T0 + 200)
     listed = only(ev.PublishDevices, machine.handle(TimerFired(), T0 + 1_000))
     assert [device.id for device in listed.devices.devices] == ["d1", "d2", "d3", "d4"]
-    assert machine.next_deadline() == T0 + DEVICE_COUNT_SOON + DEVICE_COUNT_EVERY
+    assert machine.next_deadline() == T0 + DEVICE_COUNT_DELAY_MS + DEVICE_COUNT_MIN_INTERVAL_MS
 
 
 def there(member: str, *, kind: MemberKind = MemberKind.DEVICE) -> ev.PresenceArrived:
@@ -223,7 +223,7 @@ def test_round_closes_when_all_awaited_members_are_revoked() -> None:
     assert kinds(instructions) == ["TellRevoked", "MakeProposal"]
     assert (rnd.devices.expected(), rnd.gateways.expected()) == ({"a"}, set())
     machine.validate()
-    sent = only(ev.PublishDeviceCount, machine.handle(TimerFired(), T0 + DEVICE_COUNT_SOON))
+    sent = only(ev.PublishDeviceCount, machine.handle(TimerFired(), T0 + DEVICE_COUNT_DELAY_MS))
     assert (
         sent.device_count.devices,
         sent.device_count.ready,
@@ -409,7 +409,7 @@ def test_device_count_lists_awaited_and_absent_members() -> None:
     seen: list[Any] = []
 
     def look() -> None:
-        sent = site.machine.handle(TimerFired(), site.now + 2 * DEVICE_COUNT_EVERY)
+        sent = site.machine.handle(TimerFired(), site.now + 2 * DEVICE_COUNT_MIN_INTERVAL_MS)
         seen.extend(each.device_count for each in sent if isinstance(each, ev.PublishDeviceCount))
 
     site.round("a", "b", "c", "d", meanwhile=look)
@@ -553,7 +553,7 @@ def test_device_count_is_not_scheduled_while_upstream_is_disconnected() -> None:
     machine.handle(ready, T0 + 2)
     assert machine.next_deadline() is None, "its timer would fire forever"
     machine.handle(ev.UpstreamConnected(), T0 + 3)
-    assert machine.next_deadline() == T0 + 3 + DEVICE_COUNT_SOON
+    assert machine.next_deadline() == T0 + 3 + DEVICE_COUNT_DELAY_MS
 
 
 def test_site_below_the_cohort_invites_nobody_and_relays_the_plan_for_gateways_below() -> None:
@@ -604,9 +604,9 @@ def test_device_that_went_off_with_the_broker_becomes_lost() -> None:
     site.say("early", MemberState.READY)
     site.machine.handle(ev.BrokerRestarted(), T0)
     site.say("late", MemberState.READY)
-    site.machine.handle(TimerFired(), T0 + ROLL_CALL - 1)
-    assert site.machine.next_deadline() == T0 + ROLL_CALL
-    site.machine.handle(TimerFired(), T0 + ROLL_CALL)
+    site.machine.handle(TimerFired(), T0 + LIVENESS_TIMEOUT_MS - 1)
+    assert site.machine.next_deadline() == T0 + LIVENESS_TIMEOUT_MS
+    site.machine.handle(TimerFired(), T0 + LIVENESS_TIMEOUT_MS)
     assert [name for name, each in site.machine.members.devices() if each.state is MemberState.LOST] == ["off"]
 
 
@@ -616,4 +616,4 @@ def test_progress_includes_the_lost_devices_that_the_cohort_needs() -> None:
         site.say(name, MemberState.LOST)
     site.machine.handle(plan_event(1, secure=FLEET.secure(minimum_cohort=5)), T0)
     assert site.machine.round is not None
-    assert site.machine.round.answers_wanted == 5
+    assert site.machine.round.expected_answers == 5

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.gateway.members.device_list import RATE, SAVED, DeviceListing, Outcomes
+from fleetfed.gateway.members.device_list import BUDGET_BYTES_PER_SECOND, MAX_BURST_BYTES, DeviceListing, Outcomes
 from fleetfed.gateway.members.site import Members
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.compression import compress
-from fleetfed.shared.wire.devices import MAX_LABELS, DeviceList, DeviceOutcome, DeviceSummary
+from fleetfed.shared.wire.devices import MAX_LABEL_CHARACTERS, DeviceList, DeviceOutcome, DeviceSummary
 from fleetfed.shared.wire.messages import MemberState, Plan, Presence
 from fleetfed.shared.wire.topics import MemberKind
 
@@ -33,7 +33,7 @@ def test_device_list_entry_includes_last_round_outcome_and_labels() -> None:
     listing.record_answer("d-00000", NOW + 5_999)
     outcomes: Outcomes = {"d-00000": (DeviceOutcome.DECLINED, "busy"), "gone": (DeviceOutcome.SILENT, "")}
     listing.take_outcomes(plan(), outcomes, NOW)
-    first, second = listing.make(NOW + 10_000).devices
+    first, second = listing.build(NOW + 10_000).devices
     assert (first.round, first.outcome, first.reason) == (1, DeviceOutcome.DECLINED, "busy")
     assert (first.heard, first.labels, first.software) == (NOW + 5_000, {"class": "pi5"}, "device 1")
     assert first.held_back == "model_worse"
@@ -43,9 +43,9 @@ def test_device_list_entry_includes_last_round_outcome_and_labels() -> None:
 def test_labels_beyond_the_size_limit_are_omitted() -> None:
     _, listing = site(1, labels={"a": "x" * 300, "b": "y" * 300})
     listing.schedule(NOW)
-    (device,) = listing.make(NOW + 10_000).devices
+    (device,) = listing.build(NOW + 10_000).devices
     assert device.labels == {"a": "x" * 300}
-    assert sum(map(len, (*device.labels, *device.labels.values()))) <= MAX_LABELS
+    assert sum(map(len, (*device.labels, *device.labels.values()))) <= MAX_LABEL_CHARACTERS
 
 
 @pytest.mark.long
@@ -58,8 +58,8 @@ def test_device_list_traffic_stays_within_the_uplink_rate_limit() -> None:
         due = listing.next_deadline()
         assert due is not None
         now = max(now, due)
-        sent += len(compress(codec.encode(listing.make(now)), level=3))
-    assert sent <= SAVED + 3600 * RATE
+        sent += len(compress(codec.encode(listing.build(now)), level=3))
+    assert sent <= MAX_BURST_BYTES + 3600 * BUDGET_BYTES_PER_SECOND
 
 
 def test_small_site_reports_a_change_within_a_second() -> None:
@@ -67,26 +67,26 @@ def test_small_site_reports_a_change_within_a_second() -> None:
     for now in range(NOW, NOW + 20_000, 1_000):
         listing.schedule(now)
         assert listing.next_deadline() == now + 1_000
-        listing.make(now + 1_000)
+        listing.build(now + 1_000)
 
 
 def test_backward_clock_jump_does_not_delay_the_device_list() -> None:
     _, listing = site(10)
     wrong = NOW + 72_000_000
     listing.schedule(wrong)
-    listing.make(wrong + 1_000)
+    listing.build(wrong + 1_000)
     listing.schedule(wrong + 2_000)
     listing.schedule(NOW)
     assert listing.next_deadline() == NOW + 1_000
 
 
 def test_truncated_device_list_puts_devices_with_problems_first() -> None:
-    _, listing = site(limits.MAX_LISTED + 10)
-    everybody = {f"d-{each:05}": (DeviceOutcome.ACCEPTED, "") for each in range(limits.MAX_LISTED + 10)}
+    _, listing = site(limits.MAX_LISTED_DEVICES + 10)
+    everybody = {f"d-{each:05}": (DeviceOutcome.ACCEPTED, "") for each in range(limits.MAX_LISTED_DEVICES + 10)}
     listing.take_outcomes(plan(), everybody | {"d-04005": (DeviceOutcome.REJECTED, "late")}, NOW)
-    found = listing.make(NOW + 600_000)
+    found = listing.build(NOW + 600_000)
     assert found.truncated
-    assert len(found.devices) == limits.MAX_LISTED
+    assert len(found.devices) == limits.MAX_LISTED_DEVICES
     assert found.devices[0].id == "d-04005"
 
 
@@ -97,7 +97,7 @@ def test_devices_behind_a_lost_gateway_are_listed_as_lost() -> None:
         "g-south", DeviceList(devices=(DeviceSummary(id="d-far", site="south", state=MemberState.READY),)), NOW
     )
     members.take_presence(MemberKind.GATEWAY, "g-south", Presence(state=MemberState.LOST, session=1), now=NOW)
-    assert [each.state for each in listing.make(NOW + 10_000).devices] == [MemberState.LOST]
+    assert [each.state for each in listing.build(NOW + 10_000).devices] == [MemberState.LOST]
 
 
 def test_device_lists_of_child_gateways_are_forwarded() -> None:
@@ -105,17 +105,17 @@ def test_device_lists_of_child_gateways_are_forwarded() -> None:
     members.take_presence(MemberKind.GATEWAY, "g-south", Presence(state=MemberState.READY, session=1), now=NOW)
     far = DeviceSummary(id="d-far", site="south", state=MemberState.LOST)
     listing.take("g-south", DeviceList(devices=(far,), truncated=True), NOW)
-    found = listing.make(NOW + 10_000)
+    found = listing.build(NOW + 10_000)
     assert found.devices[-1] == far
     assert found.truncated
     members.remove(MemberKind.GATEWAY, "g-south")
     listing.schedule(NOW + 10_000)
-    assert [each.id for each in listing.make(NOW + 20_000).devices] == ["d-00000"]
+    assert [each.id for each in listing.build(NOW + 20_000).devices] == ["d-00000"]
 
 
 def test_devices_below_a_too_old_gateway_report_it() -> None:
     members, listing = site(0)
     presence = Presence(state=MemberState.NOT_READY, session=1, too_old="policy.limit")
     members.take_presence(MemberKind.GATEWAY, "g-old", presence, now=NOW)
-    listing.take("g-old", site(1)[1].make(NOW), NOW)
-    assert [each.problem for each in listing.make(NOW).devices] == ["gateway_too_old"]
+    listing.take("g-old", site(1)[1].build(NOW), NOW)
+    assert [each.problem for each in listing.build(NOW).devices] == ["gateway_too_old"]

@@ -15,7 +15,7 @@ from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import private_meta
 from fleetfed.shared.wire.envelope import MessageId
 
-NOISE = RingNoise(released=40.0, sums=4)
+NOISE = RingNoise(reveal_std=40.0, sums=4)
 
 
 class Nothing:

@@ -14,7 +14,7 @@ from fleetfed.gateway.modes import plain
 from fleetfed.shared.aggregate import robust
 from fleetfed.shared.aggregate.accumulator import decode_words
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.envelope import parse_header
 from fleetfed.shared.wire.messages import Eligibility, Robust
 from fleetfed.shared.wire.quarantine import encode_quarantine, quarantine_digest
@@ -25,7 +25,7 @@ SIZES = (60, 40)
 
 @pytest.fixture
 def fleet() -> SignedFleet:
-    return SignedFleet(policy=UNRESTRICTED, sizes=SIZES)
+    return SignedFleet(policy=UNRESTRICTED_POLICY, sizes=SIZES)
 
 
 def honest(count: int) -> np.ndarray:
@@ -76,7 +76,7 @@ async def test_robust_aggregation_rule_replaces_the_plain_sum(
     gateway: GatewayHarness, rule: Robust, on_disk: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if on_disk:
-        monkeypatch.setattr(plain, "_IN_MEMORY", 0)
+        monkeypatch.setattr(plain, "_MAX_IN_MEMORY_MATRIX_BYTES", 0)
     matrix = honest(7)
     matrix[5] = -3 * matrix[5]
     _, hash, _ = await site(gateway, matrix, robust=rule)

@@ -16,12 +16,12 @@ from fleetfed_testing.signed_fleet import SignedFleet, opened
 
 from fleetfed.gateway.machine.round_state import GatewayContext
 from fleetfed.gateway.modes.base import Summation
-from fleetfed.gateway.modes.select import rules_of
+from fleetfed.gateway.modes.select import select_rules
 from fleetfed.gateway.round.saved_round import RoundState
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.secure.masking import body_size
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.envelope import MessageKind, parse_header
 from fleetfed.shared.wire.masking import Cosign
 from fleetfed.shared.wire.messages import MemberState, Mode
@@ -309,7 +309,7 @@ async def test_large_model_secure_round_reveals_the_correct_sum(fleet: SignedFle
 
 
 async def test_plan_below_the_policy_is_not_relayed(gateway: GatewayHarness) -> None:
-    gateway.verifier.policy = replace(UNRESTRICTED, modes=(Mode.SECURE,), minimum_cohort=5)
+    gateway.verifier.policy = replace(UNRESTRICTED_POLICY, modes=(Mode.SECURE,), minimum_cohort=5)
     before = gateway.facts()
     gateway.open_round(1)
     gateway.open_round(2, secure=gateway.fleet.secure(minimum_cohort=4))
@@ -324,7 +324,7 @@ async def test_plan_below_the_policy_is_not_relayed(gateway: GatewayHarness) -> 
 
 @pytest.mark.parametrize("size", [0, 31, 33])
 def test_a_round_key_of_another_length_in_the_journal_is_corrupt(fleet: SignedFleet, size: int) -> None:
-    rules = rules_of(fleet.plan(secure=fleet.secure())[0], fleet.ring)
+    rules = select_rules(fleet.plan(secure=fleet.secure())[0], fleet.ring)
     with pytest.raises(StorageError):
         rules.summation(bytes(size))
 

@@ -21,7 +21,7 @@ from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.chunks import split as chunks
 from fleetfed.shared.wire.envelope import HeaderFields
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
-from fleetfed.shared.wire.update import BOX_SIZE, EXTENSION_SIZE, PLAIN
+from fleetfed.shared.wire.update import BOX_BYTES, EXTENSION_BYTES, PLAIN_MODE_CODE
 
 EVIL = "d-evil"
 
@@ -109,7 +109,7 @@ async def test_masked_update_trained_on_another_model_is_rejected(scene: Scene) 
     await scene.rejected(scene.update(model_sha256=bytes(32)), RejectReason.WRONG_MODEL)
 
 
-@pytest.mark.parametrize("change", [{"mode": PLAIN}, {"bits": 4}, {"lane_bits": 64}])
+@pytest.mark.parametrize("change", [{"mode": PLAIN_MODE_CODE}, {"bits": 4}, {"lane_bits": 64}])
 async def test_update_with_another_mode_or_ring_is_rejected(scene: Scene, change: dict[str, Any]) -> None:
     await scene.rejected(scene.update(**change), RejectReason.WRONG_SHAPE)
 
@@ -135,7 +135,7 @@ async def test_masked_update_in_a_plain_round_is_rejected(gateway: GatewayHarnes
 @pytest.mark.parametrize("boxes", [0, 1, 3])
 async def test_update_with_the_wrong_number_of_boxes_is_rejected(scene: Scene, boxes: int) -> None:
     def change(_: HeaderFields, body: bytes, sealed: tuple[bytes, ...]) -> tuple[bytes, tuple[bytes, ...]]:
-        return body, (*sealed, bytes(BOX_SIZE))[:boxes]
+        return body, (*sealed, bytes(BOX_BYTES))[:boxes]
 
     reason = RejectReason.MALFORMED if boxes > 2 else RejectReason.WRONG_SHAPE
     await scene.rejected(scene.update(change=change, boxes=boxes), reason)
@@ -222,12 +222,12 @@ def _swapped_boxes(_: HeaderFields, body: bytes, boxes: tuple[bytes, ...]) -> tu
 
 
 def _of_another_header(header: HeaderFields, body: bytes, boxes: tuple[bytes, ...]) -> tuple[bytes, tuple[bytes, ...]]:
-    other = masking.binding(replace(header, sequence=header.sequence + 1), bytes(EXTENSION_SIZE))
+    other = masking.binding(replace(header, sequence=header.sequence + 1), bytes(EXTENSION_BYTES))
     return encrypt(memoryview(body[:-16]), secrets.token_bytes(32), other), boxes
 
 
 def _nothing(_: HeaderFields, body: bytes, boxes: tuple[bytes, ...]) -> tuple[bytes, tuple[bytes, ...]]:
-    return bytes(len(body)), tuple(bytes(BOX_SIZE) for _ in boxes)
+    return bytes(len(body)), tuple(bytes(BOX_BYTES) for _ in boxes)
 
 
 @pytest.mark.parametrize(
@@ -240,7 +240,7 @@ async def test_signed_update_with_an_undecryptable_body_or_box_is_rejected(scene
 async def test_body_or_boxes_copied_from_another_device_are_rejected(scene: Scene) -> None:
     """n times the victim's vector would be n times the victim: whatever is copied is bound to the victim's header."""
     victim = scene.site.updates["d-0"]
-    boxes = tuple(victim.header.extension[-2 * BOX_SIZE :][i : i + BOX_SIZE] for i in (0, BOX_SIZE))
+    boxes = tuple(victim.header.extension[-2 * BOX_BYTES :][i : i + BOX_BYTES] for i in (0, BOX_BYTES))
     await scene.rejected(scene.update(change=lambda *_: (victim.body, boxes)), RejectReason.BAD_BOX)
     await scene.rejected(scene.update(change=lambda _, body, own: (victim.body, own)), RejectReason.BAD_BOX)
     await scene.rejected(scene.update(change=lambda _, body, own: (body, boxes)), RejectReason.BAD_BOX)

@@ -12,7 +12,7 @@ from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.gateway.modes.select import rules_of
+from fleetfed.gateway.modes.select import select_rules
 from fleetfed.gateway.round.saved_round import RoundState
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
@@ -20,7 +20,7 @@ from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.chunks import split as chunks
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
-from fleetfed.shared.wire.update import EXTENSION_SIZE
+from fleetfed.shared.wire.update import EXTENSION_BYTES
 
 # --- One commit ------------------------------------------------------------------------------------------------------
 
@@ -248,7 +248,7 @@ async def test_rejected_commit_is_not_relayed_to_child_gateways(gateway: Gateway
 def test_check_part_enforces_minimum_cohort_and_exclusion_limits(
     fleet: SignedFleet, part: int, proposed: int, reason: RejectReason | None
 ) -> None:
-    rules = rules_of(fleet.plan(secure=fleet.secure())[0], fleet.ring)
+    rules = select_rules(fleet.plan(secure=fleet.secure())[0], fleet.ring)
     if reason is None:
         rules.check_part(["o"] * part, proposed=proposed)
         return
@@ -325,7 +325,7 @@ async def test_no_message_before_the_commit_extracts_a_sum_or_an_update_body(gat
         for kind in MessageKind:
             if signer is fleet.coordinator and kind is MessageKind.COMMIT:
                 continue
-            message = signer.sign(kind, content, now=fleet.now, round=1, extension=bytes(EXTENSION_SIZE))
+            message = signer.sign(kind, content, now=fleet.now, round=1, extension=bytes(EXTENSION_BYTES))
             for topic in topics:
                 gateway.receiver.receive(topic, message.encode())
                 for frame in chunks(message.id, message.encode()):

@@ -12,7 +12,7 @@ from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet, opened
 
-from fleetfed.gateway.machine.round_state import KEPT
+from fleetfed.gateway.machine.round_state import MAX_WAIT_AFTER_EXPIRY_MS
 from fleetfed.gateway.round.saved_round import RoundState
 from fleetfed.gateway.storage.journal import Journal
 from fleetfed.shared.errors import RejectReason, StorageError
@@ -215,7 +215,7 @@ async def test_round_key_is_erased_when_the_proposal_is_rejected(gateway: Gatewa
 
 async def test_round_key_is_erased_after_a_day_without_an_upstream_reply(gateway: GatewayHarness) -> None:
     site, stored = await _secrets(gateway)
-    gateway.timer(120_000 + KEPT - 1)
+    gateway.timer(120_000 + MAX_WAIT_AFTER_EXPIRY_MS - 1)
     await gateway.quiet()
     assert gateway.journal.load().secrets
     gateway.timer(1)
@@ -253,7 +253,7 @@ async def test_wal_left_by_a_crash_is_truncated_at_startup(
     gateway: GatewayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, stored = await _secrets(gateway)
-    monkeypatch.setattr(gateway.journal, "_cut_log", lambda: False)
+    monkeypatch.setattr(gateway.journal, "_truncate_log", lambda: False)
     await site.committed()
     assert stored in on_disk(gateway)
     await gateway.crash()

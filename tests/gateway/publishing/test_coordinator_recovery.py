@@ -27,7 +27,7 @@ async def returned(
         if lost:
             lost -= 1
             raise SessionLostError("the broker is gone")
-        message = codec.decode(Held, payload, limit=limits.MAX_PACKET)
+        message = codec.decode(Held, payload, limit=limits.MAX_PACKET_BYTES)
         found[message.topic] = message.payload
 
     held = HeldMessages(gateway.state, gateway.relay, upstream, trust=lambda: b"trust", publish=publish)

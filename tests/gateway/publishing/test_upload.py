@@ -37,7 +37,7 @@ async def test_unacknowledged_upload_sends_an_inquiry_and_resends_only_lost_chun
         upload.send()
         assert await sent() == [inquiry(raw)]
     for _ in range(2):
-        upload.resume(2 * limits.CHUNK_DATA)
+        upload.resume(2 * limits.CHUNK_DATA_BYTES)
     assert await sent() == split(message.id, raw)[2:], "two inquiries have two answers, which cost one chunk"
     upload.cancel()
     upload.send()

@@ -7,7 +7,7 @@ import pytest
 from fleetfed.gateway.round.participant import Participant, ParticipantState
 from fleetfed.shared.wire.messages import READING_DATA, MemberState
 
-# The state before, then after the presences: ready, ready without attendance, lost, resting, disconnected.
+# The state before, then after the presences: ready, ready but not awaited, lost, resting, disconnected.
 TABLE = """
 awaited       awaited       awaited       awaited       dropped_out   dropped_out
 unresponsive  awaited       unresponsive  unresponsive  dropped_out   dropped_out
@@ -22,7 +22,7 @@ READY = Participant(state=ParticipantState.AWAITED, is_ready=True, was_present=T
 def after(
     member: Participant, presence: MemberState | None, transfer: str = "", *, attends: bool = True
 ) -> Participant:
-    return member.after_presence(presence, transfer, attends=attends, now=7)
+    return member.after_presence(presence, transfer, may_await=attends, now=7)
 
 
 @pytest.mark.parametrize("row", TABLE.strip().splitlines())

@@ -12,7 +12,7 @@ from fleetfed_testing.round_events import declined
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.gateway.engine.work_queues import ROOM, JournalWriter
+from fleetfed.gateway.engine.work_queues import MAX_QUEUED_BYTES, JournalWriter
 from fleetfed.gateway.storage.journal import Journal, Rows, decline_rows, fact_rows
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.wire.envelope import MessageId
@@ -64,9 +64,9 @@ async def test_journal_writer_applies_backpressure_while_the_disk_is_slow(tmp_pa
     journal = Journal(tmp_path / "journal.db")
     writer = JournalWriter(journal, disk)  # type: ignore[arg-type]
     running = asyncio.create_task(writer.run())
-    await writer.room()
-    writer.store(_update(1, ROOM))
-    waiting = asyncio.create_task(writer.room())
+    await writer.wait_for_space()
+    writer.store(_update(1, MAX_QUEUED_BYTES))
+    waiting = asyncio.create_task(writer.wait_for_space())
     for _ in range(5):
         await asyncio.sleep(0)
     assert not waiting.done()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from fleetfed.gateway.members.site import Members
-from fleetfed.gateway.storage.roster import KEPT, REFRESH, RosterFile
+from fleetfed.gateway.storage.roster import MAX_AWAY_MS, MIN_REFRESH_INTERVAL_MS, RosterFile
 from fleetfed.shared.wire.messages import MemberState, Presence
 from fleetfed.shared.wire.topics import MemberKind
 
@@ -38,7 +38,7 @@ def test_roster_is_written_at_once_only_when_the_membership_changes(tmp_path: Pa
         "a": (MemberState.LOST, ord("a"), {"ward": "3"}),
         "b": (MemberState.DISCONNECTED, ord("b"), {"ward": "3"}),
     }
-    roster.save(1 + KEPT)
+    roster.save(1 + MAX_AWAY_MS)
     assert restored(path) == {}
 
 
@@ -47,7 +47,7 @@ def test_corrupt_roster_is_ignored(tmp_path: Path) -> None:
     assert restored(path) == {}
 
 
-@pytest.mark.parametrize(("uptime", "is_last"), [(REFRESH, False), (5000, True)])
+@pytest.mark.parametrize(("uptime", "is_last"), [(MIN_REFRESH_INTERVAL_MS, False), (5000, True)])
 def test_restart_keeps_how_long_devices_were_away(tmp_path: Path, uptime: int, is_last: bool) -> None:
     roster = RosterFile(path := tmp_path / "roster.bin", members := Members(), now=1)
     for name in "ab":
@@ -55,9 +55,9 @@ def test_restart_keeps_how_long_devices_were_away(tmp_path: Path, uptime: int, i
     roster.save(1)
     say(members, "b", MemberState.READY, now=3001)
     roster.save(1 + uptime, is_last=is_last)
-    roster = RosterFile(path, members := Members(), now=KEPT)
-    assert [(KEPT - each.seen, each.absence) for _, each in members.devices()] == [(uptime, 0), (0, 3000)]
-    roster.save(2 * KEPT - uptime)
+    roster = RosterFile(path, members := Members(), now=MAX_AWAY_MS)
+    assert [(MAX_AWAY_MS - each.seen, each.absence) for _, each in members.devices()] == [(uptime, 0), (0, 3000)]
+    roster.save(2 * MAX_AWAY_MS - uptime)
     assert list(restored(path)) == ["b"]
 
 

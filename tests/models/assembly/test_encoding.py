@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from fleetfed_testing.small_graphs import append, graph_of
 
-from fleetfed.models.assembly.encoding import encode, plain
+from fleetfed.models.assembly.encoding import as_hashable, encode
 from fleetfed.models.export import graph
 
 
@@ -29,6 +29,6 @@ def test_encoded_file_is_equivalent_to_and_smaller_than_the_standard_encoding() 
 
 def test_plain_form_distinguishes_objects_with_a_nested_difference() -> None:
     first, second = chain(), chain()
-    assert plain(first) == plain(second)
+    assert as_hashable(first) == as_hashable(second)
     second.subgraphs[0].tensors[1].shape = np.array([5], np.int32)
-    assert plain(first) != plain(second)
+    assert as_hashable(first) != as_hashable(second)

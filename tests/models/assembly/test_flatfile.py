@@ -8,7 +8,7 @@ from ai_edge_litert import schema_py_generated as schema
 
 from fleetfed.models import zoo
 from fleetfed.models.assembly import flatfile
-from fleetfed.models.assembly.encoding import encode, plain
+from fleetfed.models.assembly.encoding import as_hashable, encode
 
 
 def parse(data):
@@ -18,20 +18,20 @@ def parse(data):
 @pytest.mark.long
 def test_flatbuffer_round_trips_through_parse_and_encode():
     data = zoo.load("digits").data
-    assert plain(parse(encode(parse(data)))) == plain(parse(data))
+    assert as_hashable(parse(encode(parse(data)))) == as_hashable(parse(data))
 
 
 def test_infer_is_the_first_subgraph_and_no_subgraph_is_duplicated():
     model = parse(zoo.load("digits").data)
     assert [each.signatureKey for each in model.signatureDefs if each.subgraphIndex == 0] == [b"infer"]
-    graphs = [plain(graph) for graph in model.subgraphs]
+    graphs = [as_hashable(graph) for graph in model.subgraphs]
     assert len(set(graphs)) == len(graphs)
 
 
 def test_signatures_that_train_share_most_operators():
     model = parse(zoo.load("digits").data)
     graphs = {each.signatureKey: model.subgraphs[each.subgraphIndex] for each in model.signatureDefs}
-    descent, adam = ([plain(each) for each in graphs[name].operators] for name in (b"train_sgd", b"train_adam"))
+    descent, adam = ([as_hashable(each) for each in graphs[name].operators] for name in (b"train_sgd", b"train_adam"))
     assert len(set(descent) & set(adam)) > 0.7 * len(set(descent))
 
 

@@ -36,7 +36,7 @@ def test_corrupt_truncated_or_renamed_entry_is_a_miss_and_can_be_replaced(root: 
 
 
 def test_least_recently_used_entries_are_deleted_beyond_the_bound(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cache, "MAX_BYTES", 2500)
+    monkeypatch.setattr(cache, "MAX_CACHE_BYTES", 2500)
     for key in (b"old", b"used"):
         cache.store(key, [bytes(1000)])
     for path in root.iterdir():

@@ -11,7 +11,7 @@ from fleetfed.models.assembly.problems import CannotBuildError
 from fleetfed.models.assembly.sentinels import locate
 from fleetfed.models.builder.convert import convert
 from fleetfed.models.builder.programs import trace_model
-from fleetfed.models.builder.rules import FORWARD
+from fleetfed.models.builder.rules import FORWARD_RULES
 from fleetfed.shared.errors import ConfigError
 
 pytestmark = [*MARKS, pytest.mark.usefixtures("no_build_cache")]
@@ -31,6 +31,6 @@ def test_a_weight_must_appear_exactly_once(copies: int, message: str) -> None:
 
 def test_conversion_error_identifies_the_unsupported_operation(monkeypatch: pytest.MonkeyPatch) -> None:
     programs = trace_model(model_of((3,), L.Dense(2, activation="relu")), batch=2, loss="mse")
-    monkeypatch.setitem(FORWARD, "Relu", lambda node: tf.math.digamma(node[0]))
+    monkeypatch.setitem(FORWARD_RULES, "Relu", lambda node: tf.math.digamma(node[0]))
     with pytest.raises(CannotBuildError, match="TFLite has no operation Digamma"):
         convert(programs, clip=False)

@@ -58,11 +58,11 @@ def test_key_ignores_trained_weights_and_layer_names_but_nothing_that_the_file_c
 def test_key_covers_the_bounds_of_random_integers():
     import tensorflow as tf
 
-    from fleetfed.models.builder.fingerprint import _of_program
+    from fleetfed.models.builder.fingerprint import _hash_program
     from fleetfed.models.builder.trace import Program
 
     def key(high):
-        return _of_program(Program(lambda: [tf.random.stateless_uniform((2,), (1, 2), 0, high, tf.int32)], [], []))
+        return _hash_program(Program(lambda: [tf.random.stateless_uniform((2,), (1, 2), 0, high, tf.int32)], [], []))
 
     assert key(3) == key(3) != key(4)
 
@@ -76,8 +76,8 @@ def test_second_build_converts_nothing_and_has_its_own_weights_and_names(tmp_pat
     monkeypatch.setenv("FLEETFED_CACHE", str(tmp_path))
     first, second = (keras.Sequential([keras.Input((3,)), keras.layers.Dense(2, "softmax")]) for _ in range(2))
     lines: list[str] = []
-    builder.build(first, batch=4, tell=lines.append)
-    built = builder.build(second, batch=4, tell=lines.append)
+    builder.build(first, batch=4, on_progress=lines.append)
+    built = builder.build(second, batch=4, on_progress=lines.append)
     assert sum(line.startswith("Converting") for line in lines) == 1
     assert built.card.tensors[-1].name.startswith(second.layers[-1].name)
     x = np.random.default_rng(0).normal(size=(5, 3)).astype(np.float32)

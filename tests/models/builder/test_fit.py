@@ -11,7 +11,7 @@ import fleetfed
 from fleetfed.models.export.compare import predict
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.shared.data import dataset
-from fleetfed.shared.data.class_weights import class_weights, weighted
+from fleetfed.shared.data.class_weights import apply_class_weights, class_weights
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.arrays import part_of
 from fleetfed.shared.model.interpreter import Model, Sgd
@@ -35,7 +35,7 @@ def test_training_and_evaluation_equal_those_of_keras(case):
     with Model(built.model, card) as device:
         evaluated = device.evaluate(x, y, w=w)
         inferred, exported = device.infer(x), predict(make_inference_file(built.model), x)
-        w = weighted(card, y, w, class_weights(by_class, card))
+        w = apply_class_weights(card, y, w, class_weights(by_class, card))
         for _ in range(2):
             device.train_epoch(x, y, optimizer=Sgd(lr=0.01, momentum=0.9), order=order, w=w)
         moved = device.get_weights() - start

@@ -15,7 +15,7 @@ import pytest
 from fleetfed_testing import model_cases
 
 from fleetfed.shared.model.feeds import loss_feeds
-from fleetfed.shared.model.optimizers import MOMENTUM
+from fleetfed.shared.model.optimizers import MOVING_STATISTIC_MOMENTUM
 
 pytestmark = [
     pytest.mark.tensorflow,
@@ -153,9 +153,14 @@ CASES: dict[str, Any] = {
     ),
     "pool2d-average": classifier(IMAGE, layer("Conv2D", 4, 3), layer("AveragePooling2D", 2)),
     "norm-batch": classifier(
-        IMAGE, layer("Conv2D", 4, 3, use_bias=False), layer("BatchNormalization", momentum=MOMENTUM), layer("ReLU", 6.0)
+        IMAGE,
+        layer("Conv2D", 4, 3, use_bias=False),
+        layer("BatchNormalization", momentum=MOVING_STATISTIC_MOMENTUM),
+        layer("ReLU", 6.0),
     ),
-    "norm-batch-first": classifier(IMAGE, layer("BatchNormalization", momentum=MOMENTUM), layer("Conv2D", 4, 3)),
+    "norm-batch-first": classifier(
+        IMAGE, layer("BatchNormalization", momentum=MOVING_STATISTIC_MOMENTUM), layer("Conv2D", 4, 3)
+    ),
     "norm-group": classifier(IMAGE, layer("Conv2D", 4, 3), layer("GroupNormalization", 2), layer("Activation", "gelu")),
     "recurrent-lstm": chain(SEQUENCE, layer("LSTM", 6), layer("Dense", 3)),
     "recurrent-bidirectional": bidirectional,
@@ -203,7 +208,7 @@ def batches(card: Any, count: int) -> list[tuple[Any, Any]]:
 def expectation(programs: Any, card: Any) -> dict[str, Any]:
     """What Keras computes: its own loss, gradients and optimizers."""
     from fleetfed.models.builder import reference
-    from fleetfed.models.builder.layout import cut
+    from fleetfed.models.builder.layout import piece_values
 
     model = programs.interface.model
 
@@ -211,7 +216,9 @@ def expectation(programs: Any, card: Any) -> dict[str, Any]:
         return reference.gradients(programs.objective, loss_feeds(card, x, y, w), step=step)
 
     def flat(values: Any) -> Any:
-        return np.concatenate([cut([np.asarray(v) for v in values], piece).reshape(-1) for piece in programs.pieces])
+        return np.concatenate(
+            [piece_values([np.asarray(v) for v in values], piece).reshape(-1) for piece in programs.pieces]
+        )
 
     def whole(found: list[Any]) -> list[Any]:
         by_weight = {id(v): g for v, g in zip(model.trainable_weights, found, strict=True)}

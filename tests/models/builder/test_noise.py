@@ -17,9 +17,9 @@ def drawn(*shape: int, steps: int = 60) -> Any:
 
 
 def test_float32_remainder_is_exact_over_the_full_input_range() -> None:
-    numbers = np.arange(2 * (noise._PRIME - 1) ** 2 + 1)
+    numbers = np.arange(2 * (noise._MODULUS_PRIME - 1) ** 2 + 1)
     assert numbers[-1] < 2**24
-    np.testing.assert_array_equal(noise._remainder(tf.constant(numbers, tf.float32)), numbers % noise._PRIME)
+    np.testing.assert_array_equal(noise._remainder(tf.constant(numbers, tf.float32)), numbers % noise._MODULUS_PRIME)
 
 
 def test_noise_is_uniformly_distributed_in_the_unit_interval() -> None:

@@ -37,7 +37,7 @@ def test_objective_losses_and_metrics_match_keras(outputs, activation, loss):
         target = rng.integers(0, 2, (50, outputs)).astype(np.float32)
         y = target
         metric = "binary_accuracy" if found.classes else "mae"
-    (output,), loss_sum, score_sum = reference.judgment(objective, {"x": x, "y": y, "w": np.ones(50, np.float32)})
+    (output,), loss_sum, score_sum = reference.evaluate(objective, {"x": x, "y": y, "w": np.ones(50, np.float32)})
     expected = np.mean(keras.losses.get(loss)(target, output))
     assert loss_sum / 50 == pytest.approx(expected, rel=1e-5)
     expected = np.mean(keras.metrics.get(metric)(target, output))

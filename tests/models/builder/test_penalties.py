@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.gradient_cases import tf
 from fleetfed_testing.replayed_models import MARKS, L, keras, model_of
 
-from fleetfed.models.builder.penalties import by_example
+from fleetfed.models.builder.penalties import averaged_over_examples
 
 pytestmark = MARKS
 X = np.array([[1, -2], [3, 0], [0, 4]], np.float32)
@@ -27,7 +27,7 @@ def test_the_mean_over_examples_equals_the_penalty_of_keras(regularizer: Any) ->
     original = model.layers[-1].activity_regularizer
     model(X)
     expected = float(*model.losses)
-    with by_example(model):
+    with averaged_over_examples(model):
         model(X)
         assert float(*model.losses) == pytest.approx(expected)
     assert model.layers[-1].activity_regularizer is original

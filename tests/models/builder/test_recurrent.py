@@ -30,7 +30,7 @@ def test_recurrent_layer_loss_and_gradients_match_tensorflow(name: str) -> None:
     check(keras.Sequential([L.Input(shape, dtype="int32" if "masked" in name else "float32"), *layers]))
 
 
-@pytest.mark.parametrize(("length", "steps", "turns"), [(3, 3, 1), (16, 8, 2), (15, 5, 3), (13, 6, 2)])
-def test_scan_chunk_size_minimizes_leftover_steps(length: int, steps: int, turns: int) -> None:
+@pytest.mark.parametrize(("length", "steps", "chunks"), [(3, 3, 1), (16, 8, 2), (15, 5, 3), (13, 6, 2)])
+def test_scan_chunk_size_minimizes_leftover_steps(length: int, steps: int, chunks: int) -> None:
     (scan,) = program_of(keras.Sequential([L.Input((length, 2)), L.SimpleRNN(2)])).scans.values()
-    assert (scan.steps, scan.turns) == (steps, turns)
+    assert (scan.steps, scan.chunks) == (steps, chunks)

@@ -41,5 +41,5 @@ def test_the_step_determines_the_dropout_mask() -> None:
 
 def test_evaluation_runs_without_dropout() -> None:
     objective = summing(L.Dropout(0.5))
-    (output,), loss, score = reference.judgment(objective, {"x": X, "y": Y, "w": np.ones(2, np.float32)})
+    (output,), loss, score = reference.evaluate(objective, {"x": X, "y": Y, "w": np.ones(2, np.float32)})
     assert (output.tolist(), loss, score) == ([[3], [2]], 4 + 9, 2 + 3)

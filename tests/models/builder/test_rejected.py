@@ -6,7 +6,7 @@ from typing import Any
 
 from fleetfed_testing.gradient_cases import MARKS, tf
 
-from fleetfed.models.builder.rejected import named_in, rejected_operations
+from fleetfed.models.builder.rejected import operations_named_in, rejected_operations
 from fleetfed.models.builder.trace import Program
 
 pytestmark = MARKS
@@ -31,4 +31,4 @@ def test_an_operation_on_constants_is_not_reported() -> None:
 
 def test_each_operation_in_an_error_is_named_once() -> None:
     lines = [f"error: 'tf.{name}' op is neither a custom op nor a flex op" for name in ("Qr", "FFT2D", "Qr")]
-    assert named_in("\n".join([*lines, "note: called from 'tf.PartitionedCall'"])) == ["FFT2D", "Qr"]
+    assert operations_named_in("\n".join([*lines, "note: called from 'tf.PartitionedCall'"])) == ["FFT2D", "Qr"]

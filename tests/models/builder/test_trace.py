@@ -6,7 +6,7 @@ from typing import Any
 
 from fleetfed_testing.gradient_cases import MARKS, tf
 
-from fleetfed.models.builder.trace import READ, Program
+from fleetfed.models.builder.trace import READ_VARIABLE_OPERATION, Program
 
 pytestmark = MARKS
 SPECS = [tf.TensorSpec((2, 3))]
@@ -36,7 +36,9 @@ def test_gradients_flow_from_trained_weights_and_marked_inputs() -> None:
     program = Program(
         lambda x: [x * frozen, x * trained, tf.floor(x * trained), tf.sin(trained)], [frozen, trained], SPECS, [1]
     )
-    assert [program.slot(operation) for operation in program.operations if operation.type == READ] == [0, 1, 1, 1]
+    assert [
+        program.slot(operation) for operation in program.operations if operation.type == READ_VARIABLE_OPERATION
+    ] == [0, 1, 1, 1]
     assert among(program, program.data) == [True, True, True, False]
     assert among(program, program.active) == [False, True, False, True]
     assert among(program, program.activate([True]).active) == [True, True, False, True]

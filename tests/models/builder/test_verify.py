@@ -13,13 +13,13 @@ pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore"), pyte
 @pytest.mark.parametrize("wrong", ["relu", "gradient", "optimizer", "metric"])
 def test_build_fails_if_the_converted_file_differs_from_keras(monkeypatch, wrong):
     from fleetfed.models.builder import build, signatures
-    from fleetfed.models.builder.rules import BACKWARD, FORWARD
+    from fleetfed.models.builder.rules import BACKWARD_RULES, FORWARD_RULES
 
     if wrong == "relu":  # as if the converter had dropped it
-        monkeypatch.setitem(FORWARD, "Relu", lambda node: node[0])
+        monkeypatch.setitem(FORWARD_RULES, "Relu", lambda node: node[0])
     elif wrong == "gradient":
-        original = BACKWARD["BiasAdd"]
-        monkeypatch.setitem(BACKWARD, "BiasAdd", lambda node, flow: original(node, flow * 1.01))
+        original = BACKWARD_RULES["BiasAdd"]
+        monkeypatch.setitem(BACKWARD_RULES, "BiasAdd", lambda node, flow: original(node, flow * 1.01))
     elif wrong == "optimizer":
         original_step = signatures.Signatures._update
         monkeypatch.setattr(

@@ -72,7 +72,7 @@ def test_only_loop_invariant_constants_are_removed_from_the_loop_state() -> None
     loop.builtinOptions.bodySubgraphIndex, loop.builtinOptions.condSubgraphIndex = 1, 2
     loop.outputs += [4, 5]
     graph.body.tensors += [schema.TensorT(), schema.TensorT()]
-    folding.open_loops(graph)
+    folding.hoist_loop_constants(graph)
     assert (loop.inputs, loop.outputs, body.inputs, body.outputs, condition.inputs) == (
         [0, 1],
         [3, 4],

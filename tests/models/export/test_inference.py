@@ -13,7 +13,7 @@ from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.patch.delta import apply_patch, make_patch
 
 
-@pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.parametrize("name", zoo.MODEL_NAMES)
 @pytest.mark.long
 def test_inference_export_is_small_and_matches_the_trainable_model(name):
     data, card = trained(name)

@@ -46,7 +46,7 @@ def compare(export: bytes, reference: bytes, tolerance: float) -> None:
             np.testing.assert_allclose(found.astype(float), expected, atol=tolerance)
 
 
-@pytest.mark.parametrize("name", [*zoo.NAMES, *TASKS])
+@pytest.mark.parametrize("name", [*zoo.MODEL_NAMES, *TASKS])
 def test_an_export_in_tflite_micro_matches_the_trainable_file(name: str) -> None:
     if name in TASKS:
         data = zstandard.ZstdDecompressor().decompressobj().decompress(TASKS[name].read_bytes())

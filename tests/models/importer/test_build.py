@@ -8,7 +8,7 @@ from fleetfed_testing.small_graphs import append, graph_of, numbers
 
 import fleetfed
 from fleetfed.models.export.graph import Operator, encode
-from fleetfed.models.importer.rules import RULES
+from fleetfed.models.importer.rules import OPERATOR_RULES
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Task
@@ -127,4 +127,4 @@ def test_weight_that_is_not_finite_is_rejected() -> None:
 def test_guide_lists_exactly_the_operators_that_have_a_rule() -> None:
     guide = (Path(__file__).parents[3] / "docs/how-to/tflite.md").read_text()
     table = guide.partition("## Supported operators")[2].partition("Any other")[0]
-    assert set(re.findall(r"`(\w+)`", table)) == set(RULES)
+    assert set(re.findall(r"`(\w+)`", table)) == set(OPERATOR_RULES)

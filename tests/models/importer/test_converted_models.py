@@ -144,9 +144,9 @@ def in_litert(file, x):
     (fed,), (output,) = interpreter.get_input_details(), interpreter.get_output_details()
     results = []
     for example in x:
-        interpreter.set_tensor(fed["index"], ordinary.quantized(example[None], fed))
+        interpreter.set_tensor(fed["index"], ordinary.quantize(example[None], fed))
         interpreter.invoke()
-        results.append(ordinary.real_values(interpreter.get_tensor(output["index"]), output))
+        results.append(ordinary.dequantize(interpreter.get_tensor(output["index"]), output))
     return np.concatenate(results)
 
 
@@ -157,9 +157,9 @@ def in_micro(file, x):
     (fed,), (output,) = layout.get_input_details(), layout.get_output_details()
     results = []
     for example in x:
-        micro.set_input(ordinary.quantized(example[None], fed), 0)
+        micro.set_input(ordinary.quantize(example[None], fed), 0)
         micro.invoke()
-        results.append(ordinary.real_values(micro.get_output(0), output))
+        results.append(ordinary.dequantize(micro.get_output(0), output))
     return np.concatenate(results)
 
 
@@ -246,7 +246,7 @@ def test_int8_export_matches_the_trained_model(name, form, options):
     assert distance(in_micro(export, x), scores) < TOLERANCES["int8"]
 
 
-@pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.parametrize("name", zoo.MODEL_NAMES)
 def test_export_of_a_keras_model_imports_and_trains(name):
     ready = zoo.load(name)
     x = np.random.default_rng(0).random((32, *ready.card.input_shape), np.float32)

@@ -6,26 +6,26 @@ from fleetfed_testing.small_graphs import Writer, numbers
 from fleetfed.models.autodiff.functions import tanh
 from fleetfed.models.autodiff.tensor import record, unary
 from fleetfed.models.export.graph import Operator
-from fleetfed.models.importer.rules import RULES
+from fleetfed.models.importer.rules import OPERATOR_RULES
 from fleetfed.shared.errors import ConfigError
 
 
 def test_wrong_forward_rule_is_caught_and_its_operator_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(RULES, "TANH", lambda call, x: tanh(x) * 1.01)
+    monkeypatch.setitem(OPERATOR_RULES, "TANH", lambda call, x: tanh(x) * 1.01)
     with pytest.raises(ConfigError, match=r"operator 1 \(TANH.* differs from the original"):
         imported(perceptron(5, 3, ending=Operator.TANH))
 
 
 @pytest.mark.parametrize("options", [{}, {"classes": 3}])
 def test_wrong_rule_is_caught_in_a_quantized_file(monkeypatch: pytest.MonkeyPatch, options: dict[str, int]) -> None:
-    convolve = RULES["CONV_2D"]
-    monkeypatch.setitem(RULES, "CONV_2D", lambda call, x, kernel, bias: convolve(call, x, kernel))
+    convolve = OPERATOR_RULES["CONV_2D"]
+    monkeypatch.setitem(OPERATOR_RULES, "CONV_2D", lambda call, x, kernel, bias: convolve(call, x, kernel))
     with pytest.raises(ConfigError, match=r"operator 0 \(CONV_2D.* differs from the original"):
         imported(DIGITS_INT8.read_bytes(), **options)
 
 
 def test_wrong_gradient_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(RULES, "TANH", lambda call, x: record(unary("TANH", x), (x, lambda flow: flow * 1.5)))
+    monkeypatch.setitem(OPERATOR_RULES, "TANH", lambda call, x: record(unary("TANH", x), (x, lambda flow: flow * 1.5)))
     with pytest.raises(ConfigError, match=r"difference quotient of its loss is 0\.\d+ times the gradient"):
         imported(perceptron(5, 3, ending=Operator.TANH))
 

@@ -89,7 +89,7 @@ def test_the_shortest_window_of_one_constant_channel_gives_finite_outputs(tmp_pa
         assert np.isfinite(runtime.infer(np.ones((1, *built.card.input_shape), np.float32))).all()
 
 
-@pytest.mark.parametrize("kind", description.BUILT_IN)
+@pytest.mark.parametrize("kind", description.BUILT_IN_MODELS)
 @pytest.mark.long
 def test_a_built_in_model_has_a_repeatable_card_counts_as_untrained_and_exports(tmp_path: Path, kind: str) -> None:
     built, x = description.build(describe(tmp_path, kind), seed=5), windows_of(rows(12))
@@ -103,7 +103,7 @@ def test_a_built_in_model_has_a_repeatable_card_counts_as_untrained_and_exports(
 # The noise for only five devices is larger than a step may be.
 @pytest.mark.filterwarnings("ignore:round .*largest_step")
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", description.BUILT_IN)
+@pytest.mark.parametrize("kind", description.BUILT_IN_MODELS)
 def test_a_built_in_model_trains_under_a_privacy_floor(tmp_path: Path, kind: str) -> None:
     policy = {"exact_statistics": False, "privacy": {}}
     privacy = {"mechanism": "gateways", "epsilon": 8, "participations": 2}

@@ -9,7 +9,7 @@ from fleetfed.models import zoo
 pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
 
 
-@pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.parametrize("name", zoo.MODEL_NAMES)
 def test_shapes_and_weight_names_match_the_card(name):
     from fleetfed.models.zoo import models
 

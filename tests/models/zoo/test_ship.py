@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from fleetfed.models import zoo
-from fleetfed.models.builder.build import VERSION
+from fleetfed.models.builder.build import BUILDER_VERSION
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire import compression
 
@@ -15,13 +15,13 @@ REMEDY = "run `.venv-tf/bin/python -m fleetfed.models.zoo.ship models/zoo`, and 
 
 
 def test_shipped_models_are_from_the_current_builder():
-    for name in zoo.NAMES:
-        assert zoo.load_card(name).builder.startswith(f"fleetfed {VERSION},"), f"{name} is stale: {REMEDY}"
+    for name in zoo.MODEL_NAMES:
+        assert zoo.load_card(name).builder.startswith(f"fleetfed {BUILDER_VERSION},"), f"{name} is stale: {REMEDY}"
 
 
 @pytest.mark.tensorflow
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.parametrize("name", zoo.MODEL_NAMES)
 def test_shipped_model_files_match_a_fresh_build(name):
     from fleetfed.models.zoo.ship import shipped_files
 

@@ -12,7 +12,7 @@ from fleetfed.sdk.backtest import classes, forecasts
 from fleetfed.sdk.backtest.playback import STATES
 from fleetfed.sdk.backtest.replay import ALONE, FLEET, Backtest, Options, replay
 from fleetfed.sdk.run import Run
-from fleetfed.shared.data.readings.recording import READING, Recording, Stretch
+from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording, Stretch
 from tests.device.sensors.test_collector import Device
 
 HOUR = 3600
@@ -24,7 +24,7 @@ def recorded(values, *labels) -> Recording:
     times = FIRST + HOUR * np.arange(len(values))
     readings = {}
     for name, column in zip(("flow", "current"), values.T, strict=True):
-        readings[name] = np.array(list(zip(times, column, strict=True)), READING)
+        readings[name] = np.array(list(zip(times, column, strict=True)), READING_DTYPE)
     return Recording(readings, [Stretch(FIRST + HOUR * since, FIRST + HOUR * end, name) for since, end, name in labels])
 
 
@@ -67,7 +67,7 @@ def test_pump_without_labels_names_anothers_fault_only_in_a_fleet_and_as_a_live_
     assert (fleet.named["worn"], fleet.false["worn"], summary.warnings) == (1, 0, [])
     assert summary.remarks[-1].endswith("1 do better in the fleet than alone, and 0 do worse.")
     assert fleet.windows == {"normal": 61 - WINDOW, "worn": 41 - WINDOW}
-    assert (summary.figures[ALONE].unanswered, summary.figures[classes.MOST_FREQUENT].accuracy) == (1, 53 / 86)
+    assert (summary.figures[ALONE].unanswered, summary.figures[classes.MOST_FREQUENT_BASELINE].accuracy) == (1, 53 / 86)
 
     live, results = live_results(tmp_path, "classifier", backtest, values), backtest.results[FLEET]["pupil"]
     assert [(each["label"] == "worn", each["alarm"]) for each in live] == results[["label", "alarm"]].tolist()

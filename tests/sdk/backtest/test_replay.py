@@ -13,7 +13,7 @@ from fleetfed.sdk.backtest.alarms import count_alarms, list_alarms, list_outages
 from fleetfed.sdk.backtest.playback import STATES
 from fleetfed.sdk.backtest.replay import FLEET, NO_MODEL, Backtest, Options, replay
 from fleetfed.sdk.run import Run
-from fleetfed.shared.data.readings.recording import READING, Recording, Stretch
+from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording, Stretch
 from fleetfed.shared.errors import ConfigError
 from tests.device.sensors.test_collector import Device
 
@@ -23,7 +23,7 @@ FIRST = START + 1
 def recorded(values, *faults, first=FIRST) -> Recording:
     readings = {}
     for name, column in zip(("flow", "current"), values.T, strict=True):
-        readings[name] = np.array(list(enumerate(column.tolist(), first)), READING)
+        readings[name] = np.array(list(enumerate(column.tolist(), first)), READING_DTYPE)
     return Recording(readings, [Stretch(first + since, first + before, "valve") for since, before in faults])
 
 
@@ -142,8 +142,8 @@ def test_replay_that_cannot_give_alarms_is_rejected(count, options, message) -> 
 
 
 def test_logs_keep_their_calendar_unless_most_of_them_do_not_overlap() -> None:
-    together = timeline.plan({"a": (0, 3000), "b": (500, 3000)}, 1, 30, 0, 0, least_rows=230)
-    apart = timeline.plan({"a": (0, 3000), "b": (5000, 8000)}, 1, 30, 0, 0, least_rows=230)
+    together = timeline.plan({"a": (0, 3000), "b": (500, 3000)}, 1, 30, 0, 0, min_rows=230)
+    apart = timeline.plan({"a": (0, 3000), "b": (5000, 8000)}, 1, 30, 0, 0, min_rows=230)
     assert (together.starts, apart.starts) == ({"a": 0, "b": 0}, {"a": 0, "b": 5000})
     assert together.releases == apart.releases == [1000]
     assert "as if all had begun together" in apart.describe()[-1]

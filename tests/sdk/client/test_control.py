@@ -162,7 +162,7 @@ async def test_request_is_resent_unchanged_after_reconnect(
 async def test_pending_request_is_resent_when_the_coordinator_restarts(
     operator: OperatorConfig, coordinator: Scripted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fleetfed.sdk.client.control._FIRST_REPEAT", 2 * PATIENCE)
+    monkeypatch.setattr("fleetfed.sdk.client.control._FIRST_RESEND_SECONDS", 2 * PATIENCE)
     coordinator.script = lambda *_: []
     async with ControlClient(operator, timeout=PATIENCE) as client:
         asked = asyncio.create_task(client.request(Command.ROUND_PAUSE))

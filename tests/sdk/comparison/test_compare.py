@@ -15,8 +15,8 @@ from fleetfed_testing.simulated_digits import X, Y, run
 from fleetfed import Run
 from fleetfed.device.training.trainer import Evaluated, Trained, TrainingTask
 from fleetfed.models.builder.tensors import build_from_tensors
-from fleetfed.sdk.comparison.baselines import ALONE, CENTRAL, FEDAVG
-from fleetfed.sdk.comparison.compare import INITIAL, RUN
+from fleetfed.sdk.comparison.baselines import ALONE_LABEL, CENTRAL_LABEL, FEDAVG_LABEL
+from fleetfed.sdk.comparison.compare import INITIAL_MODEL_LABEL, RUN_LABEL
 from fleetfed.shared.errors import ConfigError
 
 PAIR = {"a": (X[:60], Y[:60]), "b": (X[60:100], Y[60:100])}
@@ -56,11 +56,11 @@ def weight(tensors: dict[str, Any]) -> dict[str, float]:
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_fedavg_is_the_exact_mean_by_examples_whatever_limits_the_run() -> None:
     rows = run_custom(2, Halfway(8000, 3_000_000), Halfway(0, 1_000_000), weight_cap=1).compare(weight).rows
-    assert rows[FEDAVG].curve == (0, 3000, 4500)
-    assert rows[FEDAVG].traffic == 2 * 2 * (4 + 4)
-    assert rows[ALONE].metrics == {"w": (6000 + 0) / 2}
-    assert rows[RUN].metrics["w"] < 4000
-    assert CENTRAL not in rows
+    assert rows[FEDAVG_LABEL].curve == (0, 3000, 4500)
+    assert rows[FEDAVG_LABEL].traffic == 2 * 2 * (4 + 4)
+    assert rows[ALONE_LABEL].metrics == {"w": (6000 + 0) / 2}
+    assert rows[RUN_LABEL].metrics["w"] < 4000
+    assert CENTRAL_LABEL not in rows
 
 
 def test_baselines_skip_aborted_rounds_and_absent_devices() -> None:
@@ -68,8 +68,8 @@ def test_baselines_skip_aborted_rounds_and_absent_devices() -> None:
     trainers = (Halfway(goal, 10) for goal in (0.0, 0.004, 0.008, 1.0))
     result = run_custom(2, *trainers, minimum_cohort=2, pace=lambda name, at: 0.0 if name in present[at] else None)
     rows = result.compare(weight).rows
-    assert rows[FEDAVG].curve == pytest.approx((0, 0.001, 0.0035))
-    assert rows[ALONE].metrics["w"] == pytest.approx((0 + 0.003 + 0.004) / 3)
+    assert rows[FEDAVG_LABEL].curve == pytest.approx((0, 0.001, 0.0035))
+    assert rows[ALONE_LABEL].metrics["w"] == pytest.approx((0 + 0.003 + 0.004) / 3)
 
 
 def test_fedavg_repeats_the_local_training_of_a_continued_run() -> None:
@@ -82,26 +82,28 @@ def test_fedavg_repeats_the_local_training_of_a_continued_run() -> None:
     }
     second = run(2, first, PAIR, validation=TEST, learning_rate=0.01, monitor="loss", seed=5, **exact, **unequal)
     rows = second.compare().rows
-    assert rows[RUN].curve == pytest.approx([row["loss"] for row in second.history])
-    assert rows[FEDAVG].curve == pytest.approx(rows[RUN].curve, abs=1e-4)
-    assert {rows[name].examples for name in (FEDAVG, CENTRAL, ALONE)} == {rows[RUN].examples}
+    assert rows[RUN_LABEL].curve == pytest.approx([row["loss"] for row in second.history])
+    assert rows[FEDAVG_LABEL].curve == pytest.approx(rows[RUN_LABEL].curve, abs=1e-4)
+    assert {rows[name].examples for name in (FEDAVG_LABEL, CENTRAL_LABEL, ALONE_LABEL)} == {rows[RUN_LABEL].examples}
 
 
 @pytest.mark.long
 def test_central_training_learns_the_classes_that_no_device_learns_alone() -> None:
     data = [(X[label == Y], Y[label == Y]) for label in (0, 1)]
     comparison = run(3, data=data, epochs=8, learning_rate=0.01).compare((X[Y < 3], Y[Y < 3]))
-    assert comparison.rows[ALONE].recall == {"0": 0.5, "1": 0.5, "2": 0}
-    assert comparison.rows[CENTRAL].recall == pytest.approx({"0": 1, "1": 1, "2": 0}, abs=0.1)
-    assert comparison.rows[CENTRAL].worst_class == "2"
+    assert comparison.rows[ALONE_LABEL].recall == {"0": 0.5, "1": 0.5, "2": 0}
+    assert comparison.rows[CENTRAL_LABEL].recall == pytest.approx({"0": 1, "1": 1, "2": 0}, abs=0.1)
+    assert comparison.rows[CENTRAL_LABEL].worst_class == "2"
 
 
 def test_run_without_validation_set_is_measured_on_held_out_examples() -> None:
     result = run(2, data=PAIR, monitor="loss")
     comparison = result.compare()
     assert comparison.title == "After 2 rounds, on all devices' held-out examples"
-    assert comparison.rows[RUN].curve[:2] == pytest.approx([row["holdout_loss"] for row in result.history], abs=1e-3)
-    assert np.isnan(result.compare(TEST).rows[RUN].curve).tolist() == [False, True, False]
+    assert comparison.rows[RUN_LABEL].curve[:2] == pytest.approx(
+        [row["holdout_loss"] for row in result.history], abs=1e-3
+    )
+    assert np.isnan(result.compare(TEST).rows[RUN_LABEL].curve).tolist() == [False, True, False]
 
 
 def test_run_without_any_test_data_is_measured_on_weighted_training_examples() -> None:
@@ -109,13 +111,13 @@ def test_run_without_any_test_data_is_measured_on_weighted_training_examples() -
     comparison = result.compare()
     assert comparison.title == "After 1 round, on all devices' training examples"
     pooled = X[:100], Y[:100], np.repeat([1.0, 2.0], [60, 40])
-    assert comparison.rows[RUN].metrics == pytest.approx(result.evaluate(pooled))
+    assert comparison.rows[RUN_LABEL].metrics == pytest.approx(result.evaluate(pooled))
 
 
 def test_model_with_only_weights_needs_an_evaluating_trainer_or_a_function() -> None:
     rows = run_custom(1, Evaluating(0.004, 30), Evaluating(0, 10)).compare().rows
-    assert rows[INITIAL].metrics["loss"] == pytest.approx(0.003)
-    assert rows[FEDAVG].metrics["loss"] == pytest.approx(0.00225)
+    assert rows[INITIAL_MODEL_LABEL].metrics["loss"] == pytest.approx(0.003)
+    assert rows[FEDAVG_LABEL].metrics["loss"] == pytest.approx(0.00225)
     result = run_custom(1, Halfway(0.004, 30), Halfway(0, 10))
     with pytest.raises(ConfigError, match="no trainer evaluated any examples"):
         result.compare()
@@ -128,7 +130,7 @@ def test_notes_report_diverged_trainings_and_a_sample_of_devices() -> None:
     result = run_custom(1, *trainers)
     trainers[0].goal = np.inf
     comparison = result.compare(weight)
-    assert comparison.rows[FEDAVG].metrics["w"] == pytest.approx(0.001)
+    assert comparison.rows[FEDAVG_LABEL].metrics["w"] == pytest.approx(0.001)
     assert "diverged or were declined in float32 FedAvg, which the baselines lack: 1." in str(comparison)
     assert "50 of the 51 devices" in str(comparison)
 
@@ -156,7 +158,9 @@ def test_progress_prints_one_full_bar_per_baseline(capsys: pytest.CaptureFixture
     result = run(1, data=PAIR)
     result.compare(progress=False)
     result.compare()
-    assert capsys.readouterr().out.splitlines() == [f"{name:<18}[{'#' * 30}]" for name in (FEDAVG, CENTRAL, ALONE)]
+    assert capsys.readouterr().out.splitlines() == [
+        f"{name:<18}[{'#' * 30}]" for name in (FEDAVG_LABEL, CENTRAL_LABEL, ALONE_LABEL)
+    ]
 
 
 @pytest.mark.tensorflow
@@ -170,6 +174,6 @@ def test_model_without_classes_is_compared_by_its_error(task: str) -> None:
     inputs = np.random.default_rng(1).normal(size=(2, 200, 3)).astype(np.float32)
     comparison = run(15, model, [(x, -x if task == "regression" else None) for x in inputs]).compare()
     errors = {name: row.metrics["error"] for name, row in comparison.rows.items()}
-    assert errors[CENTRAL] < errors[FEDAVG] < errors[INITIAL] / 2
+    assert errors[CENTRAL_LABEL] < errors[FEDAVG_LABEL] < errors[INITIAL_MODEL_LABEL] / 2
     assert comparison.metric == "error"
     assert "worst class" not in str(comparison)

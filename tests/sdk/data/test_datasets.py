@@ -102,7 +102,7 @@ def test_an_archive_like_hmp_gives_one_volunteer_to_each_device(tmp_path: Path) 
     assert len(partition.owners) == 4
     for owner, part in zip(partition.owners, partition.devices, strict=True):
         code = "abcdef".index(owner) * 10
-        assert part.x.shape[1:] == (datasets.WINDOW, 3)
+        assert part.x.shape[1:] == (datasets.WINDOW_SAMPLES, 3)
         assert np.allclose(part.x[..., 0], -1.5 + 3 * code / 63)
     assert float(np.abs(partition.validation.x).max()) <= 1.5
     with pytest.raises(ConfigError, match="enough recordings is only 6"):
@@ -112,7 +112,7 @@ def test_an_archive_like_hmp_gives_one_volunteer_to_each_device(tmp_path: Path) 
 @pytest.mark.parametrize("name", ["mnist.npz", "hmp.npz"])
 def test_real_datasets_give_every_device_enough_examples(name: str) -> None:
     partition = datasets.load(str(real_dataset(name)), PartitionConfig(devices=8))
-    assert min(len(part) for part in partition.devices) >= datasets.MINIMUM
+    assert min(len(part) for part in partition.devices) >= datasets.MIN_EXAMPLES_PER_DEVICE
     assert partition.validation.y.max() == partition.devices[0].y.max() or name == "mnist.npz"
 
 
@@ -153,16 +153,16 @@ def test_devices_keep_all_examples_if_a_validation_file_exists(tmp_path: Path) -
 def test_device_names_are_derived_from_file_names(tmp_path: Path) -> None:
     write(tmp_path / "data", **{"Living room": 5, "g-force": 5, "keys": 5, "d-1": 5})
     (tmp_path / "data" / "notes.txt").write_text("no data")
-    assert set(datasets.files(tmp_path / "data")) == {"living-room", "device-g-force", "device-keys", "d-1"}
+    assert set(datasets.device_files(tmp_path / "data")) == {"living-room", "device-g-force", "device-keys", "d-1"}
 
 
 def test_colliding_device_names_and_empty_directory_are_rejected(tmp_path: Path) -> None:
     write(tmp_path / "data", Bath=5, bath=5)
     with pytest.raises(ConfigError, match="both map to the device name 'bath'"):
-        datasets.files(tmp_path / "data")
+        datasets.device_files(tmp_path / "data")
     (tmp_path / "empty").mkdir()
     with pytest.raises(ConfigError, match="no data for devices"):
-        datasets.files(tmp_path / "empty")
+        datasets.device_files(tmp_path / "empty")
 
 
 def test_all_unusable_files_are_reported_in_one_error(tmp_path: Path) -> None:
@@ -183,6 +183,8 @@ def test_csv_label_and_ignored_columns_are_configurable(tmp_path: Path) -> None:
     rows = "".join(f"12:{minute},{minute},5,{minute % 2}\n" for minute in range(10, 40))
     (tmp_path / "d.csv").write_text("time,a,b,rain\n" + rows)
     reading = DataConfig(label="rain", ignore=("time",))
-    [device] = datasets.load(str(tmp_path / "d.csv"), PartitionConfig(devices=1, scheme="iid"), reading=reading).devices
+    [device] = datasets.load(
+        str(tmp_path / "d.csv"), PartitionConfig(devices=1, scheme="iid"), data_config=reading
+    ).devices
     assert device.x.shape == (24, 2)
     assert np.array_equal(device.x[:, 0] % 2, device.y)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 
 from fleetfed.sdk.local.display import Screen
-from fleetfed.sdk.local.report import RoundFacts
+from fleetfed.sdk.local.report import RoundSummary
 from fleetfed.shared.wire.metric import Metric
 
 
@@ -14,8 +14,8 @@ class Terminal(io.StringIO):
         return True
 
 
-def facts(number: int, score: float | None = 0.5) -> RoundFacts:
-    return RoundFacts(
+def facts(number: int, score: float | None = 0.5) -> RoundSummary:
+    return RoundSummary(
         round=number,
         version=number,
         outcome="aborted" if score is None else "committed",

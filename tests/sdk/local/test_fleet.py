@@ -13,7 +13,9 @@ from fleetfed.sdk.local.layout import FleetDirectory
 
 async def test_not_ready_reason_is_reported_until_the_device_restarts(tmp_path: Path) -> None:
     fleet = FleetProcesses(
-        FleetDirectory(tmp_path), topology.plan(devices=2, gateways=1, tiers=1, names=("attic", "bath")), broker=""
+        FleetDirectory(tmp_path),
+        topology.build_topology(devices=2, gateways=1, tiers=1, names=("attic", "bath")),
+        broker="",
     )
     for name, reason in (("attic", "not ready: data.npz: the file is empty"), ("bath", "")):
         await fleet.supervisor.start(name, (sys.executable, "-c", "import signal; signal.pause()"))

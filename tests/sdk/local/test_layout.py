@@ -24,7 +24,7 @@ from fleetfed.shared.trust.identity import Identity
 def test_generated_config_loads_for_every_role(tmp_path: Path) -> None:
     directory = FleetDirectory(tmp_path / "run")
     directory.prepare()
-    tree = topology.plan(devices=3, gateways=2, tiers=2)
+    tree = topology.build_topology(devices=3, gateways=2, tiers=2)
     keyring = layout.make_keys(directory, tree, now=unix_ms())
     layout.write_broker(directory, keyring)
     (directory.path / "model.tflite").write_bytes(b"x")
@@ -50,14 +50,14 @@ def test_generated_config_loads_for_every_role(tmp_path: Path) -> None:
         assert settings_read.data.path == directory.role(device.id) / "data.npz"
         assert Identity.load(settings_read.identity, role=Role.DEVICE).certificate.site == device.site
     operator = OperatorConfig.load(directory.path / "operator.toml")
-    assert Identity.load(operator.identity, role=Role.OPERATOR).certificate.id == layout.OPERATOR
+    assert Identity.load(operator.identity, role=Role.OPERATOR).certificate.id == layout.OPERATOR_ID
     directory.release()
 
 
 async def test_metrics_endpoints_appear_in_configs_and_prometheus_targets(tmp_path: Path) -> None:
     directory = FleetDirectory(tmp_path / "run")
     directory.prepare()
-    tree = topology.plan(devices=2, gateways=1, tiers=1)
+    tree = topology.build_topology(devices=2, gateways=1, tiers=1)
     fleet = FleetProcesses(directory, tree, broker="embedded", metrics=True)
     assert set(fleet.listens) == {"coordinator", "g-north"}
     assert len(set(fleet.listens.values())) == 2
@@ -112,7 +112,7 @@ def test_two_runs_do_not_share_a_directory(tmp_path: Path) -> None:
 
 def test_a_demo_does_not_replace_a_quickstart_fleet_even_without_its_operator_file(tmp_path: Path) -> None:
     directory = FleetDirectory(tmp_path)
-    directory.prepare(lasting=True)
+    directory.prepare(persistent=True)
     (state := directory.role("coordinator") / "state").mkdir(parents=True)
     directory.release()
     with pytest.raises(ConfigError, match="quickstart"):

@@ -61,7 +61,7 @@ async def test_killed_process_error_names_the_signal(tmp_path: Path) -> None:
 async def test_stop_escalates_to_sigkill_and_reports_no_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(processes, "STOP_SECONDS", 0.2)
+    monkeypatch.setattr(processes, "STOP_TIMEOUT_SECONDS", 0.2)
     stubborn = """
         import signal, time
         signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -70,15 +70,15 @@ def test_metric_that_devices_would_count_is_rejected() -> None:
 
 def test_features_that_outgrow_their_cache_give_the_same_run() -> None:
     cached = simulated(rounds=1, validation=TEST)
-    with mock.patch("fleetfed.shared.data.feature_store.FeatureStore.room", return_value=0):
+    with mock.patch("fleetfed.shared.data.feature_store.FeatureStore.free_bytes", return_value=0):
         uncached = simulated(rounds=1, validation=TEST)
     assert (uncached.sha256, uncached.metrics) == (cached.sha256, cached.metrics)
 
 
 @pytest.mark.long
 def test_memory_of_a_validation_does_not_grow_by_the_features_that_outgrow_their_cache(monkeypatch) -> None:
-    monkeypatch.setattr(features, "_MAX_IN_MEMORY", 20_000)
-    monkeypatch.setattr(features, "_MAX_READ", 0)
+    monkeypatch.setattr(features, "_MAX_MEMORY_STORE_BYTES", 20_000)
+    monkeypatch.setattr(features, "_MAX_READ_CACHE_BYTES", 0)
     built = model()
 
     def peak(pictures: int) -> int:

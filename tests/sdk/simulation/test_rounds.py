@@ -11,7 +11,7 @@ import pytest
 from fleetfed_testing.simulated_digits import PARTS, X, Y, run, step_of
 from fleetfed_testing.training_jobs import Fixed, trained
 
-from fleetfed.sdk.run import COLUMNS
+from fleetfed.sdk.run import HISTORY_COLUMNS
 from fleetfed.shared.errors import ConfigError
 
 
@@ -46,7 +46,7 @@ def test_an_aborted_round_has_all_columns_and_its_reason() -> None:
     history = run(
         1, quorum_minimum=6, pace=lambda device, number: None if (device, number) == ("d-02", 1) else 2
     ).history
-    assert [tuple(row) for row in history] == [COLUMNS, (*COLUMNS, "holdout_baseline_accuracy")]
+    assert [tuple(row) for row in history] == [HISTORY_COLUMNS, (*HISTORY_COLUMNS, "holdout_baseline_accuracy")]
     assert [row["reason"] for row in history] == [
         "only 5 of 6 required contributors (quorum_minimum); silent (1)",
         None,

@@ -51,7 +51,7 @@ def test_a_forecasters_baseline_repeats_the_last_row(regression, ahead, expected
 
 def test_an_inflated_count_does_not_dictate_the_baseline():
     each = [words(10, 1.0), words(10, 2.0), words(10**6, 6.0)]
-    assert LAYOUT.decode(LAYOUT.level_holdout(np.sum(each, axis=0), each)).holdout_baseline == 3
+    assert LAYOUT.decode(LAYOUT.cap_holdout(np.sum(each, axis=0), each)).holdout_baseline == 3
 
 
 def test_a_device_without_a_baseline_hides_that_of_the_others_but_keeps_the_scores():

@@ -36,6 +36,6 @@ def test_impossible_counts_are_rejected(place: int, word: int) -> None:
 
 def test_plain_round_caps_device_counts_at_four_times_the_typical_size() -> None:
     each = [words(HONEST), words(HONEST), words((1e9, 0, 0, 1e9, 0, 0, 1e9, 0))]
-    found = LAYOUT.decode(LAYOUT.level_holdout(np.sum(each, axis=0), each)).counts
+    found = LAYOUT.decode(LAYOUT.cap_holdout(np.sum(each, axis=0), each)).counts
     assert found is not None
     assert (found.devices, found.cells.tolist()) == (3, [[12, 42], [2, 4]])

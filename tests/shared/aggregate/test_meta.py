@@ -49,7 +49,7 @@ def test_inflated_holdout_count_is_capped_at_the_median() -> None:
 
     honest = [words(20, 19), words(24, 24), words(10, 9)]
     each = [*honest, words(10**9, 0), words(0, 0)]
-    said = layout.decode(layout.level_holdout(np.sum(each, axis=0, dtype=np.uint64), each), count=5)
+    said = layout.decode(layout.cap_holdout(np.sum(each, axis=0, dtype=np.uint64), each), count=5)
     assert said.holdout_examples == 20 + 20 + 10 + 20
     assert said.holdout_score == pytest.approx((19 + 20 + 9) / 70, abs=1e-4)
     assert said.holdout_loss == pytest.approx(0.5, abs=1e-3)

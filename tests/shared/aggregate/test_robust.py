@@ -52,7 +52,7 @@ def test_the_order_of_the_sites_changes_no_bit_of_the_mean(order: list[PartialSu
 
 
 def test_the_median_in_small_blocks_equals_numpys_in_the_units_of_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(robust, "_BLOCK", 100)
+    monkeypatch.setattr(robust, "_MAX_SORT_CELLS", 100)
     assert np.array_equal(RobustMean(Robust.MEDIAN, tuple(HONEST)).mean(GRID), np.median(MEANS, axis=0))
 
 

@@ -8,7 +8,7 @@ import pytest
 from fleetfed_testing.signed_fleet import T0, SignedFleet
 
 from fleetfed.shared.audit.check import check_anchor, read_logs
-from fleetfed.shared.audit.log import LOG, AuditEntry, AuditLog, AuditReport, head_of, read_log
+from fleetfed.shared.audit.log import LOG_FILE_NAME, AuditEntry, AuditLog, AuditReport, head_of, read_log
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 
@@ -23,7 +23,11 @@ def append(directory: Path, *signers: Identity) -> None:
 
 
 def reports(directory: Path, *, since: int = 0) -> list[AuditReport]:
-    return list(read_logs(directory / LOG, NEW, since=since, wanted=lambda entry: entry.what == "round.start").values())
+    return list(
+        read_logs(
+            directory / LOG_FILE_NAME, NEW, since=since, entry_filter=lambda entry: entry.what == "round.start"
+        ).values()
+    )
 
 
 def test_log_of_previous_key_is_reported_after_the_current_log(tmp_path: Path) -> None:
@@ -51,7 +55,7 @@ def test_missing_earlier_log_is_reported_only_within_the_checked_period(tmp_path
 
 
 def test_anchor_detects_log_rollback_on_every_check(tmp_path: Path) -> None:
-    path, anchors = tmp_path / LOG, tmp_path / "anchors"
+    path, anchors = tmp_path / LOG_FILE_NAME, tmp_path / "anchors"
     anchors.mkdir()
     append(tmp_path, NEW)
     backup = {each: each.read_bytes() for each in (path, head_of(path))}

@@ -15,7 +15,16 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from fleetfed.shared.audit import log as audit
-from fleetfed.shared.audit.log import BROKEN, LOG, MAX_LINE, RESTORE, AuditEntry, AuditLog, head_of, read_log
+from fleetfed.shared.audit.log import (
+    BROKEN_EVENT,
+    LOG_FILE_NAME,
+    MAX_LINE_BYTES,
+    RESTORE_EVENT,
+    AuditEntry,
+    AuditLog,
+    head_of,
+    read_log,
+)
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.trust.keys import SigningKey
 
@@ -30,7 +39,7 @@ def written(directory: Path, count: int = 3) -> Path:
     log.append(now=NOW)
     for number in range(1, count):
         log.append(AuditEntry(who="alice", what="round.start", about={"rounds": number}), now=NOW + number)
-    return directory / LOG
+    return directory / LOG_FILE_NAME
 
 
 def problem(path: Path) -> str:
@@ -44,7 +53,7 @@ def test_audit_entries_round_trip_and_can_be_filtered(tmp_path: Path) -> None:
     assert (report.problem, report.count, report.key) == ("", 4, KEY.public.hex())
     assert report.entries[1] == AuditEntry(number=2, at=NOW + 1, who="alice", what="round.start", about={"rounds": 1})
     assert report.entries[3].rejected == "no_round"
-    assert read_log(path, wanted=lambda entry: entry.who == "bob").entries == report.entries[3:]
+    assert read_log(path, entry_filter=lambda entry: entry.who == "bob").entries == report.entries[3:]
 
 
 def test_each_line_is_plain_json(tmp_path: Path) -> None:
@@ -65,11 +74,11 @@ def test_audit_entries_are_size_limited_and_redact_binary_values(tmp_path: Path)
         AuditEntry(who="\U0001f600" * 999, what="\x00" * 999, rejected="\x00" * 999, about=about), now=NOW
     )
     AuditLog(tmp_path, KEY).append(AuditEntry(who="a", what="b", about={"bundle": b"secret"}), now=NOW)
-    text = (tmp_path / LOG).read_bytes()
-    assert max(map(len, text.splitlines(keepends=True))) <= MAX_LINE
+    text = (tmp_path / LOG_FILE_NAME).read_bytes()
+    assert max(map(len, text.splitlines(keepends=True))) <= MAX_LINE_BYTES
     assert b"secret" not in text
     assert b"6 bytes" in text
-    assert problem(tmp_path / LOG) == ""
+    assert problem(tmp_path / LOG_FILE_NAME) == ""
 
 
 # --- Tampering --------------------------------------------------------------------------------------------------------
@@ -120,9 +129,9 @@ def test_rewritten_log_with_valid_hashes_fails_the_signed_head_check(tmp_path: P
     forged = AuditLog(tmp_path, SigningKey.generate())
     for _ in range(2):
         forged.append(AuditEntry(who="bob", what="round.start", about={"rounds": 0}), now=NOW)
-    path.write_bytes((tmp_path / LOG).read_bytes())
+    path.write_bytes((tmp_path / LOG_FILE_NAME).read_bytes())
     assert "does not match the signed head" in problem(path)
-    head_of(path).write_bytes(head_of(tmp_path / LOG).read_bytes())
+    head_of(path).write_bytes(head_of(tmp_path / LOG_FILE_NAME).read_bytes())
     assert "signed with a different key" in problem(path)
     assert read_log(path).key != KEY.public.hex()
 
@@ -202,7 +211,7 @@ def test_every_confirmed_entry_survives_kill_9(tmp_path: Path, confirmed: int) -
             process.stdout.readline()
         process.kill()
     AuditLog(tmp_path, KEY).append(AuditEntry(who="alice", what="after"), now=NOW)
-    report = read_log(tmp_path / LOG, key=KEY.public)
+    report = read_log(tmp_path / LOG_FILE_NAME, key=KEY.public)
     assert report.problem == ""
     assert sum(entry.what == "round.start" for entry in report.entries) >= confirmed
 
@@ -211,7 +220,7 @@ def test_a_new_key_begins_a_new_log_and_keeps_the_old_one(tmp_path: Path) -> Non
     written(tmp_path)
     new = SigningKey.generate()
     AuditLog(tmp_path, new).append(AuditEntry(who="alice", what="round.pause"), now=NOW)
-    report = read_log(tmp_path / LOG, key=new.public)
+    report = read_log(tmp_path / LOG_FILE_NAME, key=new.public)
     assert report.problem == ""
     assert [entry.what for entry in report.entries] == ["log.begin", "round.pause"]
     old = tmp_path / str(report.entries[0].about["before"])
@@ -286,7 +295,7 @@ def test_log_rollback_is_detected_by_the_anchor(tmp_path: Path, attack: str, res
     checking = AuditLog(tmp_path, KEY) if restart else log
     checking.append(now=NOW + 20, anchor=log.anchor)
     checking.append(now=NOW + 30)
-    (broken,) = (entry for entry in read_log(path).entries if entry.what == BROKEN)
+    (broken,) = (entry for entry in read_log(path).entries if entry.what == BROKEN_EVENT)
     assert "the log had 4" in str(broken.about["why"])
 
 
@@ -304,7 +313,7 @@ def test_log_growth_restore_and_foreign_anchor_are_not_reported_as_tampering(tmp
     for each, data in backup.items():
         each.write_bytes(data)
     restored = AuditLog(path.parent, KEY)
-    deed(restored, what=RESTORE, now=NOW + 30)
+    deed(restored, what=RESTORE_EVENT, now=NOW + 30)
     restored.append(now=NOW + 40, anchor=log.anchor)
     assert read_log(path).count == 4
 
@@ -313,13 +322,13 @@ def test_log_growth_restore_and_foreign_anchor_are_not_reported_as_tampering(tmp
     deed(restored, now=NOW + 50)
     head_of(path).write_bytes(before)
     restored.append(now=NOW + 60)
-    assert read_log(path).entries[-1].what == BROKEN
+    assert read_log(path).entries[-1].what == BROKEN_EVENT
 
 
 async def test_failed_audit_log_check_is_logged_and_retried(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(audit, "_WATCH_SECONDS", 0)
+    monkeypatch.setattr(audit, "_CHECK_INTERVAL_SECONDS", 0)
     with pytest.raises(asyncio.CancelledError):
         await audit.watch_log(AsyncMock(side_effect=[StorageError("disk full"), None, asyncio.CancelledError]))
     assert caplog.messages == ["cannot check the audit log: disk full"]
@@ -336,11 +345,11 @@ def test_log_with_retention_stays_bounded_and_verifiable_across_restarts(tmp_pat
     for number in range(30):
         log = AuditLog(tmp_path, KEY, keep=4)
         log.append(ENTRY, now=NOW, anchor=anchor)
-        anchor, report = log.anchor, read_log(tmp_path / LOG, key=KEY.public)
+        anchor, report = log.anchor, read_log(tmp_path / LOG_FILE_NAME, key=KEY.public)
         assert not report.problem
         assert min(number, 4) <= len(report.entries) == report.count - report.trimmed <= 8
-        assert BROKEN not in [each.what for each in report.own]
-    assert audit.signed_part(tmp_path / LOG) == {path: path.read_bytes() for path in log.files()}
+        assert BROKEN_EVENT not in [each.what for each in report.maintenance_entries]
+    assert audit.signed_part(tmp_path / LOG_FILE_NAME) == {path: path.read_bytes() for path in log.files()}
 
 
 def test_removing_old_entries_without_the_key_is_detected(tmp_path: Path) -> None:
@@ -356,7 +365,7 @@ def test_retention_keeps_a_log_that_was_tampered_with(tmp_path: Path, forged: by
     changed = forged + path.read_bytes().replace(b"alice", b"carol", 1)
     path.write_bytes(changed)
     AuditLog(tmp_path, KEY, keep=4).append(now=NOW)
-    assert read_log(path).entries[-1].what == BROKEN
+    assert read_log(path).entries[-1].what == BROKEN_EVENT
     assert (tmp_path / f"audit-{NOW}.jsonl").read_bytes() == changed
 
 

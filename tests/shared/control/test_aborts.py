@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.replies import reply
 
-from fleetfed.shared.control.aborts import explain, lasting_failure, remedy
+from fleetfed.shared.control.aborts import explain, persistent_failure, remedy
 from fleetfed.shared.control.replies import RoundRow
 
 
@@ -75,5 +75,5 @@ def test_rounds_pause_when_all_devices_decline_persistently(
     changes: dict[str, Any], failures: int, pauses: bool
 ) -> None:
     history = [row() for _ in range(9)] + [row(**changes)]
-    why = lasting_failure(history, failures=failures)
+    why = persistent_failure(history, failures=failures)
     assert why.startswith("10 rounds in a row were aborted: only 0 of 2 required contributors") if pauses else why == ""

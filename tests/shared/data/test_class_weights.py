@@ -10,7 +10,7 @@ import pytest
 from fleetfed_testing.small_models import small_model, with_output
 from sklearn.utils.class_weight import compute_sample_weight
 
-from fleetfed.shared.data.class_weights import class_weights, weighted
+from fleetfed.shared.data.class_weights import apply_class_weights, class_weights
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import join
@@ -21,7 +21,7 @@ CARD = with_output(small_model(width=3)[1], class_names=tuple("abcde"))
 
 def weights(setting: Any, y: Any, card: Any = CARD, *, w: Any = None, x: Any = None) -> Any:
     data = Dataset(np.ones((len(y), 3)) if x is None else np.array(x), np.asarray(y))
-    return weighted(card, data.y, w, class_weights(setting, card, data))
+    return apply_class_weights(card, data.y, w, class_weights(setting, card, data))
 
 
 def test_balanced_class_weights_match_scikit_learn() -> None:

@@ -65,8 +65,8 @@ def test_examples_of_a_file_survive_an_addition_but_no_deletion(tmp_path, remove
 def test_room_ends_at_the_limit_and_returns_when_entries_are_deleted(tmp_path):
     store = FeatureStore(tmp_path / "features.db", DataConfig(max_mib=1))
     store.claim(b"base", [], None)
-    empty = store.room()
+    empty = store.free_bytes()
     store.put([(b"key", 1, bytes(1 << 20))])
-    assert store.room() <= 0 < empty
+    assert store.free_bytes() <= 0 < empty
     store.claim(b"base", [], None)
-    assert store.room() == empty
+    assert store.free_bytes() == empty

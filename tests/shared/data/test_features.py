@@ -101,7 +101,7 @@ def test_corrupt_cache_changes_no_update_and_is_rebuilt(train, passes, tmp_path,
 def test_full_or_unwritable_disk_changes_no_update(train, tmp_path, monkeypatch):
     first, file = train(), tmp_path / "features.db"
     file.unlink()
-    monkeypatch.setattr(feature_store, "RESERVE", 1 << 60)
+    monkeypatch.setattr(feature_store, "DISK_RESERVE_BYTES", 1 << 60)
     assert (train(), entries(tmp_path)) == (first, 0)
     file.unlink()
     file.mkdir()
@@ -109,7 +109,7 @@ def test_full_or_unwritable_disk_changes_no_update(train, tmp_path, monkeypatch)
 
 
 def test_features_of_a_sensor_stay_in_bounded_memory(passes, tmp_path, monkeypatch):
-    monkeypatch.setattr(features, "_MAX_IN_MEMORY", 30 * 264)
+    monkeypatch.setattr(features, "_MAX_MEMORY_STORE_BYTES", 30 * 264)
     device = trainer(tmp_path, function="fleetfed_testing.pretrained:sensor")
     device.train(task(tmp_path))
     device.train(task(tmp_path))

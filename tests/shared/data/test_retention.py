@@ -39,7 +39,7 @@ class Board:
     def boot(self, *times: float) -> None:
         self.now = START + times[0]
         examples = Examples(self.directory, keep_days=KEEP_DAYS)
-        with closing(ReadingStore(self.directory / "readings.db", UNITS, most_bytes=1 << 26)) as readings:
+        with closing(ReadingStore(self.directory / "readings.db", UNITS, max_bytes=1 << 26)) as readings:
             collector = Collector(SENSORS, readings, "label", self.now)
             for each in times:
                 self.now = START + each
@@ -53,7 +53,7 @@ class Board:
             collector.save(self.now)
 
     def examples(self) -> list[float]:
-        with closing(sqlite3.connect(self.directory / store.FILE)) as db:
+        with closing(sqlite3.connect(self.directory / store.DATABASE_FILE_NAME)) as db:
             return [self.times[number] for (number,) in db.execute("SELECT class FROM examples ORDER BY id")]
 
     def kept(self) -> list[float]:

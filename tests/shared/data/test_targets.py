@@ -120,4 +120,4 @@ def test_labels_of_new_classes_are_counted_with_several_outputs() -> None:
     labels = np.array([("cat", 1), ("fish", 2), ("fish", 3)], dtype=[("animal", "U4"), ("age", "f4")])
     with pytest.raises(DataError, match="'fish' is not one of"):
         targets.fit(labels, 3, "pets")
-    assert targets.of_new_classes == 2
+    assert targets.unknown_class_count == 2

@@ -15,7 +15,7 @@ from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.keys import SigningKey, signature_is_good
+from fleetfed.shared.trust.keys import SigningKey, is_valid_signature
 
 pkcs11 = pytest.importorskip("pkcs11")
 MODULE = "/usr/lib/softhsm/libsofthsm2.so"
@@ -46,7 +46,7 @@ def test_a_saved_key_signs_again_after_the_token_has_ended_its_session(uri: str,
     first.save(tmp_path / "a.key")
     second = SigningKey.load(tmp_path / "a.key")
     signature = first.sign(b"data")
-    assert signature_is_good(first.public, b"data", signature)
+    assert is_valid_signature(first.public, b"data", signature)
     assert second.sign(b"data") == signature
     pkcs11.lib(MODULE).reinitialize()
     assert second.sign(b"data") == signature

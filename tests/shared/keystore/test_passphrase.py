@@ -9,7 +9,7 @@ from fleetfed_testing.command_line import call
 
 from fleetfed.cli.app import run
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.keystore.passphrase import VARIABLE
+from fleetfed.shared.keystore.passphrase import FILE_ENV_VARIABLE
 from fleetfed.shared.trust.keys import SigningKey
 
 pytestmark = pytest.mark.slow
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 def secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "passphrase"
     path.write_text("correct horse\n")
-    monkeypatch.setenv(VARIABLE, str(path))
+    monkeypatch.setenv(FILE_ENV_VARIABLE, str(path))
     return path
 
 
@@ -49,16 +49,16 @@ def test_only_commands_that_sign_need_the_passphrase(
     assert call(capsys, "keys", "rotate", "root", "--passphrase", "--keys", keys)[1]["active"]
     offline = [keys / "authority.key", *(keys / "trust" / "offline").iterdir()]
     assert [path.read_text().split()[1] for path in offline] == ["passphrase"] * 4
-    monkeypatch.delenv(VARIABLE)
+    monkeypatch.delenv(FILE_ENV_VARIABLE)
     for command in ("crl", "list", "status"):
         assert call(capsys, "keys", command, "--keys", keys)[0] == 0
     registry = (keys / "members.json").read_bytes()
     issue = ["keys", "issue", "d-1", "--role", "device", "--site", "north", "--keys", str(keys)]
     for arguments in (issue, ["revoke", "operator", "--keys", str(keys)]):
         assert run(arguments) == 2
-        assert VARIABLE in capsys.readouterr().err
+        assert FILE_ENV_VARIABLE in capsys.readouterr().err
         assert (keys / "members.json").read_bytes() == registry
-    monkeypatch.setenv(VARIABLE, str(secret))
+    monkeypatch.setenv(FILE_ENV_VARIABLE, str(secret))
     assert run(issue) == 0
 
 

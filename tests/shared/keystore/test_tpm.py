@@ -16,7 +16,7 @@ from fleetfed_testing.waiting import wait_until
 from fleetfed.device.cli import main
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.keys import signature_is_good
+from fleetfed.shared.trust.keys import is_valid_signature
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("swtpm_setup", "tpm2_unseal")]
 
@@ -68,7 +68,7 @@ def test_token_and_key_work_only_with_their_own_tpm(
     use("own")
     hub.run(f"join {invitation} --dir d")
     identity = Identity.load(Path("d/device/identity"))
-    assert signature_is_good(identity.certificate.public_key, b"data", identity.key.sign(b"data"))
+    assert is_valid_signature(identity.certificate.public_key, b"data", identity.key.sign(b"data"))
     use("other")
     with pytest.raises(ConfigError, match="tpm2_load"):
         Identity.load(Path("d/device/identity")).key.sign(b"data")

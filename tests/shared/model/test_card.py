@@ -67,7 +67,7 @@ def test_card_decoding_ignores_unknown_fields():
         ({"layout": bytes(32)}, RejectReason.MALFORMED),
         ({"layout": bytes(31)}, RejectReason.OUT_OF_RANGE),
         ({"file_bytes": 100}, RejectReason.MALFORMED),
-        ({"file_bytes": limits.MAX_BLOB + 1}, RejectReason.OUT_OF_RANGE),
+        ({"file_bytes": limits.MAX_BLOB_BYTES + 1}, RejectReason.OUT_OF_RANGE),
         ({"batch": 0}, RejectReason.OUT_OF_RANGE),
     ],
 )
@@ -120,7 +120,7 @@ def test_a_moved_tensor_is_rejected_by_the_layout_hash():
 
 def test_oversized_card_is_rejected_before_parsing():
     with pytest.raises(RemoteProtocolError) as caught:
-        ModelCard.decode(b"\x00" * (limits.MAX_MANIFEST + 1))
+        ModelCard.decode(b"\x00" * (limits.MAX_MANIFEST_BYTES + 1))
     assert caught.value.reason is RejectReason.TOO_LARGE
 
 

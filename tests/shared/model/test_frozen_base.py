@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.pretrained import CARD, FILE, X, Y, task
 
 from fleetfed.shared.errors import RemoteProtocolError
-from fleetfed.shared.model.card import SIGNATURES
+from fleetfed.shared.model.card import TRAINABLE_SIGNATURES
 from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.model.probe import probe
 
@@ -26,7 +26,9 @@ def test_head_learns_from_features_and_agrees_with_the_whole_model(tmp_path):
         assert model.evaluate(features, Y).loss_sum == model.evaluate(x, Y).loss_sum < before.loss_sum
 
 
-@pytest.mark.parametrize("change", [{"signatures": SIGNATURES}, {"features": replace(CARD.features, inputs=("z",))}])
+@pytest.mark.parametrize(
+    "change", [{"signatures": TRAINABLE_SIGNATURES}, {"features": replace(CARD.features, inputs=("z",))}]
+)
 def test_card_whose_features_do_not_fit_is_rejected(change):
     with pytest.raises(RemoteProtocolError, match="features"):
         replace(CARD, **change).validate()

@@ -35,7 +35,7 @@ def data(made: BuiltModel, n: int, seed: int = 7):
     return x, rng.integers(0, made.card.classes, n)
 
 
-@pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.parametrize("name", zoo.MODEL_NAMES)
 def test_loss_gradients_and_scores_match_tensorflow(name):
     expected = np.load(VECTORS / f"model_{name}.npz")
     made = zoo.load(name)
@@ -48,7 +48,7 @@ def test_loss_gradients_and_scores_match_tensorflow(name):
 
 
 @pytest.mark.parametrize("rule", RULES)
-@pytest.mark.parametrize("name", zoo.NAMES)
+@pytest.mark.parametrize("name", zoo.MODEL_NAMES)
 @pytest.mark.long
 def test_training_steps_match_tensorflow(name, rule):
     expected = np.load(VECTORS / f"model_{name}.npz")

@@ -12,8 +12,8 @@ import pytest
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.optimizers import (
-    MOMENTUM,
-    NOISE_PERIOD,
+    MOVING_STATISTIC_MOMENTUM,
+    NOISE_PERIOD_STEPS,
     Adam,
     Optimizer,
     Sgd,
@@ -149,8 +149,8 @@ def test_proximal_term_keeps_weights_near_their_initial_values() -> None:
 
 
 def test_noise_counter_increments_per_step_and_wraps_at_its_period() -> None:
-    steps = [int(step_constants(Sgd(noise=NOISE_PERIOD - 2), step)["step"]) for step in range(4)]
-    assert steps == [NOISE_PERIOD - 2, NOISE_PERIOD - 1, 0, 1]
+    steps = [int(step_constants(Sgd(noise=NOISE_PERIOD_STEPS - 2), step)["step"]) for step in range(4)]
+    assert steps == [NOISE_PERIOD_STEPS - 2, NOISE_PERIOD_STEPS - 1, 0, 1]
 
 
 def test_live_statistics_flag_is_passed_as_a_step_constant() -> None:
@@ -211,5 +211,5 @@ def test_estimated_moving_statistic_removes_initial_value_bias(steps: int) -> No
     start, seen = np.array([1.0, 0.0], dtype=np.float32), np.array([0.01, 5.0], dtype=np.float32)
     moved = start
     for _ in range(steps):
-        moved = moved * np.float32(MOMENTUM) + seen * np.float32(1 - MOMENTUM)
+        moved = moved * np.float32(MOVING_STATISTIC_MOMENTUM) + seen * np.float32(1 - MOVING_STATISTIC_MOMENTUM)
     np.testing.assert_allclose(estimate_statistic(start, moved, steps), seen, rtol=1e-3)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.step import MAX_STEPS, StepBound, VersionPath, step_bound, step_rms
 from fleetfed.shared.model.table import read_weights, write_weights
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 
 FILE, CARD = small_model()
 TABLE = CARD.table
@@ -38,7 +38,7 @@ def with_value(value: float) -> bytes:
 
 def large(bound: StepBound, far: float, versions: int = 1) -> bool:
     try:
-        bound.check(far, versions=versions, what="version 2")
+        bound.check(far, versions=versions, description="version 2")
     except RemoteProtocolError as error:
         return error.reason is RejectReason.LARGE_STEP
     return False
@@ -49,7 +49,7 @@ def large(bound: StepBound, far: float, versions: int = 1) -> bool:
 
 @pytest.mark.parametrize("at_once", [3, 1 << 16])
 def test_step_rms_is_the_root_mean_square_of_all_weight_changes(monkeypatch: pytest.MonkeyPatch, at_once: int) -> None:
-    monkeypatch.setattr("fleetfed.shared.model.step._AT_ONCE", at_once)
+    monkeypatch.setattr("fleetfed.shared.model.step._CHUNK_VALUES", at_once)
     data = bytearray(FILE)
     rng = np.random.default_rng(1)
     change = rng.normal(size=TABLE.parameters).astype(np.float32)
@@ -130,21 +130,25 @@ def test_steps_within_the_bound_satisfy_the_cumulative_bound(steps: list[float])
 
 
 def test_step_bound_is_derived_from_the_policy() -> None:
-    assert step_bound(replace(UNRESTRICTED, largest_step=0.5, models=(OWNED,))) == StepBound(0.5, frozenset({OWNED}))
-    assert step_bound(UNRESTRICTED) == StepBound()
+    assert step_bound(replace(UNRESTRICTED_POLICY, largest_step=0.5, models=(OWNED,))) == StepBound(
+        0.5, frozenset({OWNED})
+    )
+    assert step_bound(UNRESTRICTED_POLICY) == StepBound()
 
 
 # --- The way ----------------------------------------------------------------------------------------------------------
 
 
 def walk(start: bytes, *, held: int | None = 5, largest: float = 1.0) -> VersionPath:
-    return VersionPath(StepBound(largest, frozenset({OWNED})), held=held, files=frozenset({ONE}), start=start)
+    return VersionPath(
+        StepBound(largest, frozenset({OWNED})), current_version=held, files=frozenset({ONE}), start=start
+    )
 
 
 def test_patches_from_current_model_are_bounded_without_full_comparison() -> None:
     way = walk(ONE)
     way.step(FILE, moved(0.9), TABLE, base=5, target=6, sha256=TWO)
-    assert not way.needs_whole(6, TWO)
+    assert not way.needs_total_check(6, TWO)
     with pytest.raises(RemoteProtocolError, match="version 7"):
         way.step(FILE, moved(1.1), TABLE, base=6, target=7, sha256=THREE)
 
@@ -159,7 +163,7 @@ def test_patches_with_overlapping_versions_require_full_comparison(
     way = walk(ONE, held=held)
     for base, target in patches:
         way.step(FILE, FILE, TABLE, base=base, target=target, sha256=TWO)
-    assert way.needs_whole(7, TWO) is whole
+    assert way.needs_total_check(7, TWO) is whole
 
 
 def test_patches_up_to_the_current_version_are_not_bounded() -> None:
@@ -171,19 +175,19 @@ def test_patches_up_to_the_current_version_are_not_bounded() -> None:
 
 def test_full_model_file_is_bounded_against_the_current_model() -> None:
     way = walk(TWO)
-    assert way.needs_whole(7, TWO)
-    way.check_whole(FILE, TABLE.layout_hash(), moved(1.9), TABLE, version=7)
+    assert way.needs_total_check(7, TWO)
+    way.check_total(FILE, TABLE.layout_hash(), moved(1.9), TABLE, version=7)
     with pytest.raises(RemoteProtocolError, match=r"version 7: .* 2 times the per-version limit"):
-        way.check_whole(FILE, TABLE.layout_hash(), moved(2.1), TABLE, version=7)
+        way.check_total(FILE, TABLE.layout_hash(), moved(2.1), TABLE, version=7)
     with pytest.raises(RemoteProtocolError, match="large_step: the model's tensors do not match"):
-        way.check_whole(FILE, bytes(32), moved(0.1), TABLE, version=7)
+        way.check_total(FILE, bytes(32), moved(0.1), TABLE, version=7)
 
 
 def test_owner_approved_model_is_exempt_and_becomes_the_new_baseline() -> None:
-    assert not walk(TWO).needs_whole(6, OWNED)
+    assert not walk(TWO).needs_total_check(6, OWNED)
     way = walk(TWO)
     way.step(FILE, moved(50.0), TABLE, base=5, target=6, sha256=OWNED)
-    assert not way.needs_whole(7, THREE)
+    assert not way.needs_total_check(7, THREE)
     with pytest.raises(RemoteProtocolError, match="version 7"):
         way.step(FILE, moved(1.1), TABLE, base=6, target=7, sha256=THREE)
     # From a whole file that they named, too.
@@ -193,26 +197,26 @@ def test_owner_approved_model_is_exempt_and_becomes_the_new_baseline() -> None:
 
 
 def test_previously_installed_model_needs_no_full_comparison() -> None:
-    assert not walk(TWO).needs_whole(9, ONE)
+    assert not walk(TWO).needs_total_check(9, ONE)
 
 
 @pytest.mark.parametrize(("held", "largest"), [(None, 1.0), (5, 0.0)])
 def test_step_check_is_skipped_for_first_version_or_without_a_bound(held: int | None, largest: float) -> None:
     way = walk(TWO, held=held, largest=largest)
     way.step(FILE, with_value(math.nan), TABLE, base=5, target=6, sha256=THREE)
-    assert not way.needs_whole(6, THREE)
+    assert not way.needs_total_check(6, THREE)
 
 
 def test_full_comparison_is_skipped_when_local_version_exceeds_the_offer() -> None:
-    assert not walk(TWO, held=2**50).needs_whole(6, THREE)
+    assert not walk(TWO, held=2**50).needs_total_check(6, THREE)
 
 
 def test_different_file_with_the_current_version_needs_full_comparison() -> None:
-    assert walk(TWO).needs_whole(5, THREE)
+    assert walk(TWO).needs_total_check(5, THREE)
 
 
 def test_version_path_does_not_bound_moving_statistics() -> None:
     every = range(len(TABLE.tensors))
-    way = VersionPath(StepBound(1.0), held=5, files=frozenset(), start=TWO, statistics=every)
+    way = VersionPath(StepBound(1.0), current_version=5, files=frozenset(), start=TWO, statistics=every)
     way.step(FILE, moved(9.0), TABLE, base=5, target=6, sha256=THREE)
-    way.check_whole(FILE, TABLE.layout_hash(), moved(9.0), TABLE, version=6)
+    way.check_total(FILE, TABLE.layout_hash(), moved(9.0), TABLE, version=6)

@@ -76,7 +76,7 @@ def test_special_float_values_round_trip_bit_for_bit():
         ((slot("x", (4,), 0), slot("y", (4,), 12)), 100, RejectReason.MALFORMED),
         ((slot("x", (4,), 0), slot("x", (4,), 16)), 100, RejectReason.MALFORMED),
         ((slot("x", (limits.MAX_PARAMETERS + 1,), 0),), 100, RejectReason.TOO_LARGE),
-        ((slot("x", (4,), 0),), limits.MAX_BLOB + 1, RejectReason.TOO_LARGE),
+        ((slot("x", (4,), 0),), limits.MAX_BLOB_BYTES + 1, RejectReason.TOO_LARGE),
     ],
 )
 def test_a_table_that_does_not_fit_its_file_is_rejected(tensors, size, reason):

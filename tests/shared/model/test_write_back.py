@@ -11,13 +11,13 @@ import fleetfed
 from fleetfed.models import zoo
 from fleetfed.models.export.graph import encode, parse
 from fleetfed.models.importer.layers import Layer, find_layers, gain_of
-from fleetfed.models.importer.network import ABSENT, Network, Node, read_network
-from fleetfed.models.importer.origin import place_of
+from fleetfed.models.importer.network import ABSENT_TENSOR, Network, Node, read_network
+from fleetfed.models.importer.origin import origin_layer_of
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard, file_fields
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.stored import Grid, Stored
+from fleetfed.shared.model.stored import Grid, StoredTensor
 from fleetfed.shared.model.write_back import _store_layer, write_back
 
 ORIGINAL = DIGITS_INT8.read_bytes()
@@ -221,17 +221,17 @@ def constant(dtype, *shape, scales=1, zero=0):
     if np.dtype(dtype).kind != "f":
         scale = np.ones((scales, *[1] * (len(shape) - 1)), np.float32)
         grid = Grid(scale, np.full(scale.shape, zero))
-    return Stored(name="", shape=shape, dtype=np.dtype(dtype), raw=np.zeros(shape, dtype), grid=grid)
+    return StoredTensor(name="", shape=shape, dtype=np.dtype(dtype), raw=np.zeros(shape, dtype), grid=grid)
 
 
 def store(tensors, *, kind="FULLY_CONNECTED", uses=1, **values):
     """Store values by role in one layer with these tensors, and return what was clipped."""
-    node = Node(number=0, kind=kind, inputs=(ABSENT, *range(len(tensors))), outputs=())
+    node = Node(number=0, kind=kind, inputs=(ABSENT_TENSOR, *range(len(tensors))), outputs=())
     layer = Layer(nodes=[node] * uses, weights={role: number for number, role in enumerate(values)})
     network = Network(tensors=tensors, nodes=layer.nodes, inputs={}, outputs={})
     places = {role: tensors[number] for role, number in layer.weights.items()}
     return _store_layer(
-        place_of(network, layer), places, {role: np.array(each, np.float32) for role, each in values.items()}
+        origin_layer_of(network, layer), places, {role: np.array(each, np.float32) for role, each in values.items()}
     )
 
 

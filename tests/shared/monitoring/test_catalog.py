@@ -2,7 +2,7 @@
 
 import re
 
-from fleetfed.shared.monitoring.catalog import CATALOG, PORTS, SERIES, MetricSource, MetricType, of_role
+from fleetfed.shared.monitoring.catalog import CATALOG, DEFAULT_PORTS, SERIES_NAMES, MetricSource, MetricType, of_role
 
 _STANDARD = {
     "process_cpu_seconds_total",
@@ -28,11 +28,11 @@ def test_metric_names_follow_prometheus_conventions() -> None:
 
 
 def test_series_names_are_unique_across_metrics() -> None:
-    assert len(SERIES) == sum(len(metric.series) for metric in CATALOG.values())
+    assert len(SERIES_NAMES) == sum(len(metric.series) for metric in CATALOG.values())
 
 
 def test_every_role_has_a_port_and_metrics() -> None:
-    assert set(PORTS) == set(MetricSource)
-    assert len(set(PORTS.values())) == len(PORTS)
+    assert set(DEFAULT_PORTS) == set(MetricSource)
+    assert len(set(DEFAULT_PORTS.values())) == len(DEFAULT_PORTS)
     for role in MetricSource:
         assert {"fleetfed_build_info", "fleetfed_ready", "fleetfed_failures_total"} <= of_role(role).keys()

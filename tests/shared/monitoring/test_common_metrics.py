@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
-from fleetfed.shared.monitoring.failures import MODES, Failure
+from fleetfed.shared.monitoring.failures import COUNTED_MODES, Failure
 from fleetfed.shared.monitoring.samples import Samples
 
 
@@ -35,5 +35,5 @@ def test_rejections_are_summed_by_failure_mode_and_unknown_reasons_share_one_lab
 def test_a_failure_mode_that_never_happened_is_reported_as_zero() -> None:
     samples = Samples(MetricSource.GATEWAY)
     common_metrics.add_failures(samples, {Failure.DROPOUT: 3})
-    found = {mode: samples.value("fleetfed_failures_total", mode) for mode in MODES}
-    assert found == dict.fromkeys(MODES, 0) | {Failure.DROPOUT: 3}
+    found = {mode: samples.value("fleetfed_failures_total", mode) for mode in COUNTED_MODES}
+    assert found == dict.fromkeys(COUNTED_MODES, 0) | {Failure.DROPOUT: 3}

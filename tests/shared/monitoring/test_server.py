@@ -50,7 +50,7 @@ class Somebody:
 
 @contextmanager
 def serving(role: Somebody, *, patience: float = 30.0) -> Iterator[MonitoringServer]:
-    server = MonitoringServer(MonitoringConfig(listen="127.0.0.1:0"), role, patience=patience)
+    server = MonitoringServer(MonitoringConfig(listen="127.0.0.1:0"), role, timeout_seconds=patience)
     try:
         yield server
     finally:
@@ -139,14 +139,14 @@ def is_dropped(server: MonitoringServer, request: bytes) -> bool:
 
 
 async def test_an_oversized_or_unfinished_request_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fleetfed.shared.monitoring.server._REQUEST_SECONDS", 0.2)
+    monkeypatch.setattr("fleetfed.shared.monitoring.server._REQUEST_TIMEOUT_SECONDS", 0.2)
     with serving(Somebody()) as server:
         assert is_dropped(server, b"GET / HTTP/1.1\r\nCookie: " + b"x" * 9000 + b"\r\n\r\n")
         assert is_dropped(server, b"GET / HTTP/1.1\r\n")
 
 
 async def test_a_connection_beyond_the_limit_is_dropped_until_another_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fleetfed.shared.monitoring.server._CONNECTIONS", 1)
+    monkeypatch.setattr("fleetfed.shared.monitoring.server._MAX_CONNECTIONS", 1)
     with serving(Somebody()) as server:
         with socket.create_connection(("127.0.0.1", server.port)):
             assert is_dropped(server, b"GET / HTTP/1.1\r\n\r\n")

@@ -15,10 +15,10 @@ from fleetfed_testing.mqtt_peer import MakePeer
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
-from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.clock import DAY_MS, unix_ms
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.diagnosis import (
-    ConnectionTrouble,
+    ConnectionFailureLog,
     diagnose,
     expiry_warning,
     find_local_problem,
@@ -29,10 +29,10 @@ from fleetfed.shared.trust.x509 import ValidityPeriod
 
 
 def test_expired_certificate_diagnosis_reports_expiry_and_current_time(fleet_pki: FleetPki, tmp_path: Path) -> None:
-    made = unix_ms() - 3 * DAY
+    made = unix_ms() - 3 * DAY_MS
     files = fleet_pki.authority.issue("d-old", MemberRole.DEVICE, tmp_path, now=made, days=1)
     config = ConnectionConfig(host="localhost", client_id="d-old", tls=files)
-    assert find_local_problem(config, now=unix_ms() - int(2.5 * DAY)) == ""
+    assert find_local_problem(config, now=unix_ms() - int(2.5 * DAY_MS)) == ""
     problem = find_local_problem(config, now=unix_ms())
     assert "the TLS certificate of d-old" in problem
     assert problem.count("UTC") == 2
@@ -45,7 +45,7 @@ async def test_client_with_expired_certificate_reports_the_cause_and_warns_once(
     any_broker: RunningBroker, peer: MakePeer, fleet_pki: FleetPki, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
-    made = unix_ms() - 3 * DAY
+    made = unix_ms() - 3 * DAY_MS
     files = fleet_pki.authority.issue("d-1", MemberRole.DEVICE, tmp_path, now=made, days=1)
     one = await peer(dataclasses.replace(any_broker.config("d-1"), tls=files), connected=False)
     await eventually(lambda: "cannot connect" in caplog.text)
@@ -82,7 +82,7 @@ def test_certificate_of_an_unknown_authority_suggests_a_replaced_hub(
 
 def test_a_local_cause_is_dropped_once_it_has_gone(fleet_pki: FleetPki, tmp_path: Path) -> None:
     files = fleet_pki.authority.issue("d-2", MemberRole.DEVICE, tmp_path, now=unix_ms(), days=1)
-    config, trouble = ConnectionConfig(host="localhost", client_id="d-2", tls=files), ConnectionTrouble()
+    config, trouble = ConnectionConfig(host="localhost", client_id="d-2", tls=files), ConnectionFailureLog()
     away = files.key.rename(tmp_path / "away")
     trouble.failed(config, "connection refused", probe=False)
     assert files.key.name in trouble.cause
@@ -106,20 +106,20 @@ async def test_session_takeover_reports_duplicate_identity_and_delays_reconnect(
 
 
 def test_repeated_short_connections_suggest_a_duplicate_identity() -> None:
-    trouble = ConnectionTrouble()
+    trouble = ConnectionFailureLog()
     config = ConnectionConfig(host="localhost", client_id="d-1", tls=None)
     for _ in range(3):
-        assert not trouble.lost(config, lasted=0.5, code=None)
+        assert not trouble.lost(config, duration_seconds=0.5, code=None)
     assert trouble.cause == ""
-    assert not trouble.lost(config, lasted=0.5, code=None)
+    assert not trouble.lost(config, duration_seconds=0.5, code=None)
     assert "may be using the identity d-1" in trouble.cause
-    assert trouble.lost(config, lasted=500.0, code=ReasonCode.SESSION_TAKEN_OVER)
+    assert trouble.lost(config, duration_seconds=500.0, code=ReasonCode.SESSION_TAKEN_OVER)
 
 
 def test_certificate_expiry_warning_starts_60_days_before_expiry() -> None:
-    long, short = ValidityPeriod("g-north", 0, 730 * DAY), ValidityPeriod("d-07", 0, 30 * DAY)
-    assert expiry_warning("certificate", long, now=669 * DAY) == ""
-    assert "expires in 60 days" in expiry_warning("certificate", long, now=670 * DAY)
+    long, short = ValidityPeriod("g-north", 0, 730 * DAY_MS), ValidityPeriod("d-07", 0, 30 * DAY_MS)
+    assert expiry_warning("certificate", long, now=669 * DAY_MS) == ""
+    assert "expires in 60 days" in expiry_warning("certificate", long, now=670 * DAY_MS)
     # Devices renew after half of their 30 days, or a little later.
-    assert expiry_warning("certificate", short, now=19 * DAY) == ""
-    assert "expired on" in expiry_warning("certificate", short, now=31 * DAY)
+    assert expiry_warning("certificate", short, now=19 * DAY_MS) == ""
+    assert "expired on" in expiry_warning("certificate", short, now=31 * DAY_MS)

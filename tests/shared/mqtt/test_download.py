@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.mqtt.download import PATIENCE, Download
+from fleetfed.shared.mqtt.download import INITIAL_CHUNK_TIMEOUT_MS, Download
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.blobs import make_publishable, part_count
 
@@ -93,17 +93,17 @@ def test_a_download_keeps_its_window_and_resumes_where_it_stopped(tmp_path: Path
 
 def test_stalled_download_resubscribes_and_then_requests_republishing(link: Link) -> None:
     download = link.download
-    download.timer(now=PATIENCE - 1)
+    download.timer(now=INITIAL_CHUNK_TIMEOUT_MS - 1)
     assert link.take() == []
-    download.timer(now=PATIENCE)
-    download.probed(PATIENCE, now=PATIENCE)
-    assert link.take() == [("probe", PATIENCE), ("subscribe", 0), ("subscribe", 1)]
-    assert download.next_deadline() == 3 * PATIENCE, "the patience doubles"
-    download.timer(now=3 * PATIENCE)
-    download.probed(3 * PATIENCE, now=3 * PATIENCE)
+    download.timer(now=INITIAL_CHUNK_TIMEOUT_MS)
+    download.probed(INITIAL_CHUNK_TIMEOUT_MS, now=INITIAL_CHUNK_TIMEOUT_MS)
+    assert link.take() == [("probe", INITIAL_CHUNK_TIMEOUT_MS), ("subscribe", 0), ("subscribe", 1)]
+    assert download.next_deadline() == 3 * INITIAL_CHUNK_TIMEOUT_MS, "the patience doubles"
+    download.timer(now=3 * INITIAL_CHUNK_TIMEOUT_MS)
+    download.probed(3 * INITIAL_CHUNK_TIMEOUT_MS, now=3 * INITIAL_CHUNK_TIMEOUT_MS)
     assert link.take()[1] == ("republish", (0, 1, 2, 3))
-    link.deliver(0, now=3 * PATIENCE)
-    assert download.next_deadline() == 4 * PATIENCE
+    link.deliver(0, now=3 * INITIAL_CHUNK_TIMEOUT_MS)
+    assert download.next_deadline() == 4 * INITIAL_CHUNK_TIMEOUT_MS
 
 
 @pytest.mark.parametrize("chunk_time", [10, 4_000, 7_700, 31_000, 123_000])

@@ -16,7 +16,7 @@ def test_leftover_topics_round_trip_through_the_state_file(tmp_path: Path) -> No
 
 
 def test_corrupt_lines_and_wildcards_are_skipped(tmp_path: Path) -> None:
-    (tmp_path / leftovers.FILE).write_bytes(b"a/1\n\xff\0\n#\na/+\n" + b"a" * 257 + b"\n\na/2")
+    (tmp_path / leftovers.FILE_NAME).write_bytes(b"a/1\n\xff\0\n#\na/+\n" + b"a" * 257 + b"\n\na/2")
     assert leftovers.read(tmp_path) == {"a/1", "a/2"}
 
 

@@ -83,7 +83,7 @@ async def test_handler_may_publish_while_reading_is_stopped(peer: MakePeer) -> N
 async def test_unacknowledged_publish_keeps_queue_limit_while_handler_progresses(
     peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fleetfed.shared.mqtt.inbox._STUCK", PATIENCE)
+    monkeypatch.setattr("fleetfed.shared.mqtt.inbox._STUCK_HANDLER_SECONDS", PATIENCE)
     flood = [publish_packet(b"work", bytes(100), mid=number) for number in range(1, 101)]
     with RawBroker(flood, confirms=False) as broker:
         config = ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="d-1", protocol=V311, queue_messages=8)

@@ -18,9 +18,9 @@ from fleetfed.shared.wire.topics import SiteTopics
 def test_chunk_fits_the_profile_size_limits_in_every_encoding(profile: Profile) -> None:
     chunk, quotas = Endpoint(host="h", profile=profile).chunk, QUOTAS[profile]
     held = Held(topic=SiteTopics("f" * 48, "_").blob(bytes(16), 8191), payload=bytes(chunk))
-    assert chunk <= quotas.largest(retain=True)
+    assert chunk <= quotas.max_payload_bytes(retain=True)
     for payload in (codec.encode(held), split(bytes(16), bytes(1 << 20), chunk=chunk)[0]):
-        assert len(payload) <= min(quotas.largest(retain=False), quotas.unconfirmed)
+        assert len(payload) <= min(quotas.max_payload_bytes(retain=False), quotas.unconfirmed)
 
 
 def test_a_profile_bounds_keepalive_session_expiry_and_chunks() -> None:

@@ -24,8 +24,8 @@ def broker(managed_broker: ManagedBroker) -> ManagedBroker:
 
 @pytest.fixture
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quota, "LONGEST_PAUSE", 0.02)
-    monkeypatch.setattr(quota, "_LONGEST_PAUSE_TOO_LARGE", 0.02)
+    monkeypatch.setattr(quota, "MAX_RETRY_PAUSE_SECONDS", 0.02)
+    monkeypatch.setattr(quota, "_MAX_TOO_LARGE_PAUSE_SECONDS", 0.02)
 
 
 def config(broker: ManagedBroker, name: str = "a", profile: Profile = Profile.NONE) -> ConnectionConfig:
@@ -114,7 +114,7 @@ async def test_quota_refusal_or_disconnect_is_reported_and_retried_promptly(
 ) -> None:
     # As after a long outage: any other failure would now wait for up to an hour.
     monkeypatch.setattr(reconnect.Backoff, "bound", 3600.0)
-    monkeypatch.setattr("fleetfed.shared.mqtt.session.LONGEST_PAUSE", 0.02)
+    monkeypatch.setattr("fleetfed.shared.mqtt.session.MAX_RETRY_PAUSE_SECONDS", 0.02)
     broker.refuse_connects = [code]
     one = await peer(config(broker))
     assert QUOTA_CODES[code] in one.session.quota.status().lower()

@@ -14,7 +14,13 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt import reconnect
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint, Protocol, split_address
 from fleetfed.shared.mqtt.reasons import ReasonCode
-from fleetfed.shared.mqtt.reconnect import FIRST, STABLE, Addresses, Backoff, VersionChoice
+from fleetfed.shared.mqtt.reconnect import (
+    FIRST_RETRY_MAX_SECONDS,
+    STABLE_CONNECTION_SECONDS,
+    Addresses,
+    Backoff,
+    VersionChoice,
+)
 from fleetfed.shared.mqtt.tls import TlsFiles
 
 
@@ -27,17 +33,17 @@ def test_backoff_delays_stay_within_a_non_decreasing_bound(seed: int, cap: float
         bounds.append(backoff.bound)
         assert 0.0 <= backoff.delay() <= bounds[-1] <= cap
     assert bounds == sorted(bounds)
-    assert bounds[0] <= FIRST
+    assert bounds[0] <= FIRST_RETRY_MAX_SECONDS
 
 
 def test_backoff_resets_only_after_a_stable_connection() -> None:
     backoff = Backoff(random.Random(1))
     for _ in range(5):
         backoff.delay()
-    backoff.connected_for(STABLE / 2)
+    backoff.connected_for(STABLE_CONNECTION_SECONDS / 2)
     assert backoff.bound == 16.0
-    backoff.connected_for(STABLE)
-    assert backoff.bound == FIRST
+    backoff.connected_for(STABLE_CONNECTION_SECONDS)
+    assert backoff.bound == FIRST_RETRY_MAX_SECONDS
 
 
 def test_backoff_bound_stays_capped_after_many_attempts() -> None:
@@ -68,9 +74,9 @@ def test_every_node_is_tried_before_a_pause() -> None:
 def test_node_with_stable_connection_is_retried_first() -> None:
     addresses = Addresses(config())
     at = addresses.config.port
-    assert not addresses.lost(STABLE)
+    assert not addresses.lost(STABLE_CONNECTION_SECONDS)
     assert addresses.config.port == at
-    assert addresses.lost(STABLE / 2), "a node that throws us out at once is as good as gone"
+    assert addresses.lost(STABLE_CONNECTION_SECONDS / 2), "a node that throws us out at once is as good as gone"
     assert addresses.config.port != at
 
 
@@ -82,7 +88,7 @@ def test_initial_node_choice_is_balanced_and_deterministic_per_client() -> None:
 
 def test_single_broker_is_always_retried_with_backoff() -> None:
     addresses = Addresses(config(others=()))
-    assert [addresses.failed(), addresses.lost(0.0), addresses.lost(STABLE)] == [False] * 3
+    assert [addresses.failed(), addresses.lost(0.0), addresses.lost(STABLE_CONNECTION_SECONDS)] == [False] * 3
     assert addresses.config.port == 1
 
 
@@ -168,5 +174,5 @@ def test_lasting_refusal_slows_the_attempts_until_a_connection_lasts() -> None:
     delays = [backoff.delay_after_refusal() for _ in range(40)]
     assert sum(delays[:5]) < 16
     assert 450 <= min(delays[20:]) <= max(delays) <= 900
-    backoff.connected_for(STABLE)
-    assert backoff.delay_after_refusal() <= FIRST
+    backoff.connected_for(STABLE_CONNECTION_SECONDS)
+    assert backoff.delay_after_refusal() <= FIRST_RETRY_MAX_SECONDS

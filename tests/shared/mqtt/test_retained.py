@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.mqtt import retained
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
-from fleetfed.shared.mqtt.retained import UNSAVED, RetainedMessages
+from fleetfed.shared.mqtt.retained import BROKER_SAVE_SECONDS, RetainedMessages
 
 
 class Broker:
@@ -73,7 +73,7 @@ async def test_retained_message_set_while_offline_is_published_on_reconnect() ->
         assert not broker.heard
         broker.up = True
         messages.connected()
-        await messages.settled()
+        await messages.wait_published()
         assert broker.heard == [("plan", b"7"), ("revoked", b"d-1")]
 
 
@@ -86,7 +86,7 @@ async def test_unacknowledged_retained_message_is_republished_on_reconnect() -> 
         messages.lost()
         broker.up = True
         messages.connected()
-        await messages.settled()
+        await messages.wait_published()
         assert broker.kept == {"plan": b"7"}
 
 
@@ -94,14 +94,14 @@ async def test_retained_message_persisted_by_the_broker_is_not_republished() -> 
     broker = Broker()
     async with client(broker) as messages:
         messages.put("trust", b"1")
-        await messages.settled()
-        broker.now += UNSAVED + 1
+        await messages.wait_published()
+        broker.now += BROKER_SAVE_SECONDS + 1
         messages.put("plan", b"7")
-        await messages.settled()
+        await messages.wait_published()
         messages.lost()
         broker.heard.clear()
         messages.connected()
-        await messages.settled()
+        await messages.wait_published()
         # The broker may not have written this one to its disk before it was killed.
         assert broker.heard == [("plan", b"7")]
 
@@ -111,15 +111,15 @@ async def test_all_retained_messages_are_republished_after_session_loss() -> Non
     async with client(broker) as messages:
         messages.put("blob/0", lambda: b"large")
         messages.put("plan", b"7")
-        await messages.settled()
-        broker.now += UNSAVED + 1
+        await messages.wait_published()
+        broker.now += BROKER_SAVE_SECONDS + 1
         messages.lost()
         broker.heard.clear()
-        messages.doubt()
+        messages.assume_all_lost()
         # A connection that is gone before anything was published changes nothing about that.
         messages.lost()
         messages.connected()
-        await messages.settled()
+        await messages.wait_published()
         assert broker.heard == [("plan", b"7"), ("blob/0", b"large")]
 
 
@@ -127,7 +127,7 @@ async def test_retained_message_on_the_will_topic_is_not_republished() -> None:
     broker = Broker()
     async with client(broker) as messages:
         messages.put("state", b"ready since 1")
-        await messages.settled()
+        await messages.wait_published()
         messages.lost(will="state")
         broker.heard.clear()
         messages.connected()
@@ -136,7 +136,7 @@ async def test_retained_message_on_the_will_topic_is_not_republished() -> None:
 
 
 async def test_rejected_retained_message_is_retried_without_blocking_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retained, "REJECTED_WAIT", 0.0)
+    monkeypatch.setattr(retained, "REJECTED_RETRY_SECONDS", 0.0)
     broker = Broker()
     broker.rejects.add("plan")
     async with client(broker) as messages:
@@ -168,7 +168,7 @@ async def test_urgent_retained_message_is_published_before_deferred_ones() -> No
         for index in range(100):
             messages.put(f"blob/{index}", b"x", later=True)
         messages.put("plan", b"7")
-        await messages.settled()
+        await messages.wait_published()
         assert broker.heard.index(("plan", b"7")) <= 8
 
 
@@ -180,7 +180,7 @@ async def test_missing_payload_does_not_block_other_retained_messages() -> None:
     async with client(broker) as messages:
         messages.put("blob/0", gone)
         messages.put("plan", b"7")
-        await messages.settled()
+        await messages.wait_published()
         assert broker.kept == {"plan": b"7"}
 
 
@@ -190,8 +190,8 @@ async def test_cleared_topics_are_evicted_after_the_broker_persistence_interval(
         for number in range(100):
             broker.now += 1
             messages.put(f"blob/{number}", b"")
-            await messages.settled()
-        assert len(messages._messages) <= UNSAVED + 2
+            await messages.wait_published()
+        assert len(messages._messages) <= BROKER_SAVE_SECONDS + 2
 
 
 async def test_done_callback_runs_once_for_a_republished_message() -> None:
@@ -211,7 +211,7 @@ async def test_done_callback_is_skipped_for_a_superseded_message() -> None:
     async with client(broker) as messages:
         messages.put("a", b"", done=lambda: done.append("superseded"))
         messages.put("a", b"1", done=lambda: done.append("counts"))
-        await messages.settled()
+        await messages.wait_published()
         assert done == ["counts"]
 
 
@@ -236,7 +236,7 @@ def test_broker_converges_to_the_latest_retained_messages_after_any_failures(ste
                         messages.put(topic, wanted[topic])
                     case ("wait",):
                         await rest()
-                        broker.now += UNSAVED + 1
+                        broker.now += BROKER_SAVE_SECONDS + 1
                         saved = dict(broker.kept)
                     case ("rest",):
                         await rest()
@@ -251,10 +251,10 @@ def test_broker_converges_to_the_latest_retained_messages_after_any_failures(ste
                             broker.kept = dict(saved)
                         elif how == "lose":
                             broker.kept, saved = {}, {}
-                            messages.doubt()
+                            messages.assume_all_lost()
             broker.up = True
             messages.connected()
-            await messages.settled()
+            await messages.wait_published()
             assert broker.kept == {topic: payload for topic, payload in wanted.items() if payload}
 
     asyncio.run(run())

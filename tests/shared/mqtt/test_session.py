@@ -57,7 +57,7 @@ async def test_retained_message_is_delivered_with_the_retain_flag(any_broker: Ru
 async def test_slow_suback_triggers_resubscription_only_on_mqtt_311(
     any_broker: RunningBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session, "SLOW_GRANT", 0.0)
+    monkeypatch.setattr(session, "SLOW_SUBACK_SECONDS", 0.0)
     one = await peer(any_broker.config("d-1"))
     for topic in ("plan", "state/d-1"):
         await one.session.publish(topic, b"7", retain=True)

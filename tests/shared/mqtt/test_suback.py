@@ -22,8 +22,8 @@ from fleetfed.shared.mqtt.quota import Pacer
 @pytest.fixture
 def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[RawBroker]:
     """A broker whose failures all count as timeouts."""
-    monkeypatch.setattr(suback, "SLOW_FAILURE", 0.0)
-    monkeypatch.setattr(session, "SLOW_GRANT", math.inf)
+    monkeypatch.setattr(suback, "SLOW_FAILURE_SECONDS", 0.0)
+    monkeypatch.setattr(session, "SLOW_SUBACK_SECONDS", math.inf)
     with RawBroker([]) as running:
         yield running
 
@@ -44,7 +44,7 @@ async def test_only_filters_that_time_out_are_retried_on_the_same_connection(bro
 @pytest.mark.parametrize(
     ("code", "seconds", "requests"),
     [
-        pytest.param(0x80, 4.0, suback.ATTEMPTS, id="timeout"),
+        pytest.param(0x80, 4.0, suback.MAX_ATTEMPTS_PER_FILTER, id="timeout"),
         pytest.param(0x80, 0.1, 1, id="prompt-denial"),
         pytest.param(0x87, 4.0, 1, id="slow-denial-with-reason"),
     ],

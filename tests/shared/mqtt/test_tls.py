@@ -11,7 +11,7 @@ from fleetfed_testing.brokers import FleetPki
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
-from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.clock import DAY_MS, unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 
@@ -86,7 +86,7 @@ def test_revocation_list_is_checked(files: TlsFiles, fleet_pki: FleetPki, tmp_pa
 @pytest.mark.parametrize("days", [-1, 1])
 def test_server_dates_are_ignored_only_if_the_clock_is_behind_the_own_identity(tmp_path: Path, days: int) -> None:
     keyring = Keyring.create(tmp_path, "demo", now=unix_ms())
-    keyring.issue([NewMember(id="v", role=MemberRole.VIEWER)], now=unix_ms() + days * DAY)
+    keyring.issue([NewMember(id="v", role=MemberRole.VIEWER)], now=unix_ms() + days * DAY_MS)
     tls = keyring.identity_directory("v") / "tls"
     context = client_context(TlsFiles(tls / "ca.pem", tls / "cert.pem", tls / "key.pem"))
     no_check_time = 0x200000

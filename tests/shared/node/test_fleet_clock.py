@@ -33,7 +33,9 @@ class Machine:
         self.true = T0
         self.ahead = ahead
         self.node_ahead = 0
-        self.clock = FleetClock(CERTIFICATE, own=lambda: self.true + self.ahead, steady=lambda: self.true - T0 + 5)
+        self.clock = FleetClock(
+            CERTIFICATE, wall_clock=lambda: self.true + self.ahead, steady=lambda: self.true - T0 + 5
+        )
         self.presence = OwnPresence(CERTIFICATE, self.clock, software="test")
 
     @property
@@ -45,7 +47,7 @@ class Machine:
         """Say the presence and hand over the answer, if any; return whether the time changed."""
         payload = self.presence.ready()
         self.true += takes // 2
-        said = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE)
+        said = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE_BYTES)
         answer = clock_answer(payload, said, now=self.true + self.node_ahead)
         issued = self.true + self.node_ahead
         self.true += takes // 2
@@ -117,7 +119,7 @@ def test_system_clock_jump_triggers_resynchronization() -> None:
 
 def test_unset_system_clock_starts_from_the_last_known_time() -> None:
     steady = [5]
-    clock = FleetClock(CERTIFICATE, own=lambda: steady[0], steady=lambda: steady[0], last=T0)
+    clock = FleetClock(CERTIFICATE, wall_clock=lambda: steady[0], steady=lambda: steady[0], last=T0)
     assert clock() == T0
     steady[0] += MINUTE
     assert clock() == T0 + MINUTE
@@ -133,7 +135,7 @@ def test_node_time_beyond_the_member_certificate_expiry_is_ignored() -> None:
 
 
 def test_sleeping_presence_gets_no_clock_reply() -> None:
-    payload = Machine(HOUR).presence.say(MemberState.SLEEPING)
+    payload = Machine(HOUR).presence.for_state(MemberState.SLEEPING)
     assert clock_answer(payload, codec.decode(Presence, payload, limit=1000), now=T0) is None
 
 

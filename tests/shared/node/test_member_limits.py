@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.node.member_limits import BURST, RATE, MemberLimits
+from fleetfed.shared.node.member_limits import MAX_BURST_MESSAGES, MAX_MESSAGES_PER_SECOND, MemberLimits
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.topics import Direction, MemberKind, MemberTopic, Verb
 
@@ -26,9 +26,9 @@ def taken(limits: MemberLimits, member: str, count: int, now: int) -> int:
 
 def test_message_flood_rate_limits_only_its_sender() -> None:
     limits = MemberLimits()
-    assert taken(limits, "d-1", 20_000, 0) == BURST + 1
+    assert taken(limits, "d-1", 20_000, 0) == MAX_BURST_MESSAGES + 1
     assert taken(limits, "d-2", 10, 0) == 10
-    assert taken(limits, "d-1", 20_000, 10_000) == 10 * RATE
+    assert taken(limits, "d-1", 20_000, 10_000) == 10 * MAX_MESSAGES_PER_SECOND
 
 
 def test_rate_limit_counts_large_message_once_and_tiny_chunks_individually() -> None:
@@ -36,7 +36,7 @@ def test_rate_limit_counts_large_message_once_and_tiny_chunks_individually() -> 
     for frame in split(bytes(16), bytes(100_000_000)):
         limits.check(topic("d-1", Verb.UPDATE), frame, 0)
     frames = iter(split(bytes(16), bytes(100_000), chunk=100))
-    for _ in range(BURST):
+    for _ in range(MAX_BURST_MESSAGES):
         limits.check(topic("d-1", Verb.UPDATE), next(frames), 0)
     with pytest.raises(RemoteProtocolError, match="overloaded"):
         limits.check(topic("d-1", Verb.UPDATE), next(frames), 0)

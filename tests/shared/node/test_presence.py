@@ -18,7 +18,7 @@ CERTIFICATE = SignedFleet().identity("d-1", Role.DEVICE, "north").certificate
 
 
 def own(time: Any = lambda: T0, **options: Any) -> OwnPresence:
-    return OwnPresence(CERTIFICATE, FleetClock(CERTIFICATE, own=time, steady=time), software="test", **options)
+    return OwnPresence(CERTIFICATE, FleetClock(CERTIFICATE, wall_clock=time, steady=time), software="test", **options)
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_will_of_an_earlier_connection_or_process_is_stale() -> None:
 def test_sleeping_presence_and_will_omit_transfer_progress() -> None:
     presence = own()
     presence.transfer, presence.transfer_percent = "upload", 40
-    said = map(read_presence, (presence.ready(), presence.say(MemberState.SLEEPING), presence.will()))
+    said = map(read_presence, (presence.ready(), presence.for_state(MemberState.SLEEPING), presence.will()))
     assert [(each.transfer, each.transfer_percent) for each in said] == [("upload", 40), ("", 0), ("", 0)]
 
 

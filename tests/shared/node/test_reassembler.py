@@ -7,7 +7,7 @@ from fleetfed_testing.signed_fleet import T0, SignedFleet
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.node.reassembler import (
-    STALE,
+    STALE_MESSAGE_MS,
     CompleteMessage,
     IncompleteMessage,
     MessageReassembler,
@@ -19,7 +19,7 @@ from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.chunks import inquiry, split
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader
-from fleetfed.shared.wire.limits import CHUNK_DATA
+from fleetfed.shared.wire.limits import CHUNK_DATA_BYTES
 
 SIZE = 300_000
 
@@ -34,7 +34,7 @@ class Site:
             MessageKind.UPDATE,
             Verifier(self.fleet.name, self.fleet.authority.public),
             admit=self.admit,
-            budget=2 * SIZE,
+            budget_bytes=2 * SIZE,
             recall=lambda _, header: True if header.hash in self.accepted else None,
         )
 
@@ -87,7 +87,7 @@ def test_only_an_authenticated_sender_gets_a_receipt(site: Site) -> None:
     assert (stolen.reason, stolen.header) == (RejectReason.WRONG_SENDER, None)
 
 
-@pytest.mark.parametrize("later", [STALE + 1, -3_600_000])
+@pytest.mark.parametrize("later", [STALE_MESSAGE_MS + 1, -3_600_000])
 def test_new_message_is_rejected_as_overloaded_until_memory_is_free(site: Site, later: int) -> None:
     for device in ("d-1", "d-2"):
         # The header takes some bytes more, so the budget has room for one message only.
@@ -106,7 +106,7 @@ def test_inquiry_reports_progress_without_disrupting_reassembly(site: Site) -> N
     assert site.reassembler.reserved == 0
     site.feed("d-1", new, 0, 2)
     assert site.reassembler.feed("d-1", inquiry(old.encode()), T0) == RepeatedMessage(old.header)
-    assert site.reassembler.feed("d-1", inquiry(new.encode()), T0) == IncompleteMessage(new.header, CHUNK_DATA)
+    assert site.reassembler.feed("d-1", inquiry(new.encode()), T0) == IncompleteMessage(new.header, CHUNK_DATA_BYTES)
     assert isinstance(site.feed("d-1", new, 1), CompleteMessage)
 
 

@@ -22,7 +22,7 @@ from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.node.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.system import health
 from fleetfed.shared.system.files import lock_directory, write_unsynced
-from fleetfed.shared.system.state_directory import MARKER, task_directory
+from fleetfed.shared.system.state_directory import FORMAT_MARKER_FILE, task_directory
 from fleetfed.shared.trust.certificates import Role
 
 
@@ -92,13 +92,13 @@ async def test_a_task_that_is_added_to_a_running_process_gets_the_format_marker(
     service.task_names = ("camera",)
     service.stop()
     await service.run()
-    assert (tmp_path / "tasks" / "camera" / MARKER).exists()
+    assert (tmp_path / "tasks" / "camera" / FORMAT_MARKER_FILE).exists()
 
 
 async def test_idle_service_stays_healthy_and_rewrites_its_status_only_after_a_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(health, "EVERY", 0.01)
+    monkeypatch.setattr(health, "HEARTBEAT_SECONDS", 0.01)
     monkeypatch.setattr("fleetfed.shared.node.service.peak_mb", lambda: 1.0)
     idler = Idler(tmp_path)
     running = asyncio.create_task(idler.run())

@@ -9,11 +9,11 @@ import pytest
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.node.fleet_clock import TOLERANCE
-from fleetfed.shared.node.member_limits import BURST
+from fleetfed.shared.node.fleet_clock import CLOCK_TOLERANCE_MS
+from fleetfed.shared.node.member_limits import MAX_BURST_MESSAGES
 from fleetfed.shared.node.site import SiteServer
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.version import FORMAT
+from fleetfed.shared.version import FORMAT_VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import MessageKind
@@ -56,7 +56,8 @@ class Site:
 
 
 @pytest.mark.parametrize(
-    ("offset", "live", "told"), [(TOLERANCE, True, False), (TOLERANCE + 1, True, True), (TOLERANCE + 1, False, False)]
+    ("offset", "live", "told"),
+    [(CLOCK_TOLERANCE_MS, True, False), (CLOCK_TOLERANCE_MS + 1, True, True), (CLOCK_TOLERANCE_MS + 1, False, False)],
 )
 def test_clock_reply_is_sent_only_for_live_presence_with_clock_skew(offset: int, live: bool, told: bool) -> None:
     site = Site()
@@ -69,17 +70,17 @@ def test_presence_with_expired_certificate_is_treated_as_cleared() -> None:
 
 
 def test_member_with_different_format_version_is_reported_as_not_ready() -> None:
-    site, payload = Site(), msgpack.packb({"format": FORMAT + 1, "state": "ready", "session": 1})
+    site, payload = Site(), msgpack.packb({"format": FORMAT_VERSION + 1, "state": "ready", "session": 1})
     presence = site.server.presence(topic(MemberKind.DEVICE, Verb.STATE), payload, live=True)
     assert presence is not None
     assert presence.state is MemberState.NOT_READY
-    assert [f"format {FORMAT + 1}" in warning for warning in site.warnings] == [True]
+    assert [f"format {FORMAT_VERSION + 1}" in warning for warning in site.warnings] == [True]
 
 
 def test_each_requested_chunk_counts_against_the_rate_limit() -> None:
     server, need = Site().server, Need(digest=bytes(32), missing=tuple(range(50)))
     request = topic(MemberKind.DEVICE, Verb.NEED), codec.encode(need)
-    for _ in range(BURST // 50 + 1):
+    for _ in range(MAX_BURST_MESSAGES // 50 + 1):
         assert server.need(*request) == need
     with pytest.raises(RemoteProtocolError) as caught:
         server.need(*request)
@@ -118,5 +119,5 @@ def test_later_report_does_not_block_another_topic_or_a_replaced_key() -> None:
 
 def test_report_from_a_clock_that_was_ahead_does_not_block_a_gateway_that_lost_its_state() -> None:
     site = Site()
-    site.report(Verb.DEVICE_COUNT, sequence=35, age=-2 * TOLERANCE)
+    site.report(Verb.DEVICE_COUNT, sequence=35, age=-2 * CLOCK_TOLERANCE_MS)
     site.report(Verb.DEVICE_COUNT, sequence=1, age=0)

@@ -38,7 +38,7 @@ def test_clipped_and_rounded_vector_norm_never_exceeds_the_clip(
     made = clip_and_round(delta, grid, clip=clip, rng=rng)
     assert squared_norm(made.values) <= Fraction(clip) ** 2
     assert int(np.abs(made.values).max()) <= grid.limit
-    assert made.beyond == (float(np.linalg.norm(delta)) * grid.limit > unrounded_norm(clip, dimension))
+    assert made.was_clipped == (float(np.linalg.norm(delta)) * grid.limit > unrounded_norm(clip, dimension))
 
 
 @given(dimension=st.integers(1, 10**8), per_root=st.floats(1.0, 1000))
@@ -67,7 +67,7 @@ def test_deltas_below_the_clip_are_rounded_without_bias_or_scaling() -> None:
     total, runs = np.zeros(500), 300
     for _ in range(runs):
         made = clip_and_round(delta, grid, clip=1000.0, rng=rng)
-        assert not made.beyond
+        assert not made.was_clipped
         total += made.values
     expected = delta * np.repeat([511 / 1.0, 511 / 0.5], [300, 200])
     assert np.abs(total / runs - expected).max() < 5 * 0.5 / math.sqrt(runs)
@@ -77,7 +77,7 @@ def test_clipping_preserves_the_direction_of_a_large_delta() -> None:
     grid = Grid((1000,), (1.0,), 12)
     delta = np.random.default_rng(4).normal(size=1000).astype(np.float32) * 50
     made = clip_and_round(delta, grid, clip=800.0, rng=np.random.default_rng(5))
-    assert made.beyond
+    assert made.was_clipped
     cosine = np.dot(made.values, delta) / np.linalg.norm(made.values) / np.linalg.norm(delta)
     assert cosine > 0.999
     assert 0.99 * 800 < math.sqrt(squared_norm(made.values)) <= 800
@@ -88,7 +88,7 @@ def test_rounding_falls_back_to_truncation_when_retries_are_exhausted(monkeypatc
         def random(self, *_: object, **__: object) -> float:  # type: ignore[override]
             return 0.999999
 
-    monkeypatch.setattr(clipping, "_RETRIES", 3)
+    monkeypatch.setattr(clipping, "_MAX_ROUNDING_ATTEMPTS", 3)
     grid = Grid((400,), (1.0,), 8)
     delta = np.full(400, 0.5)
     made = clip_and_round(delta, grid, clip=24.0, rng=Unlucky(np.random.PCG64(1)))
@@ -100,7 +100,7 @@ import numpy as np
 from fleetfed.shared.aggregate.quantize import Grid
 from fleetfed.shared.privacy import clipping
 
-clipping._RETRIES = 0
+clipping._MAX_ROUNDING_ATTEMPTS = 0
 grid = Grid((400,), (1.0,), 8)
 made = clipping.clip_and_round(np.full(400, 0.5), grid, clip=24.0, rng=np.random.default_rng(1))
 print(clipping.squared_norm(made.values), int(made.values.min()), int(made.values.max()))

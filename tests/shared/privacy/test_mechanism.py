@@ -167,7 +167,7 @@ def test_gateway_noise_is_deterministic_per_sum_and_secret() -> None:
 def test_gateway_output_depends_only_on_the_noised_sum(lane_bits: int) -> None:
     """Also where the noise exceeds its lane: only so is the wrapped sum as private as the sum."""
     released = 300.0
-    ring = Ring.of(SIZES, bits=6, lane_bits=lane_bits, weight_cap=1, noise=RingNoise(released=released))
+    ring = Ring.of(SIZES, bits=6, lane_bits=lane_bits, weight_cap=1, noise=RingNoise(reveal_std=released))
     sums = np.random.default_rng(2).integers(-100, 100, sum(SIZES))
     meta = private_meta(7)
     exact = PartialSum(ring, ring.layout.pack(sums, meta), 7)

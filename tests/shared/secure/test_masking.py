@@ -19,8 +19,8 @@ from fleetfed.shared.secure import box, masking, prg
 from fleetfed.shared.secure.box import Recipient
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.signer import SignedMessage
-from fleetfed.shared.wire.envelope import FIELDS_SIZE, MessageKind, SignedHeader, digest, parse_header
-from fleetfed.shared.wire.update import BOX_SIZE, EXTENSION_SIZE, UpdateExtension
+from fleetfed.shared.wire.envelope import FIELDS_BYTES, MessageKind, SignedHeader, digest, parse_header
+from fleetfed.shared.wire.update import BOX_BYTES, EXTENSION_BYTES, UpdateExtension
 
 LAYOUT = LaneLayout(dimension=10, lane_bits=16, meta_words=3)
 RNG = np.random.default_rng(1)
@@ -31,8 +31,8 @@ def library(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     """Both implementations of the ciphers; the second is that of a device where `cryptography` is not installed."""
     name = str(request.param)
     if name == "libsodium":
-        monkeypatch.setattr(prg, "_library", lambda: None)
-        monkeypatch.setattr(box, "_library", lambda: None)
+        monkeypatch.setattr(prg, "_fast_ciphers", lambda: None)
+        monkeypatch.setattr(box, "_fast_cipher_class", lambda: None)
     return name
 
 
@@ -93,8 +93,8 @@ def test_openssl_and_libsodium_produce_identical_masked_bodies(monkeypatch: pyte
         return found
 
     fast = body()
-    monkeypatch.setattr(prg, "_library", lambda: None)
-    monkeypatch.setattr(box, "_library", lambda: None)
+    monkeypatch.setattr(prg, "_fast_ciphers", lambda: None)
+    monkeypatch.setattr(box, "_fast_cipher_class", lambda: None)
     assert body() == fast
 
 
@@ -121,8 +121,8 @@ def test_every_bit_of_the_header_is_signed(rnd: MaskedRound, update: SignedMessa
             RejectReason.TRUNCATED,
             RejectReason.BAD_CERTIFICATE,
         },
-        range(100, FIELDS_SIZE + len(update.header.extension) + 64): {RejectReason.BAD_SIGNATURE},
-        range(FIELDS_SIZE + len(update.header.extension) + 64, end): {RejectReason.BAD_CERTIFICATE},
+        range(100, FIELDS_BYTES + len(update.header.extension) + 64): {RejectReason.BAD_SIGNATURE},
+        range(FIELDS_BYTES + len(update.header.extension) + 64, end): {RejectReason.BAD_CERTIFICATE},
     }
     for place, expected in allowed.items():
         assert {reasons[8 * at + bit] for at in place for bit in range(8)} <= expected, place
@@ -160,9 +160,9 @@ def test_re_signed_body_with_any_flipped_bit_fails_authentication(rnd: MaskedRou
 def test_re_signed_box_with_any_flipped_bit_fails_authentication(
     rnd: MaskedRound, update: SignedMessage, reader: Recipient
 ) -> None:
-    start = 8 * (EXTENSION_SIZE + BOX_SIZE * reader.place)
+    start = 8 * (EXTENSION_BYTES + BOX_BYTES * reader.box_index)
     opened = 0
-    for bit in range(start, start + 8 * BOX_SIZE):
+    for bit in range(start, start + 8 * BOX_BYTES):
         changed = signed_again(
             rnd, update.header, update.body, extension=flipped(update.header.extension, bit), device="d-victim"
         )
@@ -171,7 +171,7 @@ def test_re_signed_box_with_any_flipped_bit_fails_authentication(
             receive(rnd, changed.encode())
         assert raised.value.reason is RejectReason.BAD_BOX
         opened += 1
-    assert opened == 8 * BOX_SIZE
+    assert opened == 8 * BOX_BYTES
 
 
 def test_update_copied_by_another_device_fails_to_decrypt(rnd: MaskedRound, update: SignedMessage) -> None:

@@ -22,7 +22,7 @@ def library(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     """Both ways to the stream; the second is that of a device where `cryptography` is not installed."""
     name = str(request.param)
     if name == "libsodium":
-        monkeypatch.setattr(prg, "_library", lambda: None)
+        monkeypatch.setattr(prg, "_fast_ciphers", lambda: None)
     return name
 
 
@@ -88,7 +88,7 @@ def test_mask_key_of_wrong_length_is_rejected(library: str, size: int) -> None:
 
 
 def test_a_vector_beyond_the_end_of_the_stream_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prg, "_MAX_STREAM", 8 * 10)
+    monkeypatch.setattr(prg, "_MAX_STREAM_BYTES", 8 * 10)
     stream(KEY, 10)
     with pytest.raises(ValueError, match="11 words"):
         stream(KEY, 11)

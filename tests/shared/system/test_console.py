@@ -18,8 +18,8 @@ from fleetfed.cli import app, exits, output
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.system import health
 from fleetfed.shared.system.console import (
-    CLOSED_OUTPUT,
-    INTERRUPTED,
+    EXIT_BROKEN_PIPE,
+    EXIT_INTERRUPTED,
     exit_quietly,
     print_error,
     print_lines,
@@ -117,7 +117,7 @@ def test_command_exits_silently_on_broken_pipe(module: str) -> None:
     with io.FileIO(writer, "w") as closed:
         done = subprocess.run([sys.executable, "-m", module, "--help"], stdout=closed, stderr=subprocess.PIPE)
     # argparse takes a closed output for success where Python does not buffer it (PYTHONUNBUFFERED).
-    assert done.returncode in (CLOSED_OUTPUT, 0)
+    assert done.returncode in (EXIT_BROKEN_PIPE, 0)
     assert done.stderr == b""
 
 
@@ -125,4 +125,4 @@ def test_keyboard_interrupt_exits_without_a_traceback() -> None:
     def interrupted() -> int:
         raise KeyboardInterrupt
 
-    assert exit_quietly(interrupted)() == INTERRUPTED
+    assert exit_quietly(interrupted)() == EXIT_INTERRUPTED

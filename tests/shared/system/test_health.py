@@ -1,7 +1,7 @@
 """Whether a status file is that of a program that is well."""
 
 from fleetfed.shared.system import health
-from fleetfed.shared.system.health import EVERY, OLD, find_problem
+from fleetfed.shared.system.health import HEARTBEAT_SECONDS, STALE_STATUS_SECONDS, find_problem
 
 NOW = 1_700_000_000_000
 
@@ -31,7 +31,7 @@ def test_status_without_health_fields_is_unhealthy() -> None:
 
 
 def test_staleness_limit_tolerates_two_missed_status_writes() -> None:
-    assert OLD >= 3 * EVERY
+    assert STALE_STATUS_SECONDS >= 3 * HEARTBEAT_SECONDS
 
 
 def test_status_lines_show_readable_timestamps_and_trust_state() -> None:

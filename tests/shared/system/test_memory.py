@@ -14,7 +14,7 @@ def test_only_read_only_file_mappings_without_anonymous_pages_are_selected() -> 
         "4000-5000 r--s 00000000 08:01 7 /models/m.tflite\nAnonymous: 0 kB\n"
         "5000-6000 r-xp 00000000 00:00 0 [vdso]\nAnonymous: 0 kB\n"
     )
-    kept = [line.split()[-1] for line in memory._without_own_pages(smaps)]
+    kept = [line.split()[-1] for line in memory._unmodified_mappings(smaps)]
     assert kept == ["/lib/a.so", "/models/m.tflite"]
 
 

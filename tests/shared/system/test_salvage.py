@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fleetfed.shared.data.readings.recording import READING, Stretch
+from fleetfed.shared.data.readings.recording import READING_DTYPE, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore, list_machines, read_recording
 from fleetfed.shared.system import salvage
 
@@ -18,7 +18,7 @@ LABEL = Stretch(10, 20, "valve")
 
 
 def open_store(path: Path) -> closing[ReadingStore]:
-    return closing(ReadingStore(path, UNITS, most_bytes=1 << 20))
+    return closing(ReadingStore(path, UNITS, max_bytes=1 << 20))
 
 
 def zero_page(path: Path, offset: int) -> None:
@@ -28,7 +28,7 @@ def zero_page(path: Path, offset: int) -> None:
 
 
 def page_of_readings(number: int) -> np.ndarray:
-    return np.array([(250 * number + second, number) for second in range(250)], READING)
+    return np.array([(250 * number + second, number) for second in range(250)], READING_DTYPE)
 
 
 def kept_pages(path: Path) -> set[float]:

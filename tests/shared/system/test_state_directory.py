@@ -14,7 +14,7 @@ from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system import state_directory
 from fleetfed.shared.system.files import add_checksum
 from fleetfed.shared.system.state_directory import check_format
-from fleetfed.shared.version import FORMAT, software_version
+from fleetfed.shared.version import FORMAT_VERSION, software_version
 
 
 @pytest.mark.parametrize("replaceable", [None, ["*"]])
@@ -48,7 +48,7 @@ def test_a_device_discards_the_state_of_another_format_but_not_its_limits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     with monkeypatch.context() as newer:
-        newer.setattr(state_directory, "FORMAT", FORMAT + 1)
+        newer.setattr(state_directory, "FORMAT_VERSION", FORMAT_VERSION + 1)
         store = DeviceStore(tmp_path)
         store.raise_floor(7)
         store.save_revocations(b"list")
@@ -58,6 +58,6 @@ def test_a_device_discards_the_state_of_another_format_but_not_its_limits(
     with caplog.at_level(logging.WARNING):
         store = DeviceStore(tmp_path)
     store.close()
-    assert f"has format {FORMAT + 1}" in caplog.text
+    assert f"has format {FORMAT_VERSION + 1}" in caplog.text
     assert (store.floor, store.revocations(), store.spending("fleet").participations) == (7, b"list", 2)
     assert not (tmp_path / "optimizer.bin").exists()

@@ -9,12 +9,12 @@ import pytest
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import admission
-from fleetfed.shared.trust.certificates import SERIALS, Certificate, RevokedSerials, Role, issue
+from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION, Certificate, RevokedSerials, Role, issue
 from fleetfed.shared.trust.enrollment import enrollment_authority
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.verifier import Authority, Verifier
-from fleetfed.shared.wire.admission import MAX_INVITATION, Grant
-from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
+from fleetfed.shared.wire.admission import MAX_INVITATION_NUMBER, Grant
+from fleetfed.shared.wire.envelope import MAX_CERTIFICATE_BYTES
 from fleetfed.shared.wire.messages import Revocations
 
 AUTHORITY, HUB, DEVICE, FALSE = (SigningKey.from_seed(bytes([number]) * 32) for number in range(4))
@@ -89,7 +89,7 @@ def test_hub_cannot_admit_a_device_without_the_authority_and_an_invitation(forge
     assert rejection(certificate(device=FALSE, **forgery)) is RejectReason.BAD_CERTIFICATE
 
 
-@pytest.mark.parametrize("step", [1, SERIALS])
+@pytest.mark.parametrize("step", [1, SERIALS_PER_INVITATION])
 def test_hub_cannot_bring_back_a_revoked_device_with_new_dates_or_another_serial(step: int) -> None:
     honest = certificate()
     assert rejection(replace(honest, not_after=NOW + 9), honest.serial) is RejectReason.REVOKED
@@ -98,22 +98,24 @@ def test_hub_cannot_bring_back_a_revoked_device_with_new_dates_or_another_serial
 
 def test_revoked_invitation_revokes_its_devices_even_those_that_nobody_has_seen() -> None:
     for device in (DEVICE, FALSE):
-        assert rejection(certificate(device=device), GRANT.number * SERIALS) is RejectReason.REVOKED
+        assert rejection(certificate(device=device), GRANT.number * SERIALS_PER_INVITATION) is RejectReason.REVOKED
     other = issue(certificate(replace(GRANT, number=8)), HUB)
-    verifier(GRANT.number * SERIALS).certificate(other, now=NOW)
+    verifier(GRANT.number * SERIALS_PER_INVITATION).certificate(other, now=NOW)
 
 
 def test_revoked_device_or_server_takes_no_other_member_with_it() -> None:
-    revoked = RevokedSerials([0, 7, 7 * SERIALS + 1])
-    assert [each for each in (1, 7, 7 * SERIALS + 1, 7 * SERIALS + 2) if each in revoked] == [7, 7 * SERIALS + 1]
-    assert SERIALS + 1 in RevokedSerials([SERIALS])
-    assert SERIALS in RevokedSerials([SERIALS])
+    revoked = RevokedSerials([0, 7, 7 * SERIALS_PER_INVITATION + 1])
+    assert [
+        each for each in (1, 7, 7 * SERIALS_PER_INVITATION + 1, 7 * SERIALS_PER_INVITATION + 2) if each in revoked
+    ] == [7, 7 * SERIALS_PER_INVITATION + 1]
+    assert SERIALS_PER_INVITATION + 1 in RevokedSerials([SERIALS_PER_INVITATION])
+    assert SERIALS_PER_INVITATION in RevokedSerials([SERIALS_PER_INVITATION])
 
 
 def test_certificate_with_the_longest_names_and_the_last_number_fits() -> None:
     names: dict[str, Any] = {"site": "s" * 48, "owner": "o" * 48, "device": "d" * 48}
-    longest = replace(certificate(replace(GRANT, number=MAX_INVITATION, **names)), fleet="f" * 48)
-    assert len(issue(longest, HUB)) <= MAX_CERTIFICATE
+    longest = replace(certificate(replace(GRANT, number=MAX_INVITATION_NUMBER, **names)), fleet="f" * 48)
+    assert len(issue(longest, HUB)) <= MAX_CERTIFICATE_BYTES
     assert longest.serial < 2**63
 
 
@@ -125,7 +127,7 @@ def test_derivations_match_known_vectors() -> None:
     assert certificate().admission[32:].hex()[::16] == "575bb6939fbd9bb8"
 
 
-@pytest.mark.parametrize("number", [1, 0x5E884898, MAX_INVITATION])
+@pytest.mark.parametrize("number", [1, 0x5E884898, MAX_INVITATION_NUMBER])
 def test_label_gives_its_number_back(number: int) -> None:
     assert admission.number_of(admission.label_of(number)) == number
 
@@ -141,7 +143,7 @@ def test_new_numbers_range_from_one_to_the_last_invitation(monkeypatch: pytest.M
     monkeypatch.setattr("secrets.randbelow", lambda _: 0)
     assert admission.new_number() == 1
     monkeypatch.setattr("secrets.randbelow", lambda bound: bound - 1)
-    assert admission.new_number() == MAX_INVITATION
+    assert admission.new_number() == MAX_INVITATION_NUMBER
 
 
 def test_revoked_id_locks_out_an_enrolled_device_but_not_a_member_of_the_authority() -> None:

@@ -20,7 +20,7 @@ from fleetfed.shared.trust.certificates import (
     issuer,
     verify,
 )
-from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
+from fleetfed.shared.wire.envelope import MAX_CERTIFICATE_BYTES
 
 AUTHORITY = key("authority")
 CERTIFICATE = Certificate(
@@ -44,7 +44,7 @@ def with_size(size: int) -> bytes:
 def test_a_certificate_has_the_documented_layout() -> None:
     assert issue(CERTIFICATE, AUTHORITY) == signed(BODY)
     assert verify(signed(BODY), AUTHORITY.public) == CERTIFICATE
-    assert verify(signed(with_size(MAX_CERTIFICATE)), AUTHORITY.public).id == "n" * 48
+    assert verify(signed(with_size(MAX_CERTIFICATE_BYTES)), AUTHORITY.public).id == "n" * 48
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_no_certificate_is_issued_with_a_bad_name_or_validity(change: dict[str, 
     ("encoded", "problem"),
     [
         (signed(FIXED + bytes(3)), "145 bytes"),
-        (signed(with_size(MAX_CERTIFICATE + 1)), "513 bytes"),
+        (signed(with_size(MAX_CERTIFICATE_BYTES + 1)), "513 bytes"),
         (signed(b"X" + BODY[1:]), "magic"),
         (signed(b"FFID\2" + BODY[5:]), "magic"),
         (signed(BODY.replace(AUTHORITY.id, bytes(16))), "issued by a different authority"),

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import enrollment
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
-from fleetfed.shared.trust.enrollment import ANSWER, REQUEST
+from fleetfed.shared.trust.enrollment import ANSWER_SEAL, REQUEST_SEAL
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.enrollment import MAX_REQUEST, EnrollRequest, Purpose
+from fleetfed.shared.wire.enrollment import MAX_REQUEST_BYTES, EnrollRequest, Purpose
 from fleetfed.shared.wire.envelope import digest
 
 AUTHORITY = SigningKey.from_seed(b"authority".ljust(32))
@@ -55,51 +55,51 @@ def identity(key: SigningKey, role: Role, issuer: SigningKey, *, serial: int = 9
 
 
 def test_enrollment_request_round_trips_with_its_public_key() -> None:
-    sealed = REQUEST.open(REQUEST.close(ASK, DEVICE))
-    assert (sealed.body, sealed.key, sealed.digest) == (ASK, DEVICE.public, digest(REQUEST.close(ASK, DEVICE)))
+    sealed = REQUEST_SEAL.open(REQUEST_SEAL.close(ASK, DEVICE))
+    assert (sealed.body, sealed.key, sealed.digest) == (ASK, DEVICE.public, digest(REQUEST_SEAL.close(ASK, DEVICE)))
     signed = b"fleetfed/1 enrollment\0FFQ1" + DEVICE.public + codec.encode(ASK)
-    assert REQUEST.close(ASK, DEVICE)[36:100] == DEVICE.sign(signed)
+    assert REQUEST_SEAL.close(ASK, DEVICE)[36:100] == DEVICE.sign(signed)
 
 
 @settings(max_examples=100)
-@given(position=st.integers(0, len(REQUEST.close(ASK, DEVICE)) - 1), flip=st.integers(1, 255))
+@given(position=st.integers(0, len(REQUEST_SEAL.close(ASK, DEVICE)) - 1), flip=st.integers(1, 255))
 def test_any_flipped_byte_of_a_request_is_rejected(position: int, flip: int) -> None:
-    data = bytearray(REQUEST.close(ASK, DEVICE))
+    data = bytearray(REQUEST_SEAL.close(ASK, DEVICE))
     data[position] ^= flip
     with pytest.raises(RemoteProtocolError) as caught:
-        REQUEST.open(bytes(data))
+        REQUEST_SEAL.open(bytes(data))
     assert caught.value.reason in (RejectReason.BAD_SIGNATURE, RejectReason.UNKNOWN_VERSION)
 
 
 @settings(max_examples=100)
-@given(data=st.binary(max_size=MAX_REQUEST + 10))
+@given(data=st.binary(max_size=MAX_REQUEST_BYTES + 10))
 def test_arbitrary_bytes_are_rejected_as_an_enrollment_request(data: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
-        REQUEST.open(data)
+        REQUEST_SEAL.open(data)
 
 
 def test_request_is_rejected_as_a_response_or_with_a_different_key() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
-        ANSWER.open(ANSWER.magic + REQUEST.close(ASK, DEVICE)[4:], key=DEVICE.public)
+        ANSWER_SEAL.open(ANSWER_SEAL.magic + REQUEST_SEAL.close(ASK, DEVICE)[4:], key=DEVICE.public)
     assert caught.value.reason is RejectReason.BAD_SIGNATURE
     with pytest.raises(RemoteProtocolError) as caught:
-        REQUEST.open(REQUEST.close(ASK, DEVICE), key=ENROLLER.public)
+        REQUEST_SEAL.open(REQUEST_SEAL.close(ASK, DEVICE), key=ENROLLER.public)
     assert caught.value.reason is RejectReason.BAD_CERTIFICATE
 
 
 @pytest.mark.parametrize(
     ("magic", "size", "reason"),
     [
-        (REQUEST.magic, MAX_REQUEST + 1, RejectReason.TOO_LARGE),
-        (REQUEST.magic, MAX_REQUEST, RejectReason.BAD_SIGNATURE),
-        (REQUEST.magic, 100, RejectReason.BAD_SIGNATURE),
-        (REQUEST.magic, 99, RejectReason.TRUNCATED),
-        (ANSWER.magic, 100, RejectReason.UNKNOWN_VERSION),
+        (REQUEST_SEAL.magic, MAX_REQUEST_BYTES + 1, RejectReason.TOO_LARGE),
+        (REQUEST_SEAL.magic, MAX_REQUEST_BYTES, RejectReason.BAD_SIGNATURE),
+        (REQUEST_SEAL.magic, 100, RejectReason.BAD_SIGNATURE),
+        (REQUEST_SEAL.magic, 99, RejectReason.TRUNCATED),
+        (ANSWER_SEAL.magic, 100, RejectReason.UNKNOWN_VERSION),
     ],
 )
 def test_size_and_magic_are_checked_before_the_signature(magic: bytes, size: int, reason: RejectReason) -> None:
     with pytest.raises(RemoteProtocolError) as caught:
-        REQUEST.open(magic.ljust(size, b"x"))
+        REQUEST_SEAL.open(magic.ljust(size, b"x"))
     assert caught.value.reason is reason
 
 

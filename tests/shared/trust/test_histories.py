@@ -20,7 +20,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
-from fleetfed.cloud_coordinator.authority.keys.owners import ROLES
+from fleetfed.cloud_coordinator.authority.keys.owners import TUF_ROLES
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust, provision_identities
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
@@ -30,7 +30,7 @@ from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.device.incoming.trust import DeviceTrust
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.system.blobstore import BlobStore
@@ -42,7 +42,7 @@ from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.revocations import short_list
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
-from fleetfed.shared.wire.trust import MAX_BUNDLE, TrustBundle
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, TrustBundle
 
 BOARDS = st.sampled_from(["a", "b"])
 INDEX = st.integers(0, 20)
@@ -147,7 +147,7 @@ class TrustHistory(RuleBasedStateMachine):
         if publishes:
             self.publish()
 
-    @rule(role=st.sampled_from(ROLES), only=st.none() | INDEX)
+    @rule(role=st.sampled_from(TUF_ROLES), only=st.none() | INDEX)
     def rotate(self, role: str, only: int | None) -> None:
         names = sorted(key.name for key in tuf.keys_of(self.owners.root.signed, role).values())
         if only is not None:
@@ -164,7 +164,7 @@ class TrustHistory(RuleBasedStateMachine):
         for message in self.old_lists[-1:]:
             self.coordinator.revoke(message, self.coordinator.verifier.open_revocations(message, now=self.now))
         for role, metadata in (("root", self.owners.root), ("targets", self.owners.targets)):
-            if tuf.millis(metadata.signed.expires) <= self.now:
+            if tuf.to_unix_ms(metadata.signed.expires) <= self.now:
                 self.owners.stage_renewal(role, now=self.now)
                 self._sign()
         self.coordinator.trust.offer(self.owners.bundle())
@@ -215,7 +215,7 @@ class TrustHistory(RuleBasedStateMachine):
 
     @rule(days=st.sampled_from([2, 8, 430]))
     def expire(self, days: int) -> None:
-        self.now += days * DAY
+        self.now += days * DAY_MS
         self.coordinator.trust.timer()
 
     # --- The coordinator ----------------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ class TrustHistory(RuleBasedStateMachine):
         """Offer the owners' files to everybody, newest first, with any prefix of the chain of roots."""
         chain = self.owners.roots[: roots % len(self.owners.roots) + 1]
         for old in reversed(self.old_bundles):
-            parts = codec.decode(TrustBundle, old, limit=MAX_BUNDLE)
+            parts = codec.decode(TrustBundle, old, limit=MAX_BUNDLE_BYTES)
             targets = tuf.parse(tuf.Targets, parts.targets)
             if drops_signature is not None:
                 del targets.signatures[sorted(targets.signatures, key=self._name_of)[drops_signature % 3]]
@@ -275,7 +275,7 @@ class TrustHistory(RuleBasedStateMachine):
 
     @rule(index=INDEX)
     def sign_one_old_file_as_current(self, index: int) -> None:
-        parts = codec.decode(TrustBundle, self.old_bundles[index % len(self.old_bundles)], limit=MAX_BUNDLE)
+        parts = codec.decode(TrustBundle, self.old_bundles[index % len(self.old_bundles)], limit=MAX_BUNDLE_BYTES)
         self._offer_forged(replace(parts, roots=self.owners.roots))
 
     @rule(index=INDEX)
@@ -290,10 +290,12 @@ class TrustHistory(RuleBasedStateMachine):
     def _offer_forged(self, parts: TrustBundle) -> None:
         stolen = [SigningKey.load(path) for path in self.owners.online_keys]
         self.forged_version += 1
-        snapshot = authoring.snapshot(self.forged_version, self.now + DAY, {tuf.TARGETS_META: parts.targets})
+        snapshot = authoring.snapshot(
+            self.forged_version, self.now + DAY_MS, {tuf.TARGETS_METADATA_FILE: parts.targets}
+        )
         tuf.sign(snapshot, *stolen)
         timestamp = authoring.timestamp(
-            self.forged_version, self.now + DAY, snapshot.to_bytes(), issued=self.now, revocations=0
+            self.forged_version, self.now + DAY_MS, snapshot.to_bytes(), issued=self.now, revocations=0
         )
         tuf.sign(timestamp, *stolen)
         forged = codec.encode(replace(parts, snapshot=snapshot.to_bytes(), timestamp=timestamp.to_bytes()))

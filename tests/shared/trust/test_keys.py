@@ -11,7 +11,7 @@ import pytest
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.keystore import passphrase, tpm
-from fleetfed.shared.trust.keys import SigningKey, is_key_file, signature_is_good
+from fleetfed.shared.trust.keys import SigningKey, is_key_file, is_valid_signature
 
 # RFC 8032, section 7.1, test 1: the signature of the empty message.
 SEED = bytes.fromhex("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60")
@@ -25,7 +25,7 @@ SIGNATURE = bytes.fromhex(
 
 def test_signing_matches_the_rfc_8032_test_vector() -> None:
     assert (KEY.public, KEY.sign(b"")) == (PUBLIC, SIGNATURE)
-    assert signature_is_good(PUBLIC, b"", SIGNATURE)
+    assert is_valid_signature(PUBLIC, b"", SIGNATURE)
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_signing_matches_the_rfc_8032_test_vector() -> None:
     ids=["other data", "a short signature", "a short key", "a key of small order"],
 )
 def test_invalid_signature_returns_false_without_raising(public: bytes, data: bytes, signature: bytes) -> None:
-    assert not signature_is_good(public, data, signature)
+    assert not is_valid_signature(public, data, signature)
 
 
 def test_saving_over_a_file_that_others_can_read_makes_it_private(tmp_path: Path) -> None:
@@ -94,8 +94,8 @@ def test_bare_key_is_opened_by_its_path_and_needs_no_library(tmp_path: Path) -> 
 def test_encrypted_key_signs_only_with_its_passphrase(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "signing.key"
     secret = tmp_path / "secret"
-    monkeypatch.setattr(passphrase, "_MEMORY", 8192)  # The real limit makes each attempt slow on purpose.
-    monkeypatch.setenv(passphrase.VARIABLE, str(secret))
+    monkeypatch.setattr(passphrase, "_ARGON2_MEMORY_BYTES", 8192)  # The real limit makes each attempt slow on purpose.
+    monkeypatch.setenv(passphrase.FILE_ENV_VARIABLE, str(secret))
     KEY.encrypted("right").save(path)
     assert SEED.hex() not in path.read_text()
     key = SigningKey.load(path)

@@ -20,11 +20,11 @@ from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.metadata import TrustSet, parse_files, roots_of
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY, Policy
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import key_id
 from fleetfed.shared.wire.messages import Mode
-from fleetfed.shared.wire.trust import MAX_BUNDLE, TrustBundle
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, TrustBundle
 
 BAD, STALE = RejectReason.BAD_METADATA, RejectReason.STALE_TRUST
 
@@ -53,7 +53,7 @@ def listing(owners: Owners, targets: bytes, **changes: Any) -> bytes:
 
 
 def test_bundle_provides_policy_coordinators_authorities_and_expiry() -> None:
-    owners = Owners(policy=replace(UNRESTRICTED, version=4, modes=(Mode.SECURE,), cards=(b"c" * 32,)))
+    owners = Owners(policy=replace(UNRESTRICTED_POLICY, version=4, modes=(Mode.SECURE,), cards=(b"c" * 32,)))
     trust = member(owners).trust
     assert trust is not None
     assert trust.policy == owners.policy
@@ -221,7 +221,7 @@ def test_issue_time_is_used_only_when_valid(stated: Any, issued: int, monkeypatc
     owners = Owners(issued=stated)
     trust, bundle = TrustSet(owners.roots[0]), owners.bundle()
     if stated == "absent":
-        monkeypatch.setattr(tuf, "ISSUED", "x-other")
+        monkeypatch.setattr(tuf, "ISSUED_AT_FIELD", "x-other")
     trust.update(bundle, now=NOW)
     assert trust.trust is not None
     assert trust.trust.issued == issued
@@ -296,7 +296,7 @@ def test_targets_version_mismatch_with_snapshot_is_rejected() -> None:
 def test_snapshot_without_targets_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     owners = Owners()
     with monkeypatch.context() as patch:
-        patch.setattr(tuf, "TARGETS_META", "other.json")
+        patch.setattr(tuf, "TARGETS_METADATA_FILE", "other.json")
         bundle = owners.bundle()
     rejected(TrustSet(owners.roots[0]), bundle)
 
@@ -329,9 +329,9 @@ def test_expired_snapshot_is_rejected() -> None:
 
 
 def test_old_policy_replayed_under_a_new_timestamp_is_rejected() -> None:
-    owners = Owners(policy=replace(UNRESTRICTED, version=1))
+    owners = Owners(policy=replace(UNRESTRICTED_POLICY, version=1))
     weak = owners.parts()
-    owners.policy = replace(UNRESTRICTED, version=2, modes=(Mode.SECURE,))
+    owners.policy = replace(UNRESTRICTED_POLICY, version=2, modes=(Mode.SECURE,))
     owners.next("targets")
     trust = member(owners)
     owners.next()
@@ -342,25 +342,25 @@ def test_old_policy_replayed_under_a_new_timestamp_is_rejected() -> None:
 
 
 def test_policy_signed_by_online_keys_or_too_few_targets_keys_is_rejected() -> None:
-    owners = Owners(policy=replace(UNRESTRICTED, version=1, modes=(Mode.SECURE,)))
+    owners = Owners(policy=replace(UNRESTRICTED_POLICY, version=1, modes=(Mode.SECURE,)))
     trust = member(owners)
-    owners.policy = replace(UNRESTRICTED, version=2)
+    owners.policy = replace(UNRESTRICTED_POLICY, version=2)
     owners.next("targets")
     rejected(trust, owners.bundle(signers={"targets": [owners.timestamp_key, owners.snapshot_key]}))
     rejected(trust, owners.bundle(signers={"targets": owners.targets_keys[:1]}))
 
 
 def test_modified_or_missing_policy_file_is_rejected() -> None:
-    owners = Owners(policy=replace(UNRESTRICTED, version=1, modes=(Mode.SECURE,)))
+    owners = Owners(policy=replace(UNRESTRICTED_POLICY, version=1, modes=(Mode.SECURE,)))
     trust = member(owners)
     owners.next()
     good = owners.files()
-    weaker = render_policy(replace(UNRESTRICTED, version=1)).encode()
-    assert len(weaker) != len(good[files.POLICY])
-    rejected(trust, owners.bundle(files={**good, files.POLICY: weaker}))
-    same_length = good[files.POLICY].replace(b'"secure"', b'"plain"')
-    rejected(trust, owners.bundle(files={**good, files.POLICY: same_length}))
-    del good[files.POLICY]
+    weaker = render_policy(replace(UNRESTRICTED_POLICY, version=1)).encode()
+    assert len(weaker) != len(good[files.POLICY_FILE])
+    rejected(trust, owners.bundle(files={**good, files.POLICY_FILE: weaker}))
+    same_length = good[files.POLICY_FILE].replace(b'"secure"', b'"plain"')
+    rejected(trust, owners.bundle(files={**good, files.POLICY_FILE: same_length}))
+    del good[files.POLICY_FILE]
     rejected(trust, owners.bundle(files=good))
 
 
@@ -470,7 +470,7 @@ def test_stored_bundle_is_loaded_after_restart_without_expiry_check() -> None:
 
 
 def test_bundle_without_snapshot_and_timestamp_loads_as_expired_trust() -> None:
-    owners = Owners(policy=replace(UNRESTRICTED, version=3))
+    owners = Owners(policy=replace(UNRESTRICTED_POLICY, version=3))
     trust = TrustSet(owners.roots[0])
     trust.load(owners.bundle(snapshot=b"", timestamp=b""))
     assert trust.trust is not None
@@ -489,7 +489,7 @@ def test_bundle_without_snapshot_and_timestamp_loads_as_expired_trust() -> None:
 
 def test_oversized_bundle_or_root_is_rejected_before_parsing() -> None:
     trust = member(Owners())
-    rejected(trust, b"\xff" * (MAX_BUNDLE + 1), RejectReason.TOO_LARGE)
+    rejected(trust, b"\xff" * (MAX_BUNDLE_BYTES + 1), RejectReason.TOO_LARGE)
     with pytest.raises(RemoteProtocolError, match="too_large"):
         TrustSet(b" " * (32 * 1024 + 1))
     TrustSet(trust.root.ljust(32 * 1024))
@@ -530,7 +530,7 @@ def test_malformed_timestamp_json_is_rejected(spoil: Callable[[str], str]) -> No
 def test_flipped_bit_in_bundle_never_yields_tampered_trust(data: Any) -> None:
     owners = Owners()
     trust = member(owners)
-    owners.policy = replace(UNRESTRICTED, version=2, modes=(Mode.SECURE,))
+    owners.policy = replace(UNRESTRICTED_POLICY, version=2, modes=(Mode.SECURE,))
     owners.next("targets")
     good = owners.bundle()
     at = data.draw(st.integers(0, len(good) - 1))
@@ -564,13 +564,13 @@ def test_bundle_with_ten_root_rotations_fits_the_size_limit() -> None:
         owners.root_keys = keys("root", generation=generation)
         owners.root_()
     size = len(owners.bundle())
-    assert size < MAX_BUNDLE / 2, size
+    assert size < MAX_BUNDLE_BYTES / 2, size
     assert TrustSet(owners.roots[0]).update(owners.bundle(), now=NOW)
 
 
 def test_bundle_round_trips_through_the_codec() -> None:
     parts = Owners().parts()
-    assert codec.decode(TrustBundle, codec.encode(parts), limit=MAX_BUNDLE) == parts
+    assert codec.decode(TrustBundle, codec.encode(parts), limit=MAX_BUNDLE_BYTES) == parts
     assert tuf.parse(tuf.Root, parts.roots[0]).signed.version == 1
 
 
@@ -585,7 +585,7 @@ def test_roots_of_a_bundle_are_listed_oldest_first() -> None:
     assert roots_of(owners.bundle()) == tuple(owners.roots)
 
 
-@pytest.mark.parametrize("name", [files.POLICY, files.AUTHORITIES])
+@pytest.mark.parametrize("name", [files.POLICY_FILE, files.AUTHORITIES_FILE])
 @pytest.mark.parametrize("content", [b"=", b"\xff"])
 def test_signed_file_that_is_not_toml_is_rejected(name: str, content: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match="bad_metadata"):
@@ -595,7 +595,7 @@ def test_signed_file_that_is_not_toml_is_rejected(name: str, content: bytes) -> 
 def test_timestamp_that_names_no_revocation_list_requires_none() -> None:
     owners = Owners()
     timestamp = tuf.parse(tuf.Timestamp, owners.parts().timestamp)
-    del timestamp.signed.unrecognized_fields[tuf.REVOCATIONS]
+    del timestamp.signed.unrecognized_fields[tuf.REVOCATIONS_VERSION_FIELD]
     tuf.sign(timestamp, owners.timestamp_key)
     trust = TrustSet(owners.roots[0])
     trust.update(owners.bundle(timestamp=timestamp.to_bytes()), now=NOW)

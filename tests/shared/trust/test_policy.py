@@ -12,12 +12,12 @@ from fleetfed_testing.plans import changed_plan, flat_plan
 
 from fleetfed.cloud_coordinator.authority.keys.policy import with_settings
 from fleetfed.device.config import PolicyConfig
-from fleetfed.shared.control.aborts import why_no_plan
+from fleetfed.shared.control.aborts import explain_plan_failure
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.files import parse_policy
 from fleetfed.shared.trust.policy import (
-    MINIMUM_COHORT,
-    UNRESTRICTED,
+    DEFAULT_MINIMUM_COHORT,
+    UNRESTRICTED_POLICY,
     OtherCards,
     Policy,
     PrivacyFloor,
@@ -49,7 +49,7 @@ FLOOR = PrivacyFloor(
     max_delta=1e-6,
 )
 POLICY = replace(
-    UNRESTRICTED,
+    UNRESTRICTED_POLICY,
     version=3,
     modes=(Mode.SECURE,),
     minimum_cohort=10,
@@ -96,8 +96,8 @@ def test_plan_exactly_at_the_policy_limits_is_accepted() -> None:
 
 
 def test_the_unrestricted_policy_forbids_nothing() -> None:
-    check_plan(changed_plan(PLAN, mode=Mode.PLAIN, secure=None, privacy=None, policy=0), UNRESTRICTED)
-    check_plan(PLAN, UNRESTRICTED)
+    check_plan(changed_plan(PLAN, mode=Mode.PLAIN, secure=None, privacy=None, policy=0), UNRESTRICTED_POLICY)
+    check_plan(PLAN, UNRESTRICTED_POLICY)
 
 
 @pytest.mark.parametrize(
@@ -145,14 +145,16 @@ def test_setting_suggested_by_a_rejection_allows_the_plan(plan: Plan) -> None:
 
 
 def test_each_policy_gap_names_the_setting_that_closes_it() -> None:
-    settings = re.findall(r"set ([^ `]+)", " ".join(policy_gaps(UNRESTRICTED, SECURE, PRIVACY)))
+    settings = re.findall(r"set ([^ `]+)", " ".join(policy_gaps(UNRESTRICTED_POLICY, SECURE, PRIVACY)))
     assert len(settings) == 7
-    assert policy_gaps(with_settings(UNRESTRICTED, settings), SECURE, PRIVACY) == []
+    assert policy_gaps(with_settings(UNRESTRICTED_POLICY, settings), SECURE, PRIVACY) == []
     for setting in settings:
-        (gap,) = policy_gaps(with_settings(UNRESTRICTED, set(settings) - {setting}), SECURE, PRIVACY)
+        (gap,) = policy_gaps(with_settings(UNRESTRICTED_POLICY, set(settings) - {setting}), SECURE, PRIVACY)
         assert setting in gap
-    assert policy_gaps(UNRESTRICTED, None, None) == []
-    assert policy_gaps(Policy(), SecureAggregation(seal_key=bytes(32), minimum_cohort=MINIMUM_COHORT), None) == []
+    assert policy_gaps(UNRESTRICTED_POLICY, None, None) == []
+    assert (
+        policy_gaps(Policy(), SecureAggregation(seal_key=bytes(32), minimum_cohort=DEFAULT_MINIMUM_COHORT), None) == []
+    )
 
 
 @pytest.mark.parametrize(
@@ -196,10 +198,10 @@ SAME = training_jobs.plan()
     ids=lambda changes: next(iter(changes)),
 )
 def test_same_work_policy_rejects_plans_that_can_isolate_a_device(changes: dict[str, Any]) -> None:
-    check_plan(changed_plan(SAME, analytics=AnalyticsQuery(classes=3)), replace(UNRESTRICTED, same_work=True))
-    check_plan(changed_plan(SAME, **changes), UNRESTRICTED)
+    check_plan(changed_plan(SAME, analytics=AnalyticsQuery(classes=3)), replace(UNRESTRICTED_POLICY, same_work=True))
+    check_plan(changed_plan(SAME, **changes), UNRESTRICTED_POLICY)
     with pytest.raises(RemoteProtocolError, match="with same_work=false, but then the coordinator can isolate"):
-        check_plan(changed_plan(SAME, **changes), replace(UNRESTRICTED, same_work=True))
+        check_plan(changed_plan(SAME, **changes), replace(UNRESTRICTED_POLICY, same_work=True))
 
 
 @pytest.mark.parametrize(
@@ -314,7 +316,7 @@ def test_exact_statistics_need_the_permission_of_fleet_and_owner(plan: Plan) -> 
         check_own_policy(plan, Policy())
     with pytest.raises(RemoteProtocolError) as caught:
         check_plan(plan, Policy())
-    (setting,) = re.findall(r"`fleetfed keys policy set (\S+)`", why_no_plan(caught.value))
+    (setting,) = re.findall(r"`fleetfed keys policy set (\S+)`", explain_plan_failure(caught.value))
     check_plan(plan, with_settings(Policy(), [setting]))
 
 

@@ -7,7 +7,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import Digest, MessageKind, digest, open_body, parse_header
-from fleetfed.shared.wire.limits import SHORT_MESSAGE
+from fleetfed.shared.wire.limits import MAX_SHORT_MESSAGE_BYTES
 
 KIND = MessageKind.UPDATE
 
@@ -44,7 +44,9 @@ def test_body_is_compressed_only_when_it_becomes_smaller(body: bytes, compressed
     assert SignedFleet().signer("d-1").sign(KIND, body, now=1).header.fields.compressed is compressed
 
 
-@pytest.mark.parametrize(("size", "compressed"), [(SHORT_MESSAGE, False), (SHORT_MESSAGE + 1, True)])
+@pytest.mark.parametrize(
+    ("size", "compressed"), [(MAX_SHORT_MESSAGE_BYTES, False), (MAX_SHORT_MESSAGE_BYTES + 1, True)]
+)
 def test_plan_is_compressed_only_if_it_is_too_long_for_a_delta(size: int, compressed: bool) -> None:
     message = SignedFleet().signer("d-1").sign(MessageKind.PLAN, bytes(size), now=1)
     assert message.header.fields.compressed is compressed

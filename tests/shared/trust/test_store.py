@@ -21,7 +21,7 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.system.files import add_checksum, strip_checksum
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards, Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY, OtherCards, Policy
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.trust.store import TrustStore, _read, import_tuf, warnings
 from fleetfed.shared.trust.verifier import Trust, Verifier
@@ -77,7 +77,7 @@ def test_pinned_root_without_a_bundle_trusts_no_coordinator(tmp_path: Path) -> N
 def test_coordinator_message_signed_by_an_unlisted_key_is_rejected(tmp_path: Path) -> None:
     owners = Owners()
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     good = round_end(member(owners, "coordinator", Role.COORDINATOR))
     assert verifier.open(good, RoundEnd, kind=MessageKind.ROUND_END, now=NOW)[0].round == 1
     # Certified by the same authority, and not named by the owners.
@@ -91,10 +91,10 @@ def test_certificate_from_an_unlisted_authority_is_rejected(tmp_path: Path) -> N
     owners = Owners()
     identity = member(owners, "coordinator", Role.COORDINATOR)
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     owners.authority = key("authority-2")
     owners.next("targets")
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     with pytest.raises(RemoteProtocolError) as error:
         verifier.certificate(identity.encoded_certificate, now=NOW)
     assert error.value.reason is RejectReason.BAD_CERTIFICATE
@@ -108,14 +108,14 @@ def plan(**changes: Any) -> Plan:
 def test_plan_is_rejected_after_timestamp_expiry_until_trust_is_refreshed(tmp_path: Path) -> None:
     owners = Owners()
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     verifier.check_plan(plan(), now=NOW + DAY - 1)
     with pytest.raises(RemoteProtocolError) as error:
         verifier.check_plan(plan(), now=NOW + DAY)
     assert error.value.reason is RejectReason.STALE_TRUST
     owners.now += 2 * DAY
     owners.next()
-    store.take(owners.bundle(), now=owners.now)
+    store.apply_bundle(owners.bundle(), now=owners.now)
     verifier.check_plan(plan(), now=owners.now)
 
 
@@ -123,7 +123,7 @@ def test_plan_is_rejected_after_timestamp_expiry_until_trust_is_refreshed(tmp_pa
 def test_plan_is_rejected_while_the_revocation_list_is_withheld(tmp_path: Path, version: int) -> None:
     owners = Owners(revocations=version)
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     with pytest.raises(RemoteProtocolError) as error:
         verifier.check_plan(plan(), now=NOW)
     assert error.value.reason is RejectReason.STALE_TRUST
@@ -134,11 +134,11 @@ def test_plan_is_rejected_while_the_revocation_list_is_withheld(tmp_path: Path, 
 def test_plan_violating_the_latest_policy_is_rejected(tmp_path: Path) -> None:
     owners = Owners()
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     verifier.check_plan(plan(), now=NOW)
-    owners.policy = replace(UNRESTRICTED, version=2, modes=(Mode.SECURE,))
+    owners.policy = replace(UNRESTRICTED_POLICY, version=2, modes=(Mode.SECURE,))
     owners.next("targets")
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     for weak in (plan(), plan(policy=2)):
         with pytest.raises(RemoteProtocolError) as error:
             verifier.check_plan(weak, now=NOW)
@@ -147,17 +147,17 @@ def test_plan_violating_the_latest_policy_is_rejected(tmp_path: Path) -> None:
 
 def test_manifest_with_a_card_not_allowed_by_the_policy_is_rejected(tmp_path: Path) -> None:
     manifest: Manifest = SignedFleet().model(1)[0]
-    owners = Owners(policy=replace(UNRESTRICTED, version=1, other_cards=OtherCards.NONE, cards=(b"c" * 32,)))
+    owners = Owners(policy=replace(UNRESTRICTED_POLICY, version=1, other_cards=OtherCards.NONE, cards=(b"c" * 32,)))
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     with pytest.raises(RemoteProtocolError) as error:
         verifier.check_manifest(manifest)
     assert error.value.reason is RejectReason.BELOW_POLICY
     owners.policy = replace(
-        UNRESTRICTED, version=2, other_cards=OtherCards.NONE, cards=(b"c" * 32, manifest.card.digest)
+        UNRESTRICTED_POLICY, version=2, other_cards=OtherCards.NONE, cards=(b"c" * 32, manifest.card.digest)
     )
     owners.next("targets")
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     verifier.check_manifest(manifest)
     other = replace(manifest.card, digest=b"o" * 32)
     release = Release(version=1, sha256=manifest.sha256, card=other, file=manifest.full, decided=1)
@@ -166,15 +166,15 @@ def test_manifest_with_a_card_not_allowed_by_the_policy_is_rejected(tmp_path: Pa
 
 
 def test_accepted_bundle_persists_across_restarts(tmp_path: Path) -> None:
-    owners = Owners(policy=replace(UNRESTRICTED, version=3))
+    owners = Owners(policy=replace(UNRESTRICTED_POLICY, version=3))
     identity = member(owners, "d-1")
     store, _ = opened(tmp_path / "t", identity)
     assert store.bundle == b""
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     again, verifier = opened(tmp_path / "t", identity)
     assert again.bundle == owners.bundle()
     assert verifier.policy == owners.policy
-    assert not again.take(owners.bundle(), now=NOW)
+    assert not again.apply_bundle(owners.bundle(), now=NOW)
 
 
 def test_newer_root_is_persisted_when_the_rest_of_the_bundle_is_rejected(tmp_path: Path) -> None:
@@ -183,34 +183,34 @@ def test_newer_root_is_persisted_when_the_rest_of_the_bundle_is_rejected(tmp_pat
     store, _ = opened(tmp_path / "t", identity)
     old = owners.parts()
     with pytest.raises(RemoteProtocolError):
-        store.take(owners.bundle(timestamp=b""), now=NOW)
+        store.apply_bundle(owners.bundle(timestamp=b""), now=NOW)
     assert not (tmp_path / "t").exists()
     owners.targets_keys = [key("new-1"), key("new-2")]
     owners.root_()
     with pytest.raises(RemoteProtocolError):
-        store.take(owners.bundle(targets=old.targets), now=NOW)
+        store.apply_bundle(owners.bundle(targets=old.targets), now=NOW)
     again, _ = opened(tmp_path / "t", identity)
     with pytest.raises(RemoteProtocolError, match="bad_metadata"):
-        again.take(codec.encode(old), now=NOW)
+        again.apply_bundle(codec.encode(old), now=NOW)
 
 
 def test_stored_bundle_whose_keys_a_newer_root_has_replaced_is_not_taken_for_corrupt(tmp_path: Path) -> None:
     owners = Owners()
     identity, old = member(owners, "d-1"), owners.parts()
     store, _ = opened(tmp_path / "t", identity)
-    store.take(codec.encode(old), now=NOW)
+    store.apply_bundle(codec.encode(old), now=NOW)
     owners.targets_keys = [key("new-1"), key("new-2")]
     owners.root_()
     with pytest.raises(RemoteProtocolError):
-        store.take(owners.bundle(targets=old.targets), now=NOW)
-    assert opened(tmp_path / "t", identity)[0].take(owners.bundle(), now=NOW)
+        store.apply_bundle(owners.bundle(targets=old.targets), now=NOW)
+    assert opened(tmp_path / "t", identity)[0].apply_bundle(owners.bundle(), now=NOW)
 
 
 @pytest.mark.parametrize("content", [b"", b"rubbish", b"\x83"])
 def test_corrupt_state_file_is_kept_and_only_its_deletion_brings_back_the_identity_bundle(
     tmp_path: Path, content: bytes
 ) -> None:
-    owners = Owners(policy=replace(UNRESTRICTED, version=3))
+    owners = Owners(policy=replace(UNRESTRICTED_POLICY, version=3))
     (tmp_path / "t").write_bytes(content)
     identity = member(owners, "d-1", bundle=owners.bundle(snapshot=b"", timestamp=b""))
     with pytest.raises(UnreadableStateError, match=r"is corrupt .* Delete it"):
@@ -219,29 +219,29 @@ def test_corrupt_state_file_is_kept_and_only_its_deletion_brings_back_the_identi
     (tmp_path / "t").unlink()
     store, verifier = opened(tmp_path / "t", identity)
     assert verifier.policy.version == 3
-    assert store.take(owners.bundle(), now=NOW)
+    assert store.apply_bundle(owners.bundle(), now=NOW)
 
 
 def test_stored_bundle_with_an_unknown_field_is_too_old_and_keeps_older_metadata_out(tmp_path: Path) -> None:
     owners, path = Owners(), tmp_path / "t"
     identity, old = member(owners, "d-1"), owners.bundle()
     owners.next()
-    opened(path, identity)[0].take(owners.bundle(), now=NOW)
+    opened(path, identity)[0].apply_bundle(owners.bundle(), now=NOW)
     saved = _read(path)
     assert saved is not None
     path.write_bytes(add_checksum(codec.encode(replace(saved, bundle=with_limit(saved.bundle)))))
     store, verifier = opened(path, identity)
     with pytest.raises(RemoteProtocolError, match="bad_metadata"):
-        store.take(old, now=NOW)
-    assert (verifier.too_old, store.kept) == ("TrustBundle.limit", with_limit(saved.bundle))
+        store.apply_bundle(old, now=NOW)
+    assert (verifier.too_old, store.last_bundle) == ("TrustBundle.limit", with_limit(saved.bundle))
     owners.next()
-    assert store.take(owners.bundle(), now=NOW)
+    assert store.apply_bundle(owners.bundle(), now=NOW)
     assert not verifier.too_old
 
 
 def test_state_file_with_an_unknown_field_is_an_error_and_stays(tmp_path: Path) -> None:
     owners, path = Owners(), tmp_path / "t"
-    opened(path, member(owners, "d-1"))[0].take(owners.bundle(), now=NOW)
+    opened(path, member(owners, "d-1"))[0].apply_bundle(owners.bundle(), now=NOW)
     path.write_bytes(newer := add_checksum(with_limit(strip_checksum(path.read_bytes()) or b"")))
     with pytest.raises(UnreadableStateError, match=r"too old to understand TrustCheckpoint\.limit"):
         opened(path, member(owners, "d-1"))
@@ -252,16 +252,16 @@ def test_corrupt_state_file_is_restored_from_its_copy_with_the_latest_keys(tmp_p
     owners, path = Owners(), tmp_path / "t"
     identity, old = member(owners, "d-1"), owners.bundle()
     store, _ = opened(path, identity)
-    store.take(old, now=NOW)
+    store.apply_bundle(old, now=NOW)
     owners.timestamp_key = key("replacement")
     owners.root_()
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     intact = path.read_bytes()
     path.write_bytes(b"rubbish")
     store, _ = opened(path, identity)
     assert path.read_bytes() == intact
     with pytest.raises(RemoteProtocolError):
-        store.take(old, now=NOW)
+        store.apply_bundle(old, now=NOW)
 
 
 def test_stored_bundle_of_another_format_is_dropped_but_its_root_stays(tmp_path: Path) -> None:
@@ -269,22 +269,22 @@ def test_stored_bundle_of_another_format_is_dropped_but_its_root_stays(tmp_path:
     identity, old = member(owners, "d-1"), owners.bundle()
     owners.timestamp_key = key("replacement")
     owners.root_()
-    opened(path, identity)[0].take(owners.bundle(), now=NOW)
+    opened(path, identity)[0].apply_bundle(owners.bundle(), now=NOW)
     saved = _read(path)
     assert saved is not None
     for each in (path, path.with_name("t.copy")):
         each.write_bytes(add_checksum(codec.encode(replace(saved, bundle=owners.bundle(format=1)))))
     store, _ = opened(path, identity)
-    assert store.kept == b""
+    assert store.last_bundle == b""
     with pytest.raises(RemoteProtocolError, match="bad_metadata"):
-        store.take(old, now=NOW)
-    assert store.take(owners.bundle(), now=NOW)
+        store.apply_bundle(old, now=NOW)
+    assert store.apply_bundle(owners.bundle(), now=NOW)
 
 
 def test_state_file_with_any_flipped_bit_is_restored_from_its_copy(tmp_path: Path) -> None:
     owners, path = Owners(), tmp_path / "t"
     identity = member(owners, "d-1")
-    opened(path, identity)[0].take(owners.bundle(), now=NOW)
+    opened(path, identity)[0].apply_bundle(owners.bundle(), now=NOW)
     intact = path.read_bytes()
     for position in range(0, len(intact), 251):
         damaged = bytearray(intact)
@@ -297,17 +297,17 @@ def test_state_file_with_any_flipped_bit_is_restored_from_its_copy(tmp_path: Pat
 def test_identity_from_another_fleet_invalidates_the_stored_trust(tmp_path: Path) -> None:
     owners = Owners()
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
-    others = Owners(root_keys=[key("o-1"), key("o-2")], policy=replace(UNRESTRICTED, version=9))
+    store.apply_bundle(owners.bundle(), now=NOW)
+    others = Owners(root_keys=[key("o-1"), key("o-2")], policy=replace(UNRESTRICTED_POLICY, version=9))
     anew, _ = opened(tmp_path / "t", member(others, "d-1"))
     assert anew.trust is None
-    assert anew.take(others.bundle(), now=NOW)
+    assert anew.apply_bundle(others.bundle(), now=NOW)
 
 
 def test_reissued_identity_updates_the_root_and_keeps_stored_metadata(tmp_path: Path) -> None:
     owners = Owners(revocations=5)
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     owners.root_()
     owners.next()
     newer = owners.bundle(snapshot=b"", timestamp=b"")
@@ -329,7 +329,7 @@ def test_corrupt_pinned_root_error_suggests_reissuing_the_identity(tmp_path: Pat
 def test_expiring_and_expired_metadata_produce_warnings(tmp_path: Path) -> None:
     owners = Owners()
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     trust = store.trust
     assert trust is not None
     assert warnings(trust, NOW) == []
@@ -346,8 +346,8 @@ def test_trust_status_and_expiry_use_the_system_clock(tmp_path: Path) -> None:
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     verifier.expiry_lead = lambda: DAY
     with pytest.raises(RemoteProtocolError, match="stale_trust"):
-        store.take(owners.bundle(), now=NOW)
-    assert store.take(owners.bundle(), now=NOW - 1)
+        store.apply_bundle(owners.bundle(), now=NOW)
+    assert store.apply_bundle(owners.bundle(), now=NOW - 1)
     with pytest.raises(RemoteProtocolError, match="stale_trust"):
         verifier.check_plan(plan(), now=NOW)
     assert (store.issued, store.coordinators) == (NOW, frozenset({key("coordinator").id}))
@@ -383,11 +383,11 @@ def test_expiry_warning_includes_remaining_time_and_remedy(role: str, left: int,
 def test_store_with_a_corrupt_bundle_trusts_no_coordinator_and_has_the_default_policy(tmp_path: Path) -> None:
     owners = Owners()
     store, verifier = opened(tmp_path / "t", member(owners, "d-1", bundle=b"corrupt"))
-    assert (store.bundle, store.kept, store.issued, store.status(NOW)["stale"]) == (b"", b"", 0, True)
+    assert (store.bundle, store.last_bundle, store.issued, store.status(NOW)["stale"]) == (b"", b"", 0, True)
     assert store.coordinators == frozenset()
     assert verifier.policy == Policy()
     assert not verifier.is_coordinator(key("coordinator").id)
-    assert store.take(owners.bundle(), now=NOW)
+    assert store.apply_bundle(owners.bundle(), now=NOW)
 
 
 def test_store_without_a_root_does_not_open(tmp_path: Path) -> None:
@@ -407,7 +407,7 @@ def test_bundle_without_timestamp_is_stored_but_not_forwarded(tmp_path: Path) ->
     owners = Owners()
     bundle = owners.bundle(snapshot=b"", timestamp=b"")
     store, _ = opened(tmp_path / "t", member(owners, "d-1", bundle=bundle))
-    assert (store.bundle, store.kept) == (b"", bundle)
+    assert (store.bundle, store.last_bundle) == (b"", bundle)
     (warning,) = store.status(NOW)["warnings"]
     assert warning.startswith("the trust metadata may be stale")
 
@@ -419,7 +419,7 @@ def test_an_identity_with_another_root_of_the_chain_keeps_the_state(tmp_path: Pa
     owners.root_()
     identities.append(invited(owners))
     store, _ = opened(tmp_path / "t", identities[first])
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     again, _ = opened(tmp_path / "t", identities[second])
     assert again.trust == store.trust
 
@@ -463,25 +463,25 @@ def test_stored_bundle_that_is_valid_under_a_newer_root_outlasts_a_rejected_one(
     owners = Owners()
     old = owners.bundle()
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(old, now=NOW)
+    store.apply_bundle(old, now=NOW)
     owners.root_()
     with pytest.raises(RemoteProtocolError):
-        store.take(owners.bundle(timestamp=b""), now=NOW)
+        store.apply_bundle(owners.bundle(timestamp=b""), now=NOW)
     again, _ = opened(tmp_path / "t", member(owners, "d-1"))
-    assert again.kept == old
+    assert again.last_bundle == old
 
 
 def test_copy_is_written_for_new_targets_but_not_for_a_new_timestamp(tmp_path: Path) -> None:
     owners = Owners()
     path, copy = tmp_path / "t", tmp_path / "t.copy"
     store, _ = opened(path, member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     first = path.read_bytes()
     owners.next()
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     assert copy.read_bytes() == first
     owners.next("targets")
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     assert copy.read_bytes() == path.read_bytes() != first
 
 
@@ -490,7 +490,7 @@ def test_state_file_without_read_permission_is_not_replaced_by_its_copy(
 ) -> None:
     owners = Owners()
     path = tmp_path / "t"
-    opened(path, member(owners, "d-1"))[0].take(owners.bundle(), now=NOW)
+    opened(path, member(owners, "d-1"))[0].apply_bundle(owners.bundle(), now=NOW)
     read = Path.read_bytes
 
     def read_bytes(file: Path) -> bytes:
@@ -510,15 +510,15 @@ def test_copy_with_only_a_root_is_replaced_by_the_first_bundle(tmp_path: Path) -
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
     owners.root_()
     with pytest.raises(RemoteProtocolError):
-        store.take(owners.bundle(timestamp=b""), now=NOW)
-    store.take(owners.bundle(), now=NOW)
+        store.apply_bundle(owners.bundle(timestamp=b""), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     assert (tmp_path / "t.copy").read_bytes() == (tmp_path / "t").read_bytes()
 
 
 def at_version(owners: Owners, version: int) -> Owners:
     """Let the online keys name this version of the targets and the policy as current."""
     owners.versions["targets"] = version
-    owners.policy = replace(UNRESTRICTED, version=min(version, 100))
+    owners.policy = replace(UNRESTRICTED_POLICY, version=min(version, 100))
     owners.next()
     return owners
 
@@ -531,7 +531,7 @@ def assert_first_policy_stays_out(path: Path, identity: Identity, owners: Owners
     for _restart in range(2):
         store, verifier = opened(path, identity)
         with pytest.raises(RemoteProtocolError, match="is older than the active version"):
-            store.take(at_version(owners, 1).bundle(), now=NOW)
+            store.apply_bundle(at_version(owners, 1).bundle(), now=NOW)
         assert verifier.policy.version != 1
 
 
@@ -542,7 +542,7 @@ def test_new_member_rejects_a_policy_that_is_older_than_its_invitation(tmp_path:
 
 def test_member_that_joins_again_leaves_its_stored_policy_for_the_invitations(tmp_path: Path) -> None:
     owners = Owners()
-    opened(tmp_path / "t", invited(owners))[0].take(owners.bundle(), now=NOW)
+    opened(tmp_path / "t", invited(owners))[0].apply_bundle(owners.bundle(), now=NOW)
     assert_first_policy_stays_out(tmp_path / "t", invited(at_version(owners, 2)), owners)
 
 
@@ -550,7 +550,7 @@ def test_member_that_joins_again_leaves_its_stored_policy_for_the_invitations(tm
 def test_rotation_of_an_online_key_lets_no_old_policy_in(tmp_path: Path, role: str) -> None:
     owners = Owners()
     identity = invited(owners)
-    opened(tmp_path / "t", identity)[0].take(at_version(owners, 2).bundle(), now=NOW)
+    opened(tmp_path / "t", identity)[0].apply_bundle(at_version(owners, 2).bundle(), now=NOW)
     setattr(owners, f"{role}_key", key("replacement"))
     owners.root_()
     assert_first_policy_stays_out(tmp_path / "t", identity, owners)
@@ -560,7 +560,7 @@ def test_rotation_of_one_targets_key_lets_in_no_old_policy_with_more_signatures(
     owners = Owners()
     identity = invited(owners)
     barely_signed = at_version(owners, 2).bundle(signers={"targets": owners.targets_keys[:2]})
-    opened(tmp_path / "t", identity)[0].take(barely_signed, now=NOW)
+    opened(tmp_path / "t", identity)[0].apply_bundle(barely_signed, now=NOW)
     owners.targets_keys[0] = key("replacement")
     owners.root_()
     assert_first_policy_stays_out(tmp_path / "t", identity, owners)
@@ -570,11 +570,11 @@ def test_replacing_stolen_targets_keys_one_by_one_resets_their_inflated_version(
     owners = Owners()
     identity = invited(owners)
     store, _ = opened(tmp_path / "t", identity)
-    store.take(at_version(owners, 2**62).bundle(signers={"targets": owners.targets_keys[:2]}), now=NOW)
+    store.apply_bundle(at_version(owners, 2**62).bundle(signers={"targets": owners.targets_keys[:2]}), now=NOW)
     for index in range(2):
         owners.targets_keys[index] = key(f"replacement-{index}")
         owners.root_()
-    assert store.take(at_version(owners, 2).bundle(), now=NOW)
+    assert store.apply_bundle(at_version(owners, 2).bundle(), now=NOW)
     assert opened(tmp_path / "t", identity)[1].policy.version == 2
 
 
@@ -584,7 +584,7 @@ def test_respelled_roots_do_not_void_the_state_when_the_identity_is_replaced(tmp
     owners.root_()
     later_identity = invited(owners)
     respelled = tuple(json.dumps(json.loads(root), indent=3).encode() for root in owners.roots)
-    store.take(at_version(owners, 2).bundle(roots=respelled), now=NOW)
+    store.apply_bundle(at_version(owners, 2).bundle(roots=respelled), now=NOW)
     assert_first_policy_stays_out(tmp_path / "t", later_identity, owners)
 
 
@@ -593,9 +593,9 @@ def test_copy_keeps_an_old_policy_out_if_the_state_file_is_behind(tmp_path: Path
     owners, path = Owners(), tmp_path / "t"
     identity = invited(owners)
     store, _ = opened(path, identity)
-    store.take(owners.bundle(), now=NOW)
+    store.apply_bundle(owners.bundle(), now=NOW)
     backup = path.read_bytes()
-    store.take(at_version(owners, 2).bundle(), now=NOW)
+    store.apply_bundle(at_version(owners, 2).bundle(), now=NOW)
     path.write_bytes(backup)
     if is_lost:
         path.unlink()
@@ -606,7 +606,7 @@ def test_rotation_of_the_only_signer_lets_in_no_old_policy_that_a_remaining_key_
     owners = Owners(threshold=1)
     identity = invited(owners)
     barely_signed = at_version(owners, 2).bundle(signers={"targets": owners.targets_keys[:1]})
-    opened(tmp_path / "t", identity)[0].take(barely_signed, now=NOW)
+    opened(tmp_path / "t", identity)[0].apply_bundle(barely_signed, now=NOW)
     owners.targets_keys[0] = key("replacement")
     owners.root_()
     assert_first_policy_stays_out(tmp_path / "t", identity, owners)

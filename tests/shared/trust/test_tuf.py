@@ -43,7 +43,7 @@ def test_metadata_of_another_role_is_rejected() -> None:
         tuf.parse(tuf.Timestamp, Owners().parts().snapshot)
 
 
-@pytest.mark.parametrize("name", [None, tuf.TARGETS_META])
+@pytest.mark.parametrize("name", [None, tuf.TARGETS_METADATA_FILE])
 def test_metadata_version_above_63_bits_is_rejected(name: str | None) -> None:
     snapshot = json.loads(Owners().parts().snapshot)
     part = snapshot["signed"]["meta"][name] if name else snapshot["signed"]
@@ -62,7 +62,7 @@ def test_file_entry_without_length_or_sha256_is_rejected(length: int | None, alg
 
 
 def test_metadata_times_are_truncated_to_seconds_in_utc() -> None:
-    assert tuf.moment(1999) == datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
+    assert tuf.to_datetime(1999) == datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
 
 
 def test_targets_may_lack_delegations_but_cannot_delegate_to_another_kind_of_key() -> None:

@@ -8,11 +8,11 @@ from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.envelope import parse_header
 from fleetfed.shared.wire.messages import Revocations
 
-FLEET = SignedFleet(policy=UNRESTRICTED)
+FLEET = SignedFleet(policy=UNRESTRICTED_POLICY)
 LIST = FLEET.revocations(3, (77,))
 NEWER = signed_with_limit(LIST, FLEET.signer("authority", Role.AUTHORITY, "_"))
 

@@ -224,7 +224,7 @@ def test_header_or_certificate_for_another_fleet_is_rejected() -> None:
 
 
 def test_recently_verified_certificates_are_cached_until_authorities_change() -> None:
-    verifier = Verifier("fleet", AUTHORITY.public, cache=2)
+    verifier = Verifier("fleet", AUTHORITY.public, cache_size=2)
 
     def verified(name: str) -> Certificate:
         return verifier.certificate(identity(name).encoded_certificate, now=NOW)

@@ -14,7 +14,7 @@ from cryptography import x509 as reference
 from fleetfed_testing.brokers import FleetPki
 
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, Pki
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.trust import x509
 
 
@@ -38,8 +38,8 @@ def test_crl_validity_period_is_parsed(tmp_path: Path) -> None:
     pki = Pki.create(tmp_path / "ca", "demo", now=now)
     for port in BrokerPort:
         for each in x509.read(pki.crl(port)):
-            assert (each.begins, each.ends) == (now - 20 * 365 * DAY, now + 36_500 * DAY)
-        assert x509.earliest_end(pki.crl(port)) == now + 36_500 * DAY
+            assert (each.begins, each.ends) == (now - 20 * 365 * DAY_MS, now + 36_500 * DAY_MS)
+        assert x509.earliest_end(pki.crl(port)) == now + 36_500 * DAY_MS
 
 
 @pytest.mark.parametrize("spoil", [lambda der: der[:50], lambda der: b"\x30\x82", lambda der: bytes(200)])

@@ -7,7 +7,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.bulletin import MAX_INLINE_PATCH, Bulletin, MessageCache
+from fleetfed.shared.wire.bulletin import MAX_INLINE_PATCH_BYTES, Bulletin, MessageCache
 from fleetfed.shared.wire.messages import TrainingFor
 
 FLEET = SignedFleet()
@@ -51,7 +51,7 @@ def test_first_bulletin_after_gateway_restart_resynchronizes_the_cache() -> None
 def test_only_a_small_patch_is_included_and_only_once() -> None:
     gateway = MessageCache()
     assert [gateway.write([MANIFESTS[0], plan(round_)], patch=b"p").patch for round_ in (1, 2)] == [b"p", b""]
-    assert gateway.write([MANIFESTS[1]], patch=bytes(MAX_INLINE_PATCH + 1)).patch == b""
+    assert gateway.write([MANIFESTS[1]], patch=bytes(MAX_INLINE_PATCH_BYTES + 1)).patch == b""
 
 
 @pytest.mark.parametrize("limit", [64, 1024, 4096])
@@ -71,7 +71,7 @@ def test_a_bulletin_fits_the_brokers_limit_and_still_names_every_message(limit: 
         (b"FFB1\1\1tag!\0\0", RejectReason.MALFORMED),
         (b"FFB1\1\7tag!", RejectReason.TRUNCATED),
         (b"FFB1\1\7tag!\2\0x", RejectReason.TRUNCATED),
-        pytest.param(b"FFB1\0" + bytes(limits.SHORT_MESSAGE), RejectReason.TOO_LARGE, id="large"),
+        pytest.param(b"FFB1\0" + bytes(limits.MAX_SHORT_MESSAGE_BYTES), RejectReason.TOO_LARGE, id="large"),
     ],
 )
 def test_a_corrupt_bulletin_is_rejected(payload: bytes, reason: RejectReason) -> None:

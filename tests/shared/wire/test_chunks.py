@@ -11,7 +11,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.signer import SignedMessage, Signer
-from fleetfed.shared.wire.chunks import FRAME_SIZE, Assembler, inquiry, parse_chunk, parse_inquiry, split
+from fleetfed.shared.wire.chunks import FRAME_BYTES, Assembler, inquiry, parse_chunk, parse_inquiry, split
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, open_body
 
 AUTHORITY = SigningKey.from_seed(b"a" * 32)
@@ -106,7 +106,7 @@ def test_modified_chunk_never_reassembles_to_the_original_message(position: int,
 def test_a_frame_that_claims_a_huge_message_reserves_nothing(claimed: int) -> None:
     sent = message(10)
     frame = bytearray(split(sent.id, sent.encode())[0])
-    frame[FRAME_SIZE - 8 : FRAME_SIZE] = (
+    frame[FRAME_BYTES - 8 : FRAME_BYTES] = (
         (0).to_bytes(2, "little") + (2).to_bytes(2, "little") + claimed.to_bytes(4, "little")
     )
     assembler = Assembler(accept)

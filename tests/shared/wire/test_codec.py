@@ -201,4 +201,6 @@ def test_unknown_reason_still_declines_or_rejects() -> None:
 
 
 def test_format_check_leaves_must_understand_fields_to_the_decoder() -> None:
-    check_format(encode({"format": 7, "limit": 1, "must_understand": ["limit"]}), what="it", expected=7, limit=99)
+    check_format(
+        encode({"format": 7, "limit": 1, "must_understand": ["limit"]}), description="it", expected=7, limit=99
+    )

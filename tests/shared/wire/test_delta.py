@@ -29,7 +29,7 @@ def test_a_delta_restores_the_exact_bytes(message: bytes, known: bytes) -> None:
 
 def test_delta_declaring_more_than_the_packet_limit_is_rejected() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
-        decode_delta(encode_delta(FIRST + bytes(limits.MAX_PACKET), b""), b"")
+        decode_delta(encode_delta(FIRST + bytes(limits.MAX_PACKET_BYTES), b""), b"")
     assert caught.value.reason is RejectReason.TOO_LARGE
 
 

@@ -10,9 +10,9 @@ from fleetfed_testing.signed_fleet import T0, SignedFleet
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import (
-    BODY_LIMITS,
-    MAX_CERTIFICATE,
-    MAX_EXTENSION,
+    MAX_BODY_BYTES_BY_KIND,
+    MAX_CERTIFICATE_BYTES,
+    MAX_EXTENSION_BYTES,
     MessageKind,
     check_body,
     decode_message,
@@ -24,7 +24,7 @@ from fleetfed.shared.wire.messages import Request
 BODY = Request(command="round.pause")
 MESSAGE = SignedFleet().coordinator.sign(MessageKind.REQUEST, BODY, now=T0, extension=b"extension")
 HEADER = MESSAGE.header
-LIMIT = BODY_LIMITS[MessageKind.REQUEST]
+LIMIT = MAX_BODY_BYTES_BY_KIND[MessageKind.REQUEST]
 
 
 def rejection(data: bytes) -> RejectReason:
@@ -64,8 +64,8 @@ def test_an_unknown_value_in_the_first_bytes_is_rejected(offset: int, reason: Re
     [
         ({"body_size": LIMIT + 1, "raw_size": LIMIT + 1}, RejectReason.TOO_LARGE),
         ({"compressed": True, "raw_size": 16 * LIMIT + 1}, RejectReason.TOO_LARGE),
-        ({"extension_size": MAX_EXTENSION + 1}, RejectReason.TOO_LARGE),
-        ({"certificate_size": MAX_CERTIFICATE + 1}, RejectReason.TOO_LARGE),
+        ({"extension_size": MAX_EXTENSION_BYTES + 1}, RejectReason.TOO_LARGE),
+        ({"certificate_size": MAX_CERTIFICATE_BYTES + 1}, RejectReason.TOO_LARGE),
         ({"compressed": False, "body_size": 1, "raw_size": 2}, RejectReason.MALFORMED),
         # The largest sizes pass, so only the rest of the header is missing.
         ({"compressed": True, "body_size": LIMIT, "raw_size": 16 * LIMIT}, RejectReason.TRUNCATED),
@@ -90,6 +90,6 @@ def test_body_that_does_not_match_the_signed_header_is_rejected(body: bytes, rea
 
 
 def test_every_kind_has_a_size_limit_and_a_prefix_free_signature_context() -> None:
-    assert BODY_LIMITS.keys() == set(MessageKind)
+    assert MAX_BODY_BYTES_BY_KIND.keys() == set(MessageKind)
     contexts = [signed_bytes(kind, b"") for kind in MessageKind]
     assert sum(one.startswith(other) for one in contexts for other in contexts) == len(contexts)

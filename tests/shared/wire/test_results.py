@@ -30,7 +30,7 @@ def test_packed_ids_round_trip_and_lookup_matches_only_whole_ids(packed: set[byt
 def test_results_keep_the_latest_rounds_that_fit_one_message() -> None:
     rounds = [RoundResult(round=number, plan=bytes(8), version=number + 1) for number in range(1, 20)]
     assert latest(rounds) == Results(rounds=tuple(rounds[-KEPT_ROUNDS:]))
-    half = {"outlier": bytes(limits.MAX_RESULTS // 2)}
+    half = {"outlier": bytes(limits.MAX_RESULTS_BYTES // 2)}
     large = [RoundResult(round=number, plan=bytes(8), version=2, left_out=half) for number in (1, 2, 3)]
     assert latest(large).rounds == (large[-1],)
 

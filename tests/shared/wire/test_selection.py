@@ -13,7 +13,7 @@ from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.wire.envelope import Digest, digest
 from fleetfed.shared.wire.messages import Plan
 from fleetfed.shared.wire.selection import (
-    fraction_with_room,
+    fraction_within_capacity,
     is_selected,
     narrow,
     site_fraction,
@@ -54,7 +54,7 @@ def test_gateway_selects_devices_up_to_the_cohort_cap(devices: int, minimum: int
     names, ever = [f"d-{number}" for number in range(devices)], set[str]()
     for number in range(10):
         plan, plan_hash = crowded(number, cohort_cap=20, minimum=minimum)
-        fraction = fraction_with_room(plan, plan_hash, devices=names, others=0)
+        fraction = fraction_within_capacity(plan, plan_hash, devices=names, others=0)
         chosen = {name for name in names if is_selected(plan_hash, name, fraction)}
         assert len(chosen) == selected
         ever |= chosen
@@ -64,7 +64,7 @@ def test_gateway_selects_devices_up_to_the_cohort_cap(devices: int, minimum: int
 def test_selection_of_unlisted_devices_keeps_a_margin_below_the_cohort_cap() -> None:
     for number in range(10):
         plan, plan_hash = crowded(number, cohort_cap=1000)
-        fraction = fraction_with_room(plan, plan_hash, devices=[], others=3000)
+        fraction = fraction_within_capacity(plan, plan_hash, devices=[], others=3000)
         assert 800 < sum(is_selected(plan_hash, f"d-{each}", fraction) for each in range(3000)) <= 1000
 
 

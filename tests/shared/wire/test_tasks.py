@@ -6,7 +6,7 @@ import pytest
 
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.wire import limits, tasks
-from fleetfed.shared.wire.topics import LEVELS, VERBS, Broadcast, Direction, SiteTopics
+from fleetfed.shared.wire.topics import MAX_TOPIC_LEVELS, VERB_RULES, Broadcast, Direction, SiteTopics
 
 SITE = SiteTopics("b", "b")
 TOPICS = [
@@ -14,7 +14,7 @@ TOPICS = [
     SITE.blob(bytes(16), 3),
     *(
         (SITE.up if rule.direction is Direction.UP else SITE.down)(rule.kinds[0], "b", verb)
-        for verb, rule in VERBS.items()
+        for verb, rule in VERB_RULES.items()
     ),
 ]
 OF_ONE_TASK = [topic for topic in TOPICS if not tasks.is_fleet_wide(topic) and not tasks.is_bundled(topic)]
@@ -25,7 +25,7 @@ def test_task_messages_round_trip_within_the_topic_level_limit(task: str) -> Non
     for topic in OF_ONE_TASK:
         sent = tasks.to_wire(task, topic, b"\0message")
         assert tasks.from_wire(*sent) == (task, topic, b"\0message")
-        assert len(sent[0].split("/")) <= LEVELS
+        assert len(sent[0].split("/")) <= MAX_TOPIC_LEVELS
 
 
 def test_default_task_leaves_topics_and_payloads_unchanged() -> None:

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.topics import (
-    VERBS,
+    VERB_RULES,
     BlobTopic,
     Broadcast,
     BroadcastTopic,
@@ -19,7 +19,7 @@ from fleetfed.shared.wire.topics import (
 )
 
 ids = st.from_regex(r"[a-z0-9_-]{1,48}", fullmatch=True)
-uses = [(verb, kind) for verb, rule in VERBS.items() for kind in rule.kinds]
+uses = [(verb, kind) for verb, rule in VERB_RULES.items() for kind in rule.kinds]
 
 
 @given(fleet=ids, site=ids, member=ids, use=st.sampled_from(uses))
@@ -28,9 +28,9 @@ def test_member_topic_round_trips_through_parse(
 ) -> None:
     verb, kind = use
     topics = SiteTopics(fleet, site)
-    build = topics.up if VERBS[verb].direction is Direction.UP else topics.down
+    build = topics.up if VERB_RULES[verb].direction is Direction.UP else topics.down
     topic = build(kind, member, verb)
-    assert parse(topic) == MemberTopic(fleet, site, kind, member, VERBS[verb].direction, verb)
+    assert parse(topic) == MemberTopic(fleet, site, kind, member, VERB_RULES[verb].direction, verb)
     assert topic.count("/") <= 7
     assert len(topic) <= 200
 

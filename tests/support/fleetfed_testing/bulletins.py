@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fleetfed.shared.wire.bulletin import TOPIC_OF, Bulletin, Entry, MessageCache, tag_of
+from fleetfed.shared.wire.bulletin import TOPIC_BY_KIND, Bulletin, Entry, MessageCache, tag_of
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 
 
@@ -11,7 +11,7 @@ class Bulletins:
 
     def __init__(self, topics: SiteTopics) -> None:
         self._topic = topics.broadcast(Broadcast.BULLETIN)
-        self._kinds = {topics.broadcast(what): kind for kind, what in TOPIC_OF.items()}
+        self._kinds = {topics.broadcast(what): kind for kind, what in TOPIC_BY_KIND.items()}
         self._current = dict.fromkeys(self._kinds, b"")
         self._cache = MessageCache()
 
@@ -24,7 +24,7 @@ class Bulletins:
         for name, message in self._current.items():
             probe = MessageCache()
             probe.add(message)
-            if any(name.endswith(TOPIC_OF[kind]) for kind in probe.messages):
+            if any(name.endswith(TOPIC_BY_KIND[kind]) for kind in probe.messages):
                 signed.append(message)
             elif message:
                 # No real gateway relays this. The bulletin names it, so that the device fetches it.

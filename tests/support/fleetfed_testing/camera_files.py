@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fleetfed.shared.model.detections import overlaps
+from fleetfed.shared.model.detections import pairwise_iou
 from fleetfed.shared.model.runtime import make_interpreter
 from fleetfed_testing.box_exports import write_export
 from fleetfed_testing.object_detectors import squares, ssd
@@ -37,6 +37,6 @@ def share_found(file: Path) -> float:
         corners, labels, scores = (each[: int(count)] for each in outputs)
         low, high = corners[:, [1, 0]], corners[:, [3, 2]]
         wanted = target[(target[:, 3] > 0) & (target[:, 0] < 2)]
-        is_near = overlaps(wanted[:, 1:], np.hstack([(low + high) / 2, high - low])) > 0.5
+        is_near = pairwise_iou(wanted[:, 1:], np.hstack([(low + high) / 2, high - low])) > 0.5
         found.append((is_near & (wanted[:, :1] == labels) & (scores > 0.5)).any(axis=1))
     return float(np.concatenate(found).mean())

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed_testing.coordinator_harness import World, plain_rounds, round_config, with_cohort
 from fleetfed_testing.open_round import NORTH, SOUTH, Open
 from fleetfed_testing.scripted_gateway import ScriptedGateway
@@ -45,7 +45,7 @@ async def opened(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
 
     async def make(owners: dict[str, str] | None = None, **changes: Any) -> Open:
         settings: dict[str, Any] = {"weight_cap": 50, "start_when": 14, **changes}
-        fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
+        fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
         fleet.owners |= owners or {}
         world = World(tmp_path / str(len(made)), fleet=fleet, rounds=round_config(**with_cohort(3, settings)))
         made.append(world)

@@ -29,7 +29,7 @@ from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader, parse_header
@@ -120,7 +120,7 @@ class World:
         **settings: Any,
     ) -> None:
         self.directory = directory
-        self.fleet = fleet or SignedFleet(policy=UNRESTRICTED, predictable=True)
+        self.fleet = fleet or SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
         self.clock = Clock()
         self.sent = Sent()
         self.topics = SiteTopics(self.fleet.name, "_")
@@ -163,7 +163,7 @@ class World:
             self.inbox = self.coordinator.make_receiver(command_handler(self.coordinator).request)
             self.coordinator.start()
             self.coordinator.shared.publish()
-            self.coordinator.publisher.everything()
+            self.coordinator.publisher.publish_all()
             self.coordinator.status.publish()
             self._open = True
         except BaseException:
@@ -220,7 +220,7 @@ class World:
     async def busy_workers(self) -> AsyncIterator[None]:
         """Inside the block, the tasks of the open round wait for their turn."""
         assert self.coordinator.active.updates is not None
-        async with self.coordinator.active.updates.workers._one_thread:
+        async with self.coordinator.active.updates.workers._thread_lock:
             self._busy = True
             yield
             self._busy = False
@@ -331,7 +331,7 @@ def facts(world: World) -> Any:
     return (
         world.coordinator.machine.state,
         exchanges,
-        () if round_ is None else tuple(sorted(round_.holder.items())),
+        () if round_ is None else tuple(sorted(round_.gateway_by_device.items())),
         store.rounds(limit=10),
         store.versions(limit=10),
         [store.exchanges(record.number) for record in store.rounds(limit=10)],

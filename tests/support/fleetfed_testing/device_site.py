@@ -26,7 +26,7 @@ from fleetfed.device.training.supervisor import AnyTrainer
 from fleetfed.models import zoo
 from fleetfed.shared.patch.delta import make_patch
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.blobs import Publishable, make_publishable
 from fleetfed.shared.wire.envelope import SignedHeader
 from fleetfed.shared.wire.messages import (
@@ -62,7 +62,7 @@ class Site:
     def __init__(self, directory: Path, broker: RunningBroker) -> None:
         self.directory = directory
         self.broker = broker
-        self.fleet = SignedFleet(policy=UNRESTRICTED, live=True)
+        self.fleet = SignedFleet(policy=UNRESTRICTED_POLICY, live=True)
         self.gateway = LoneGateway(broker.config("g-north", MemberRole.GATEWAY), self.fleet)
         self.gateway.publish(self.gateway.topics.broadcast(Broadcast.TRUST), self.fleet.trust.bundle)
         self.manifest, self.blobs = manifest_of(MODEL.data, CARD, version=1, sha256=digest(MODEL.data))

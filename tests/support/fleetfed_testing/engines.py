@@ -18,7 +18,7 @@ from typing import Final
 from fleetfed.broker.engines import Engine, render_permissions
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
-from fleetfed.sdk.local.layout import BROKER, FleetDirectory, write_broker, write_mosquitto_config
+from fleetfed.sdk.local.layout import BROKER_ID, FleetDirectory, write_broker, write_mosquitto_config
 from fleetfed_testing.brokers import free_port
 from fleetfed_testing.local_fleet import LocalFleet
 from fleetfed_testing.programs import require
@@ -32,7 +32,7 @@ def tls_into(directory: Path, keyring: Keyring) -> None:
     """Put the broker's identity where its configuration expects it."""
     directory.mkdir(parents=True)
     for name in ("ca", "cert", "key"):
-        shutil.copy(keyring.identity_directory(BROKER) / "tls" / f"{name}.pem", directory / f"{name}.pem")
+        shutil.copy(keyring.identity_directory(BROKER_ID) / "tls" / f"{name}.pem", directory / f"{name}.pem")
 
 
 async def listening(fleet: LocalFleet, name: str, port: int) -> None:
@@ -64,7 +64,7 @@ class MosquittoBroker:
         write_broker(fleet, keyring, port=self.ports[0])
         write_mosquitto_config(fleet)
 
-    async def start(self, fleet: LocalFleet, name: str = BROKER) -> None:
+    async def start(self, fleet: LocalFleet, name: str = BROKER_ID) -> None:
         """Start it, and wait until it listens."""
         await fleet.fleet.supervisor.start(name, (self._program, "-c", str(fleet.directory.mosquitto_config)))
         await listening(fleet, name, self.ports[0])
@@ -95,7 +95,7 @@ class RabbitMq:
         text = text.replace("/etc/rabbitmq", str(directory)).replace("default = 8883", f"1 = 127.0.0.1:{self.ports[0]}")
         (directory / "rabbitmq.conf").write_text(text)
 
-    async def start(self, fleet: LocalFleet, name: str = BROKER) -> None:
+    async def start(self, fleet: LocalFleet, name: str = BROKER_ID) -> None:
         """Start the node; also after it was stopped or killed."""
         if "epmd" not in fleet.fleet.supervisor.names():
             # Erlang would start one that outlives the test.
@@ -160,9 +160,9 @@ class Nats:
         script = SHIPPED / "nats" / "route-certificates.sh"
         subprocess.run([script, directory / "routes", "127.0.0.1"], check=True, capture_output=True)
 
-    async def start(self, fleet: LocalFleet, name: str = BROKER) -> None:
+    async def start(self, fleet: LocalFleet, name: str = BROKER_ID) -> None:
         """Start all nodes, or the one with that name again."""
-        names = self.names if name == BROKER else [name]
+        names = self.names if name == BROKER_ID else [name]
         await asyncio.gather(*(self._start(fleet, each) for each in names))
 
     async def _start(self, fleet: LocalFleet, name: str) -> None:

@@ -25,12 +25,12 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust, update_trust
 from fleetfed.device.enrollment import csr, enroll
 from fleetfed.device.enrollment.config import EnrollmentConfig
-from fleetfed.shared.audit.log import LOG, AuditEntry, read_log
-from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.audit.log import LOG_FILE_NAME, AuditEntry, read_log
+from fleetfed.shared.clock import DAY_MS, unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import admission
-from fleetfed.shared.trust.enrollment import REQUEST
+from fleetfed.shared.trust.enrollment import REQUEST_SEAL
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.invitation import Invitation, pin, trust_pin
 from fleetfed.shared.trust.keys import SigningKey
@@ -98,7 +98,7 @@ class EnrollmentHarness:
     ) -> NewToken:
         """Let the authority invite devices, and give the service its grant."""
         secret, grant = admissions.invite(self.keyring, site=site, owner=owner, device=device, now=now)
-        own, settings = self.enroller.identity, {"lifetime": DAY, **settings}
+        own, settings = self.enroller.identity, {"lifetime": DAY_MS, **settings}
         token = self.enroller.add_token(grant, trust=(own.root, own.bundle, own.revocations), now=now, **settings)
         return NewToken(base64.urlsafe_b64encode(secret).decode(), token)
 
@@ -110,11 +110,11 @@ class EnrollmentHarness:
         """Return an invitation for the service at ``url``, or for enrolling through files."""
         own = self.enroller.identity
         ca, root = pin(self.enroller.server_ca), trust_pin(own.authority_key, own.root, own.bundle, own.revocations)
-        return Invitation(fleet="demo", ca=ca, expires=NOW + DAY, hub=url, token=self.token(), root=root).to_text()
+        return Invitation(fleet="demo", ca=ca, expires=NOW + DAY_MS, hub=url, token=self.token(), root=root).to_text()
 
     def lock_out(self, names: list[str], *, now: int = NOW) -> None:
         """Lock devices out, or cancel invitations, as the operator alice."""
-        self.enroller.lock_out(names, who="alice", now=now)
+        self.enroller.lock_out(names, operator_id="alice", now=now)
 
     def revoke(self, names: list[str], *, now: int = NOW) -> bytes:
         """Revoke devices as the authority, update the service, and return the signed list."""
@@ -178,7 +178,7 @@ class EnrollmentHarness:
 
     def logged(self, *, tokens: bool = False) -> list[AuditEntry]:
         """Return the verified entries of the audit log, by default without those about tokens."""
-        report = read_log(self.settings.state / LOG, key=self.enroller.identity.key.public)
+        report = read_log(self.settings.state / LOG_FILE_NAME, key=self.enroller.identity.key.public)
         assert report.problem == ""
         return [entry for entry in report.entries[1:] if tokens or not entry.what.startswith("token.")]
 
@@ -217,7 +217,7 @@ def sealed(key: SigningKey, token: str, *, purpose: Purpose = Purpose.ENROLL, **
         "issued_at": NOW,
         **changes,
     }
-    return REQUEST.close(EnrollRequest(**values), key)  # type: ignore[arg-type]
+    return REQUEST_SEAL.close(EnrollRequest(**values), key)  # type: ignore[arg-type]
 
 
 @contextlib.asynccontextmanager

@@ -14,7 +14,7 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.device.enrollment.invited import InvitedDevice
 from fleetfed.sdk.local import layout
-from fleetfed.sdk.local.layout import BROKER
+from fleetfed.sdk.local.layout import BROKER_ID
 from fleetfed.shared import toml_text
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.identity import Identity
@@ -58,10 +58,10 @@ class Enrollment:
         (self.directory / "enroll.toml").write_text(toml_text.dumps(table))
         operator = self.fleet.directory.operator
         operator.write_text(f'hub = "https://localhost:{self.port}"\n{operator.read_text()}')
-        path = self.fleet.directory.role(BROKER) / "broker.toml"
-        own, current = identities / BROKER / "tls", self.directory / "broker" / "current"
+        path = self.fleet.directory.role(BROKER_ID) / "broker.toml"
+        own, current = identities / BROKER_ID / "tls", self.directory / "broker" / "current"
         broker = {
-            "host": layout.HOST,
+            "host": layout.LOOPBACK_HOST,
             "port": self.fleet.port,
             "acl_file": str(current / "acl"),
             "tls": {
@@ -91,4 +91,4 @@ class Enrollment:
         return Identity.load(identity).certificate.id
 
     def reload_broker(self) -> None:
-        os.kill(self.fleet.fleet.supervisor.pid(BROKER), signal.SIGHUP)
+        os.kill(self.fleet.fleet.supervisor.pid(BROKER_ID), signal.SIGHUP)

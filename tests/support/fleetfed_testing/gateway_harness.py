@@ -102,7 +102,7 @@ class GatewayHarness:
             previous=stored.previous,
             results=stored.results,
         )
-        self.bulletin = BulletinPublisher(self.below.retain, self.site, limit=limits.CHUNK_DATA)
+        self.bulletin = BulletinPublisher(self.below.retain, self.site, limit=limits.CHUNK_DATA_BYTES)
         self.executor = InstructionExecutor(
             gateway=self.name,
             machine=self.machine,
@@ -118,7 +118,7 @@ class GatewayHarness:
             rejections=self.rejections,
             randomness=self.randomness,
             clock=lambda: fleet.now,
-            on_round_over=lambda number: self.receiver.round_over(),
+            on_round_over=lambda number: self.receiver.on_round_over(),
             on_handled=self._set_timer,
         )
         self.relay = Relay(
@@ -134,7 +134,7 @@ class GatewayHarness:
         self.returned: asyncio.Queue[bytes] = asyncio.Queue()
         self.held = HeldMessages(self.state, self.relay, self.upstream, trust=bytes, publish=self.returned.put)
         self.receiver = GatewayReceiver(
-            held=self.held,
+            held_messages=self.held,
             verifier=self.verifier,
             machine=self.machine,
             executor=self.executor,
@@ -284,7 +284,9 @@ class GatewayHarness:
         rnd = self.machine.round
         record = None if rnd is None else replace(rnd.record)
         total = self.executor._sum
-        words = None if total is None else total._own._whole().tobytes() + total._below._whole().tobytes()
+        words = (
+            None if total is None else total._local_sum._flush().tobytes() + total._downstream_sum._flush().tobytes()
+        )
         rows = tuple(self.journal._reader.execute("SELECT message_id FROM updates").fetchall())
         state = None if rnd is None else (rnd.state, dict(rnd.record.accepted), dict(rnd.record.children))
         return (record is None, state, words, rows, self.journal.load().last_round)
@@ -297,4 +299,4 @@ class GatewayHarness:
         """Return the current words of the sum, masked or not."""
         total = self.executor._sum
         assert total is not None
-        return np.copy(total._own._whole()) + total._below._whole()
+        return np.copy(total._local_sum._flush()) + total._downstream_sum._flush()

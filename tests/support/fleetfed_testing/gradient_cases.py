@@ -18,7 +18,7 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     tf = pytest.importorskip("tensorflow")
     from fleetfed.models.builder.replay import Replay
-    from fleetfed.models.builder.rules import BACKWARD, FORWARD
+    from fleetfed.models.builder.rules import BACKWARD_RULES, FORWARD_RULES
     from fleetfed.models.builder.trace import Program
 
 MARKS = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]  # The warnings are TensorFlow's own.
@@ -53,7 +53,7 @@ def cases(*cases: Case) -> Any:
 
 def without_case(module: Any, cases: Iterable[Case]) -> set[str]:
     """Operations that have a rule in this module, and no case."""
-    rules = [*BACKWARD.items(), *FORWARD.items()]
+    rules = [*BACKWARD_RULES.items(), *FORWARD_RULES.items()]
     return {operation for operation, rule in rules if rule.__module__ == module.__name__} - {
         case.operation for case in cases
     }

@@ -26,7 +26,7 @@ from fleetfed.sdk.client.models import upload_model
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, FleetDirectory, Settings
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID, FleetDirectory, Settings
 from fleetfed.sdk.settings import nest
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.config import merge
@@ -34,7 +34,7 @@ from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.mqtt.profiles import Profile
-from fleetfed.shared.trust.policy import MINIMUM_COHORT
+from fleetfed.shared.trust.policy import DEFAULT_MINIMUM_COHORT
 from fleetfed.shared.wire.messages import Command, Status
 from fleetfed_testing.brokers import free_port
 from fleetfed_testing.small_models import write_model
@@ -57,7 +57,7 @@ class Engine(Protocol):
         """Write its files into a directory of its own."""
 
     async def start(self, fleet: LocalFleet, name: str) -> None:
-        """Start it as processes of the fleet's supervisor; ``name`` is `BROKER`, or one of its nodes."""
+        """Start it as processes of the fleet's supervisor; ``name`` is `BROKER_ID`, or one of its nodes."""
 
     def forget(self) -> None:
         """Lose what it had on its disk."""
@@ -108,7 +108,7 @@ class LocalFleet:
         engine: Engine | None = None,
         width: int = 12,
         metrics: bool = False,
-        cohort: int = MINIMUM_COHORT,
+        cohort: int = DEFAULT_MINIMUM_COHORT,
         plain: bool = False,
         policy: dict[str, Any] | None = None,
         profile: Profile = Profile.NONE,
@@ -116,14 +116,14 @@ class LocalFleet:
         self.profile = profile
         self.task = ""
         self.tasks: dict[str, LocalFleet] = {}
-        self.tree = topology.plan(devices=devices, gateways=gateways, tiers=tiers)
+        self.tree = topology.build_topology(devices=devices, gateways=gateways, tiers=tiers)
         self.directory = FleetDirectory(path)
         self.directory.prepare()
         self.policy = dataclasses.replace(first_policy(minimum_cohort=cohort, allow_plain=plain), **(policy or {}))
         self.fleet = FleetProcesses(self.directory, self.tree, broker="embedded", metrics=metrics)
         self.engine = engine
         self.port, *others = engine.ports if engine is not None else [free_port()]
-        self.others = [f"{layout.HOST}:{port}" for port in others]
+        self.others = [f"{layout.LOOPBACK_HOST}:{port}" for port in others]
         self.model = write_model(self.directory.path / "model", width=width)
         self.card = ModelCard.decode(self.model.with_suffix(".card").read_bytes())
         mode = (rounds or {}).get("mode", "plain" if plain else "secure")
@@ -191,8 +191,8 @@ class LocalFleet:
         if self.engine is None:
             layout.write_broker(self.directory, keyring, port=self.port)
         else:
-            self.directory.role(BROKER).mkdir()
-            self.engine.lay_out(self.directory.role(BROKER), keyring)
+            self.directory.role(BROKER_ID).mkdir()
+            self.engine.lay_out(self.directory.role(BROKER_ID), keyring)
         layout.write_roles(self.directory, self.tree, self.settings, port=self.port, others=self.others)
         if self.profile is not Profile.NONE:
             for path in (self.directory.operator, *self.directory.path.glob("*/*.toml")):
@@ -203,12 +203,12 @@ class LocalFleet:
         """Start the broker and everybody but ``without``; return when the coordinator answers."""
         self.lay_out()
         await self.start_broker()
-        names = [COORDINATOR, *(gateway.id for gateway in self.tree.gateways), *self.devices]
+        names = [COORDINATOR_ID, *(gateway.id for gateway in self.tree.gateways), *self.devices]
         await asyncio.gather(*(self.fleet.start_role(name) for name in names if name not in without))
         for each in (self, *self.tasks.values()):
             await each.connect()
 
-    async def start_broker(self, name: str = BROKER) -> None:
+    async def start_broker(self, name: str = BROKER_ID) -> None:
         """Start a broker on the port that everybody knows; also after it was killed."""
         if self.engine is not None:
             await self.engine.start(self, name)
@@ -257,7 +257,7 @@ class LocalFleet:
 
     async def start_again(self, name: str) -> None:
         """Start who was killed or stopped."""
-        await (self.start_broker() if name == BROKER else self.fleet.start_role(name))
+        await (self.start_broker() if name == BROKER_ID else self.fleet.start_role(name))
 
     async def begin(self, rounds: int = 1, **settings: Any) -> None:
         """Ask for rounds."""
@@ -343,7 +343,7 @@ class LocalFleet:
         """Wait until every device holds a version; return its SHA-256."""
         async with asyncio.timeout(PATIENCE):
             while True:
-                held = [self.directory.status(name) for name in (COORDINATOR, *self.devices)]
+                held = [self.directory.status(name) for name in (COORDINATOR_ID, *self.devices)]
                 if all(status.get("model_version") == version for status in held):
                     (digest,) = {status["model_sha256"] for status in held}
                     return str(digest)

@@ -57,7 +57,8 @@ def small_report() -> report.Report:
         entry(3, opened=3000, closed=3400, accuracy=0.9),
     ]
     rounds = [
-        report.facts(row, Metric.ACCURACY, wire_up=100 * n, wire_down=300 * n) for n, row in enumerate(history, start=1)
+        report.summarize_round(row, Metric.ACCURACY, wire_up=100 * n, wire_down=300 * n)
+        for n, row in enumerate(history, start=1)
     ]
     return report.build(
         rounds=rounds,
@@ -67,6 +68,6 @@ def small_report() -> report.Report:
         },
         gateways={"g-1": {"wire": {"sent": 70, "received": 80}}},
         coordinator={"model_sha256": "aa"},
-        facts=FACTS,
+        run_attributes=FACTS,
         parameters=1000,
     )

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.broker.config import BrokerConfig
-from fleetfed.broker.mosquitto import probe, render_config
+from fleetfed.broker.mosquitto import probe_version, render_config
 from fleetfed.shared.errors import ConfigError
 from fleetfed_testing.programs import require
 
@@ -59,7 +59,7 @@ class MosquittoProcess:
         Raises:
             ConfigError: it ends at once; the message has the end of its log.
         """
-        version = await asyncio.to_thread(probe, self._program)
+        version = await asyncio.to_thread(probe_version, self._program)
         self.port = self.port or _free_port(self._config.host)
         self._directory.mkdir(parents=True, exist_ok=True)
         conf = self._directory / "mosquitto.conf"

@@ -12,7 +12,7 @@ import shutil
 from pathlib import Path
 
 import fleetfed
-from fleetfed.cloud_coordinator.coordinator.storage.tables import SCHEMA
+from fleetfed.cloud_coordinator.coordinator.storage.tables import SCHEMA_VERSION
 from fleetfed.shared.version import VERSION
 
 NEXT_VERSION = "99.0.0"
@@ -56,7 +56,7 @@ _CHANGES = (
     ("device/modes/disclosure.py", '"plan reason', '"added plan reason'),
     ("device/storage/store.py", "codec.encode(record)", "codec.encode(replace(record, added=1))"),
     ("cloud_coordinator/authority/keys/online.py", "replace(parts,", "replace(parts, added=1,"),
-    (f"{_STORAGE}/tables.py", f"\nSCHEMA: Final = {SCHEMA}", f"{_DIE}\nSCHEMA: Final = {SCHEMA + 1}"),
+    (f"{_STORAGE}/tables.py", f"\nSCHEMA: Final = {SCHEMA_VERSION}", f"{_DIE}\nSCHEMA: Final = {SCHEMA_VERSION + 1}"),
     (f"{_STORAGE}/tables.py", 'Column("report",', 'Column("added", Integer), Column("report",'),
     (f"{_STORAGE}/tables.py", "    patch_bytes: int = 0\n", "    patch_bytes: int = 0\n    added: int | None = 1\n"),
 )
@@ -64,7 +64,7 @@ _MIGRATION = f"""\
 import sqlalchemy as sa
 from alembic import op
 
-revision, down_revision = "{SCHEMA + 1}", "{SCHEMA}"
+revision, down_revision = "{SCHEMA_VERSION + 1}", "{SCHEMA_VERSION}"
 
 def upgrade():
     op.add_column("rounds", sa.Column("added", sa.Integer))

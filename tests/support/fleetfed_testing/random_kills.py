@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.system.blobstore import BlobStore
-from fleetfed.shared.trust.policy import MINIMUM_COHORT
+from fleetfed.shared.trust.policy import DEFAULT_MINIMUM_COHORT
 from fleetfed.shared.wire.messages import Command
 from fleetfed_testing.local_fleet import Engine, LocalFleet, prepared
 
@@ -84,7 +84,7 @@ async def run(
     devices: int = 12,
     gateways: int = 2,
     tiers: int = 1,
-    cohort: int = MINIMUM_COHORT,
+    cohort: int = DEFAULT_MINIMUM_COHORT,
     pause: float = 5.0,
     seed: int = 0,
     engine: Engine | None = None,
@@ -135,7 +135,7 @@ async def run(
 
 def _roles(fleet: LocalFleet) -> list[list[str]]:
     gateways = [gateway.id for gateway in fleet.tree.gateways]
-    return [[BROKER], [COORDINATOR], gateways, fleet.devices]
+    return [[BROKER_ID], [COORDINATOR_ID], gateways, fleet.devices]
 
 
 async def _kill_at_random(
@@ -155,7 +155,7 @@ async def _kill_at_random(
     async def die(name: str) -> None:
         await fleet.kill(name)
         await asyncio.sleep(rng.uniform(*_DOWN))
-        if name == BROKER and rng.random() < _LOST:
+        if name == BROKER_ID and rng.random() < _LOST:
             fleet.forget_broker_state()
         await fleet.start_again(name)
         dead.discard(name)
@@ -207,7 +207,7 @@ def _waits(row: dict[str, Any]) -> bool:
 
 def _compare(fleet: LocalFleet, report: CrashReport, rows: _Rows) -> None:
     """Compare each device's results with the coordinator's database."""
-    config = CoordinatorConfig.load(fleet.directory.config(COORDINATOR)).for_task(fleet.task)
+    config = CoordinatorConfig.load(fleet.directory.config(COORDINATOR_ID)).for_task(fleet.task)
     store = CoordinatorStore(config.database_url, BlobStore(config.state / "blobs"))
     try:
         rounds = store.rounds(limit=100_000)

@@ -21,7 +21,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.envelope import Digest, HeaderFields, MessageId, MessageKind
 from fleetfed.shared.wire.messages import Commit, DeviceCount, MemberState, Plan, Presence, Proposal, Reveal
-from fleetfed.shared.wire.update import SECURE, Usage
+from fleetfed.shared.wire.update import SECURE_MODE_CODE, Usage
 from fleetfed_testing.signed_fleet import T0, Boxes, SignedFleet
 
 
@@ -195,7 +195,7 @@ class ScriptedGateway:
         arguments = {"site": site, "now": now, "lifetime": 0, **shape, **changes}
 
         def lie(header: HeaderFields, body: bytes, boxes: Boxes) -> tuple[bytes, Boxes]:
-            fixed = self.fleet.extension(plan, plan_hash, mode=SECURE, **shape).fixed()
+            fixed = self.fleet.extension(plan, plan_hash, mode=SECURE_MODE_CODE, **shape).fixed()
             return body, boxes if change is None else change(masked.binding(header, fixed), boxes)
 
         if self._mode(plan) == "secure":

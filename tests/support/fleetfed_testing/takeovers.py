@@ -14,14 +14,14 @@ from pathlib import Path
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.sdk.local.layout import COORDINATOR
-from fleetfed.shared.audit.log import LOG, read_log
+from fleetfed.sdk.local.layout import COORDINATOR_ID
+from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.messages import Command
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.waiting import eventually
 
-NAMES = (COORDINATOR, "second")
+NAMES = (COORDINATOR_ID, "second")
 
 
 @dataclass
@@ -31,13 +31,13 @@ class Pair:
     fleet: LocalFleet
 
     def config(self, name: str) -> Path:
-        return self.fleet.directory.config(COORDINATOR).with_stem(name)
+        return self.fleet.directory.config(COORDINATOR_ID).with_stem(name)
 
     def state(self, name: str) -> Path:
         return CoordinatorConfig.load(self.config(name)).state
 
     async def start(self, name: str) -> None:
-        command = (*self.fleet.fleet.command(COORDINATOR)[:-1], str(self.config(name)), "--standby")
+        command = (*self.fleet.fleet.command(COORDINATOR_ID)[:-1], str(self.config(name)), "--standby")
         await self.fleet.fleet.supervisor.start(name, command, environment={"OPENBLAS_NUM_THREADS": "1"})
 
     async def stand_by(self, name: str) -> None:
@@ -57,11 +57,11 @@ async def pair(directory: Path, database: str, *, members: bool = True) -> Async
         fleet.settings.tables.update(storage=storage)
         fleet.lay_out()
         both = Pair(fleet)
-        text = both.config(COORDINATOR).read_text()
+        text = both.config(COORDINATOR_ID).read_text()
         both.config(NAMES[1]).write_text(text.replace('state"', 'second-state"', 1))
         assert both.state(NAMES[0]) != both.state(NAMES[1])
         await fleet.start_broker()
-        await both.start(COORDINATOR)
+        await both.start(COORDINATOR_ID)
         for name in (*(gateway.id for gateway in fleet.tree.gateways), *fleet.devices) if members else ():
             await fleet.start_again(name)
         await fleet.connect()
@@ -116,7 +116,7 @@ async def run(directory: Path, database: str, *, kills: int, seed: int = 0) -> T
             report.wrong.append(f"round {record.number}: {record.outcome} {record.reason}, version {record.version}")
     if latest is None or held != {latest.sha256.hex()}:
         report.wrong.append("the devices hold another file than the latest version")
-    log = read_log(both.state(active) / LOG)
+    log = read_log(both.state(active) / LOG_FILE_NAME)
     # A kill follows only a confirmed command, so none may be logged twice.
     expected = ["log.begin", "round.start", *["fleet.quarantine"] * kills, "round.pause"]
     if log.problem or [entry.what for entry in log.entries] != expected:

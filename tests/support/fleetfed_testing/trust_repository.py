@@ -12,7 +12,7 @@ from fleetfed.cloud_coordinator.authority.keys.trust_files import render_authori
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY, Policy
 from fleetfed.shared.trust.tuf import Ed25519Key, Metadata, MetaFile, Root, Snapshot, TargetFile, Targets, Timestamp
 from fleetfed.shared.trust.tuf import Role as TufRole
 from fleetfed.shared.trust.verifier import Authority
@@ -51,7 +51,7 @@ class Owners:
     coordinators: list[bytes] = field(default_factory=lambda: [key("coordinator").public])
     authority: SigningKey = field(default_factory=lambda: key("authority"))
     threshold: int = 2
-    policy: Policy = field(default_factory=lambda: replace(UNRESTRICTED, version=1))
+    policy: Policy = field(default_factory=lambda: replace(UNRESTRICTED_POLICY, version=1))
     revocations: Any = 0
     roots: list[bytes] = field(default_factory=list)
     versions: dict[str, int] = field(default_factory=lambda: {"targets": 1, "snapshot": 1, "timestamp": 1})
@@ -114,25 +114,25 @@ class Owners:
         """What targets names."""
         listed = {"authority": Authority(self.authority.public, frozenset(Role))}
         return {
-            files.POLICY: render_policy(self.policy).encode(),
-            files.AUTHORITIES: render_authorities(listed).encode(),
+            files.POLICY_FILE: render_policy(self.policy).encode(),
+            files.AUTHORITIES_FILE: render_authorities(listed).encode(),
         }
 
     def targets(self, named: dict[str, bytes], signers: list[SigningKey]) -> bytes:
         """The owners' word."""
         every = [Ed25519Key.of(public, "online") for public in self.coordinators]
-        rounds = DelegatedRole(tuf.ROUNDS, [each.keyid for each in every], 1, True, paths=["rounds/*"])
+        rounds = DelegatedRole(tuf.ROUNDS_ROLE, [each.keyid for each in every], 1, True, paths=["rounds/*"])
         targets = Targets(
             version=self.versions["targets"],
             expires=self._until("targets"),
             targets={path: TargetFile.from_data(path, data, ["sha256"]) for path, data in named.items()},
-            delegations=Delegations({each.keyid: each for each in every}, {tuf.ROUNDS: rounds}),
+            delegations=Delegations({each.keyid: each for each in every}, {tuf.ROUNDS_ROLE: rounds}),
         )
         return _signed(Metadata(targets), signers)
 
     def snapshot(self, targets: bytes, signers: list[SigningKey]) -> bytes:
         """What belongs together."""
-        meta = {tuf.TARGETS_META: MetaFile.from_data(self.versions["targets"], targets, ["sha256"])}
+        meta = {tuf.TARGETS_METADATA_FILE: MetaFile.from_data(self.versions["targets"], targets, ["sha256"])}
         meta |= {name: MetaFile(version) for name, version in self.extra_meta.items()}
         snapshot = Snapshot(version=self.versions["snapshot"], expires=self._until("snapshot"), meta=meta)
         return _signed(Metadata(snapshot), signers)
@@ -144,8 +144,8 @@ class Owners:
             expires=self._until("timestamp"),
             snapshot_meta=MetaFile.from_data(self.versions["snapshot"], snapshot, ["sha256"]),
             unrecognized_fields={
-                tuf.ISSUED: self.now if self.issued is None else self.issued,
-                tuf.REVOCATIONS: self.revocations,
+                tuf.ISSUED_AT_FIELD: self.now if self.issued is None else self.issued,
+                tuf.REVOCATIONS_VERSION_FIELD: self.revocations,
             },
         )
         return _signed(Metadata(timestamp), signers)
@@ -156,7 +156,7 @@ class Owners:
             self.versions[name] += 1
 
     def _until(self, name: str) -> Any:
-        return tuf.moment(self.now + self.days[name] * DAY)
+        return tuf.to_datetime(self.now + self.days[name] * DAY)
 
 
 def _signed(metadata: Metadata[Any], signers: list[SigningKey]) -> bytes:

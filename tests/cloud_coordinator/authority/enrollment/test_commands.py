@@ -12,15 +12,15 @@ from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
-from fleetfed.shared.trust.enrollment import COMMAND
+from fleetfed.shared.trust.enrollment import COMMAND_SEAL
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire import hub
 
 
 def send(enrollment: EnrollmentHarness, operation: hub.HubOperation, key: SigningKey, certificate: bytes = b"") -> None:
-    sealed = COMMAND.close(hub.HubCommand(operation=operation, addressee=bytes(32), certificate=certificate), key)
-    execute(enrollment.enroller, COMMAND.open(sealed), now=NOW)
+    sealed = COMMAND_SEAL.close(hub.HubCommand(operation=operation, addressee=bytes(32), certificate=certificate), key)
+    execute(enrollment.enroller, COMMAND_SEAL.open(sealed), now=NOW)
 
 
 def test_only_an_unrevoked_operator_of_the_whole_fleet_may_give_commands(enrollment: EnrollmentHarness) -> None:

@@ -11,7 +11,7 @@ from fleetfed_testing.enrollment_process import Enrollment
 from fleetfed_testing.local_fleet import prepared
 from fleetfed_testing.waiting import PATIENCE
 
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 
 
 @pytest.mark.slow
@@ -25,7 +25,7 @@ async def test_enrolled_device_joins_rounds_until_it_is_revoked(tmp_path: Path) 
         device = await service.enroll(enrolled.id)
         await fleet.start_broker()
         gateways = [gateway.id for gateway in fleet.tree.gateways]
-        await asyncio.gather(*(fleet.start_again(name) for name in (COORDINATOR, *gateways, *fleet.devices)))
+        await asyncio.gather(*(fleet.start_again(name) for name in (COORDINATOR_ID, *gateways, *fleet.devices)))
         await fleet.connect()
 
         await fleet.begin(1, quorum_fraction=1.0)
@@ -44,10 +44,10 @@ async def test_enrolled_device_joins_rounds_until_it_is_revoked(tmp_path: Path) 
 
         service.reload_broker()
         # The broker's revocation list has its TLS certificate now, so it cannot connect again.
-        await said(fleet.directory.logs / f"{BROKER}.log", "reloaded")
+        await said(fleet.directory.logs / f"{BROKER_ID}.log", "reloaded")
         await fleet.kill(enrolled.id)
         await fleet.start_again(enrolled.id)
-        await said(fleet.directory.logs / f"{BROKER}.log", "certificate revoked")
+        await said(fleet.directory.logs / f"{BROKER_ID}.log", "certificate revoked")
         await said(fleet.directory.logs / f"{enrolled.id}.log", "cannot connect to ")
 
 

@@ -22,13 +22,13 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.device.enrollment import csr, enroll
 from fleetfed.device.enrollment.config import EnrollmentConfig
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
-from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role, issue
-from fleetfed.shared.trust.enrollment import ANSWER, REQUEST
+from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION, Certificate, Role, issue
+from fleetfed.shared.trust.enrollment import ANSWER_SEAL, REQUEST_SEAL
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.enrollment import MAX_REQUEST, SPENT_ALL, Purpose
+from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS, MAX_REQUEST_BYTES, Purpose
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import short_list
 
@@ -39,11 +39,11 @@ def test_valid_token_yields_a_verifiable_device_certificate(enrollment: Enrollme
     identity = enrollment.enroll("d1")
     certificate = enrollment.verifier().certificate(identity.encoded_certificate, now=NOW)
     assert (certificate.role, certificate.owner, certificate.site) == (Role.DEVICE, "ward-3", "north")
-    assert certificate.not_after - certificate.not_before == 30 * DAY
-    assert certificate.serial // SERIALS == enrollment.enroller.tokens()[0].number
+    assert certificate.not_after - certificate.not_before == 30 * DAY_MS
+    assert certificate.serial // SERIALS_PER_INVITATION == enrollment.enroller.tokens()[0].number
     assert certificate.id.startswith("d-")
     assert Identity.load(enrollment.path / "d1", role=Role.DEVICE) == identity
-    assert not (enrollment.path / "d1" / enroll.PENDING).exists()
+    assert not (enrollment.path / "d1" / enroll.PENDING_REQUEST_FILE).exists()
 
 
 def test_the_tls_certificate_is_for_the_devices_own_key(enrollment: EnrollmentHarness) -> None:
@@ -112,8 +112,8 @@ def test_audit_log_records_the_operator_of_enrollment_and_lockout(enrollment: En
     (label,) = (token.label for token in enrollment.enroller.tokens() if token.used)
     enrollment.rejection(sealed(SigningKey.generate(), ""))
     EnrollmentConfig(url="https://localhost", hardware="SN-other").save(enrollment.path / "d1")
-    enrollment.renew("d1", now=NOW + 16 * DAY)
-    enrollment.lock_out([certificate.id], now=NOW + 17 * DAY)
+    enrollment.renew("d1", now=NOW + 16 * DAY_MS)
+    enrollment.lock_out([certificate.id], now=NOW + 17 * DAY_MS)
     device = {"owner": "ward-3", "site": "north"}
     assert [(entry.who, entry.what, entry.about) for entry in enrollment.logged(tokens=True)] == [
         ("authority", "token.create", {"token": unused.label, **device, "uses": 1}),
@@ -228,16 +228,16 @@ def test_hardware_reenrolls_only_after_revocation_with_budget_spent(enrollment: 
     second = sealed(SigningKey.generate(), enrollment.token(), hardware="SN-d1")
     assert enrollment.rejection(second) is RejectReason.CLONED_KEY
     enrollment.revoke([first.certificate.id], now=NOW)
-    answer = ANSWER.open(enrollment.enroller.answer(second, now=NOW)).body
+    answer = ANSWER_SEAL.open(enrollment.enroller.answer(second, now=NOW)).body
     assert first.spent == 0
-    assert answer.spent == SPENT_ALL
+    assert answer.spent == EXHAUSTED_PARTICIPATIONS
     assert len(enrollment.enroller.devices()) == 2
 
 
 def test_token_overrides_the_spent_privacy_budget(enrollment: EnrollmentHarness) -> None:
     enrollment.revoke([enrollment.enroll("d1").certificate.id], now=NOW)
     request = sealed(SigningKey.generate(), enrollment.token(spent=40), hardware="SN-d1")
-    assert ANSWER.open(enrollment.enroller.answer(request, now=NOW)).body.spent == 40
+    assert ANSWER_SEAL.open(enrollment.enroller.answer(request, now=NOW)).body.spent == 40
     assert enrollment.enroll("d3", spent=7).spent == 7
 
 
@@ -253,7 +253,7 @@ def test_device_id_is_never_reused(enrollment: EnrollmentHarness) -> None:
 
 
 def test_oversized_request_is_rejected(enrollment: EnrollmentHarness) -> None:
-    assert enrollment.rejection(REQUEST.magic + bytes(MAX_REQUEST)) is RejectReason.TOO_LARGE
+    assert enrollment.rejection(REQUEST_SEAL.magic + bytes(MAX_REQUEST_BYTES)) is RejectReason.TOO_LARGE
 
 
 def test_request_for_another_fleet_is_rejected(enrollment: EnrollmentHarness) -> None:
@@ -266,9 +266,9 @@ def test_request_for_another_fleet_is_rejected(enrollment: EnrollmentHarness) ->
 
 def test_renewal_without_token_changes_only_the_validity(enrollment: EnrollmentHarness) -> None:
     before = enrollment.enroll("d1", url="https://localhost")
-    later = NOW + 16 * DAY
+    later = NOW + 16 * DAY_MS
     after = enrollment.renew("d1", now=later)
-    assert after.certificate.not_after == later + 30 * DAY
+    assert after.certificate.not_after == later + 30 * DAY_MS
     same: dict[str, Any] = {"not_before": 0, "not_after": 1}
     assert dataclasses.replace(after.certificate, **same) == dataclasses.replace(before.certificate, **same)
     assert Identity.load(enrollment.path / "d1").certificate == after.certificate
@@ -279,13 +279,13 @@ def test_renewal_without_token_changes_only_the_validity(enrollment: EnrollmentH
 
 def test_repeated_renewal_request_issues_only_one_certificate(enrollment: EnrollmentHarness) -> None:
     enrollment.enroll("d1", url="https://localhost")
-    later = NOW + 16 * DAY
+    later = NOW + 16 * DAY_MS
     request = enroll.renewal_request(enrollment.path / "d1", now=later)
     first = enrollment.enroller.answer(request, now=later)
     assert enrollment.enroller.answer(request, now=later + 5) == first
     # The device has lost that request and makes another one.
     again = enrollment.renew("d1", now=later + 1000)
-    assert again.encoded_certificate == ANSWER.open(first).body.certificate
+    assert again.encoded_certificate == ANSWER_SEAL.open(first).body.certificate
     assert len(enrollment.logged()) == 2
 
 
@@ -296,18 +296,18 @@ def test_certificate_from_previous_enroller_is_renewed_immediately(enrollment: E
     update_trust(enrollment.keyring, enrollment.keyring.members, now=NOW)
     Identity.load(enrollment.keyring.identity_directory("enroller-2")).save(enrollment.directory / "identity")
     enrollment.reopen()
-    after = enrollment.renew("d1", now=NOW + DAY)
+    after = enrollment.renew("d1", now=NOW + DAY_MS)
     assert (after.issuer_key, after.certificate.serial) == (enrollment.enroller.identity.key.public, before.serial)
     # A certificate of the present identity is fresh.
-    assert enrollment.renew("d1", now=NOW + 2 * DAY) == after
+    assert enrollment.renew("d1", now=NOW + 2 * DAY_MS) == after
 
 
 def test_years_of_renewals_leave_few_certificates_and_the_device_revocable(enrollment: EnrollmentHarness) -> None:
     enrollment.enroll("d1", url="https://localhost")
-    for now in range(NOW + 100 * DAY, NOW + 800 * DAY, 100 * DAY):
+    for now in range(NOW + 100 * DAY_MS, NOW + 800 * DAY_MS, 100 * DAY_MS):
         latest = enrollment.renew("d1", now=now).certificate
     token = enrollment.token(now=now)
-    enrollment.enroller.tidy(now=now)
+    enrollment.enroller.prune(now=now)
     with closing(EnrollmentStore(enrollment.settings.state / "enroll.sqlite")) as store:
         assert len(store.certificates()) == 2
     assert enrollment.revoke([latest.id], now=now)
@@ -317,8 +317,8 @@ def test_years_of_renewals_leave_few_certificates_and_the_device_revocable(enrol
 def test_renewal_by_revoked_device_is_rejected(enrollment: EnrollmentHarness) -> None:
     identity = enrollment.enroll("d1", url="https://localhost")
     enrollment.revoke([identity.certificate.id], now=NOW)
-    request = enroll.renewal_request(enrollment.path / "d1", now=NOW + 16 * DAY)
-    assert enrollment.rejection(request, now=NOW + 16 * DAY) is RejectReason.REVOKED
+    request = enroll.renewal_request(enrollment.path / "d1", now=NOW + 16 * DAY_MS)
+    assert enrollment.rejection(request, now=NOW + 16 * DAY_MS) is RejectReason.REVOKED
 
 
 def test_renewal_with_unenrolled_key_is_rejected(enrollment: EnrollmentHarness) -> None:
@@ -327,7 +327,7 @@ def test_renewal_with_unenrolled_key_is_rejected(enrollment: EnrollmentHarness) 
 
 def test_long_expired_certificate_is_renewed_unless_revoked(enrollment: EnrollmentHarness) -> None:
     first, revoked = (enrollment.enroll(name, url="https://localhost").certificate for name in ("d1", "d2"))
-    later = NOW + 5000 * DAY
+    later = NOW + 5000 * DAY_MS
     enrollment.revoke([revoked.id], now=later)
     assert enrollment.renew("d1", now=later).certificate.id == first.id
     assert enrollment.logged()[-1].what == "device.renew"
@@ -349,7 +349,7 @@ def test_renewal_with_changed_identity_fields_is_rejected(
     seed = csr.seed_of((enrollment.path / "d1" / "tls" / "key.pem").read_bytes())
     honest = {"tls_request": csr.request(seed, "d"), "purpose": Purpose.RENEW}
     request = sealed(identity.key, "", **{**honest, **changes})  # type: ignore[arg-type]
-    assert enrollment.rejection(request, now=NOW + 16 * DAY) is reason
+    assert enrollment.rejection(request, now=NOW + 16 * DAY_MS) is reason
 
 
 # --- Revocation ------------------------------------------------------------------------------------------------------
@@ -357,15 +357,15 @@ def test_renewal_with_changed_identity_fields_is_rejected(
 
 def test_revoking_a_device_revokes_all_its_certificates(enrollment: EnrollmentHarness) -> None:
     first = enrollment.enroll("d1", url="https://localhost").certificate
-    second = enrollment.renew("d1", now=NOW + 16 * DAY).certificate
+    second = enrollment.renew("d1", now=NOW + 16 * DAY_MS).certificate
     other = enrollment.enroll("d2")
-    signed = enrollment.revoke([first.id], now=NOW + 17 * DAY)
+    signed = enrollment.revoke([first.id], now=NOW + 17 * DAY_MS)
     verifier = enrollment.verifier()
     assert verifier.revocations == Revocations(version=1, serials=(first.serial,), devices=(first.id,))
     assert second.serial == first.serial
     verifier.certificate(other.encoded_certificate, now=NOW)
     assert verifier.open_revocations(short_list(signed), now=NOW, short=True) == Revocations(version=1)
-    assert len(list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW + 17 * DAY)))) == 2
+    assert len(list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW + 17 * DAY_MS)))) == 2
 
 
 def test_lockout_bars_renewal_and_the_broker_until_it_is_undone(enrollment: EnrollmentHarness) -> None:
@@ -373,7 +373,7 @@ def test_lockout_bars_renewal_and_the_broker_until_it_is_undone(enrollment: Enro
     enrollment.lock_out([name])
     assert enrollment.rejection(enroll.renewal_request(enrollment.path / "d1", now=NOW)) is RejectReason.REVOKED
     assert len(list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW)))) == 1
-    enrollment.enroller.unlock([name], who="bob", now=NOW)
+    enrollment.enroller.unlock([name], operator_id="bob", now=NOW)
     assert enrollment.renew("d1", now=NOW).certificate.id == name
     assert not list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW)))
 
@@ -382,7 +382,7 @@ def test_operator_cannot_unlock_a_revoked_device(enrollment: EnrollmentHarness) 
     name = enrollment.enroll("d1").certificate.id
     enrollment.revoke([name])
     with pytest.raises(ConfigError, match="cannot be undone"):
-        enrollment.enroller.unlock([name], who="bob", now=NOW)
+        enrollment.enroller.unlock([name], operator_id="bob", now=NOW)
 
 
 @pytest.mark.parametrize("name", ["g-north", "3", "i-0000000100"])
@@ -398,13 +398,13 @@ def test_hub_locks_out_only_its_own_devices_and_invitations(enrollment: Enrollme
 def test_verifiers_reject_non_device_certificate_from_enroller(enrollment: EnrollmentHarness, role: Role) -> None:
     key = SigningKey.generate()
     certificate = Certificate(
-        serial=SERIALS * enrollment.enroller.identity.certificate.serial + 99,
+        serial=SERIALS_PER_INVITATION * enrollment.enroller.identity.certificate.serial + 99,
         role=role,
         fleet="demo",
         id="g-evil",
         site="north",
         not_before=NOW,
-        not_after=NOW + DAY,
+        not_after=NOW + DAY_MS,
         public_key=key.public,
     )
     encoded = issue(certificate, enrollment.enroller.identity.key)
@@ -428,7 +428,7 @@ def test_device_that_the_authority_revoked_cannot_renew(enrollment: EnrollmentHa
     enrollment.keyring.revoke([str(enrollment.enroll("d1").certificate.serial)], now=NOW)
     enrollment.import_authority()
     request = enroll.renewal_request(enrollment.path / "d1", now=NOW)
-    assert enrollment.rejection(request, now=NOW + 20 * DAY) is RejectReason.REVOKED
+    assert enrollment.rejection(request, now=NOW + 20 * DAY_MS) is RejectReason.REVOKED
     with pytest.raises(ConfigError, match="cannot move"):
         enrollment.move(Identity.load(enrollment.path / "d1").certificate.id, "south")
 

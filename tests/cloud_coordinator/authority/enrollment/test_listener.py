@@ -11,7 +11,7 @@ import pytest
 from fleetfed_testing.enrollment import EnrollmentHarness, port_of, serving
 from fleetfed_testing.waiting import eventually
 
-from fleetfed.cloud_coordinator.authority.enrollment.listener import household
+from fleetfed.cloud_coordinator.authority.enrollment.listener import client_network
 from fleetfed.device.enrollment.enroll import send
 from fleetfed.shared.wire.enrollment import Purpose
 
@@ -63,4 +63,4 @@ async def test_device_enrolls_during_a_flood_of_idle_connections(
     ],
 )
 def test_addresses_of_one_network_share_a_rate_limit_key(address: str, name: str) -> None:
-    assert household(address) == name
+    assert client_network(address) == name

@@ -14,8 +14,8 @@ from fleetfed_testing.networks import PROXY_PASSWORD, PROXY_USER, proxy
 from fleetfed_testing.newer_data import signed_with_limit, with_limit
 
 from fleetfed.cli.app import run
-from fleetfed.cloud_coordinator.authority.enrollment.decisions import REVOCATIONS
-from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES
+from fleetfed.cloud_coordinator.authority.enrollment.decisions import REVOCATIONS_FILE
+from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES_FILE
 from fleetfed.device.cli import main
 from fleetfed.device.enrollment.enroll import send
 from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
@@ -25,7 +25,7 @@ from fleetfed.shared.node.hub_client import NotReachedError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.enrollment import MAX_REQUEST, Purpose
+from fleetfed.shared.wire.enrollment import MAX_REQUEST_BYTES, Purpose
 
 
 async def raw(enrollment: EnrollmentHarness, port: int, data: bytes) -> bytes:
@@ -130,7 +130,7 @@ POST = b"POST /v1/enroll HTTP/1.1\r\nHost: localhost\r\n"
 @pytest.mark.parametrize(
     ("data", "status"),
     [
-        (POST + b"Content-Length: %d\r\n\r\n%s" % (MAX_REQUEST + 1, bytes(MAX_REQUEST + 1)), 413),
+        (POST + b"Content-Length: %d\r\n\r\n%s" % (MAX_REQUEST_BYTES + 1, bytes(MAX_REQUEST_BYTES + 1)), 413),
         (POST + b"Content-Length: 99999999999999999999\r\n\r\n", 400),
         (POST + b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n", 411),
         (POST + b"Content-Length: -1\r\n\r\n", 400),
@@ -187,14 +187,16 @@ async def test_full_disk_returns_503_and_service_recovers(
         assert await asyncio.to_thread(send, url, Purpose.ENROLL, request, ca=enrollment.ca)
 
 
-@pytest.mark.parametrize("name", [REVOCATIONS, MOVES])
+@pytest.mark.parametrize("name", [REVOCATIONS_FILE, MOVES_FILE])
 async def test_hub_that_is_rolled_back_keeps_running_but_certifies_nobody_while_a_field_is_unknown(
     enrollment: EnrollmentHarness, name: str
 ) -> None:
     enrollment.move(enrollment.enroll("d-1").certificate.id, "south")
     path, token = enrollment.settings.authority / name, enrollment.token()
     intact = path.read_bytes()
-    write_atomic(path, with_limit(intact) if name == MOVES else signed_with_limit(intact, enrollment.keyring._signer()))
+    write_atomic(
+        path, with_limit(intact) if name == MOVES_FILE else signed_with_limit(intact, enrollment.keyring._signer())
+    )
     request = enrollment.request("d-2", token)
     head = f"POST /v1/enroll HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(request)}\r\n\r\n".encode()
     async with serving(enrollment) as (service, _):

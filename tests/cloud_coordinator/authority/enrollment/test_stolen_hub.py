@@ -14,17 +14,17 @@ from fleetfed.cloud_coordinator.authority.enrollment.enroller import create_stat
 from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
 from fleetfed.device.enrollment import enroll
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.node.hub_client import HubClient
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import admission, certificates
 from fleetfed.shared.trust.certificates import Certificate
-from fleetfed.shared.trust.enrollment import ANSWER, Seal
+from fleetfed.shared.trust.enrollment import ANSWER_SEAL, Seal
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.invitation import parse_invitation
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.enrollment import SPENT_ALL, Purpose
+from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS, Purpose
 from fleetfed.shared.wire.hub import ImportAuthority
 
 URL = "https://localhost"
@@ -37,14 +37,18 @@ def renew_at_thief(
     key = key or enrollment.enroller.identity.key
 
     def ask(_: str, request: bytes) -> bytes:
-        honest = ANSWER.open(enrollment.enroller.answer(request, now=NOW)).body
-        return ANSWER.close(replace(honest, certificate=certificates.issue(certificate, key), **changes), key)
+        honest = ANSWER_SEAL.open(enrollment.enroller.answer(request, now=NOW)).body
+        return ANSWER_SEAL.close(replace(honest, certificate=certificates.issue(certificate, key), **changes), key)
 
     return enroll.renew(enrollment.path / "d1", now=NOW, ask=ask)
 
 
 def files_of(enrollment: EnrollmentHarness) -> dict[str, bytes]:
-    paths = (path for path in (enrollment.path / "d1").rglob("*") if path.is_file() and path.name != enroll.PENDING)
+    paths = (
+        path
+        for path in (enrollment.path / "d1").rglob("*")
+        if path.is_file() and path.name != enroll.PENDING_REQUEST_FILE
+    )
     return {path.name: path.read_bytes() for path in paths}
 
 
@@ -74,7 +78,12 @@ def test_harmful_renewal_is_rejected_and_changes_no_file_of_the_device(
 
 def test_renewal_cannot_use_up_a_devices_privacy_budget(enrollment: EnrollmentHarness) -> None:
     honest = enrollment.enroll("d1", url=URL, spent=3).certificate
-    assert renew_at_thief(enrollment, replace(honest, not_after=honest.not_after + 1), spent=SPENT_ALL).spent == 3
+    assert (
+        renew_at_thief(
+            enrollment, replace(honest, not_after=honest.not_after + 1), spent=EXHAUSTED_PARTICIPATIONS
+        ).spent
+        == 3
+    )
 
 
 def test_successor_without_the_registry_takes_back_admitted_devices_and_no_revoked_one(
@@ -159,7 +168,7 @@ def test_stolen_key_cannot_vouch_for_a_device_of_an_invitation_from_after_the_re
     enrollment.replace_hub()
     invitation = enrollment.new_token()
     real = enrollment.enroll("d1", token=invitation.text).certificate
-    enrollment.enroller.tidy(now=NOW + 100 * DAY)
+    enrollment.enroller.prune(now=NOW + 100 * DAY_MS)
     endorsement = admission.endorse(invitation_key(invitation.text), false.public)
     forged = replace(real, **asdict(admission.admit(invitation.token.grant, false.public, endorsement)))
     request = sealed(false, "", purpose=Purpose.RENEW, certificate=certificates.issue(forged, stolen))
@@ -204,9 +213,9 @@ def test_power_cut_at_any_write_of_the_first_renewal_at_a_new_hub_leaves_a_usabl
 def test_files_from_a_restored_key_directory_do_not_strand_a_moved_device(enrollment: EnrollmentHarness) -> None:
     first, second = (enrollment.enroll(name, url=URL).certificate.id for name in ("d1", "d2"))
     enrollment.move(first, "south")
-    backup = (enrollment.keyring.directory / admissions.MOVES).read_bytes()
+    backup = (enrollment.keyring.directory / admissions.MOVES_FILE).read_bytes()
     enrollment.move(second, "south")
-    (enrollment.keyring.directory / admissions.MOVES).write_bytes(backup)
+    (enrollment.keyring.directory / admissions.MOVES_FILE).write_bytes(backup)
     enrollment.import_authority()
     assert enrollment.renew("d2", now=NOW).certificate.site == "south"
 
@@ -226,7 +235,9 @@ def test_hub_cannot_give_a_new_device_older_trust_than_its_invitation(enrollment
     enrollment.replace_hub()
     invitation = parse_invitation(enrollment.invitation())
     honest = enrollment.enroller.answer(enrollment.request("d1", invitation.token), now=NOW)
-    forged = ANSWER.close(replace(ANSWER.open(honest).body, **{part: older[part]}), enrollment.enroller.identity.key)
+    forged = ANSWER_SEAL.close(
+        replace(ANSWER_SEAL.open(honest).body, **{part: older[part]}), enrollment.enroller.identity.key
+    )
     before = files_of(enrollment)
     with pytest.raises(RemoteProtocolError, match="policy or revocation list"):
         enroll.accept_answer(enrollment.path / "d1", forged, invitation)

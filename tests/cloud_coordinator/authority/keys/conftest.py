@@ -12,7 +12,7 @@ from fleetfed_testing.key_directory import NOW
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Mode
 
 
@@ -28,7 +28,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ],
         now=NOW,
     )
-    make_trust(keyring, now=NOW, policy=replace(UNRESTRICTED, version=1, modes=(Mode.SECURE,)))
+    make_trust(keyring, now=NOW, policy=replace(UNRESTRICTED_POLICY, version=1, modes=(Mode.SECURE,)))
     return directory
 
 

@@ -17,7 +17,7 @@ from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.cloud_coordinator.authority.keys.tls_authority import RevokedCertificate, TlsAuthority, new_key, write_key
-from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.clock import DAY_MS, unix_ms
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 
 CONNECT, ACCEPTED = b"\x10\x0f\x00\x04MQTT\x04\x02\x00\x3c\x00\x03d-1", b"\x20\x02\x00\x00"
@@ -68,7 +68,7 @@ async def test_broker_accepts_external_ca_certificate_until_revoked(tmp_path: Pa
     acl.write_text("user d-1\ntopic read a\n")
     assert not await accepted()
     assert add_ca(tmp_path, acme.revocation_list([], now=now)) == 0
-    assert [(each.name, round((each.at - now) / DAY)) for each in keyring.expiries()] == [("acme", 7)]
+    assert [(each.name, round((each.at - now) / DAY_MS)) for each in keyring.expiries()] == [("acme", 7)]
     keyring.write_crl(now=now)
     assert await accepted()
     assert not await accepted(BrokerPort.CLOUD)
@@ -77,7 +77,7 @@ async def test_broker_accepts_external_ca_certificate_until_revoked(tmp_path: Pa
 
 
 def test_invalid_external_crl_is_rejected_without_changes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    now, acme = unix_ms() - 8 * DAY, company(tmp_path, "acme", age=8 * DAY)
+    now, acme = unix_ms() - 8 * DAY_MS, company(tmp_path, "acme", age=8 * DAY_MS)
     keyring = Keyring.create(tmp_path / "keys", "demo", now=now)
     before = keyring.crl_file().read_bytes()
     for crl, message in (

@@ -20,12 +20,12 @@ from fleetfed.broker.embedded.tls import server_context
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
-from fleetfed.shared.audit.log import LOG, read_log
-from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
+from fleetfed.shared.clock import DAY_MS, unix_ms
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.mqtt.tls import TlsFiles as BrokerTls
-from fleetfed.shared.trust.certificates import SERIALS, Role
+from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION, Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import MessageKind, decode_message
@@ -263,21 +263,21 @@ def test_a_member_whose_issue_was_interrupted_can_be_revoked(keyring: Keyring) -
 
 
 def test_extension_keeps_keys_and_hosts_without_the_identity_directory_and_is_audited(tmp_path: Path) -> None:
-    keyring, later = Keyring.create(tmp_path, "demo", now=NOW), NOW + 500 * DAY
+    keyring, later = Keyring.create(tmp_path, "demo", now=NOW), NOW + 500 * DAY_MS
     keyring.issue([NewMember(id="e", role=MemberRole.ENROLLER, hosts=("a.example", "::1"), days=90)], now=NOW)
     directory = keyring.identity_directory("e")
 
     def certified(now: int) -> tuple[object, ...]:
         own = Verifier("demo", keyring.authority_key).certificate((directory / "certificate.bin").read_bytes(), now=now)
         tls = x509.load_pem_x509_certificate((directory / "tls" / "cert.pem").read_bytes())
-        assert own.not_after // 1000 == tls.not_valid_after_utc.timestamp() == (now + 90 * DAY) // 1000
+        assert own.not_after // 1000 == tls.not_valid_after_utc.timestamp() == (now + 90 * DAY_MS) // 1000
         return own.serial, own.public_key, tls.subject, tls.public_key(), list(tls.extensions)
 
     before = certified(NOW)
     shutil.rmtree(directory)
     keyring.extend(["e"], now=later)
     assert certified(later) == before
-    report = read_log(tmp_path / LOG, key=keyring.authority_key)
+    report = read_log(tmp_path / LOG_FILE_NAME, key=keyring.authority_key)
     assert (report.problem, report.entries[-1].what, report.entries[-1].about["id"]) == ("", "keys.extend", "e")
 
 
@@ -289,7 +289,7 @@ def test_extension_neither_shortens_a_certificate_nor_restores_a_revoked_member(
     with pytest.raises(ConfigError, match="already valid until"):
         keyring.extend(["a"], now=NOW, days=89)
     with pytest.raises(ConfigError, match="b is revoked"):
-        keyring.extend(["a", "b"], now=NOW + 100 * DAY)
+        keyring.extend(["a", "b"], now=NOW + 100 * DAY_MS)
     assert keyring.members == before
 
 
@@ -298,5 +298,5 @@ def test_authority_revokes_an_enrolled_device_by_its_serial_number(tmp_path: Pat
     keyring.issue([NewMember(id="e", role=MemberRole.ENROLLER, hosts=("e",))], now=NOW)
     with pytest.raises(ConfigError, match="not a known member"):
         keyring.revoke([str(2**63)], now=NOW)
-    keyring.revoke([str(SERIALS + 7)], now=NOW)
-    assert decode_message(Revocations, keyring.revocations() or b"")[0].serials == (SERIALS + 7,)
+    keyring.revoke([str(SERIALS_PER_INVITATION + 7)], now=NOW)
+    assert decode_message(Revocations, keyring.revocations() or b"")[0].serials == (SERIALS_PER_INVITATION + 7,)

@@ -15,39 +15,39 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Revocations
-from fleetfed.shared.wire.trust import MAX_BUNDLE, TrustBundle
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, TrustBundle
 
 
 def test_coordinator_renews_metadata_at_half_its_lifetime(keyring: Keyring, tmp_path: Path) -> None:
     coordinator = online(keyring, tmp_path)
     coordinator.start(now=NOW)
     first = coordinator.bundle
-    assert not coordinator.renew(now=NOW + DAY // 2 - 1)
-    assert coordinator.due == NOW + DAY // 2
-    assert coordinator.renew(now=NOW + DAY // 2)
+    assert not coordinator.renew(now=NOW + DAY_MS // 2 - 1)
+    assert coordinator.due == NOW + DAY_MS // 2
+    assert coordinator.renew(now=NOW + DAY_MS // 2)
     assert coordinator.bundle != first
     device = keeper(keyring, tmp_path)
-    assert device.take(first, now=NOW)
-    assert device.take(coordinator.bundle, now=NOW + DAY // 2)
+    assert device.apply_bundle(first, now=NOW)
+    assert device.apply_bundle(coordinator.bundle, now=NOW + DAY_MS // 2)
 
 
 def test_metadata_signed_with_a_future_clock_is_signed_again(keyring: Keyring, tmp_path: Path) -> None:
     trust, member = online(keyring, tmp_path), keeper(keyring, tmp_path)
-    trust.start(now=NOW + 40 * DAY)
-    assert member.take(trust.bundle, now=NOW)
+    trust.start(now=NOW + 40 * DAY_MS)
+    assert member.apply_bundle(trust.bundle, now=NOW)
     assert trust.is_due(NOW)
     anew = online(keyring, tmp_path)
     assert anew.start(now=NOW)
-    assert member.take(anew.bundle, now=NOW)
+    assert member.apply_bundle(anew.bundle, now=NOW)
     assert member.trust is not None
-    assert member.trust.expires <= NOW + DAY
+    assert member.trust.expires <= NOW + DAY_MS
     assert not anew.is_due(NOW)
 
 
@@ -55,11 +55,11 @@ def test_device_accepts_metadata_after_coordinator_state_loss(keyring: Keyring, 
     coordinator, device = online(keyring, tmp_path), keeper(keyring, tmp_path)
     for step in range(5):
         coordinator.offer(owners(keyring).bundle(), now=NOW + step)
-    device.take(coordinator.bundle, now=NOW)
+    device.apply_bundle(coordinator.bundle, now=NOW)
     shutil.rmtree(tmp_path / "state")
     anew = online(keyring, tmp_path)
-    anew.start(now=NOW + DAY // 4)
-    assert device.take(anew.bundle, now=NOW + DAY // 4)
+    anew.start(now=NOW + DAY_MS // 4)
+    assert device.apply_bundle(anew.bundle, now=NOW + DAY_MS // 4)
 
 
 def test_missing_online_key_error_names_the_key_file(keyring: Keyring, tmp_path: Path) -> None:
@@ -72,17 +72,17 @@ def test_renewal_with_expired_targets_fails_as_stale(keyring: Keyring, tmp_path:
     coordinator = online(keyring, tmp_path)
     coordinator.start(now=NOW)
     with pytest.raises(RemoteProtocolError) as error:
-        coordinator.renew(now=NOW + 426 * DAY)
+        coordinator.renew(now=NOW + 426 * DAY_MS)
     assert error.value.reason is RejectReason.STALE_TRUST
-    assert coordinator.store.status(NOW + 80 * DAY)["warnings"] != []
+    assert coordinator.store.status(NOW + 80 * DAY_MS)["warnings"] != []
 
 
 def test_bundle_not_signed_by_owners_is_rejected(keyring: Keyring, tmp_path: Path) -> None:
     coordinator = online(keyring, tmp_path)
     coordinator.start(now=NOW)
     before = coordinator.bundle
-    offered = codec.decode(TrustBundle, owners(keyring).bundle(), limit=MAX_BUNDLE)
-    weak = {**offered.files, files.POLICY: render_policy(replace(UNRESTRICTED, version=2)).encode()}
+    offered = codec.decode(TrustBundle, owners(keyring).bundle(), limit=MAX_BUNDLE_BYTES)
+    weak = {**offered.files, files.POLICY_FILE: render_policy(replace(UNRESTRICTED_POLICY, version=2)).encode()}
     for hostile in (
         replace(offered, files=weak),
         replace(offered, targets=offered.targets.replace(b'"version":1', b'"version":2')),
@@ -97,7 +97,7 @@ def test_bundle_not_signed_by_owners_is_rejected(keyring: Keyring, tmp_path: Pat
 def test_older_targets_are_rejected(keyring: Keyring, tmp_path: Path) -> None:
     mine = owners(keyring)
     older = mine.bundle()
-    mine.stage_targets(now=NOW, policy=replace(UNRESTRICTED, minimum_cohort=9))
+    mine.stage_targets(now=NOW, policy=replace(UNRESTRICTED_POLICY, minimum_cohort=9))
     mine.sign()
     coordinator = online(keyring, tmp_path)
     coordinator.offer(mine.bundle(), now=NOW)
@@ -112,23 +112,25 @@ def test_the_owners_delegate_no_metadata_to_the_enrollment_service(keyring: Keyr
     assert update_trust(keyring, issued, now=NOW) == []
     delegations = owners(keyring).targets.signed.delegations
     assert delegations is not None
-    assert [each.name for each in tuf.keys_of(owners(keyring).targets.signed, tuf.ROUNDS).values()] == ["coordinator"]
-    assert list(delegations.roles or ()) == [tuf.ROUNDS]
+    assert [each.name for each in tuf.keys_of(owners(keyring).targets.signed, tuf.ROUNDS_ROLE).values()] == [
+        "coordinator"
+    ]
+    assert list(delegations.roles or ()) == [tuf.ROUNDS_ROLE]
 
 
 def test_a_rejected_bundle_does_not_postpone_the_renewal(keyring: Keyring, tmp_path: Path) -> None:
     coordinator, bundle = online(keyring, tmp_path), owners(keyring).bundle()
     coordinator.offer(bundle, now=NOW)
-    due, parts = coordinator.due, codec.decode(TrustBundle, bundle, limit=MAX_BUNDLE)
-    forged = replace(parts, files={**parts.files, files.POLICY: b"version = 9"})
+    due, parts = coordinator.due, codec.decode(TrustBundle, bundle, limit=MAX_BUNDLE_BYTES)
+    forged = replace(parts, files={**parts.files, files.POLICY_FILE: b"version = 9"})
     with pytest.raises(RemoteProtocolError):
         coordinator.offer(codec.encode(forged), now=due - 1)
     assert coordinator.is_due(due)
 
 
 def test_policy_that_the_coordinator_does_not_understand_is_rejected(keyring: Keyring, tmp_path: Path) -> None:
-    offered = codec.decode(TrustBundle, owners(keyring).bundle(), limit=MAX_BUNDLE)
-    newer = replace(offered, files={**offered.files, files.POLICY: b"limit = 1"})
+    offered = codec.decode(TrustBundle, owners(keyring).bundle(), limit=MAX_BUNDLE_BYTES)
+    newer = replace(offered, files={**offered.files, files.POLICY_FILE: b"limit = 1"})
     with pytest.raises(RemoteProtocolError, match=r"too old to understand policy\.limit"):
         online(keyring, tmp_path).offer(codec.encode(newer), now=NOW)
 
@@ -140,12 +142,12 @@ def test_each_timestamp_names_the_current_revocation_list(keyring: Keyring, tmp_
     coordinator = TrustPublisher(tmp_path, identity, directory, verifier, clock=lambda: NOW, publish=lambda _: None)
     device = keeper(keyring, tmp_path)
     coordinator.start()
-    assert device.take(coordinator.store.bundle, now=NOW)
+    assert device.apply_bundle(coordinator.store.bundle, now=NOW)
     assert device.trust is not None
     assert device.trust.revocations == 0
     verifier.revoke(Revocations(version=7))
     coordinator.start()
-    assert device.take(coordinator.store.bundle, now=NOW)
+    assert device.apply_bundle(coordinator.store.bundle, now=NOW)
     assert device.trust.revocations == 7
 
 
@@ -163,7 +165,7 @@ def test_whoever_delivers_a_bundle_can_add_nothing_to_it(keyring: Keyring, tmp_p
     coordinator.start(now=NOW)
     mine.stage_root(now=NOW)
     mine.sign()
-    genuine = codec.decode(TrustBundle, mine.bundle(), limit=MAX_BUNDLE)
+    genuine = codec.decode(TrustBundle, mine.bundle(), limit=MAX_BUNDLE_BYTES)
     hostile = replace(
         genuine,
         roots=tuple(map(padded, genuine.roots)),
@@ -171,7 +173,7 @@ def test_whoever_delivers_a_bundle_can_add_nothing_to_it(keyring: Keyring, tmp_p
         files={**genuine.files, "junk": bytes(60_000)},
     )
     assert coordinator.offer(codec.encode(hostile), now=NOW)
-    published = codec.decode(TrustBundle, coordinator.bundle, limit=MAX_BUNDLE)
+    published = codec.decode(TrustBundle, coordinator.bundle, limit=MAX_BUNDLE_BYTES)
     assert replace(published, snapshot=b"", timestamp=b"") == genuine
 
 
@@ -180,12 +182,12 @@ def test_a_root_delivered_with_fewer_signatures_does_not_lock_the_owners_out(key
     coordinator.start(now=NOW)
     mine.stage_root(now=NOW)
     mine.sign()
-    genuine = codec.decode(TrustBundle, mine.bundle(), limit=MAX_BUNDLE)
+    genuine = codec.decode(TrustBundle, mine.bundle(), limit=MAX_BUNDLE_BYTES)
     root = json.loads(genuine.roots[-1])
     root["signatures"].pop()
     hostile = replace(genuine, roots=(*genuine.roots[:-1], json.dumps(root).encode()))
     assert coordinator.offer(codec.encode(hostile), now=NOW)
-    mine.stage_targets(now=NOW, policy=replace(UNRESTRICTED, minimum_cohort=9))
+    mine.stage_targets(now=NOW, policy=replace(UNRESTRICTED_POLICY, minimum_cohort=9))
     mine.sign()
     assert coordinator.offer(mine.bundle(), now=NOW)
     assert coordinator.store.trust is not None

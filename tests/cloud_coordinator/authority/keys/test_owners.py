@@ -19,7 +19,7 @@ from fleetfed.shared.trust.keys import SigningKey
 def test_keys_of_every_role_can_be_replaced(keyring: Keyring, tmp_path: Path, role: str) -> None:
     coordinator, device = online(keyring, tmp_path), keeper(keyring, tmp_path)
     coordinator.start(now=NOW)
-    device.take(coordinator.bundle, now=NOW)
+    device.apply_bundle(coordinator.bundle, now=NOW)
     mine = owners(keyring)
     before = set(tuf.keys_of(mine.root.signed, role))
     mine.stage_root(now=NOW, rotate=role)
@@ -29,7 +29,7 @@ def test_keys_of_every_role_can_be_replaced(keyring: Keyring, tmp_path: Path, ro
     assert not before & set(tuf.keys_of(owners(keyring).root.signed, role))
     update_trust(keyring, keyring.members, now=NOW)
     coordinator.offer(owners(keyring).bundle(), now=NOW)
-    assert device.take(coordinator.bundle, now=NOW)
+    assert device.apply_bundle(coordinator.bundle, now=NOW)
     assert device.trust is not None
     assert device.trust.versions["root"] == 2
 

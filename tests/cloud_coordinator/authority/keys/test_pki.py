@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole, Pki
-from fleetfed.shared.clock import DAY, unix_ms
+from fleetfed.shared.clock import DAY_MS, unix_ms
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, StorageError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 
@@ -188,7 +188,7 @@ def test_certificate_validity_is_capped_at_ca_expiry(tmp_path: Path) -> None:
 def test_expired_certificate_is_dropped_from_the_crl(pki: Pki, tmp_path: Path) -> None:
     pki.issue("d-07", MemberRole.DEVICE, tmp_path / "d", now=NOW, days=1)
     pki.revoke("d-07", now=NOW)
-    for later, count in ((NOW, 1), (NOW + 3 * DAY, 0)):
+    for later, count in ((NOW, 1), (NOW + 3 * DAY_MS, 0)):
         pki.write_crl(now=later)
         pem = pki.crl(BrokerPort.SITE).read_bytes()
         lists = [x509.load_pem_x509_crl(b"-----BEGIN" + part) for part in pem.split(b"-----BEGIN")[1:]]

@@ -10,7 +10,7 @@ from fleetfed_testing.key_directory import NOW, keeper, online, owners
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.envelope import key_id
 from fleetfed.shared.wire.messages import Mode
@@ -23,8 +23,8 @@ def test_provisioned_trust_is_stale_until_coordinator_signs_it(keyring: Keyring,
     assert device.trust.expires == 0
     coordinator = online(keyring, tmp_path)
     assert coordinator.start(now=NOW)
-    assert device.take(coordinator.bundle, now=NOW)
-    assert device.trust.expires == NOW + DAY
+    assert device.apply_bundle(coordinator.bundle, now=NOW)
+    assert device.trust.expires == NOW + DAY_MS
     # After a restart the device needs no connection for it.
     again = keeper(keyring, tmp_path)
     assert again.trust == device.trust
@@ -48,9 +48,9 @@ def test_revoked_coordinator_is_removed_from_trust_metadata(keyring: Keyring, tm
     device = keeper(keyring, tmp_path)
     coordinator = online(keyring, tmp_path)
     coordinator.offer(owners(keyring).bundle(), now=NOW)
-    device.take(coordinator.bundle, now=NOW)
+    device.apply_bundle(coordinator.bundle, now=NOW)
     assert device.coordinators == {key_id(each.key.public) for each in (old, new)}
     update_trust(keyring, keyring.revoke(["coordinator"], now=NOW), now=NOW)
     coordinator.offer(owners(keyring).bundle(), now=NOW)
-    device.take(coordinator.bundle, now=NOW)
+    device.apply_bundle(coordinator.bundle, now=NOW)
     assert device.coordinators == {key_id(new.key.public)}

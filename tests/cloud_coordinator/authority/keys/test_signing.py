@@ -15,19 +15,19 @@ from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust import files
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Mode
-from fleetfed.shared.wire.trust import MAX_BUNDLE
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES
 
 
 def test_a_policy_takes_effect_once_enough_owners_signed(keyring: Keyring, tmp_path: Path) -> None:
     vault = move_away(keyring, tmp_path)
     coordinator, device = online(keyring, tmp_path), keeper(keyring, tmp_path)
     coordinator.start(now=NOW)
-    device.take(coordinator.bundle, now=NOW)
+    device.apply_bundle(coordinator.bundle, now=NOW)
 
     mine = owners(keyring)
-    mine.stage_targets(now=NOW, policy=replace(UNRESTRICTED, minimum_cohort=20))
+    mine.stage_targets(now=NOW, policy=replace(UNRESTRICTED_POLICY, minimum_cohort=20))
     (missing,) = mine.sign()
     assert (missing.role, missing.needs) == ("targets", 2)
     request = tmp_path / "request.json"
@@ -36,15 +36,15 @@ def test_a_policy_takes_effect_once_enough_owners_signed(keyring: Keyring, tmp_p
     assert signing.sign_file(request, [SigningKey.load(vault["targets-1"])]) == [
         "targets 2, which expires on 2028-03-15"
     ]
-    (missing,) = signing.take_back(owners(keyring), request)
+    (missing,) = signing.import_signatures(owners(keyring), request)
     assert missing.needs == 1
     assert "targets-1" not in missing.by
     signing.sign_file(request, [SigningKey.load(vault["targets-3"])])
-    assert signing.take_back(owners(keyring), request) == []
+    assert signing.import_signatures(owners(keyring), request) == []
 
-    assert owners(keyring).policy == replace(UNRESTRICTED, version=2, minimum_cohort=20)
+    assert owners(keyring).policy == replace(UNRESTRICTED_POLICY, version=2, minimum_cohort=20)
     assert coordinator.offer(owners(keyring).bundle(), now=NOW)
-    assert device.take(coordinator.bundle, now=NOW)
+    assert device.apply_bundle(coordinator.bundle, now=NOW)
     assert device.trust is not None
     assert device.trust.policy.minimum_cohort == 20
 
@@ -52,11 +52,11 @@ def test_a_policy_takes_effect_once_enough_owners_signed(keyring: Keyring, tmp_p
 def test_signing_request_with_tampered_policy_is_rejected(keyring: Keyring, tmp_path: Path) -> None:
     vault = move_away(keyring, tmp_path)
     mine = owners(keyring)
-    mine.stage_targets(now=NOW, policy=UNRESTRICTED)
+    mine.stage_targets(now=NOW, policy=UNRESTRICTED_POLICY)
     request = tmp_path / "request.json"
     signing.export(mine, request)
     table = json.loads(request.read_text())
-    table["files"][files.POLICY] = render_policy(replace(UNRESTRICTED, version=2, modes=(Mode.SECURE,)))
+    table["files"][files.POLICY_FILE] = render_policy(replace(UNRESTRICTED_POLICY, version=2, modes=(Mode.SECURE,)))
     request.write_text(json.dumps(table))
     with pytest.raises(ConfigError, match="does not match what would be signed"):
         signing.sign_file(request, [SigningKey.load(vault["targets-1"])])
@@ -79,9 +79,9 @@ def test_signed_request_is_rejected_if_staged_metadata_changed(keyring: Keyring,
     request = tmp_path / "request.json"
     signing.export(mine, request)
     signing.sign_file(request, [SigningKey.load(vault["targets-1"]), SigningKey.load(vault["targets-2"])])
-    owners(keyring).stage_targets(now=NOW, policy=replace(UNRESTRICTED, minimum_owners=3))
+    owners(keyring).stage_targets(now=NOW, policy=replace(UNRESTRICTED_POLICY, minimum_owners=3))
     with pytest.raises(ConfigError, match="no longer matches the staged"):
-        signing.take_back(owners(keyring), request)
+        signing.import_signatures(owners(keyring), request)
 
 
 def test_exported_root_can_be_signed_only_by_root_keys(keyring: Keyring, tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_exported_root_can_be_signed_only_by_root_keys(keyring: Keyring, tmp_pat
     with pytest.raises(ConfigError, match="is not authorized to sign"):
         signing.sign_file(request, [SigningKey.load(vault["targets-1"])])
     signing.sign_file(request, [SigningKey.load(vault[name]) for name in ("root-1", "root-3")])
-    assert signing.take_back(mine, request) == []
+    assert signing.import_signatures(mine, request) == []
     assert owners(keyring).root.signed.version == 2
 
 
@@ -105,7 +105,7 @@ def test_exported_root_can_be_signed_only_by_root_keys(keyring: Keyring, tmp_pat
         ('{"root": {}, "next": {}}', "was not written by"),
         ('{"root": {}, "next": [], "files": {}}', "was not written by"),
         ('{"root": {}, "next": {}, "files": {}}', "request.json: "),
-        pytest.param(" " * (4 * MAX_BUNDLE + 1), "is larger than", id="too large"),
+        pytest.param(" " * (4 * MAX_BUNDLE_BYTES + 1), "is larger than", id="too large"),
     ],
 )
 def test_invalid_signing_request_file_is_rejected(tmp_path: Path, text: str | None, words: str) -> None:

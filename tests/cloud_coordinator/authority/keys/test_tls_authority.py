@@ -21,7 +21,7 @@ from fleetfed.cloud_coordinator.authority.keys.tls_authority import (
     read_request,
     write_key,
 )
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
 
 
@@ -53,7 +53,7 @@ def test_a_reopened_authority_signs_certificates_and_lists_as_the_same_issuer(tm
     key: Any = own.public_key()
     assert crl.is_signature_valid(key)
     assert [each.serial_number for each in crl] == [issued.serial_number]
-    assert crl.next_update_utc == datetime.fromtimestamp((NOW + 36_500 * DAY) / 1000, UTC)
+    assert crl.next_update_utc == datetime.fromtimestamp((NOW + 36_500 * DAY_MS) / 1000, UTC)
 
 
 def test_the_key_of_another_authority_is_rejected(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.cloud_coordinator.authority.keys.trust_status import list_status
 from fleetfed.cloud_coordinator.coordinator.control.report import trust_status
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.control.replies import TrustStatus
 
 
@@ -29,7 +29,7 @@ def published(keyring: Keyring, tmp_path: Path) -> TrustStatus:
 
 @pytest.mark.parametrize("role", ["root", "targets"])
 def test_renewal_warning_starts_after_a_year(keyring: Keyring, role: str) -> None:
-    due = NOW + 365 * DAY
+    due = NOW + 365 * DAY_MS
     assert role not in warnings_of(keyring, now=due - 1)
     assert warnings_of(keyring, now=due)[role] == "fleetfed keys renew-metadata"
 
@@ -37,7 +37,7 @@ def test_renewal_warning_starts_after_a_year(keyring: Keyring, role: str) -> Non
 def test_expired_timestamp_warns_to_check_the_coordinator(keyring: Keyring, tmp_path: Path) -> None:
     live = published(keyring, tmp_path)
     assert warnings_of(keyring, live) == {}
-    assert warnings_of(keyring, live, now=NOW + DAY) == {"timestamp": "check that the coordinator is running"}
+    assert warnings_of(keyring, live, now=NOW + DAY_MS) == {"timestamp": "check that the coordinator is running"}
 
 
 def test_unpublished_targets_warning_suggests_keys_publish(keyring: Keyring, tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ def test_limited_certificate_of_any_role_warns_60_days_ahead_until_extended(keyr
     site = "east" if role in (MemberRole.DEVICE, MemberRole.GATEWAY) else "_"
     member = NewMember(id="short", role=role, site=site, days=100, hosts=("host",) if role.is_server else ())
     update_trust(keyring, keyring.issue([member], now=NOW), now=NOW)
-    assert warnings_of(keyring, now=NOW + 39 * DAY) == {}
-    assert warnings_of(keyring, now=NOW + 40 * DAY) == {role: "fleetfed keys renew-certificates short"}
-    keyring.extend(["short"], now=NOW + 200 * DAY)
-    assert warnings_of(keyring, now=NOW + 239 * DAY) == {}
+    assert warnings_of(keyring, now=NOW + 39 * DAY_MS) == {}
+    assert warnings_of(keyring, now=NOW + 40 * DAY_MS) == {role: "fleetfed keys renew-certificates short"}
+    keyring.extend(["short"], now=NOW + 200 * DAY_MS)
+    assert warnings_of(keyring, now=NOW + 239 * DAY_MS) == {}

@@ -34,7 +34,7 @@ async def test_costs_are_kept_by_round_site_and_owner(tmp_path: Path, monkeypatc
     assert await table("round", "updates", "gain") == [(2, 4, pytest.approx(0.4)), (3, 4, None)]
     assert await table("round", "bytes_up", first=3) == [(3, world.coordinator.history[-1].update_bytes)]
     assert await table("site", "bytes_down", "unmeasured") == [("_", 0, 0), ("north", 6000, 0), ("south", 0, 2)]
-    monkeypatch.setattr(report, "MAX_ROWS", 1)
+    monkeypatch.setattr(report, "MAX_PAGE_ROWS", 1)
     assert await table("owner", "training_seconds", "gain", skip=1) == [("ann", 12, pytest.approx(0.3))]
     assert (await world.ask(Command.ROUND_COSTS, by="gain")).error == "invalid"
     await world.close()

@@ -44,7 +44,7 @@ FLEET = {
 
 
 def ask(away: frozenset[str] = frozenset(), *, now: int = 10, **query: Any) -> DevicePage:
-    return list_devices(FLEET, ListDevices(**query), away=away, quarantined={"f-aside"}, now=now)
+    return list_devices(FLEET, ListDevices(**query), offline_gateways=away, quarantined={"f-aside"}, now=now)
 
 
 def names(found: DevicePage) -> list[str]:
@@ -110,7 +110,9 @@ def test_invalid_page_cursor_is_rejected() -> None:
 def test_devices_that_skip_examples_have_a_note_and_are_found_by_its_reason() -> None:
     skips = "unusable_examples"
     devices = device("a"), device("b", skipped=skips), device("c", skipped=skips, unusable=3, transfer="reading")
-    found = list_devices({"g": DeviceList(devices=devices)}, ListDevices(reason=skips), away=(), quarantined=(), now=1)
+    found = list_devices(
+        {"g": DeviceList(devices=devices)}, ListDevices(reason=skips), offline_gateways=(), quarantined=(), now=1
+    )
     assert [row.notes for row in found.devices] == [
         ("skips: unusable_examples",),
         ("delayed by starting or reading data", "skips: unusable_examples (3)"),

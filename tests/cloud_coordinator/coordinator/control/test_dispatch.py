@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.coordinator_harness import World, facts
 
-from fleetfed.shared.audit.log import LOG, AuditLog, read_log
+from fleetfed.shared.audit.log import LOG_FILE_NAME, AuditLog, read_log
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.trust.certificates import Role
@@ -55,7 +55,7 @@ async def test_audit_log_records_accepted_and_rejected_mutating_commands(world: 
             MessageKind.REVOCATIONS, Revocations(version=version, serials=serials), now=world.clock.now
         )
         await world.ask(Command.KEYS_REVOKE, revocations=signed.encode())
-    report = read_log(world.config.state / LOG, key=world.identity.key.public)
+    report = read_log(world.config.state / LOG_FILE_NAME, key=world.identity.key.public)
     assert report.problem == ""
     assert [entry.who for entry in report.entries] == ["fleetfed", *["op"] * 4]
     assert [(entry.what, entry.about, entry.rejected) for entry in report.entries] == [

@@ -39,7 +39,7 @@ async def test_devices_are_listed_and_filtered(world: World, north: ScriptedGate
 async def test_gateway_list_is_paginated_above_the_row_limit(
     world: World, north: ScriptedGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(report, "MAX_ROWS", 1)
+    monkeypatch.setattr(report, "MAX_PAGE_ROWS", 1)
     await world.join(ScriptedGateway(world.fleet, "south", ["d"]))
     first = (await world.ask(Command.FLEET_LIST)).result
     second = (await world.ask(Command.FLEET_LIST, after=first["next"], limit=9)).result

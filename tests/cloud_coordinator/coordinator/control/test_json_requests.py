@@ -12,10 +12,10 @@ from fleetfed_testing.coordinator_harness import World
 
 from fleetfed.cloud_coordinator.coordinator.control.factory import command_handler
 from fleetfed.cloud_coordinator.coordinator.control.json_requests import JsonRequests
-from fleetfed.shared.audit.log import LOG, read_log
+from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
 from fleetfed.shared.control.states import State
 from fleetfed.shared.mqtt.message import Message
-from fleetfed.shared.node.member_limits import BURST
+from fleetfed.shared.node.member_limits import MAX_BURST_MESSAGES
 from fleetfed.shared.trust.certificates import Role
 
 OWN = "ff1/demo/_/o/bot"
@@ -61,7 +61,7 @@ async def test_changes_need_a_permission_and_a_valid_certificate_and_are_audited
     assert not (await world.ask("keys.revoke", revocations=world.fleet.revocations(2, (serial,)))).error
     await send(world, {"command": "round.pause", "id": "5"})
     assert world.state() is State.WAITING
-    entries = [each for each in read_log(world.config.state / LOG).entries if each.who == "bot"]
+    entries = [each for each in read_log(world.config.state / LOG_FILE_NAME).entries if each.who == "bot"]
     assert [each.rejected for each in entries] == ["not_allowed", "clock", "", "not_allowed", "revoked"]
     assert (entries[2].what, entries[2].about) == ("round.start", {"via": "json", "request": "3"})
 
@@ -124,15 +124,15 @@ async def test_a_response_topic_outside_the_senders_replies_is_rejected(world: W
 
 async def test_a_flood_of_requests_is_rate_limited(world: World) -> None:
     requests = receiver(world)
-    for _ in range(2 * BURST):
+    for _ in range(2 * MAX_BURST_MESSAGES):
         await requests.message(Message(f"{OWN}/up/json", b"", False, 1))
-    assert BURST <= len(world.sent.on(f"{OWN}/dn/reply")) <= BURST + 1
+    assert MAX_BURST_MESSAGES <= len(world.sent.on(f"{OWN}/dn/reply")) <= MAX_BURST_MESSAGES + 1
 
 
 async def test_a_request_starts_a_given_number_of_rounds(world: World) -> None:
     await allow(world)
     assert (await send(world, START | {"rounds": 3}))["result"]["rounds"] == 3
-    assert read_log(world.config.state / LOG).entries[-1].about["rounds"] == 3
+    assert read_log(world.config.state / LOG_FILE_NAME).entries[-1].about["rounds"] == 3
 
 
 async def test_json_start_cannot_replace_a_private_run_by_one_without_noise(world: World) -> None:

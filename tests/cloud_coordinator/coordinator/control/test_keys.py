@@ -9,7 +9,7 @@ from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cli.round import status_line
-from fleetfed.cloud_coordinator.coordinator.shared_state import REVOCATIONS
+from fleetfed.cloud_coordinator.coordinator.shared_state import REVOCATIONS_DOCUMENT
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.trust.certificates import Role, issue
@@ -80,7 +80,7 @@ async def test_hubs_revocation_list_is_rejected_as_a_command_from_a_gateway_and_
     await world.restart()
     assert not world.coordinator.context.verifier.has_list
     with world.store.transaction():
-        world.store.put_document(REVOCATIONS, signed)
+        world.store.put_document(REVOCATIONS_DOCUMENT, signed)
     with pytest.raises(StorageError, match="not the authority's"):
         await world.restart()
 

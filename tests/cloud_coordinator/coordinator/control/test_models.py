@@ -24,7 +24,7 @@ from fleetfed.shared.model.step import step_rms
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.patch.delta import make_patch
 from fleetfed.shared.system.blobstore import BlobStore
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY, Policy
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.retained import download, fetch, state
@@ -167,12 +167,14 @@ async def test_publish_on_full_disk_fails_and_can_be_retried(tmp_path: Path) -> 
 async def test_externally_trained_model_requires_owner_approval(world: World, tmp_path: Path) -> None:
     other = write_model(tmp_path / "other", seed=2)
     named = hashlib.sha256(other.read_bytes()).digest()
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=0.01)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, version=1, largest_step=0.01)
     before = facts(world)
     answer = await world.publish(other)
     assert (answer.error, "keys policy allow-model" in answer.detail) == ("large_step", True)
     assert facts(world) == before
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=0.01, models=(named,))
+    world.coordinator.context.verifier.policy = replace(
+        UNRESTRICTED_POLICY, version=2, largest_step=0.01, models=(named,)
+    )
     assert (await world.publish(other)).result["version"] == 2
     # Back to the first is as far, so the rollback spans as many versions as devices demand for that.
     back = (await world.ask(Command.MODEL_ROLLBACK, version=1)).result

@@ -8,8 +8,8 @@ import pytest
 from fleetfed_testing.coordinator_harness import World, facts
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
-from fleetfed.shared.audit.log import LOG, read_log
-from fleetfed.shared.control.access import NOT_ALLOWED
+from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
+from fleetfed.shared.control.access import NOT_ALLOWED_LABEL
 from fleetfed.shared.control.commands import OPERATIONS
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.envelope import MessageKind
@@ -76,10 +76,14 @@ async def test_commands_are_authorized_by_role_and_denials_are_audited(
         await world.pass_time(200)
         before = facts(world), world.coordinator.quarantine.current
         answer = await world.ask(command, **arguments)
-        assert (answer.error != NOT_ALLOWED) == (role in roles), command
+        assert (answer.error != NOT_ALLOWED_LABEL) == (role in roles), command
         if role not in roles:
             assert (facts(world), world.coordinator.quarantine.current) == before
-    logged = [entry.what for entry in read_log(world.config.state / LOG).entries if entry.rejected == NOT_ALLOWED]
+    logged = [
+        entry.what
+        for entry in read_log(world.config.state / LOG_FILE_NAME).entries
+        if entry.rejected == NOT_ALLOWED_LABEL
+    ]
     rejected = [command for command, (roles, _) in ALLOWED.items() if role not in roles]
     assert logged == [command for command in rejected if command != "round.status"]
     assert (world.config.state / "uploads").exists() == (role == "operator")
@@ -92,7 +96,7 @@ async def test_site_operator_cannot_manage_devices_of_other_sites(
 ) -> None:
     world.fleet.signer("op", Role.OPERATOR, "south")
     answer = await world.ask(command, id=device)
-    assert (answer.error, words in answer.detail) == (NOT_ALLOWED, True)
+    assert (answer.error, words in answer.detail) == (NOT_ALLOWED_LABEL, True)
     assert not world.coordinator.quarantine.devices
 
 
@@ -103,7 +107,7 @@ async def test_a_site_operator_cannot_undo_a_withdrawal(world: World, north: Scr
     answer = await world.ask_again(
         signer.sign(MessageKind.REQUEST, body, now=world.clock.now, lifetime=60_000), "carol"
     )
-    assert (answer.error, "a was withdrawn" in answer.detail) == (NOT_ALLOWED, True)
+    assert (answer.error, "a was withdrawn" in answer.detail) == (NOT_ALLOWED_LABEL, True)
     assert not (await world.ask("fleet.unquarantine", id="a")).result["quarantined"]
 
 
@@ -111,9 +115,9 @@ async def test_replay_of_denied_command_fails_after_device_is_listed(world: Worl
     body = Request(command="fleet.quarantine", arguments={"id": "a"})
     signer = world.fleet.signer("op", Role.OPERATOR, "north")
     message = signer.sign(MessageKind.REQUEST, body, now=world.clock.now, lifetime=60_000)
-    assert (await world.ask_again(message)).error == NOT_ALLOWED
+    assert (await world.ask_again(message)).error == NOT_ALLOWED_LABEL
     await world.join(ScriptedGateway(world.fleet, "north", ["a"]))
-    assert (await world.ask_again(message)).error == NOT_ALLOWED
+    assert (await world.ask_again(message)).error == NOT_ALLOWED_LABEL
     assert (await world.ask("fleet.quarantine", id="a")).result["quarantined"]
 
 

@@ -12,7 +12,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.shared.control.states import State
 from fleetfed.shared.control.tables import to_table
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Command, Mode, Outcome
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.retained import state
@@ -126,7 +126,7 @@ async def test_round_list_pages_finished_rounds_latest_first(world: World, north
 
 async def test_start_that_violates_the_policy_is_rejected(world: World, north: ScriptedGateway) -> None:
     world.coordinator.context.verifier.policy = replace(
-        UNRESTRICTED, version=7, modes=(Mode.SECURE,), minimum_cohort=20
+        UNRESTRICTED_POLICY, version=7, modes=(Mode.SECURE,), minimum_cohort=20
     )
     for weak, words in (
         ({"mode": "plain"}, "mode plain is not allowed"),
@@ -152,7 +152,7 @@ async def test_plain_run_continues_with_masks_once_the_policy_requires_them(
     world: World, north: ScriptedGateway, is_paused: bool
 ) -> None:
     await world.ask(Command.ROUND_START, rounds=2)
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, modes=(Mode.SECURE,), minimum_cohort=3)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, modes=(Mode.SECURE,), minimum_cohort=3)
     if is_paused:
         await world.ask(Command.ROUND_PAUSE)
     await world.run_round(north)
@@ -174,14 +174,14 @@ async def test_plain_run_continues_with_masks_once_the_policy_requires_them(
 
 async def test_policy_of_plain_rounds_never_removes_the_masks_of_a_run(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, aggregation={"mode": "secure", "minimum_cohort": 3})
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, modes=(Mode.PLAIN,))
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, modes=(Mode.PLAIN,))
     await world.run_round(north)
     assert state(world) is State.PAUSED
 
 
 async def test_stricter_policy_pauses_running_rounds_with_a_reason(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START)
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=8, weight_cap=1)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, version=8, weight_cap=1)
     await world.run_round(north)
     assert state(world) is State.PAUSED
     assert world.store.rounds(limit=1)[0].number == 1
@@ -190,7 +190,7 @@ async def test_stricter_policy_pauses_running_rounds_with_a_reason(world: World,
     assert status["state"] == "paused"
     assert "weight_cap is 50" in status["waiting_for"]
     assert status["round"] == 1
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=9)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, version=9)
     await world.join(north)
     assert (await world.ask(Command.ROUND_RESUME)).error == ""
     assert state(world) is State.COLLECTING

@@ -37,7 +37,7 @@ def test_an_upload_replaces_only_that_of_the_same_operator(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("size", "offset", "words"), [(limits.MAX_BLOB + 1, 0, "the limit is"), (4, 2, "extends past")]
+    ("size", "offset", "words"), [(limits.MAX_BLOB_BYTES + 1, 0, "the limit is"), (4, 2, "extends past")]
 )
 def test_out_of_bounds_part_is_rejected_and_writes_nothing(tmp_path: Path, size: int, offset: int, words: str) -> None:
     with pytest.raises(CommandError, match=words):

@@ -13,11 +13,11 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cloud_coordinator.coordinator.engine import receiver
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.node.member_limits import BURST
+from fleetfed.shared.node.member_limits import MAX_BURST_MESSAGES
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.chunks import inquiry, split
-from fleetfed.shared.wire.envelope import BODY_LIMITS, Digest, MessageKind
+from fleetfed.shared.wire.envelope import MAX_BODY_BYTES_BY_KIND, Digest, MessageKind
 from fleetfed.shared.wire.messages import Command, MemberState, Presence
 from fleetfed.shared.wire.topics import MemberKind, Verb
 from tests.cloud_coordinator.coordinator.plain_round import Open
@@ -95,7 +95,7 @@ async def test_oversized_compressed_body_is_rejected_without_reserving_memory(ro
     """A header may promise half a gigabyte as sent that is ten bytes once decompressed."""
     await round_.propose(round_.north)
     kind = MessageKind.PROPOSE if verb is Verb.PROPOSE else MessageKind.REVEAL
-    huge = bytes(BODY_LIMITS[MessageKind.PROPOSE])
+    huge = bytes(MAX_BODY_BYTES_BY_KIND[MessageKind.PROPOSE])
     message = round_.north.signer.sign_raw(
         kind, huge, raw_size=10, compressed=True, now=round_.plan.opened, round=round_.plan.round
     )
@@ -163,9 +163,9 @@ async def test_proposal_decompression_bomb_is_rejected(round_: Open) -> None:
 
 async def test_flooding_gateway_is_rejected_and_the_round_continues(round_: Open) -> None:
     world, south = round_.world, codec.encode(Presence(state=MemberState.READY, session=7))
-    for _ in range(3 * BURST):
+    for _ in range(3 * MAX_BURST_MESSAGES):
         await world.hear("south", Verb.STATE, south)
-    assert world.coordinator.context.rejected.snapshot()["overloaded"] >= 2 * BURST - 2
+    assert world.coordinator.context.rejected.snapshot()["overloaded"] >= 2 * MAX_BURST_MESSAGES - 2
     assert "south" not in world.coordinator.fleet.summary().gateways
     assert (await round_.propose(round_.north)).members
 
@@ -207,7 +207,7 @@ async def test_proposal_is_rejected_as_overloaded_if_worker_queue_is_full(
     round_: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = round_.world
-    monkeypatch.setattr(receiver, "_BUDGET", 100)
+    monkeypatch.setattr(receiver, "_MAX_BUFFERED_BYTES", 100)
     async with world.busy_workers():
         for gateway in (round_.north, round_.south):
             await world.deliver(gateway.name, Verb.PROPOSE, round_.proposal(gateway))

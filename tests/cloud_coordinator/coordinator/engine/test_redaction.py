@@ -10,7 +10,7 @@ from fleetfed_testing.coordinator_harness import World
 
 from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.control.commands import OPERATIONS, Query
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Request
 from tests.cloud_coordinator.coordinator.control.test_json_feed import feed_of, published
@@ -39,7 +39,7 @@ async def read_everything(world: World, role: str) -> str:
 @pytest.mark.long
 async def test_only_an_operator_of_the_fleet_reads_counts(tmp_path: Path, role: str, monitor: str) -> None:
     world, north = await started(tmp_path, every=1)
-    world.coordinator.context.verifier.policy = UNRESTRICTED
+    world.coordinator.context.verifier.policy = UNRESTRICTED_POLICY
     feed = feed_of(world)
     matrix = (np.diag([4, 0, 1, 1, 1]) + np.roll(np.diag([10, 7, 6, 6, 6]), 1, axis=1)).ravel().tolist()
     comparison = Comparison(examples=10, candidate=0.9, release=0.6)

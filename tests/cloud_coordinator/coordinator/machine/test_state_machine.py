@@ -170,7 +170,7 @@ def test_round_waits_indefinitely_for_resting_devices() -> None:
     resting = replace(fleet("a", devices=4, known=9), resting=4)
     driver.feed(resting)
     driver.tick(3_600_000)
-    assert (driver.state(), driver.machine.needed) == (State.WAITING, 5)
+    assert (driver.state(), driver.machine.devices_needed) == (State.WAITING, 5)
     driver.feed(replace(resting, devices=5, resting=3))
     assert driver.state() is State.COLLECTING
 
@@ -179,7 +179,7 @@ def test_round_does_not_open_while_few_devices_are_known() -> None:
     driver = waiting_for_ten()
     driver.feed(events.CertificatesRevoked(1), fleet("a", devices=2))
     assert driver.state() is State.WAITING
-    assert driver.machine.needed == 9
+    assert driver.machine.devices_needed == 9
 
 
 def test_restarted_run_does_not_wait_for_revoked_devices() -> None:
@@ -194,7 +194,7 @@ def test_new_start_threshold_ignores_earlier_revocations() -> None:
         events.CertificatesRevoked(1), events.StartRequested(RoundConfig(start_when=11)), fleet("a", devices=10)
     )
     assert driver.state() is State.WAITING
-    assert driver.machine.needed == 11
+    assert driver.machine.devices_needed == 11
 
 
 def test_a_round_closes_when_every_awaited_gateway_has_revealed() -> None:
@@ -564,7 +564,7 @@ def test_round_opening_is_retried_after_a_transient_failure() -> None:
     (opening,) = state_machine.handle(TimerFired(), driver.now + 1_000)
     assert isinstance(opening, events.OpenRound)
     driver.now += 1_000
-    driver.feed(events.OpenRejected(reason="stale trust", passing=True))
+    driver.feed(events.OpenRejected(reason="stale trust", transient=True))
     assert (state_machine.state, state_machine.last_round) == (State.WAITING, 0)
     assert state_machine.run.problem == "stale trust"
     deadline = state_machine.next_deadline()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from fleetfed_testing.coordinator_harness import World
 
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.control.access import check_access
 from fleetfed.shared.control.commands import PublishTrust
 from fleetfed.shared.control.errors import CommandError
@@ -17,10 +17,10 @@ from fleetfed.shared.wire.messages import Command, Revocations
 async def test_status_warns_60_days_ahead_of_unrevoked_certificates_and_cas_after_a_restart(world: World) -> None:
     now, bundle = world.clock.now, world.coordinator.shared.trust.store.bundle
     dates = (
-        Expiry(name="broker", at=now + 60 * DAY, serial=70),
-        Expiry(name="later", at=now + 61 * DAY, serial=71),
+        Expiry(name="broker", at=now + 60 * DAY_MS, serial=70),
+        Expiry(name="later", at=now + 61 * DAY_MS, serial=71),
         Expiry(name="revoked", at=now, serial=72),
-        Expiry(name="acme", at=now - DAY, listener="site"),
+        Expiry(name="acme", at=now - DAY_MS, listener="site"),
     )
     for expiries in (dates, None):
         command = PublishTrust(bundle=bundle, expiries=expiries)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.round_events import FLEET
 
-from fleetfed.cloud_coordinator.coordinator.members.fleet import MAX_GATEWAYS, KnownFleet
+from fleetfed.cloud_coordinator.coordinator.members.fleet import MAX_TRACKED_GATEWAYS, KnownFleet
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import DeviceCount, MemberState, MissingAnswer, Presence
@@ -62,9 +62,9 @@ def test_expelled_gateway_rejoins_with_a_new_certificate() -> None:
 
 def test_record_of_unknown_expelled_gateways_is_bounded() -> None:
     fleet = KnownFleet()
-    for number in range(MAX_GATEWAYS + 10):
+    for number in range(MAX_TRACKED_GATEWAYS + 10):
         fleet.expel(f"g-{number}")
-    assert len(fleet._expelled) == MAX_GATEWAYS
+    assert len(fleet._expelled) == MAX_TRACKED_GATEWAYS
     fleet.update_presence("g-north", READY)
     assert fleet.expel("g-north"), "one that is known is always put out"
 
@@ -93,13 +93,13 @@ def with_devices(*, ready: int, asleep: int = 0, absent: int = 0, unnamed: int =
 )
 def test_selects_counts_the_devices_likely_to_answer_a_plan(fleet: KnownFleet, selected: int) -> None:
     plan, message = FLEET.plan(1)
-    assert fleet.selects(plan, message.header.hash) == selected
+    assert fleet.expected_responses(plan, message.header.hash) == selected
 
 
 def test_site_below_minimum_cohort_counts_no_selected_devices() -> None:
     plan, _ = FLEET.plan(1, fraction=0.5, secure=FLEET.secure(minimum_cohort=5))
     fleet = with_devices(ready=10)
-    counts = {fleet.selects(plan, digest(bytes([number]))) for number in range(100)}
+    counts = {fleet.expected_responses(plan, digest(bytes([number]))) for number in range(100)}
     assert 0 in counts
     assert min(counts - {0}) == 6, "a cohort and a spare device"
 
@@ -112,7 +112,7 @@ def test_coordinator_clock_is_flagged_if_most_members_disagree(offsets: tuple[in
     fleet = KnownFleet()
     for number, offset in enumerate(offsets):
         fleet.update_presence(f"g-{number}", replace(READY, clock_offset=offset))
-    assert bool(fleet.clock_doubt(1_800_000_000_000)) is doubted
+    assert bool(fleet.clock_warning(1_800_000_000_000)) is doubted
 
 
 def test_database_older_than_the_fleets_model_is_detected() -> None:

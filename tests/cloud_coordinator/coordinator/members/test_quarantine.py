@@ -42,7 +42,7 @@ def test_manual_quarantine_adds_a_device_unless_the_list_is_full() -> None:
     known = Quarantine().add("d-9", QuarantinedDevice(reason="smoke", since=5, round=1, by="ann"))
     assert known.quarantined == {"d-9": QuarantinedDevice(reason="smoke", since=5, round=1, by="ann")}
     entry = QuarantinedDevice(reason="x", since=0, round=0)
-    full = Quarantine(quarantined={f"d-{i}": entry for i in range(limits.MAX_QUARANTINED)})
+    full = Quarantine(quarantined={f"d-{i}": entry for i in range(limits.MAX_QUARANTINED_DEVICES)})
     assert full.add("one-more", entry) == full
 
 

@@ -8,7 +8,7 @@ from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cloud_coordinator.coordinator.members.withdrawal import withdraw
-from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
+from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST_OUTCOME
 from fleetfed.shared.wire.messages import Command
 
 
@@ -41,7 +41,7 @@ async def test_deleted_files_and_lost_rounds_are_reported(world: World, north: S
     await train(world)
     store = world.coordinator.context.store
     store.forget_files(keep=2)
-    store.update_round(replace(store.rounds(limit=3)[-1], outcome=LOST))
+    store.update_round(replace(store.rounds(limit=3)[-1], outcome=LOST_OUTCOME))
     results = [withdraw(store, device) for device in ("c", "a", "unknown")]
     found = [(each.last_version_without, each.kept, each.uncertain) for each in results]
     assert found == [(2, False, True), (1, False, False), (0, False, True)]

@@ -14,7 +14,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.verifier import Authority
-from fleetfed.shared.wire.envelope import FIELDS_SIZE, MessageKind
+from fleetfed.shared.wire.envelope import FIELDS_BYTES, MessageKind
 from fleetfed.shared.wire.messages import Commit
 from fleetfed.shared.wire.selection import is_selected, site_limit
 from fleetfed.shared.wire.topics import Verb
@@ -28,7 +28,7 @@ def reasons(commit: Commit) -> list[str]:
 async def test_forged_header_is_excluded_from_the_commit(round_: Open) -> None:
     good, *_ = round_.updates(round_.north)
     forged = bytearray(good.message.header.encode())
-    forged[FIELDS_SIZE + 4] ^= 1
+    forged[FIELDS_BYTES + 4] ^= 1
     commit = await round_.propose(round_.north, [bytes(forged)])
     assert reasons(commit) == ["bad_signature"]
     assert not commit.members

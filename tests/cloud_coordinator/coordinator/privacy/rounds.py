@@ -12,7 +12,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed.cloud_coordinator.coordinator.privacy.noising import PrivateSums
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 
 
 def settings(privacy: PrivacyConfig, **given: Any) -> RoundConfig:
@@ -22,7 +22,7 @@ def settings(privacy: PrivacyConfig, **given: Any) -> RoundConfig:
 async def world_of(
     directory: Path, privacy: PrivacyConfig, devices: int = 8, **given: Any
 ) -> tuple[World, ScriptedGateway]:
-    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
     world = World(directory, fleet=fleet, rounds=settings(privacy, **given))
     gateway = ScriptedGateway(fleet, "north", [f"d{i}" for i in range(devices)])
     await world.join(gateway)

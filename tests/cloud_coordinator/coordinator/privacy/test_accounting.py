@@ -122,7 +122,7 @@ def test_only_the_rdp_accountant_supports_zcdp_events() -> None:
 
 
 def test_unsupported_dp_event_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(accounting, "_skellam", lambda *_: (dpa.UnsupportedDpEvent(), dpa.UnsupportedDpEvent()))
+    monkeypatch.setattr(accounting, "_skellam_events", lambda *_: (dpa.UnsupportedDpEvent(), dpa.UnsupportedDpEvent()))
     with pytest.raises(ConfigError, match="does not support"):
         cost(segment(Mechanism.DEVICES))
 
@@ -163,7 +163,7 @@ def test_the_theorem_on_skellam_noise_bounds_the_exact_divergence(variance: int,
         for order in (2, 3, 8, 20):
             terms = (a**order * b ** (1 - order) for a, b in zip(chances[:-shift], chances[shift:], strict=True))
             exact = float(mpmath.log(mpmath.fsum(terms) / total) / (order - 1))
-            for event in accounting._skellam(float(shift), 1, float(variance)):
+            for event in accounting._skellam_events(float(shift), 1, float(variance)):
                 assert exact <= event.rho * order + event.xi
 
 
@@ -218,13 +218,13 @@ def test_device_cost_composition_matches_the_accountant() -> None:
 
 @pytest.mark.parametrize(("sigma", "k"), [(4, 0), (4, 5), (50, 12)])
 def test_a_discrete_gaussian_is_a_rounded_continuous_one(sigma: int, k: int) -> None:
-    """The lemma behind `cost.continuous`, computed to 60 digits.
+    """The lemma behind `cost.continuous_variance`, computed to 60 digits.
 
     Round ``y ~ N(0, sigma**2 - r**2)`` to ``k`` with probability ``exp(-(k - y)**2 / (2 r**2)) / theta(y)``: what comes
     out has the probabilities of the discrete Gaussian but for a factor within 2**-170 of 1.
     """
     with mpmath.workdps(60):
-        r = mpmath.mpf(worth._ROUNDING)
+        r = mpmath.mpf(worth._DISCRETIZATION_SIGMA_LEVELS)
         s = mpmath.sqrt(sigma**2 - r**2)
 
         def theta(y: Any) -> Any:

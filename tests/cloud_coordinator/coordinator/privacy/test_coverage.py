@@ -12,7 +12,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.machine.events import StartRequested
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Command
 
 pytest.importorskip("dp_accounting")
@@ -22,7 +22,7 @@ PRIVACY = {"participations": 10, "clip": 0.01}
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
     world = World(tmp_path, fleet=fleet, rounds=plain_rounds(cohort_cap=20), autostart=False)
     yield world
     await world.close()

@@ -13,7 +13,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.privacy import noising
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import CoordinatorNoise
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.topics import Verb
 
@@ -26,7 +26,7 @@ PRIVACY = CoordinatorNoise(participations=4, noise_multiplier=9.0, epsilon=8.0)
 async def drive(directory: Path, fuse: Fuse) -> int:
     """Run all rounds over however many deaths; return how many there were."""
     store, blobs = fused(fuse)
-    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
     gateway = ScriptedGateway(fleet, "north", ["a", "b", "c"])
     settings = plain_rounds(rounds=ROUNDS, cohort_cap=20, start_when=3, privacy=PRIVACY)
     world = World(directory, fleet=fleet, start=False, store=store, blobs=blobs, rounds=settings)
@@ -39,7 +39,7 @@ async def drive(directory: Path, fuse: Fuse) -> int:
                 world.open()
                 running = True
                 await world.join(gateway)
-            if world.store.made_since(1) == ROUNDS:
+            if world.store.count_versions_since(1) == ROUNDS:
                 break
             if not round_is_open(world):
                 continue
@@ -56,7 +56,7 @@ async def drive(directory: Path, fuse: Fuse) -> int:
             deaths += 1
             running = False
             await world.close()
-    assert world.store.made_since(1) == ROUNDS
+    assert world.store.count_versions_since(1) == ROUNDS
     # Every plan that was published is in the account, once.
     (segment,) = world.coordinator.privacy.account().segments
     assert (segment.rounds, segment.last) == (ROUNDS, ROUNDS)

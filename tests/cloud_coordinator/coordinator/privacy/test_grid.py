@@ -72,7 +72,7 @@ def test_settings_make_a_plan_that_devices_accept(mechanism: Mechanism, dimensio
     delta *= 0.699 / np.linalg.norm(delta)
     for factor, beyond in ((1.0, False), (10.0, True)):
         made = clip_and_round(delta * factor, scheme.grid, clip=plan.privacy.clip, rng=rng)
-        assert made.beyond is beyond
+        assert made.was_clipped is beyond
         real = made.values * np.repeat([clip / scheme.grid.limit for clip in scheme.grid.clips], scheme.grid.sizes)
         assert np.linalg.norm(real) == pytest.approx(0.7, rel=0.02)
         assert squared_norm(made.values) <= plan.privacy.clip**2

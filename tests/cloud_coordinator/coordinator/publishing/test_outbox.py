@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fleetfed.cloud_coordinator.coordinator.publishing.lag import READING, Lag
+from fleetfed.cloud_coordinator.coordinator.publishing.lag import READING_BROKER_MESSAGE, Lag
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outbox, Outgoing
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.errors import StorageError
@@ -55,7 +55,7 @@ def test_a_failed_transaction_sends_nothing_and_blocks_later_ones(outbox: Outbox
 
 
 def test_no_plan_is_published_during_a_catch_up(outbox: Outbox, sent: list[Outgoing]) -> None:
-    outbox.lag.behind = READING
+    outbox.lag.behind = READING_BROKER_MESSAGE
     outbox.send(PLAN)
     outbox.send(STATUS)
     assert sent == [STATUS]

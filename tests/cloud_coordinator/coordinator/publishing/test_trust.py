@@ -15,7 +15,7 @@ from fleetfed_testing.trust_repository import DAY, Owners, key
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.metadata import TrustSet
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.envelope import parse_header
 from fleetfed.shared.wire.messages import Command, Outcome
 from fleetfed.shared.wire.topics import Broadcast
@@ -75,7 +75,7 @@ async def test_plans_follow_the_latest_published_policy(trusting: Trusting) -> N
     world = trusting.world
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
-    trusting.owners.policy = replace(UNRESTRICTED, version=7, minimum_lane_bits=8)
+    trusting.owners.policy = replace(UNRESTRICTED_POLICY, version=7, minimum_lane_bits=8)
     trusting.owners.next("targets")
     answer = await world.ask(Command.KEYS_PUBLISH, bundle=trusting.offer())
     assert (answer.error, answer.result["policy"]) == ("", 7)
@@ -84,7 +84,7 @@ async def test_plans_follow_the_latest_published_policy(trusting: Trusting) -> N
     assert world.plan()[0].policy == 7
     # The settings do not keep this one: no such round is opened.
     await world.run_round(north)
-    trusting.owners.policy = replace(UNRESTRICTED, version=8, weight_cap=1)
+    trusting.owners.policy = replace(UNRESTRICTED_POLICY, version=8, weight_cap=1)
     trusting.owners.next("targets")
     await world.ask(Command.KEYS_PUBLISH, bundle=trusting.offer())
     rejected = await world.ask(Command.ROUND_START, rounds=1)
@@ -94,7 +94,7 @@ async def test_plans_follow_the_latest_published_policy(trusting: Trusting) -> N
 
 async def test_bundle_not_signed_by_owners_is_rejected_without_changes(trusting: Trusting) -> None:
     before = trusting.published
-    trusting.owners.policy = replace(UNRESTRICTED, version=2)
+    trusting.owners.policy = replace(UNRESTRICTED_POLICY, version=2)
     trusting.owners.next("targets")
     bad = trusting.owners.bundle(signers={"targets": [key("timestamp"), key("snapshot")]})
     answer = await trusting.world.ask(Command.KEYS_PUBLISH, bundle=bad)

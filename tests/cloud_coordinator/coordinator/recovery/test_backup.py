@@ -13,8 +13,8 @@ from fleetfed_testing.signed_fleet import T0, SignedFleet
 from fleetfed.cloud_coordinator.coordinator.config import StorageConfig
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
 from fleetfed.shared.audit.check import read_logs
-from fleetfed.shared.audit.log import LOG, AuditLog, read_log
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.audit.log import LOG_FILE_NAME, AuditLog, read_log
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.trust.certificates import Role
@@ -55,7 +55,7 @@ async def test_a_backup_of_a_running_coordinator_restores_into_either_database(
             restore_backup(second.config, file, now=T0)
     second.store.drop_files()
     await second.close()
-    (second.config.state / LOG).unlink()
+    (second.config.state / LOG_FILE_NAME).unlink()
     _, replaced = restore_backup(second.config, file, now=T0 + 1)
     assert replaced is not None
     assert (replaced / "coordinator.db").exists()
@@ -63,7 +63,7 @@ async def test_a_backup_of_a_running_coordinator_restores_into_either_database(
     assert second.store.versions(limit=9) == first.store.versions(limit=9)
     assert [each.outcome for each in second.store.rounds(limit=9)] == ["lost", "committed", "committed"]
     assert (second.state(), list(second.coordinator.quarantine.devices)) == (State.PAUSED, ["c"])
-    log = read_log(second.config.state / LOG)
+    log = read_log(second.config.state / LOG_FILE_NAME)
     assert [each.what for each in log.entries[-2:]] == ["fleet.quarantine", "coordinator.restore"]
     assert (log.problem, log.gaps) == ("", (log.count,))
     assert not (await second.ask(Command.FLEET_UNQUARANTINE, id="c")).error
@@ -77,12 +77,12 @@ async def test_backup_and_restore_without_local_audit_log_use_database_copy(
     start: Start, tmp_path: Path, server: PostgreSQL
 ) -> None:
     world, file = start("active", storage=StorageConfig(database=server.new_database())), tmp_path / "fleet.tar"
-    log = world.config.state / LOG
+    log = world.config.state / LOG_FILE_NAME
     content = log.read_bytes()
     log.unlink()
     write_backup(world.config, file, now=T0)
     with tarfile.open(file) as archive:
-        assert archive.getmember(LOG).size == len(content)
+        assert archive.getmember(LOG_FILE_NAME).size == len(content)
     log.write_bytes(content)
     await world.ask(Command.FLEET_QUARANTINE, id="c")
     await world.close()
@@ -134,7 +134,7 @@ async def test_restore_on_an_empty_disk_brings_back_the_audit_logs_of_earlier_ke
     write_backup(world.config, file, now=T0 + 2)
     state.rename(tmp_path / "lost")
     restore_backup(world.config, file, now=T0 + 3)
-    reports = read_logs(state / LOG, world.identity, since=0, wanted=bool)
+    reports = read_logs(state / LOG_FILE_NAME, world.identity, since=0, entry_filter=bool)
     assert [each.problem for each in reports.values()] == [""] * 3
 
 
@@ -161,6 +161,6 @@ async def test_damaged_trust_file_is_neither_backed_up_nor_stops_renewals(start:
     path.write_bytes(damaged)
     write_backup(world.config, file, now=T0)
     assert damaged not in file.read_bytes()
-    world.clock.now += 2 * DAY
+    world.clock.now += 2 * DAY_MS
     await world.restart()
     assert world.coordinator.shared.trust.store.issued == world.clock.now

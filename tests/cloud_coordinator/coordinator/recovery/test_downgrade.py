@@ -10,12 +10,12 @@ from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.newer_data import signed_with_limit, with_limit
 
 from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Account
-from fleetfed.cloud_coordinator.coordinator.privacy.budget import ACCOUNT
-from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST
-from fleetfed.cloud_coordinator.coordinator.shared_state import REVOCATIONS
-from fleetfed.cloud_coordinator.coordinator.storage.store import RUN
-from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS
-from fleetfed.shared.clock import DAY
+from fleetfed.cloud_coordinator.coordinator.privacy.budget import PRIVACY_ACCOUNT_DOCUMENT
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST_DOCUMENT
+from fleetfed.cloud_coordinator.coordinator.shared_state import REVOCATIONS_DOCUMENT
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN_DOCUMENT
+from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS_DOCUMENT
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.control.commands import GetStatistics
 from fleetfed.shared.control.states import State
 from fleetfed.shared.system.files import add_checksum, strip_checksum
@@ -78,7 +78,7 @@ async def test_unknown_plan_aborts_only_its_round(training: World) -> None:
 
 
 async def test_unknown_round_settings_pause_rounds_despite_autostart(training: World) -> None:
-    training.store.put_document(RUN, with_limit(training.store.document(RUN) or b""))
+    training.store.put_document(RUN_DOCUMENT, with_limit(training.store.document(RUN_DOCUMENT) or b""))
     await training.restart()
     await train(training, 0)
     status = (await training.ask(Command.ROUND_STATUS)).result
@@ -89,8 +89,8 @@ async def test_unknown_round_settings_pause_rounds_despite_autostart(training: W
 
 
 async def test_unknown_manifest_is_signed_again_and_the_round_resumes(training: World) -> None:
-    before, signed = training.manifest(), training.store.document(MANIFEST) or b""
-    training.store.put_document(MANIFEST, signed_with_limit(signed, training.fleet.coordinator))
+    before, signed = training.manifest(), training.store.document(MANIFEST_DOCUMENT) or b""
+    training.store.put_document(MANIFEST_DOCUMENT, signed_with_limit(signed, training.fleet.coordinator))
     await training.restart()
     assert training.manifest() == before
     await train(training, 1)
@@ -102,7 +102,7 @@ async def test_unknown_trust_bundle_is_not_signed_again_without_its_field_and_op
     path = world.config.state / "trust.bin"
     saved = msgpack.unpackb(strip_checksum(path.read_bytes()))
     path.write_bytes(newer := add_checksum(msgpack.packb(saved | {"bundle": with_limit(saved["bundle"])})))
-    world.clock.now += DAY
+    world.clock.now += DAY_MS
     await world.restart()
     assert "too old to understand TrustBundle.limit" in (await world.ask(Command.ROUND_START)).detail
     assert path.read_bytes() == newer
@@ -111,7 +111,7 @@ async def test_unknown_trust_bundle_is_not_signed_again_without_its_field_and_op
 async def test_unknown_revocation_list_stops_rounds_and_commands_until_a_newer_one_replaces_it(training: World) -> None:
     fleet = training.fleet
     newer = signed_with_limit(fleet.revocations(3, (77,)), fleet.signer("authority", Role.AUTHORITY, "_"))
-    training.store.put_document(REVOCATIONS, newer)
+    training.store.put_document(REVOCATIONS_DOCUMENT, newer)
     await training.restart()
     assert (training.end().round, training.end().outcome) == (2, Outcome.ABORTED)
     await train(training, 0)
@@ -121,7 +121,7 @@ async def test_unknown_revocation_list_stops_rounds_and_commands_until_a_newer_o
         assert "too old to understand Revocations.limit" in (await training.ask(command)).detail
     await returns(training, Broadcast.REVOKED, fleet.revocations(2, ()))
     assert (await training.ask(Command.KEYS_REVOKE, revocations=fleet.revocations(3, ()))).error == "older_list"
-    assert training.store.document(REVOCATIONS) == newer
+    assert training.store.document(REVOCATIONS_DOCUMENT) == newer
     assert not (await training.ask(Command.KEYS_REVOKE, revocations=fleet.revocations(4, (77,)))).error
     assert not (await training.ask(Command.ROUND_START)).error
     await train(training, 1)
@@ -131,15 +131,15 @@ async def test_unknown_revocation_list_stops_rounds_and_commands_until_a_newer_o
 @pytest.mark.slow
 async def test_unknown_privacy_account_rejects_private_rounds_and_stays(start: Start) -> None:
     world = start("own", autostart=False)
-    world.store.put_document(ACCOUNT, newer := add_checksum(with_limit(codec.encode(Account()))))
+    world.store.put_document(PRIVACY_ACCOUNT_DOCUMENT, newer := add_checksum(with_limit(codec.encode(Account()))))
     await world.restart()
     await train(world, 0)
     privacy = {"mechanism": "coordinator", "noise_multiplier": 40.0, "epsilon": 8.0}
     assert "too old to understand Account.limit" in (await world.ask(Command.ROUND_START, privacy=privacy)).detail
-    assert (world.coordinator.machine.round, world.store.document(ACCOUNT)) == (None, newer)
+    assert (world.coordinator.machine.round, world.store.document(PRIVACY_ACCOUNT_DOCUMENT)) == (None, newer)
 
 
 async def test_unknown_statistics_reject_only_the_command_that_reads_them(training: World) -> None:
-    training.store.put_document(STATISTICS, with_limit(codec.encode({})))
+    training.store.put_document(STATISTICS_DOCUMENT, with_limit(codec.encode({})))
     assert "too old to understand" in (await training.ask(GetStatistics.command, round=1)).detail
     assert not (await training.ask(Command.ROUND_STATUS)).error

@@ -28,7 +28,7 @@ async def test_the_check_leaves_the_active_coordinator_connected(start_any_broke
 def test_a_certificate_that_the_broker_rejects_fails_the_check(
     any_broker: RunningBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(f"{check_broker.__module__}._SILENCE", PATIENCE)
+    monkeypatch.setattr(f"{check_broker.__module__}._CERTIFICATE_REJECTION_WAIT_SECONDS", PATIENCE)
     foreign = replace(FleetPki(tmp_path / "other").client("coordinator"), ca=any_broker.pki.bundle())
     with pytest.raises(ConfigError, match="cannot log in"):
         check_broker(any_broker.config("coordinator", tls=foreign))

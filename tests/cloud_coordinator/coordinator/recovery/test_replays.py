@@ -5,7 +5,7 @@ from __future__ import annotations
 from fleetfed_testing.coordinator_harness import World
 
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
-from fleetfed.shared.clock import DAY
+from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Command, Outcome, Request, RoundEnd
@@ -29,7 +29,9 @@ async def test_command_from_before_a_restore_is_rejected_and_a_new_one_is_execut
     world = start("own")
     back_up(world)
     signer = world.fleet.signer("op", Role.OPERATOR, "_")
-    command = signer.sign(MessageKind.REQUEST, Request(command=Command.ROUND_START), now=world.clock.now, lifetime=DAY)
+    command = signer.sign(
+        MessageKind.REQUEST, Request(command=Command.ROUND_START), now=world.clock.now, lifetime=DAY_MS
+    )
     assert not (await world.ask_again(command)).error
     await restore(world)
     before = world.state()
@@ -41,7 +43,7 @@ async def test_command_from_before_a_restore_is_rejected_and_a_new_one_is_execut
 async def test_restore_with_a_clock_that_was_ahead_locks_no_operator_out(start: Start) -> None:
     world = start("own")
     back_up(world)
-    await restore(world, clock_error_ms=DAY)
+    await restore(world, clock_error_ms=DAY_MS)
     assert not (await world.ask(Command.ROUND_START)).error
 
 

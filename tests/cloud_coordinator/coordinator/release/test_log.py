@@ -18,8 +18,8 @@ from fleetfed.cloud_coordinator.coordinator.release.log import (
     ReleaseLog,
     ReleaseStage,
     Verdict,
-    due,
     judge,
+    trial_end_time,
 )
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.trust.policy import OtherCards
@@ -142,7 +142,7 @@ def test_a_promoted_canary_is_a_new_decision_for_all_devices() -> None:
     assert log.named == (replace(release(2), decided=100),)
     assert [each.stage for each in log.records] == [ReleaseStage.REPLACED, ReleaseStage.ACTIVE]
     assert log.decided == 100
-    assert due(log, ReleaseConfig()) is None
+    assert trial_end_time(log, ReleaseConfig()) is None
 
 
 @pytest.mark.parametrize(("count", "held_back", "used"), [(5, 2, 2), (5, 3, 1), (2, 2, 1)])
@@ -153,17 +153,17 @@ def test_a_rollback_takes_three_devices_or_else_all(count: int, held_back: int, 
 
 def test_a_release_that_cannot_be_rolled_back_stays_and_is_judged_once() -> None:
     log, config = two_releases(), ReleaseConfig(seconds=60)
-    assert due(log, config) == 60_002
-    judged = judge(log, devices(5, held_back=5), 100, obstacle="version 1 is untrained")
+    assert trial_end_time(log, config) == 60_002
+    judged = judge(log, devices(5, held_back=5), 100, blocker="version 1 is untrained")
     assert judged.needed == log.needed
-    assert due(judged, config) is None
+    assert trial_end_time(judged, config) is None
 
 
 def test_a_canary_that_was_judged_during_a_hold_is_due_again_afterward() -> None:
     held, config = replace(two_releases(sites=("north",)), held=True), ReleaseConfig(seconds=60)
     judged = judge(held, devices(5, held_back=0), 100)
-    assert due(judged, config) is None
-    assert due(replace(judged, held=False), config) == 60_002
+    assert trial_end_time(judged, config) is None
+    assert trial_end_time(replace(judged, held=False), config) == 60_002
 
 
 def test_used_tolerance_survives_a_trial_period_but_not_an_operator_or_a_rollback() -> None:

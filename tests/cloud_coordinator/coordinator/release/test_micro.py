@@ -88,7 +88,7 @@ async def test_a_release_that_is_replaced_before_its_export_is_not_published(wor
     release(world, 2)
     release(world, 3)
     assert (await published(world))[0] == 3
-    world.coordinator.publisher.model()
+    world.coordinator.publisher.publish_model()
     await world.settle()
     assert len(world.sent.on(world.topics.broadcast(Broadcast.MICRO))) == before + 1
 
@@ -121,7 +121,7 @@ async def test_micro_export_is_not_published_until_catch_up_ends(world: World) -
     await world.settle()
     assert held(world) == {}
     world.coordinator.lag.behind = ""
-    world.coordinator.publisher.everything()
+    world.coordinator.publisher.publish_all()
     assert (await published(world))[0] == 2
 
 
@@ -131,7 +131,7 @@ async def test_a_release_that_cannot_be_exported_is_logged_and_withdraws_the_las
     assert "version 1 is not published for microcontrollers: model small has" in caplog.get_records("setup")[-1].message
     release(world, 2)
     size = len((await published(world))[2])
-    monkeypatch.setattr(limits, "MAX_MICRO_FILE", size - 1)
+    monkeypatch.setattr(limits, "MAX_MICRO_FILE_BYTES", size - 1)
     release(world, 3)
     await world.settle()
     assert f"version 3 is not published for microcontrollers: its export has {size} bytes" in caplog.text

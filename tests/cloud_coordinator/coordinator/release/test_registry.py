@@ -8,7 +8,7 @@ from pathlib import Path
 from fleetfed_testing.coordinator_harness import World
 
 from fleetfed.shared.wire.messages import Command
-from fleetfed.shared.wire.metric import UNCONFIRMED
+from fleetfed.shared.wire.metric import UNCONFIRMED_KEY
 from fleetfed.shared.wire.topics import Broadcast
 from tests.cloud_coordinator.coordinator.releasing import started
 
@@ -38,8 +38,8 @@ async def test_a_new_version_is_not_released_before_a_release_is_due(tmp_path: P
 
 async def test_a_new_measurement_replaces_an_unconfirmed_one(world: World) -> None:
     registry = world.coordinator.registry
-    registry.add_metrics({"holdout_accuracy": 1.0, UNCONFIRMED: 1.0})
+    registry.add_metrics({"holdout_accuracy": 1.0, UNCONFIRMED_KEY: 1.0})
     registry.add_metrics({})
-    assert world.store.versions(limit=1)[0].metrics == {"holdout_accuracy": 1.0, UNCONFIRMED: 1.0}
+    assert world.store.versions(limit=1)[0].metrics == {"holdout_accuracy": 1.0, UNCONFIRMED_KEY: 1.0}
     registry.add_metrics({"holdout_accuracy": 0.7})
     assert world.store.versions(limit=1)[0].metrics == {"holdout_accuracy": 0.7}

@@ -12,7 +12,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Command, Outcome
 from tests.cloud_coordinator.coordinator.modes.rounds import DEVICES, secure_settings
 
@@ -24,7 +24,7 @@ def traces(directory: Path, secret: bytes) -> list[str]:
 
 @pytest.mark.parametrize("outcome", [Outcome.COMMITTED, Outcome.ABORTED])
 async def test_round_secret_is_wiped_from_disk_when_the_round_ends(worlds: Any, outcome: Outcome) -> None:
-    world = worlds(fleet=SignedFleet(policy=UNRESTRICTED), rounds=secure_settings(rounds=1))
+    world = worlds(fleet=SignedFleet(policy=UNRESTRICTED_POLICY), rounds=secure_settings(rounds=1))
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
     await world.join(gateway)
     assert world.coordinator.active.updates is not None
@@ -52,7 +52,7 @@ class _Interrupted(CoordinatorStore):
 
 
 async def test_round_secret_left_by_a_crash_is_wiped_at_next_start(worlds: Any, tmp_path: Path) -> None:
-    world = worlds(fleet=SignedFleet(policy=UNRESTRICTED), store=_Interrupted)
+    world = worlds(fleet=SignedFleet(policy=UNRESTRICTED_POLICY), store=_Interrupted)
     await world.join(ScriptedGateway(world.fleet, "g", DEVICES))
     secret = world.coordinator.active.updates.secret.encode()
     _Interrupted.armed = True

@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
-from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN, RESULTS
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN_DOCUMENT, RESULTS_DOCUMENT
 from fleetfed.shared.errors import CorruptStateError
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.results import Results, RoundResult, short_id
@@ -59,7 +59,7 @@ async def test_gateway_that_misses_its_reveal_is_reported_as_late(world: World) 
     assert told(world)[0].left_out == {"late": short_id(silent.id)}
 
 
-@pytest.mark.parametrize("name", [RESULTS, PLAN])
+@pytest.mark.parametrize("name", [RESULTS_DOCUMENT, PLAN_DOCUMENT])
 async def test_a_stored_message_without_a_header_is_reported_as_corrupt_state(world: World, name: str) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)

@@ -14,29 +14,29 @@ from alembic.script import ScriptDirectory
 
 from fleetfed.cloud_coordinator.coordinator.storage import migration, tables
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.storage.tables import SCHEMA
+from fleetfed.cloud_coordinator.coordinator.storage.tables import SCHEMA_VERSION
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system.blobstore import BlobStore
 from tests.cloud_coordinator.coordinator.storage.records import ROUND
 
 
 def add_migration(monkeypatch: pytest.MonkeyPatch, directory: Path, *statements: str) -> None:
-    scripts = Path(shutil.copytree(migration.SCRIPTS, directory / "100% scripts"))
+    scripts = Path(shutil.copytree(migration.MIGRATION_SCRIPTS_DIRECTORY, directory / "100% scripts"))
     (scripts / "versions" / "next.py").write_text(
-        f"from alembic import op\nrevision, down_revision = '{SCHEMA + 1}', '{SCHEMA}'\n"
+        f"from alembic import op\nrevision, down_revision = '{SCHEMA_VERSION + 1}', '{SCHEMA_VERSION}'\n"
         f"def upgrade(): list(map(op.execute, {statements}))"
     )
-    monkeypatch.setattr(migration, "SCRIPTS", scripts)
-    monkeypatch.setattr(tables, "SCHEMA", SCHEMA + 1)
-    monkeypatch.setattr(tables, "COMPATIBLE_SCHEMA", SCHEMA + 1)
+    monkeypatch.setattr(migration, "MIGRATION_SCRIPTS_DIRECTORY", scripts)
+    monkeypatch.setattr(tables, "SCHEMA_VERSION", SCHEMA_VERSION + 1)
+    monkeypatch.setattr(tables, "MIN_COMPATIBLE_SCHEMA_VERSION", SCHEMA_VERSION + 1)
 
 
 @pytest.mark.long
 def test_scripts_create_the_same_tables_as_a_new_database_has(url: str) -> None:
-    assert ScriptDirectory(str(migration.SCRIPTS)).get_heads() == [str(SCHEMA)]
+    assert ScriptDirectory(str(migration.MIGRATION_SCRIPTS_DIRECTORY)).get_heads() == [str(SCHEMA_VERSION)]
     with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
-        migration.run_scripts(connection, SCHEMA)
-        context = MigrationContext.configure(connection, opts={"version_table": migration.REVISION.name})
+        migration.run_scripts(connection, SCHEMA_VERSION)
+        context = MigrationContext.configure(connection, opts={"version_table": migration.REVISION_TABLE.name})
         assert compare_metadata(context, tables.metadata) == []
 
 
@@ -49,7 +49,7 @@ def test_failed_backup_or_script_leaves_the_database_unchanged(
     store.close()
     add_migration(monkeypatch, tmp_path, "DROP TABLE rounds", "NONSENSE" if failing == "script" else "SELECT 1")
     if failing == "backup":
-        (tmp_path / f"schema-{SCHEMA}.db").mkdir()
+        (tmp_path / f"schema-{SCHEMA_VERSION}.db").mkdir()
     with pytest.raises(StorageError, match="The database is unchanged"):
         CoordinatorStore(url, blobs)
     monkeypatch.undo()
@@ -66,7 +66,7 @@ def test_older_version_rejects_an_incompatible_schema_but_reads_its_backup(
     add_migration(monkeypatch, tmp_path, "ALTER TABLE rounds RENAME TO history")
     CoordinatorStore(url, blobs).close()
     monkeypatch.undo()
-    with pytest.raises(StorageError, match=f"has schema {SCHEMA + 1}, but .* Run the version that wrote it"):
+    with pytest.raises(StorageError, match=f"has schema {SCHEMA_VERSION + 1}, but .* Run the version that wrote it"):
         CoordinatorStore(url, blobs)
-    with closing(CoordinatorStore(f"sqlite:///{tmp_path}/schema-{SCHEMA}.db", blobs)) as copy:
+    with closing(CoordinatorStore(f"sqlite:///{tmp_path}/schema-{SCHEMA_VERSION}.db", blobs)) as copy:
         assert (copy.rounds(limit=9), copy.seal(1)) == ([ROUND], None)

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, open_audit_log
+from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST_FILE, open_audit_log
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.audit.check import read_logs
-from fleetfed.shared.audit.log import LOG, AuditEntry
+from fleetfed.shared.audit.log import LOG_FILE_NAME, AuditEntry
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 
@@ -29,7 +29,9 @@ def write(
     log.append(now=1)
     for name in names:
         log.append(AuditEntry(who="alice", what=name), now=2)
-    reports = read_logs(state / LOG, identity, since=0, wanted=lambda entry: entry.who == "alice").values()
+    reports = read_logs(
+        state / LOG_FILE_NAME, identity, since=0, entry_filter=lambda entry: entry.who == "alice"
+    ).values()
     assert not any(report.problem for report in reports)
     return sorted(entry.what for report in reports for entry in report.entries)
 
@@ -39,10 +41,10 @@ def test_audit_log_and_trust_metadata_carry_over_on_failover(tmp_path: Path, sto
     assert write(tmp_path / "b", store, "3", identity=NEW) == ["1", "2", "3"]
     log = open_audit_log(tmp_path / "b", NEW, store)
     for policy in (b"old policy", b"new policy"):
-        (tmp_path / "b" / TRUST).write_bytes(policy)
+        (tmp_path / "b" / TRUST_FILE).write_bytes(policy)
         log.append(now=3)
     assert write(tmp_path / "a", store, "4", identity=NEW) == ["1", "2", "3", "4"]
-    assert (tmp_path / "a" / TRUST).read_bytes() == b"new policy"
+    assert (tmp_path / "a" / TRUST_FILE).read_bytes() == b"new policy"
 
 
 def test_rolled_back_entry_is_replaced_by_the_other_machines_log(tmp_path: Path, store: CoordinatorStore) -> None:
@@ -52,7 +54,7 @@ def test_rolled_back_entry_is_replaced_by_the_other_machines_log(tmp_path: Path,
         raise KeyError
     write(tmp_path / "b", store, "2")
     assert write(tmp_path / "a", store) == ["1", "2"]
-    assert "undone" in (tmp_path / "a" / f"{LOG}.replaced").read_text()
+    assert "undone" in (tmp_path / "a" / f"{LOG_FILE_NAME}.replaced").read_text()
 
 
 def test_a_database_from_an_older_dump_does_not_shorten_the_log(tmp_path: Path, store: CoordinatorStore) -> None:

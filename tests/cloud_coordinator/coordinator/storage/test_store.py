@@ -140,15 +140,15 @@ def test_old_exchanges_are_deleted_per_gateway(store: CoordinatorStore) -> None:
 
 
 def test_stored_responses_are_deleted_after_request_expiry(store: CoordinatorStore) -> None:
-    store.answer(MessageId(b"1" * 16), operator="o", expires=10, response=b"one", now=1)
-    store.answer(MessageId(b"2" * 16), operator="o", expires=30, response=b"two", now=20)
+    store.add_response(MessageId(b"1" * 16), operator="o", expires=10, response=b"one", now=1)
+    store.add_response(MessageId(b"2" * 16), operator="o", expires=30, response=b"two", now=20)
     assert store.response(MessageId(b"1" * 16)) is None
     assert store.response(MessageId(b"2" * 16)) == b"two"
 
 
 def test_schema_mismatch_error_names_both_versions(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
     store.put_document("schema", b"99")
-    with pytest.raises(StorageError, match=f"has schema 99, but FleetFed .* uses schema {tables.SCHEMA}"):
+    with pytest.raises(StorageError, match=f"has schema 99, but FleetFed .* uses schema {tables.SCHEMA_VERSION}"):
         reopened(store, url, blobs)
 
 
@@ -194,7 +194,7 @@ def test_invalid_database_url_raises_config_error(url: str, blobs: BlobStore) ->
 def test_drop_seals_keeps_only_the_open_rounds_secret(store: CoordinatorStore) -> None:
     for number in (1, 2, 3):
         store.add_seal(number, bytes([number]) * 32)
-    assert store.drop_seals(but=2) == 2
+    assert store.drop_seals(except_round=2) == 2
     assert [store.seal(number) for number in (1, 2, 3)] == [None, b"\2" * 32, None]
     assert store.drop_seals() == 1
     assert store.drop_seals() == 0
@@ -259,7 +259,7 @@ def test_pruning_the_history_keeps_what_a_withdrawal_and_a_rollback_need(store: 
 def test_byte_costs_are_summed_as_integers(store: CoordinatorStore) -> None:
     for number in (1, 2, 3):
         store.add_costs(number, {("north", "ann"): {"updates": 2, "sent": 2**40}, ("north", ""): {"sent": 1}}, keep=2)
-    store.share_gain(3, 0.25)
+    store.store_gain(3, 0.25)
     (row,) = store.costs(first=1, last=9, by="site", limit=9)
     assert (row["site"], row["first"], row["sent"], type(row["sent"]), row["gain"]) == ("north", 2, 2**41 + 2, int, 0.5)
 

@@ -11,15 +11,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.cloud_coordinator.coordinator.training.divergence import (
-    LOW,
+    DIVERGENCE_LOW_VERSIONS,
     DivergenceVerdict,
     MeasuredOn,
     Quality,
-    Standing,
+    QualityHistory,
+    adjust_for_new_data,
     judge,
-    on_other_data,
 )
-from fleetfed.cloud_coordinator.coordinator.training.guard import changed
+from fleetfed.cloud_coordinator.coordinator.training.guard import changed_settings
 
 VALIDATION: Final = (
     """
@@ -106,7 +106,7 @@ def play(
     accuracies: Iterable[float], *, examples: int = 360, devices: int = 0, chance: float = 0.1
 ) -> DivergenceVerdict:
     """Judge versions in turn, up to the first divergence."""
-    verdict = DivergenceVerdict(Standing())
+    verdict = DivergenceVerdict(QualityHistory())
     for version, accuracy in enumerate(accuracies, 1):
         verdict = judge(verdict.standing, quality(version, accuracy, examples=examples, devices=devices, chance=chance))
         if verdict.divergence:
@@ -143,18 +143,18 @@ def test_slow_accuracy_decay_is_flagged_as_divergence() -> None:
 
 def test_noisy_accuracy_needs_consecutive_low_scores_for_divergence() -> None:
     swinging = [0.1, 0.6, 0.1, 0.7, 0.8, 0.8, 0.8, 0.8, 0.8]
-    assert not play([*swinging, *[0.2] * (LOW - 1), 0.8]).divergence
-    assert play([*swinging, *[0.2] * LOW]).divergence
+    assert not play([*swinging, *[0.2] * (DIVERGENCE_LOW_VERSIONS - 1), 0.8]).divergence
+    assert play([*swinging, *[0.2] * DIVERGENCE_LOW_VERSIONS]).divergence
 
 
 @pytest.mark.parametrize(
     ("before", "after"), [([0.1, 0.96], 0.09), ([0.1, 0.5, 0.7, 0.8], 0.45)], ids=["to chance", "while rising"]
 )
 def test_a_fall_that_lasts_is_divergence_in_a_short_run(before: list[float], after: float) -> None:
-    assert not play([*before, *[after] * (LOW - 1), before[-1]], examples=40, devices=2).divergence
-    verdict = play([*before, *[after] * LOW], examples=40, devices=2)
+    assert not play([*before, *[after] * (DIVERGENCE_LOW_VERSIONS - 1), before[-1]], examples=40, devices=2).divergence
+    verdict = play([*before, *[after] * DIVERGENCE_LOW_VERSIONS], examples=40, devices=2)
     assert "has not recovered" in verdict.divergence
-    assert verdict.standing.sound[0] == len(before)
+    assert verdict.standing.restore_order[0] == len(before)
 
 
 def test_a_return_from_two_lucky_scores_is_not_divergence_in_a_run_that_swings() -> None:
@@ -185,19 +185,19 @@ def test_drop_on_too_few_examples_or_devices_is_not_divergence() -> None:
 def test_a_large_fall_is_divergence_even_on_two_devices(before: list[float], after: float) -> None:
     verdict = play([*before, after], examples=200, devices=2)
     assert verdict.divergence
-    assert verdict.standing.sound[0] == len(before)
+    assert verdict.standing.restore_order[0] == len(before)
 
 
 @pytest.mark.parametrize("loss", [math.nan, math.inf, -math.inf])
 def test_non_finite_loss_is_divergence_even_in_the_first_version(loss: float) -> None:
-    assert "not finite" in judge(Standing(), quality(1, 0.9, loss=loss)).divergence
+    assert "not finite" in judge(QualityHistory(), quality(1, 0.9, loss=loss)).divergence
 
 
 def test_exploding_loss_is_detected_without_accuracy() -> None:
     def version(number: int, loss: float) -> Quality:
         return quality(number, None, loss=loss, on=MeasuredOn.TRAINING)
 
-    standing = judge(judge(Standing(), version(1, 3.0)).standing, version(2, 0.4)).standing
+    standing = judge(judge(QualityHistory(), version(1, 3.0)).standing, version(2, 0.4)).standing
     assert not judge(standing, version(3, 20.0)).divergence
     assert "never exceeded 3" in judge(standing, version(3, 40.0)).divergence
 
@@ -208,7 +208,7 @@ def test_easier_data_raise_the_level_only_by_what_harder_data_have_taken(
 ) -> None:
     standing = play([0.9] * 6).standing
     for score in scores:
-        standing = on_other_data(standing, 0.9, quality(7, score))
+        standing = adjust_for_new_data(standing, 0.9, quality(7, score))
     assert standing.level == pytest.approx(level)
 
 
@@ -220,9 +220,9 @@ def test_scores_on_other_data_are_not_compared() -> None:
 
 
 def test_rollback_target_is_the_latest_version_at_the_stable_level() -> None:
-    assert play([0.9, 0.95, 0.92, 0.93, 0.94, 0.1]).standing.sound[0] == 5
+    assert play([0.9, 0.95, 0.92, 0.93, 0.94, 0.1]).standing.restore_order[0] == 5
     # The fifth had suffered already.
-    assert play([0.9, 0.95, 0.92, 0.93, 0.94, 0.7, 0.1]).standing.sound[0] == 5
+    assert play([0.9, 0.95, 0.92, 0.93, 0.94, 0.7, 0.1]).standing.restore_order[0] == 5
 
 
 @given(st.lists(st.floats(0, 1), max_size=30), st.floats(0, 0.9), st.integers(1, 10_000))
@@ -235,5 +235,5 @@ def test_non_decreasing_accuracy_is_never_flagged_as_divergence(
 def test_settings_that_changed_most_come_first() -> None:
     before = {"training.learning_rate": "0.05", "training.epochs": "1", "mode": "plain", "labels.a": "x"}
     now = {"training.learning_rate": "1000.0", "training.epochs": "2", "mode": "secure", "new": "1"}
-    assert changed(before, now) == ("training.learning_rate", "training.epochs", "mode")
-    assert changed(now, now) == ()
+    assert changed_settings(before, now) == ("training.learning_rate", "training.epochs", "mode")
+    assert changed_settings(now, now) == ()

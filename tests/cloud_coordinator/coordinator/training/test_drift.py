@@ -57,7 +57,7 @@ def test_drift_alarm_needs_three_rounds_in_a_row_and_resets_on_release() -> None
     log, alarms = DriftLog(), []
     evaluations = [(data, 0, 2) for data in (FALLS, FALLS, USUAL, FALLS, FALLS, FALLS)]
     for data, version, active in [(USUAL, 2, 2), (USUAL, 3, 2), *evaluations, (FALLS, 4, 4), *evaluations[3:]]:
-        log = log.observe(profile(data, version=version), CARD, LIMITS, active=active, kept=[2])
+        log = log.observe(profile(data, version=version), CARD, LIMITS, active=active, kept_versions=[2])
         alarms.append(log.alarm)
     # Release 4 was trained on the new data; after it, release 2 is active again.
     assert alarms == [False] * 7 + [True, False, False, False, True]

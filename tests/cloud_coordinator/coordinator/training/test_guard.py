@@ -255,8 +255,10 @@ def test_suggested_command_keeps_the_other_options_of_the_run(given: dict[str, A
         return config.build(RoundConfig, config.merge(RoundConfig, defaults, options), where="test")
 
     good, bad = started(given), started(given | mistake)
-    before, now = guard._flat(good), guard._flat(bad)
-    told = guard._blame_settings(guard.changed(before, now), before, now, overrides_of(to_table(bad), defaults))
+    before, now = guard._flatten(good), guard._flatten(bad)
+    told = guard._blame_settings(
+        guard.changed_settings(before, now), before, now, overrides_of(to_table(bad), defaults)
+    )
     suggested: dict[str, Any] = {}
     for text in shlex.split(told.split("`")[1])[4::2]:
         add_assignment(suggested, text)

@@ -16,7 +16,7 @@ from fleetfed.sdk.client.pages import ask_metrics
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.control.states import State
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.metric import Metric, missed_baselines
 from tests.cloud_coordinator.coordinator.releasing import named, started
@@ -153,7 +153,7 @@ async def test_the_report_has_the_pooled_value_and_the_history_the_limited_one(
 async def test_an_evaluation_reports_each_site_of_at_least_a_cohort(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fleetfed.cloud_coordinator.coordinator.control.models._MAX_SITES", 1)
+    monkeypatch.setattr("fleetfed.cloud_coordinator.coordinator.control.models._MAX_SITES_PER_RESPONSE", 1)
     world = World(tmp_path, autostart=False)
     north = ScriptedGateway(world.fleet, "north", list("abcde"))
     south = ScriptedGateway(world.fleet, "south", list("fghi"), below={"west": ["j"]})
@@ -186,7 +186,7 @@ async def test_plan_requests_metric_counts_only_if_the_policy_allows_it(tmp_path
     (card,) = (tmp_path / "model").glob("*.card")
     card.write_bytes(replace(ModelCard.decode(card.read_bytes()), metrics=(Metric.RECALL,)).encode())
     world.open()
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, exact_statistics=allowed)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, exact_statistics=allowed)
     await world.join(ScriptedGateway(world.fleet, "north", ["a", "b", "c"]))
     assert ("exact_statistics=true" in (await world.ask(Command.ROUND_CHECK, metrics=["recall"])).detail) != allowed
     await world.ask(Command.ROUND_START)

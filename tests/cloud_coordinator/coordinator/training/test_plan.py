@@ -14,7 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import TrainingConfi
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
-from fleetfed.shared.model.card import INFERENCE, SIGNATURES, TensorKind
+from fleetfed.shared.model.card import INFERENCE_SIGNATURES, TRAINABLE_SIGNATURES, TensorKind
 from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Mode, Plan, Robust
@@ -77,9 +77,12 @@ def test_clip_norm_is_rejected_for_a_model_built_without_clipping() -> None:
     with pytest.raises(
         ConfigError, match=r"without gradient clipping\. Rebuild .* with `fleetfed model build --gradient-clipping`"
     ):
-        plan_of(card=replace(CARD, signatures=SIGNATURES), training=clipping)
+        plan_of(card=replace(CARD, signatures=TRAINABLE_SIGNATURES), training=clipping)
     assert (
-        plan_of(card=replace(CARD, signatures=SIGNATURES, clips=True), training=clipping).train.training.clip_norm == 1
+        plan_of(
+            card=replace(CARD, signatures=TRAINABLE_SIGNATURES, clips=True), training=clipping
+        ).train.training.clip_norm
+        == 1
     )
 
 
@@ -120,7 +123,7 @@ def test_plan_with_invalid_statistics_indices_is_rejected(statistics: tuple[int,
 
 def test_training_plan_for_an_inference_only_model_is_rejected() -> None:
     with pytest.raises(ConfigError, match="publish the original model"):
-        plan_of(card=replace(CARD, signatures=INFERENCE))
+        plan_of(card=replace(CARD, signatures=INFERENCE_SIGNATURES))
 
 
 def test_updates_use_more_bits_while_statistics_are_live() -> None:

@@ -14,7 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.training import probe
 from fleetfed.models import zoo
 from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.model.card import file_fields
-from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY, OtherCards
 from fleetfed.shared.wire.messages import Command
 
 GOOD = zoo.load("digits")
@@ -40,7 +40,7 @@ JUNK = bytes(len(GOOD.data))
 async def test_model_that_fails_the_probe_is_not_published(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: BuiltModel, seconds: float, said: str
 ) -> None:
-    monkeypatch.setattr(probe, "SECONDS", seconds)
+    monkeypatch.setattr(probe, "PROBE_TIMEOUT_SECONDS", seconds)
     world, file = World(tmp_path, autostart=False), tmp_path / "new.tflite"
     file.write_bytes(model.data)
     file.with_suffix(".card").write_bytes(model.card.encode())
@@ -54,7 +54,7 @@ async def test_no_manifest_names_a_card_that_the_policy_does_not_allow(tmp_path:
     await world.publish(write_model(tmp_path, name="second"))
     await world.ask(Command.RELEASE_PROMOTE, version=2)
     world.coordinator.context.verifier.policy = replace(
-        UNRESTRICTED, other_cards=OtherCards.NONE, cards=(world.manifest().card.digest,)
+        UNRESTRICTED_POLICY, other_cards=OtherCards.NONE, cards=(world.manifest().card.digest,)
     )
     for rejected in (
         await world.publish(write_model(tmp_path, name="third")),
@@ -68,6 +68,6 @@ async def test_no_manifest_names_a_card_that_the_policy_does_not_allow(tmp_path:
     )
     await world.ask(Command.RELEASE_ROLLBACK)
     coordinator.context.verifier.check_manifest(world.manifest())
-    coordinator.context.verifier.policy = replace(UNRESTRICTED, other_cards=OtherCards.NONE, cards=(bytes(32),))
+    coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, other_cards=OtherCards.NONE, cards=(bytes(32),))
     assert (await world.ask(Command.ROUND_START)).error == "below_policy"
     await world.close()

@@ -13,7 +13,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import CoordinatorNoise
 from fleetfed.cloud_coordinator.coordinator.training.guard import GuardState
-from fleetfed.cloud_coordinator.coordinator.training.ruin import Course
+from fleetfed.cloud_coordinator.coordinator.training.ruin import ScoreTrend
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.metric import Metric
@@ -57,7 +57,7 @@ async def trained(
     sites = [ScriptedGateway(world.fleet, f"g{i}", [f"d{i}-{j}" for j in range(n)]) for i, n in enumerate(sizes)]
     await world.join(*sites)
     with world.store.transaction():
-        world.coordinator.guard.keep(GuardState(course=Course(versions=17, best=0.9, metric=metric)))
+        world.coordinator.guard.save(GuardState(course=ScoreTrend(versions=17, best=0.9, metric=metric)))
     assert (await world.ask(Command.ROUND_START, **settings)).error == ""
     assert [await play(world, sites) for _ in range(3)] == [True] * 3
     return sites
@@ -67,10 +67,10 @@ def suspects(world: World) -> list[str]:
     return [device for each in world.coordinator.invalid_sums.suspects().values() for device in each]
 
 
-def course_of(accuracies: list[float]) -> Course:
-    course = Course()
+def course_of(accuracies: list[float]) -> ScoreTrend:
+    course = ScoreTrend()
     for each in accuracies:
-        course = course.after(each)
+        course = course.with_score(each)
     return course
 
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from fleetfed.cloud_coordinator.coordinator.settings.aggregation import default_budget
-from fleetfed.cloud_coordinator.coordinator.storage.tables import Undone
-from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots, enlarge, measure_undone
+from fleetfed.cloud_coordinator.coordinator.storage.tables import NoiseDecay
+from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots, enlarge, measure_decay
 from fleetfed.models import zoo
 from fleetfed.shared.aggregate.lanes import LaneLayout
 from fleetfed.shared.errors import ConfigError
@@ -68,21 +68,21 @@ def test_too_small_budget_error_reports_the_minimum() -> None:
     assert set(slots_of(344).values()) == {1}
 
 
-def undone_after(state: Undone, fraction: float, rounds: int) -> Undone:
+def undone_after(state: NoiseDecay, fraction: float, rounds: int) -> NoiseDecay:
     """Measure rounds in which devices undo this fraction of the last rounding error, with the slots that follow."""
     rng = np.random.default_rng(1)
     budget = choose_slots(CARD, budget=40_000, lane_bits=10, meta_words=META, live=False)
     for _ in range(rounds):
         error, step = rng.standard_normal((2, CARD.parameters), np.float32) * np.array([[0.2], [1]], np.float32)
-        state = measure_undone(state, step + fraction * error, error, enlarge(budget, CARD, state), CARD)
+        state = measure_decay(state, step + fraction * error, error, enlarge(budget, CARD, state), CARD)
     return state
 
 
 def test_sketch_keeps_its_size_while_devices_undo_no_noise() -> None:
-    assert undone_after(Undone(), 0.0, 10).assumed == 0
+    assert undone_after(NoiseDecay(), 0.0, 10).assumed == 0
 
 
 def test_sketch_grows_after_one_harmful_round_and_shrinks_once_the_harm_ends() -> None:
-    grown = undone_after(Undone(), 0.5, 1)
+    grown = undone_after(NoiseDecay(), 0.5, 1)
     assert grown.assumed == pytest.approx(0.5, rel=0.1)
     assert undone_after(grown, 0.0, 25).assumed < 0.002

@@ -92,7 +92,7 @@ def step(
         state=state or ServerState(),
         clips=CLIPS,
         config=settings,
-        largest=largest,
+        max_step=largest,
     )
 
 

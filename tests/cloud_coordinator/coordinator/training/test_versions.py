@@ -9,7 +9,7 @@ from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import write_model
 
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Command
 
 
@@ -18,12 +18,12 @@ async def test_a_step_that_devices_would_reject_is_scaled_down(world: World, nor
     await world.run_round(north)
     step = (await world.ask(Command.MODEL_LIST, limit=1)).result["versions"][0]["metrics"]["step"]
     manifest = world.manifest()
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=step / 100)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, version=1, largest_step=step / 100)
     await world.run_round(north, seed=7)
     assert world.manifest().version == manifest.version + 1
     assert step / 200 < world.manifest().metrics["step"] <= step / 100
     assert "largest_step" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
-    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=2)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, version=2)
     await world.run_round(north, seed=8)
     assert "largest_step" not in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
 

@@ -5,7 +5,7 @@ from typing import Any
 from fleetfed_testing.gradient_cases import MARKS, Case, cases, check, tf, without_case
 
 from fleetfed.models.builder.rules import convolutions
-from fleetfed.models.builder.rules.convolutions import _MAX_CHANNELS as MAX_CHANNELS
+from fleetfed.models.builder.rules.convolutions import _MAX_DEPTHWISE_CHANNELS as MAX_CHANNELS
 
 pytestmark = MARKS
 

@@ -13,8 +13,8 @@ pytestmark = MARKS
 
 
 def test_a_rule_is_registered_for_each_type_in_one_direction(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(table, "BACKWARD", {})
-    monkeypatch.setattr(table, "FORWARD", {})
+    monkeypatch.setattr(table, "BACKWARD_RULES", {})
+    monkeypatch.setattr(table, "FORWARD_RULES", {})
 
     @table.backward("Cube", "CubeV2")
     def gradient(node: Any, flow: Any) -> Any:
@@ -24,7 +24,7 @@ def test_a_rule_is_registered_for_each_type_in_one_direction(monkeypatch: pytest
     def cube(node: Any) -> Any:
         return node[0]
 
-    assert ({"Cube": gradient, "CubeV2": gradient}, {"Cube": cube}) == (table.BACKWARD, table.FORWARD)
+    assert ({"Cube": gradient, "CubeV2": gradient}, {"Cube": cube}) == (table.BACKWARD_RULES, table.FORWARD_RULES)
 
 
 def test_a_rule_may_return_one_result_or_several() -> None:

@@ -10,7 +10,7 @@ from fleetfed_testing.gradient_cases import MARKS, tf
 
 from fleetfed.models.builder.node import Node
 from fleetfed.models.builder.replay import Replay
-from fleetfed.models.builder.rules.windows import Axis, seen, unslid, windows
+from fleetfed.models.builder.rules.windows import Axis, covered_region, dilate_and_pad, windows
 from fleetfed.models.builder.trace import Program
 
 pytestmark = MARKS
@@ -38,7 +38,7 @@ def image() -> Any:
 @geometries
 def test_the_covered_part_of_an_image_needs_no_more_padding(strides: tuple[int, int], padding: str) -> None:
     axes = axes_of(strides, padding)
-    covered = seen(image(), axes)
+    covered = covered_region(image(), axes)
     assert covered.shape[1:3] == [axis.span for axis in axes]
     assert np.array_equal(sums(covered, strides, "VALID"), sums(image(), strides, padding))
 
@@ -47,4 +47,4 @@ def test_the_covered_part_of_an_image_needs_no_more_padding(strides: tuple[int, 
 def test_window_sums_of_the_dilated_gradient_match_conv2d_transpose(strides: tuple[int, int], padding: str) -> None:
     flow = sums(image(), strides, padding)
     expected = tf.nn.conv2d_transpose(flow, tf.ones((*SIZE, 1, 1)), IMAGE, strides, padding)
-    assert np.array_equal(sums(unslid(flow, axes_of(strides, padding)), (1, 1), "VALID"), expected)
+    assert np.array_equal(sums(dilate_and_pad(flow, axes_of(strides, padding)), (1, 1), "VALID"), expected)

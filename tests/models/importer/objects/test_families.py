@@ -13,7 +13,7 @@ from fleetfed.models.export.graph import interpreter_of
 from fleetfed.shared.data.rehearsal import measure_agreement, read_rehearsal
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.detection_scores import count_boxes, f1_score
-from fleetfed.shared.model.detections import agreement, detect, overlaps
+from fleetfed.shared.model.detections import agreement, detect, pairwise_iou
 from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.write_back import write_back
@@ -54,7 +54,7 @@ def test_loss_equals_its_definition_also_for_equal_boxes(family) -> None:
     expected = 0.0
     for candidates, target in zip(released(built, built.data).infer(X), y, strict=True):
         scores = candidates[:, [4, 6]]
-        overlap = overlaps(candidates[:, :4], target[:, 1:])
+        overlap = pairwise_iou(candidates[:, :4], target[:, 1:])
         fit = overlap * scores.max(axis=1, keepdims=True) ** 0.1
         claims = overlap * (fit > 0.8 * fit.max(axis=0))
         wanted = claims.max(axis=1, keepdims=True) * (target[claims.argmax(axis=1), :1] == [0, 2])

@@ -16,8 +16,8 @@ from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard.feed import Feed
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.sdk.local import layout
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
-from fleetfed.shared.control.errors import UNKNOWN_COMMAND, RejectedError
+from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
+from fleetfed.shared.control.errors import UNKNOWN_COMMAND_LABEL, RejectedError
 from fleetfed.shared.wire.messages import Command
 
 
@@ -32,7 +32,7 @@ async def following(
     fleet: LocalFleet, client_type: type[ControlClient] = ControlClient
 ) -> AsyncIterator[Callable[[Callable[[View], object]], Awaitable[View]]]:
     """A feed of the fleet; gives a function that waits for a view."""
-    async with client_type(fleet.fleet.operator(layout.WATCHER, fleet.port)) as client:
+    async with client_type(fleet.fleet.operator(layout.WATCHER_ID, fleet.port)) as client:
         feed = Feed(client)
         following = asyncio.create_task(feed.run())
 
@@ -76,7 +76,7 @@ async def test_view_updates_with_rounds_versions_and_quarantines(fleet: LocalFle
 @pytest.mark.smoke
 @pytest.mark.parametrize(
     ("gone", "advice"),
-    [(COORDINATOR, "Start it with `fleetfed coordinator run`"), (BROKER, "is the broker running there?")],
+    [(COORDINATOR_ID, "Start it with `fleetfed coordinator run`"), (BROKER_ID, "is the broker running there?")],
 )
 async def test_view_is_marked_stale_during_an_outage(tmp_path: Path, gone: str, advice: str) -> None:
     async with running(tmp_path, devices=1, without=("g-north", "d-01")) as fleet, following(fleet) as until:
@@ -94,7 +94,7 @@ class OlderCoordinator(ControlClient):
 
     async def request(self, command: Command, *arguments: Any, **options: Any) -> dict[str, Any]:
         if command in (Command.FLEET_DEVICES, Command.ROUND_LIST):
-            raise RejectedError(UNKNOWN_COMMAND, f"{command} is not known here")
+            raise RejectedError(UNKNOWN_COMMAND_LABEL, f"{command} is not known here")
         return await super().request(command, *arguments, **options)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from fleetfed_testing.replies import reply
 
-from fleetfed.sdk.client.dashboard.headline import STAGES, Headline, headline
+from fleetfed.sdk.client.dashboard.headline import ROUND_STAGES, Headline, headline
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.wire.messages import MissingAnswer, Status
@@ -28,7 +28,7 @@ def test_open_round_headline_shows_awaited_devices_and_time_left() -> None:
     assert found.doing == "7 of 8 devices answered"
     assert said("collecting", deadline=NOW + 200_000).doing == "Devices are training · deadline in 3 min 20 s"
     assert found.waits == "Waiting for d-07 (north), at most 1 min 0 s more"
-    assert (STAGES[found.stage], found.part) == ("Devices train", 7 / 8)
+    assert (ROUND_STAGES[found.stage], found.part) == ("Devices train", 7 / 8)
 
 
 def test_headline_announces_a_pending_pause() -> None:

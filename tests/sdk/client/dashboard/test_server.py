@@ -18,9 +18,9 @@ from fleetfed_testing.waiting import eventually
 from fleetfed_testing.world_client import WorldClient
 
 from fleetfed.sdk.client.control import ControlClient
-from fleetfed.sdk.client.dashboard.server import Changes, Dashboard
+from fleetfed.sdk.client.dashboard.server import ChangeTracker, Dashboard
 from fleetfed.sdk.local import layout
-from fleetfed.sdk.local.layout import COORDINATOR
+from fleetfed.sdk.local.layout import COORDINATOR_ID
 from fleetfed.shared.wire.messages import Command
 
 
@@ -60,7 +60,7 @@ async def test_viewing_and_commanding_the_fleet_require_the_token(tmp_path: Path
     # The coordinator answers all of this alone; starting devices and a gateway takes longer than the test.
     async with (
         running(tmp_path, devices=1, without=("g-north", "d-01")) as fleet,
-        ControlClient(fleet.fleet.operator(layout.WATCHER, fleet.port)) as client,
+        ControlClient(fleet.fleet.operator(layout.WATCHER_ID, fleet.port)) as client,
         Dashboard(client) as dashboard,
     ):
         browser = Browser(dashboard.address)
@@ -105,7 +105,7 @@ async def test_viewing_and_commanding_the_fleet_require_the_token(tmp_path: Path
             assert (await reader.ask("/command", {"command": "round.start"}))[0] == 403
 
         # The answer comes at once, and not after the client's timeout.
-        await fleet.fleet.supervisor.stop([COORDINATOR])
+        await fleet.fleet.supervisor.stop([COORDINATOR_ID])
         await eventually(lambda: client.is_away)
         status, said = await browser.ask("/command", {"command": "round.start"})
         assert status == 409
@@ -113,7 +113,7 @@ async def test_viewing_and_commanding_the_fleet_require_the_token(tmp_path: Path
 
 
 def test_poll_returns_only_parts_changed_since_the_last_poll() -> None:
-    changes = Changes()
+    changes = ChangeTracker()
     first = json.loads(changes.since(0, {"a": 1, "b": [2]}))
     assert first["parts"] == {"a": 1, "b": [2]}
     second = json.loads(changes.since(first["number"], {"a": 1, "b": [3]}))

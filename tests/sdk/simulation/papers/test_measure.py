@@ -10,9 +10,9 @@ import pytest
 from fleetfed_testing.simulated_digits import X, Y
 
 from fleetfed import partition
-from fleetfed.sdk.comparison.baselines import ALONE, CENTRAL
+from fleetfed.sdk.comparison.baselines import ALONE_LABEL, CENTRAL_LABEL
 from fleetfed.sdk.simulation.papers.datasets import FleetExamples
-from fleetfed.sdk.simulation.papers.measure import Bench, Measured
+from fleetfed.sdk.simulation.papers.measure import Bench, RowResult
 from fleetfed.sdk.simulation.papers.tables import Table
 from fleetfed.shared.errors import ConfigError
 
@@ -22,7 +22,7 @@ TABLE = Table(title="Two devices", model="digits", settings={"rounds": 2, "worke
 
 def measure(
     directory: Path, table: Table = TABLE, *, data: FleetExamples = DATA, seed: int = 1, **changes: Any
-) -> tuple[dict[str, Measured], list[str]]:
+) -> tuple[dict[str, RowResult], list[str]]:
     """Return the rows and the lines of progress."""
     shown: list[str] = []
     return Bench(data, directory, seed=seed, show=shown.append).measure(table, changes), shown
@@ -32,8 +32,8 @@ def test_the_baselines_train_on_as_many_examples_as_the_fleet(tmp_path: Path) ->
     rows, _ = measure(tmp_path, replace(TABLE, baselines=True), epochs=2)
     assert {name: row.examples for name, row in rows.items()} == {
         "FleetFed": [96, 96],
-        CENTRAL: [96, 96],
-        ALONE: [192],
+        CENTRAL_LABEL: [96, 96],
+        ALONE_LABEL: [192],
     }
     assert [len(row.accuracy) for row in rows.values()] == [2, 2, 1]
     assert rows["FleetFed"].rounds_of == {"a": 2, "b": 2}
@@ -71,7 +71,7 @@ def test_a_row_is_reused_only_for_the_same_data_seed_and_settings(tmp_path: Path
 
 
 def test_later_rounds_follow_with_their_own_settings_and_leave_no_checkpoint(tmp_path: Path) -> None:
-    table = replace(TABLE, later={"rounds": 1, "epochs": 3})
+    table = replace(TABLE, later_settings={"rounds": 1, "epochs": 3})
     (row,) = measure(tmp_path, table, time_budget_factor=0)[0].values()
     assert row.examples == [48, 48, 144]
     assert [path.suffix for path in tmp_path.iterdir()] == [".json"]

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from fleetfed.sdk.simulation.papers import report
-from fleetfed.sdk.simulation.papers.measure import Measured
-from fleetfed.sdk.simulation.papers.tables import Published, Table
+from fleetfed.sdk.simulation.papers.measure import RowResult
+from fleetfed.sdk.simulation.papers.tables import PublishedResult, Table
 
 
 @pytest.mark.parametrize(("percent", "reached"), [(95, "2"), (99, "MISSED")])
 def test_table_shows_the_paper_and_the_first_round_that_reaches_it(percent: int, reached: str) -> None:
-    published = Published(accuracy=percent / 100, rounds=13, device_bytes=9000)
+    published = PublishedResult(accuracy=percent / 100, rounds=13, device_bytes=9000)
     table = Table(title="Digits", model="digits", settings={}, published=published)
-    row = Measured(
+    row = RowResult(
         accuracy=[0.5, 0.95, 0.9899],
         examples=[10] * 3,
         bytes_up=[1000, 2000, 4000],

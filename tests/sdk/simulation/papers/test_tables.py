@@ -12,7 +12,7 @@ from fleetfed.shared.trust.policy import Policy
 
 def test_the_settings_of_every_row_are_valid() -> None:
     for table in (table for paper in PAPERS.values() for table in paper.tables.values()):
-        for row in ({}, table.later or {}):
+        for row in ({}, table.later_settings or {}):
             settings = {**table.settings, **row}
             config.build(OptimizerConfig, settings.pop("server", {}), where=table.title)
             config.build(Policy, settings.pop("policy", {}), where=table.title)

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fleetfed.shared.data.readings.recording import READING, Recording
+from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording
 from fleetfed.shared.data.readings.windows import Grid
 from fleetfed.shared.model.series import Channel, Series
 
@@ -22,5 +22,5 @@ from fleetfed.shared.model.series import Channel, Series
 def test_earlier_days_hold_the_same_hour_and_have_no_gap(horizon, hours, expected) -> None:
     channel = Channel(name="hour", range=(-999, 999), max_gap=3600)
     series = Series(period=3600, horizon=horizon, channels=(channel,), earlier_days=True)
-    recording = Recording({"hour": np.array([(3600 * (1000 + hour), hour) for hour in hours], READING)})
+    recording = Recording({"hour": np.array([(3600 * (1000 + hour), hour) for hour in hours], READING_DTYPE)})
     assert Grid(series, recording).windows(np.array([1000]), 8).ravel().tolist() == [*expected, -1, 0]

@@ -10,9 +10,9 @@ import pytest
 from fleetfed_testing.pumps import START, first_day, model, rows, windows_of
 
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.readings.examples import MachineExamples, choose, explain_nothing
+from fleetfed.shared.data.readings.examples import MachineExamples, choose_windows, explain_no_examples
 from fleetfed.shared.data.readings.payloads import Skipped
-from fleetfed.shared.data.readings.recording import ALARM, READING, Recording, Stretch
+from fleetfed.shared.data.readings.recording import ALARM_LABEL, READING_DTYPE, Recording, Stretch
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, SensorConfig
 
 VALUES = rows(100)
@@ -21,9 +21,9 @@ VALUES = rows(100)
 def examples(kind: str, *labels: Any, values: Any = VALUES, times: Any = None, most: int = 1000) -> MachineExamples:
     times = START + (np.arange(len(values)) if times is None else times)
     columns = zip(("flow", "current"), values.T, strict=True)
-    readings = {name: np.array(list(zip(times, column, strict=True)), READING) for name, column in columns}
+    readings = {name: np.array(list(zip(times, column, strict=True)), READING_DTYPE) for name, column in columns}
     stretches = [Stretch(START + since, START + before, label) for since, before, label in labels]
-    return choose(Recording(readings, stretches), model(kind).card, most, Skipped())
+    return choose_windows(Recording(readings, stretches), model(kind).card, most, Skipped())
 
 
 def test_a_forecasters_target_is_the_row_after_the_horizon() -> None:
@@ -38,7 +38,7 @@ def test_a_reading_holds_for_the_longest_gap_and_no_window_spans_a_longer_one() 
     np.testing.assert_array_equal(found.x, np.r_[windows_of(held), windows_of(VALUES[50:])])
 
 
-@pytest.mark.parametrize("label", [ALARM, "leak", "1"])
+@pytest.mark.parametrize("label", [ALARM_LABEL, "leak", "1"])
 def test_an_alarm_or_a_fault_stays_out_until_it_is_declared_normal(label: str) -> None:
     without = np.r_[windows_of(VALUES[:40]), windows_of(VALUES[60:])]
     np.testing.assert_array_equal(examples("detector", (40, 60, label)).x, without)
@@ -65,7 +65,7 @@ def listening(topic: str) -> DataConfig:
     ],
 )
 def test_a_classifier_without_labels_explains_where_to_put_one(config: DataConfig, remedy: str) -> None:
-    assert remedy in explain_nothing({"pump": examples("classifier")}, config, model("classifier").card)
+    assert remedy in explain_no_examples({"pump": examples("classifier")}, config, model("classifier").card)
 
 
 def test_a_stuck_sensor_stays_out_unless_its_pause_is_usual_or_declared_normal() -> None:
@@ -80,7 +80,7 @@ def test_a_classifiers_statistics_omit_faults_their_aftermath_and_alarms_and_onl
     values = rows(900)
     values[300:400] *= 2
     values[600:] *= 2
-    found = examples("classifier", (300, 400, ALARM), (600, 700, "worn"), values=values)
+    found = examples("classifier", (300, 400, ALARM_LABEL), (600, 700, "worn"), values=values)
     assert found.y.tolist() == [1] * 93
     assert found.statistics is not None
     assert found.statistics.mean == pytest.approx([100, 10], rel=0.01)
@@ -114,7 +114,7 @@ def test_a_fault_that_began_before_its_label_stays_out_of_its_own_statistics() -
 def test_long_alarms_of_old_faults_displace_no_recent_alarm() -> None:
     later = 100 * 86_400
     values, times = np.r_[rows(900), rows(100, 50)], np.r_[np.arange(600), later + np.arange(400)]
-    alarms = [(each, each + 200, ALARM) for each in (0, 200, 400)] + [(later + 300, later + 400, ALARM)]
+    alarms = [(each, each + 200, ALARM_LABEL) for each in (0, 200, 400)] + [(later + 300, later + 400, ALARM_LABEL)]
     own = examples("classifier", *alarms, values=values, times=times).statistics
     assert own is not None
     assert own.mean[0] == pytest.approx(100, rel=0.01)

@@ -11,7 +11,7 @@ import pytest
 from fleetfed_testing.pumps import START
 
 from fleetfed.shared.data.readings.faults import fault_spans, is_kept, kept_spans
-from fleetfed.shared.data.readings.recording import ALARM, READING, Stretch
+from fleetfed.shared.data.readings.recording import ALARM_LABEL, READING_DTYPE, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore, list_machines, read_recording
 from fleetfed.shared.data.retention import RetentionClock
 
@@ -23,12 +23,12 @@ class Store(ReadingStore):
     """Times are seconds after `START`."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(path, UNITS, most_bytes=MAX_BYTES)
+        super().__init__(path, UNITS, max_bytes=MAX_BYTES)
         self.path = path
 
     def record(self, since: int, before: int, machine: str = "p") -> None:
         for first in range(since, before, 500):
-            readings = np.zeros(500, READING)
+            readings = np.zeros(500, READING_DTYPE)
             readings["time"] = START + first + np.arange(500)
             self.write({machine: Changes({"flow": readings})})
 
@@ -37,7 +37,7 @@ class Store(ReadingStore):
 
     def expire(self, before: int, *, keeps_faults: bool = True) -> None:
         now = START + before + 86_400
-        self.forget(RetentionClock(now, now), 86_400, now, keeps_faults=keeps_faults)
+        self.erase_expired(RetentionClock(now, now), 86_400, now, keeps_faults=keeps_faults)
 
     def times(self, machine: str = "p") -> list[float]:
         return sorted(read_recording(self.path, machine, UNITS, old_faults=True).readings["flow"]["time"] - START)
@@ -58,7 +58,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
     ("labels", "spans"),
     [
         ([], []),
-        ([(0, 10, "OK"), (20, 30, ALARM)], []),
+        ([(0, 10, "OK"), (20, 30, ALARM_LABEL)], []),
         ([(0, 10, "valve"), (10, 20, "worn")], [(-2000, 0, 20)]),
         ([(0, 5000, "valve")], [(-5000, 0, 5000)]),
         ([(0, 90_000, "valve")], [(-20_000, 0, 90_000)]),
@@ -78,7 +78,7 @@ def test_a_time_is_kept_if_one_span_contains_another() -> None:
 def test_a_fault_and_the_time_before_it_outlast_other_readings_and_labels(store: Store) -> None:
     store.label(0, 100, "good")
     store.label(1000, 2000, "normal")
-    store.label(2500, 2600, ALARM)
+    store.label(2500, 2600, ALARM_LABEL)
     for before in (1300, 2250, 3100):
         store.expire(before)
     assert store.times() == [*range(1000, 2300), *range(3100, 4000)]
@@ -111,7 +111,7 @@ def test_a_full_store_thins_old_readings_evenly_but_not_a_fault(store: Store) ->
     assert set(store.times()) >= {*range(1200, 2300), *range(32_000, 40_000)}
     assert {time // 5000 for time in store.times()} == set(range(8))
     seconds, span = store.shortest_history()
-    assert seconds * READING.itemsize < MAX_BYTES < span * READING.itemsize
+    assert seconds * READING_DTYPE.itemsize < MAX_BYTES < span * READING_DTYPE.itemsize
 
 
 def test_a_huge_fault_displaces_neither_recent_readings_nor_other_faults_nor_other_machines(store: Store) -> None:
@@ -119,7 +119,7 @@ def test_a_huge_fault_displaces_neither_recent_readings_nor_other_faults_nor_oth
     store.label(10_000, 60_000, "worn")
     store.record(4000, 70_000)
     assert set(store.times()) >= {*range(1200, 2300), *range(9000, 11_000), *range(67_000, 70_000)}
-    assert len(store.times()) * READING.itemsize < MAX_BYTES
+    assert len(store.times()) * READING_DTYPE.itemsize < MAX_BYTES
     assert len(store.times("quiet")) == 3000
 
 

@@ -15,7 +15,7 @@ from fleetfed.models import zoo
 from fleetfed.shared import config
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.reading import READING
+from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.errors import ConfigError, DataError
 
 VALUES = rows(40)
@@ -54,7 +54,7 @@ def test_bad_lines_are_counted_only_on_the_device(tmp_path: Path) -> None:
     found = load(path)
     np.testing.assert_array_equal(found.x, windows_of(VALUES))
     counts = "(all) bad_line 2, current bad_time 1, current not_a_number 1, flow bad_time 1, flow out_of_range 1"
-    assert (found.notes, READING.left_out) == ((f"skipped: {counts}",), (0, False))
+    assert (found.notes, LOAD_STATS.left_out) == ((f"skipped: {counts}",), (0, False))
 
 
 def test_a_wildcard_gives_each_machine_of_a_log_its_own_statistics(tmp_path: Path) -> None:

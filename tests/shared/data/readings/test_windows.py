@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from numpy import nan
 
-from fleetfed.shared.data.readings.recording import READING, Recording
+from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording
 from fleetfed.shared.data.readings.windows import Grid, row_of
 from fleetfed.shared.model.series import Channel, Series
 
@@ -17,7 +17,7 @@ SERIES = Series(
 
 
 def grid_of(*flow: tuple[float, float]) -> Grid:
-    return Grid(SERIES, Recording({"flow": np.array(list(flow), READING)}))
+    return Grid(SERIES, Recording({"flow": np.array(list(flow), READING_DTYPE)}))
 
 
 @pytest.mark.parametrize(("time", "row"), [(0.3, 3), (0.1 + 0.2, 3), (0.301, 4)])

@@ -8,7 +8,7 @@ from sqlalchemy import BigInteger, Column, Float, Integer, LargeBinary, String, 
 revision = "3"
 down_revision = None
 
-_COSTS = ("updates", "unmeasured", "sent", "received", "processor", "training", "server_processor")
+_COST_COLUMNS = ("updates", "unmeasured", "sent", "received", "processor", "training", "server_processor")
 
 
 def upgrade() -> None:
@@ -100,7 +100,7 @@ def upgrade() -> None:
         Column("round", BigInteger, primary_key=True, autoincrement=False),
         Column("site", Text, primary_key=True),
         Column("owner", Text, primary_key=True),
-        *(Column(name, BigInteger, nullable=False) for name in _COSTS),
+        *(Column(name, BigInteger, nullable=False) for name in _COST_COLUMNS),
         Column("gain", Float),
         sqlite_with_rowid=False,
     )

@@ -1,4 +1,4 @@
-"""What this process reports about reading its examples, whichever trainer reads them."""
+"""This process's statistics on loading examples, independent of the trainer that loads them."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Final
 
 
 @dataclass(slots=True)
-class Reading:
-    """The readings so far.
+class LoadStats:
+    """Statistics of the data loads so far.
 
     Attributes:
-        seconds: the duration of all that have ended. It does not count as training time.
-        is_active: whether one is in progress.
-        left_out: `Intake.unusable` and `Intake.is_full` of the last one; None if there was none.
+        seconds: the total duration of all finished loads. It does not count as training time.
+        is_active: whether a load is in progress.
+        left_out: `Intake.unusable` and `Intake.is_full` of the last load; None if there was none.
     """
 
     seconds: float = 0.0
@@ -25,7 +25,7 @@ class Reading:
 
     @contextmanager
     def timed(self) -> Iterator[None]:
-        """Measure a reading, which may be part of another."""
+        """Time a load, which may be nested in another."""
         origin = time.monotonic() - self.seconds
         was_active = self.is_active
         self.is_active = True
@@ -36,4 +36,4 @@ class Reading:
             self.is_active = was_active
 
 
-READING: Final = Reading()
+LOAD_STATS: Final = LoadStats()

@@ -8,14 +8,14 @@ from fleetfed_testing.pumps import model, rows, windows_of
 
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.own_statistics import OwnStatistics, find_plausible, measure
+from fleetfed.shared.data.machine_statistics import MachineStatistics, find_plausible, measure
 
-USUAL = OwnStatistics(mean=np.array([100], np.float32), std=np.array([2], np.float32))
+USUAL = MachineStatistics(mean=np.array([100], np.float32), std=np.array([2], np.float32))
 
 
 @pytest.mark.parametrize("count", [50, 1000])
 @pytest.mark.parametrize("code", [6553.5, -127, 3e38])
-def test_one_absurd_reading_distorts_nothing_and_its_windows_are_skipped(count: int, code: float) -> None:
+def test_one_outlier_distorts_nothing_and_its_windows_are_skipped(count: int, code: float) -> None:
     values = rows(count)
     (clean,) = dataset.load(DataConfig(), model().card, arrays=windows_of(values)).statistics
     values[20, 0] = code

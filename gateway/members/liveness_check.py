@@ -1,4 +1,4 @@
-"""Find the members that went off while their broker was down. A broker that restarts sends no wills. Pure."""
+"""Find the members that went offline while their broker was down. A restarted broker sends no wills. No I/O."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from typing import Final
 
 from fleetfed.shared.wire.topics import MemberKind
 
-ROLL_CALL: Final = 180_000
-"""Milliseconds in which a running member notices the restart, reconnects and repeats its presence."""
+LIVENESS_TIMEOUT_MS: Final = 180_000
+"""Within this time, a running member notices the restart, reconnects and repeats its presence."""
 
 MemberKey = tuple[MemberKind, str]
 
 
-class RollCall:
-    """Tracks who has repeated their presence.
+class LivenessCheck:
+    """Tracks which members have repeated their presence.
 
     Attributes:
-        due: when to call `take_silent`, in unix milliseconds; None without a roll call.
+        due: when to call `take_silent`, in unix milliseconds; None if no check is running.
     """
 
     def __init__(self) -> None:
@@ -32,15 +32,15 @@ class RollCall:
     def start(self, connected: Iterable[MemberKey], now: int) -> None:
         """Expect a presence from each member that was connected."""
         self._silent = set(connected) - self._heard
-        self.due = now + ROLL_CALL
+        self.due = now + LIVENESS_TIMEOUT_MS
 
-    def hear(self, member: MemberKey) -> None:
+    def record_presence(self, member: MemberKey) -> None:
         """Record a presence."""
         self._heard.add(member)
         self._silent.discard(member)
 
     def take_silent(self, now: int) -> set[MemberKey]:
-        """End a roll call that is due, and return who has not answered."""
+        """End a check that is due, and return the members that have not repeated their presence."""
         if self.due is None or now < self.due:
             return set()
         silent = self._silent

@@ -11,24 +11,24 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.model.arrays import Array, passes
+from fleetfed.shared.model.arrays import Array, examples_passing
 from fleetfed.shared.model.series import Series
 
-DEVIATIONS_IN_RANGE: Final = 30.0
-"""The standard deviations that a classifier treats as a channel's whole range."""
-_DRIFTING: Final = 0.3
-"""The share of a channel's variance that a straight line over time must explain for the channel to drift."""
-_SAMPLED: Final = 1 << 19
-_CLIPPED: Final = 0.01
-"""The fraction at each end that is clipped."""
-_ABSURD: Final = 20.0
-"""The standard deviations beyond which a rare value is an error of the sensor."""
-_MAX_ABSURD: Final = 0.25
-"""If a larger fraction of the examples has such values, these are the machine's usual peaks."""
-_RECURRING: Final = 3
+STDS_PER_CHANNEL_RANGE: Final = 30.0
+"""A classifier treats a channel's whole range as this many standard deviations."""
+_DRIFT_VARIANCE_FRACTION: Final = 0.3
+"""A channel drifts if a linear trend over time explains more than this fraction of its variance."""
+_MAX_SAMPLED_VALUES: Final = 1 << 19
+_WINSORIZE_FRACTION: Final = 0.01
+"""This fraction of the values is clipped at each end."""
+_OUTLIER_STDS: Final = 20.0
+"""A rare value beyond this many standard deviations is a sensor error."""
+_MAX_OUTLIER_FRACTION: Final = 0.25
+"""If a larger fraction of the examples has outliers, they are the machine's normal peaks."""
+_MIN_RECURRING_PEAKS: Final = 3
 
 
-class OwnStatistics(NamedTuple):
+class MachineStatistics(NamedTuple):
     """The mean and the standard deviation of each channel, as float32 of shape (channels,)."""
 
     mean: NDArray[np.float32]
@@ -44,21 +44,21 @@ class OwnStatistics(NamedTuple):
         return {"mean": self.mean.tolist(), "std": self.std.tolist()}
 
 
-def measure(x: Array, series: Series | None) -> OwnStatistics:
+def measure(x: Array, series: Series | None) -> MachineStatistics:
     """Return robust statistics of one machine's examples, which have the shape (n, ..., channels)."""
-    rows = x[:: 1 + x.size // _SAMPLED].reshape(-1, x.shape[-1])
+    rows = x[:: 1 + x.size // _MAX_SAMPLED_VALUES].reshape(-1, x.shape[-1])
     moments = [_moments(column.astype(np.float64)) for column in rows.T]
     mean, std = np.array(moments).T
-    # A constant channel has no deviation. A hundredth of its range, or of its size, then counts as one.
+    # A constant channel has no deviation, so a hundredth of its range or magnitude is used instead.
     if series is None:
         fallback = np.where(mean == 0, 1.0, np.abs(mean) / 100)
     else:
         fallback = np.array([np.ptp(channel.range) / 100 for channel in series.channels])
     std = np.where(std > 1e-7 * np.abs(mean), std, fallback)
-    return OwnStatistics(mean.astype(np.float32), np.maximum(std, 1e-30).astype(np.float32))
+    return MachineStatistics(mean.astype(np.float32), np.maximum(std, 1e-30).astype(np.float32))
 
 
-def measure_for_classes(normal: Array, series: Series) -> OwnStatistics:
+def measure_for_classes(normal: Array, series: Series) -> MachineStatistics:
     """Return a classifier's statistics of normal windows of shape (n, rows, channels), which are in order of time.
 
     A drifting channel is scaled by its range. Otherwise, the classifier would learn that a fault is what comes later.
@@ -66,44 +66,44 @@ def measure_for_classes(normal: Array, series: Series) -> OwnStatistics:
     mean, std = measure(normal, series)
     is_drifting = find_drifting(normal.mean(axis=1, dtype=np.float64) - mean, np.square(std, dtype=np.float64))
     widths = np.array([np.ptp(channel.range) for channel in series.channels], np.float32)
-    return OwnStatistics(mean, np.where(is_drifting, np.maximum(widths / DEVIATIONS_IN_RANGE, std), std))
+    return MachineStatistics(mean, np.where(is_drifting, np.maximum(widths / STDS_PER_CHANNEL_RANGE, std), std))
 
 
 def find_drifting(levels: Array, variances: Array) -> NDArray[np.bool_]:
     """Return for each channel whether it drifts, from its levels of shape (n, channels) in order of time."""
     line = np.linspace(-1, 1, len(levels)) * math.sqrt(3)
     explained = np.square(line @ levels / len(levels))
-    return np.asarray(explained > _DRIFTING * variances)
+    return np.asarray(explained > _DRIFT_VARIANCE_FRACTION * variances)
 
 
 def _moments(values: NDArray[np.float64]) -> tuple[float, float]:
     # In a short history, one error code can be more than the clipped fraction.
     low, median, high = np.quantile(values, [0.05, 0.5, 0.95])
-    is_far = np.abs(values - median) > _ABSURD * (high - low)
+    is_far = np.abs(values - median) > _OUTLIER_STDS * (high - low)
     if high > low and len(np.unique(values[is_far])) == 1:
         values = values[~is_far]
-    lowest = np.quantile(values, _CLIPPED, method="higher")
-    highest = np.quantile(values, 1 - _CLIPPED, method="lower")
+    lowest = np.quantile(values, _WINSORIZE_FRACTION, method="higher")
+    highest = np.quantile(values, 1 - _WINSORIZE_FRACTION, method="lower")
     clipped = np.clip(values, lowest, highest)
     return float(clipped.mean()), float(clipped.std())
 
 
-def find_plausible(x: Array, statistics: OwnStatistics) -> NDArray[np.bool_]:
-    """Return False for each example with an absurd value, which would dominate the gradient and the threshold."""
-    distance = _ABSURD * statistics.std
-    is_plausible = passes(x, lambda block: np.abs(block - statistics.mean) <= distance)
-    if is_plausible.mean() < 1 - _MAX_ABSURD:
-        is_plausible = passes(x, lambda block: np.abs(block - statistics.mean) <= _ABSURD * distance)
+def find_plausible(x: Array, statistics: MachineStatistics) -> NDArray[np.bool_]:
+    """Return False for each example with an outlier, which would dominate the gradient and the threshold."""
+    distance = _OUTLIER_STDS * statistics.std
+    is_plausible = examples_passing(x, lambda block: np.abs(block - statistics.mean) <= distance)
+    if is_plausible.mean() < 1 - _MAX_OUTLIER_FRACTION:
+        is_plausible = examples_passing(x, lambda block: np.abs(block - statistics.mean) <= _OUTLIER_STDS * distance)
     return is_plausible
 
 
-def find_usual(standardized: Array) -> NDArray[np.bool_]:
-    """Return False for each window with an absurd value in a channel that has had fewer than three such peaks.
+def find_without_rare_peaks(standardized: Array) -> NDArray[np.bool_]:
+    """Return False for each window with an outlier in a channel that has had fewer than three such peaks.
 
-    The windows have the shape (n, rows, channels), and are in order of time. A peak that recurs must be part of the
-    threshold, although it does not train.
+    The windows have the shape (n, rows, channels), and are in chronological order. A recurring peak must count toward
+    the threshold, although it is not used for training.
     """
-    is_far = (np.abs(standardized) > _ABSURD).any(axis=1)
+    is_far = (np.abs(standardized) > _OUTLIER_STDS).any(axis=1)
     peaks = (np.diff(is_far, axis=0, prepend=0) == 1).sum(axis=0)
-    is_error = (peaks < _RECURRING) & (is_far.mean(axis=0) <= _MAX_ABSURD)
+    is_error = (peaks < _MIN_RECURRING_PEAKS) & (is_far.mean(axis=0) <= _MAX_OUTLIER_FRACTION)
     return ~np.asarray((is_far & is_error).any(axis=1))

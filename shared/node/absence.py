@@ -20,50 +20,50 @@ from typing import Final
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import DeviceCount, MissingAnswer
 
-_MAX_MISSED: Final = 7
-"""Misses that count: a member that missed this many is awaited in every 64th round."""
-_STEADY: Final = 5
-"""Answers in a row after which a member's absence is forgotten."""
+_MAX_COUNTED_MISSED_ROUNDS: Final = 7
+"""A member that has missed this many rounds is awaited in every 64th round."""
+_ANSWERS_TO_CLEAR_ABSENCE: Final = 5
+"""The answers must be in consecutive rounds."""
 
 
 @dataclass(slots=True)
 class _Absence:
-    """A member that missed a round and has not answered `_STEADY` in a row since.
+    """A member that missed a round and has not answered `_ANSWERS_TO_CLEAR_ABSENCE` rounds in a row since.
 
     Attributes:
         missed: number of rounds that waited for it in vain.
-        rest: number of upcoming rounds that do not wait for it.
+        rounds_to_skip: number of upcoming rounds that do not wait for it.
         answers: how many rounds in a row it has answered since.
         unsteady: whether it missed a round after it had answered one.
-        recalled: whether its return has ended a rest already.
+        was_recalled: whether its presence has already made rounds wait for it again.
     """
 
     missed: int = 0
-    rest: int = 0
+    rounds_to_skip: int = 0
     answers: int = 0
     unsteady: bool = False
-    recalled: bool = False
+    was_recalled: bool = False
 
 
-class Attendance:
+class AbsenceTracker:
     """Remembers which members of one site missed the last rounds.
 
     Args:
         limit: maximum number of absent members to remember. Beyond it, the oldest are awaited again.
     """
 
-    def __init__(self, *, limit: int = limits.MAX_COHORT) -> None:
+    def __init__(self, *, limit: int = limits.MAX_COHORT_DEVICES) -> None:
         self._limit = limit
         self._absences: dict[str, _Absence] = {}
 
     def awaits(self, member: str) -> bool:
         """Return whether an open round waits for this member's answer."""
         absence = self._absences.get(member)
-        return absence is None or not absence.rest
+        return absence is None or not absence.rounds_to_skip
 
     def absent(self) -> list[str]:
         """Return the members that rounds do not wait for at present."""
-        return [member for member, absence in self._absences.items() if absence.rest]
+        return [member for member, absence in self._absences.items() if absence.rounds_to_skip]
 
     def member_returned(self, member: str) -> None:
         """Await a member again after it has reported that it is ready.
@@ -71,14 +71,14 @@ class Attendance:
         Presence is unsigned and free to send, so this works once per absence. After that, only answers do.
         """
         absence = self._absences.get(member)
-        if absence is not None and absence.rest and not absence.recalled:
-            absence.rest = 0
-            absence.recalled = True
+        if absence is not None and absence.rounds_to_skip and not absence.was_recalled:
+            absence.rounds_to_skip = 0
+            absence.was_recalled = True
 
     def await_everyone(self) -> None:
         """Await every member in the next round, for example because new settings may suit those that were absent."""
         for absence in self._absences.values():
-            absence.rest = 0
+            absence.rounds_to_skip = 0
 
     def record_round(self, *, answered: Set[str], silent: Set[str], missed: Set[str]) -> None:
         """Record who answered a round.
@@ -92,51 +92,51 @@ class Attendance:
         # persists, they become absent anyway.
         outage = len(missed - self._absences.keys()) > len(answered)
         for member, absence in list(self._absences.items()):
-            absence.rest = max(0, absence.rest - 1)
+            absence.rounds_to_skip = max(0, absence.rounds_to_skip - 1)
             if member in answered:
-                self._answer(member, absence)
+                self._record_answer(member, absence)
             elif member in silent:
                 absence.unsteady |= absence.answers > 0
                 absence.answers = 0
         for member in sorted(missed):
-            self._miss(member, excused=outage)
+            self._record_miss(member, excused=outage)
 
-    def _answer(self, member: str, absence: _Absence) -> None:
+    def _record_answer(self, member: str, absence: _Absence) -> None:
         absence.answers += 1
-        if absence.answers >= _STEADY:
+        if absence.answers >= _ANSWERS_TO_CLEAR_ABSENCE:
             del self._absences[member]
         elif not absence.unsteady:
-            absence.rest = 0
+            absence.rounds_to_skip = 0
 
-    def _miss(self, member: str, *, excused: bool) -> None:
+    def _record_miss(self, member: str, *, excused: bool) -> None:
         if member not in self._absences and len(self._absences) >= self._limit:
             del self._absences[next(iter(self._absences))]
         absence = self._absences.setdefault(member, _Absence())
         if not excused:
-            absence.missed = min(absence.missed + 1, _MAX_MISSED)
-            absence.rest = 2 ** (absence.missed - 1) - 1
+            absence.missed = min(absence.missed + 1, _MAX_COUNTED_MISSED_ROUNDS)
+            absence.rounds_to_skip = 2 ** (absence.missed - 1) - 1
 
 
-def longest_absence(deadline: float) -> float:
-    """Return the absence from which a round no longer counts on a device; both are in milliseconds.
+def max_absence_ms(deadline_ms: float) -> float:
+    """Return how long a device may be away before rounds stop expecting it.
 
     Two deadlines let a device skip one round, and let a dead site delay only two.
     """
-    return 2 * deadline
+    return 2 * deadline_ms
 
 
-def may_return(away: int, deadline: float) -> bool:
-    """Return whether a round counts on a device that has been away for so long; both are in milliseconds."""
-    return away < longest_absence(deadline)
+def may_return(away_ms: int, deadline_ms: float) -> bool:
+    """Return whether a round still expects a device that has been away for this long."""
+    return away_ms < max_absence_ms(deadline_ms)
 
 
 def missing_below(
-    own: Iterable[MissingAnswer], below: Mapping[str, DeviceCount], *, round: int
+    local: Iterable[MissingAnswer], below: Mapping[str, DeviceCount], *, round: int
 ) -> tuple[MissingAnswer, ...]:
     """Name members of a subtree that have not answered a round, the awaited ones first.
 
     Args:
-        own: those of the node's own site.
+        local: the missing members of the node's own site.
         below: the last device count of each gateway there that is ready. A gateway that is itself waiting is replaced
             by the members that it waits for.
         round: the open round; 0 for none.
@@ -151,7 +151,7 @@ def missing_below(
             elif is_in_round:
                 from_below.append(answer)
                 waiting_gateways.add(gateway)
-    named = [each for each in own if each.member not in waiting_gateways]
-    named.extend(from_below)
-    named.sort(key=lambda each: (not each.until, each.site, each.member))
-    return tuple(named[: limits.MAX_MISSING])
+    missing = [answer for answer in local if answer.member not in waiting_gateways]
+    missing.extend(from_below)
+    missing.sort(key=lambda answer: (not answer.until, answer.site, answer.member))
+    return tuple(missing[: limits.MAX_LISTED_MISSING_MEMBERS])
