@@ -15,6 +15,7 @@ from fleetfed.cli import output
 from fleetfed.cli.options import operator_is_named, operator_option
 from fleetfed.shared.audit.check import check_anchor, read_logs
 from fleetfed.shared.audit.log import LOG_FILE_NAME, AuditEntry, AuditReport
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
 from fleetfed.shared.system.files import other_owner
@@ -28,7 +29,7 @@ _WEEKDAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "sat
 class _TimeParam(click.ParamType):  # type: ignore[type-arg]  # click's stubs differ from its classes
     name = "time"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Milliseconds:
         try:
             # A time without a zone is local time, with or without daylight saving.
             now = datetime.now(UTC).astimezone().replace(tzinfo=None)
@@ -89,8 +90,8 @@ def parse_time(text: str, *, now: datetime) -> datetime:
 @output.json_option
 def audit(
     logs: tuple[Path, ...],
-    since: int | None,
-    until: int | None,
+    since: Milliseconds | None,
+    until: Milliseconds | None,
     who: str | None,
     text: str,
     verify: bool,

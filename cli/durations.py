@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 
 _UNIT_MS: Final = {"s": 1000, "m": 60_000, "h": DAY_MS // 24, "d": DAY_MS}
 
@@ -16,7 +16,7 @@ _UNIT_MS: Final = {"s": 1000, "m": 60_000, "h": DAY_MS // 24, "d": DAY_MS}
 def milliseconds(*, max_days: int) -> Callable[[str], int]:
     """Return an option type that converts a duration such as ``30m`` or ``7d`` to milliseconds."""
 
-    def duration(text: str) -> int:
+    def duration(text: str) -> Milliseconds:
         match = re.fullmatch(r"([1-9][0-9]{0,8})([smhd])", text)
         if match is None or int(match[1]) * _UNIT_MS[match[2]] > max_days * DAY_MS:
             raise click.BadParameter(f"{text!r}: expected a duration such as 30m, 12h or 7d (at most {max_days}d)")

@@ -34,7 +34,7 @@ from fleetfed.cloud_coordinator.authority.keys.network import Network
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of, update_trust
 from fleetfed.sdk.client.hub import Hub
-from fleetfed.shared.clock import DAY_MS, unix_ms
+from fleetfed.shared.clock import DAY_MS, Milliseconds, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.node.hub_client import hub_address, hub_url
 from fleetfed.shared.trust.admission import label_of
@@ -116,7 +116,7 @@ def device(
     site: str,
     owner: str,
     count: int,
-    expires: int,
+    expires: Milliseconds,
     name: str,
     host: str | None,
     spent: int | None,

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from fleetfed.shared.clock import format_time, unix_ms
+from fleetfed.shared.clock import Milliseconds, format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
 from fleetfed.shared.system import console, layout, memory
 from fleetfed.shared.system.files import DISK, reject_root
@@ -335,7 +335,7 @@ def _print_trial(config: DeviceConfig, only_task: str | None) -> int:
     return 0
 
 
-def _future_time(text: str) -> int:
+def _future_time(text: str) -> Milliseconds:
     try:
         time_ms = round(datetime.fromisoformat(text).timestamp() * 1000)
     except (ValueError, OverflowError):
@@ -501,7 +501,7 @@ def _release_lines(release: dict[str, Any]) -> list[str]:
     return [f"released   {f'version {version}' if version else 'no version yet'}{detail}", *personal]
 
 
-def _describe_trust(trust: dict[str, Any], now: int) -> str:
+def _describe_trust(trust: dict[str, Any], now: Milliseconds) -> str:
     """Describe the state of the trust metadata."""
     if not trust:
         return "not reported yet"

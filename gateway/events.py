@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from fleetfed.shared.aggregate.accumulator import PartialSum
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.wire.devices import DeviceList
@@ -293,8 +294,8 @@ class CoordinatorsChanged:
 class SiteConnected:
     """The site's broker is connected for the first time. Its retained presences will have arrived by ``settled``."""
 
-    settled: int
-    awake: int = 0
+    settled: Milliseconds
+    awake: Milliseconds = 0
     """As in `round_state.GatewayContext`."""
 
 
@@ -307,7 +308,7 @@ class BrokerRestarted:
 class SiteInterrupted:
     """The connection to the site's broker was lost or restored. Devices may need until ``awake`` to reconnect."""
 
-    awake: int
+    awake: Milliseconds
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,7 +33,7 @@ from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
 from fleetfed.gateway.publishing.relay import Relay
 from fleetfed.gateway.storage.journal import Journal, JournalContents
 from fleetfed.gateway.storage.roster import RosterFile
-from fleetfed.shared.clock import steady_ms, unix_ms
+from fleetfed.shared.clock import Milliseconds, steady_ms, unix_ms
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RemoteProtocolError, TooOldError
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.monitoring import common_metrics
@@ -445,7 +445,7 @@ class Gateway(Service):
         await self.writer.wait_for_space()
         self._timer.update()
 
-    def _on_receipt(self, header: bytes, issued_at: int) -> None:
+    def _on_receipt(self, header: bytes, issued_at: Milliseconds) -> None:
         if self.clock.apply_receipt(header, issued_at):
             self._clock_answered.set()
 

@@ -15,7 +15,7 @@ from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.models import download_version
 from fleetfed.sdk.client.pages import ask_rounds
 from fleetfed.sdk.run import Run
-from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.clock import Milliseconds, unix_ms
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.control.replies import ReleaseRow
@@ -53,7 +53,7 @@ class _Tracker:
         experiment = self.client.get_experiment_by_name(self._experiment)
         return str(self.client.create_experiment(self._experiment) if experiment is None else experiment.experiment_id)
 
-    def log_round(self, run_id: str, row: Mapping[str, Any], *, at: int) -> None:
+    def log_round(self, run_id: str, row: Mapping[str, Any], *, at: Milliseconds) -> None:
         """Log a round's numbers, with the round as the step. ``at`` is in unix milliseconds."""
         from mlflow.entities import Metric
 

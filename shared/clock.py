@@ -5,7 +5,10 @@ from __future__ import annotations
 import time
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
-from typing import Final
+from typing import Final, TypeAlias
+
+Milliseconds: TypeAlias = int
+"""A duration, or the reading of a clock. Unless its docstring names another clock, a point in time is unix time."""
 
 DAY_MS: Final = 86_400_000
 _MAX_YEAR: Final = 9999
@@ -52,19 +55,19 @@ class ProcessorMeter:
     def __init__(self) -> None:
         self._last_reading_ms = 0
 
-    def take(self) -> int:
+    def take(self) -> Milliseconds:
         """Return the milliseconds since the last call, or since the process started."""
         previous_ms = self._last_reading_ms
         self._last_reading_ms = processor_ms()
         return self._last_reading_ms - previous_ms
 
 
-def to_datetime(at: int) -> datetime:
+def to_datetime(at: Milliseconds) -> datetime:
     """Convert unix milliseconds to UTC. `datetime.fromtimestamp` fails after 2038 on 32-bit systems."""
     return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=at)
 
 
-def format_time(at: int) -> str:
+def format_time(at: Milliseconds) -> str:
     """Format a time in unix milliseconds for display.
 
     >>> format_time(1_790_000_000_000)

@@ -42,6 +42,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, ClassVar, Generic, TypeVar
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import IllegalTransitionError
 
 S = TypeVar("S", bound=StrEnum)
@@ -93,7 +94,7 @@ class Machine(ABC, Generic[S, E, A]):
         """The last events handled, oldest first, each with the time and the states around it."""
         return tuple(self._recent_events)
 
-    def handle(self, event: E, now: int) -> list[A]:
+    def handle(self, event: E, now: Milliseconds) -> list[A]:
         """Handle one event; return its instructions in order. Events are logged at level debug.
 
         Raises:
@@ -109,10 +110,10 @@ class Machine(ABC, Generic[S, E, A]):
         return instructions
 
     @abstractmethod
-    def _decide(self, event: E, now: int) -> list[A]:
+    def _decide(self, event: E, now: Milliseconds) -> list[A]:
         """Change the machine for one event, and return its instructions in order."""
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return the time of the machine's next timer event, in unix milliseconds; None for never."""
         return None
 

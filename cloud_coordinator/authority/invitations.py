@@ -14,7 +14,7 @@ from fleetfed.cloud_coordinator.authority.keys.network import NETWORK_FILE, Brok
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
 from fleetfed.shared import toml_text
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.node.hub_client import hub_address, hub_url
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import KEY_FILE, TRUST_DIRECTORY
@@ -28,7 +28,7 @@ _LOCAL_HOSTNAME: Final = "localhost"
 """Services on one machine reach each other by this name, because a firewall may block the public name."""
 
 
-def issue(keyring: Keyring, name: str, role: MemberRole, *, now: int, **fields: Any) -> IssuedIdentity:
+def issue(keyring: Keyring, name: str, role: MemberRole, *, now: Milliseconds, **fields: Any) -> IssuedIdentity:
     """Issue an identity as ``name``, or as ``name-2`` and so on. The errors are those of `Keyring.issue`."""
     used_ids = {member.id for member in keyring.members}
     names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
@@ -36,7 +36,7 @@ def issue(keyring: Keyring, name: str, role: MemberRole, *, now: int, **fields: 
     return keyring.issue([NewMember(id=unused_id, role=role, **fields)], now=now)[0]
 
 
-def issue_broker(keyring: Keyring, site: str, hosts: Sequence[str], port: int, *, now: int) -> IssuedIdentity:
+def issue_broker(keyring: Keyring, site: str, hosts: Sequence[str], port: int, *, now: Milliseconds) -> IssuedIdentity:
     """Issue the identity of a site's broker, and record that members reach it at the first of ``hosts``."""
     name = "broker" if site == CLOUD_SITE else f"b-{site}"
     member = issue(keyring, name, MemberRole.BROKER, hosts=(*hosts, _LOCAL_HOSTNAME), now=now)
@@ -47,7 +47,7 @@ def issue_broker(keyring: Keyring, site: str, hosts: Sequence[str], port: int, *
 
 
 def issue_hub(
-    keyring: Keyring, hosts: Sequence[str], port: int, broker: tuple[str, int], *, now: int
+    keyring: Keyring, hosts: Sequence[str], port: int, broker: tuple[str, int], *, now: Milliseconds
 ) -> list[IssuedIdentity]:
     """Issue the identities of a hub, and record its addresses.
 
@@ -71,7 +71,12 @@ def _record_addresses(keyring: Keyring, brokers: dict[str, BrokerEntry], hub: st
 
 
 def write_invitation(
-    keyring: Keyring, members: Sequence[IssuedIdentity], path: Path, *, now: int, inputs: Mapping[str, bytes] = {}
+    keyring: Keyring,
+    members: Sequence[IssuedIdentity],
+    path: Path,
+    *,
+    now: Milliseconds,
+    inputs: Mapping[str, bytes] = {},
 ) -> None:
     """Write the result of `make_invitation`, and delete its members' private keys from the key directory."""
     invitation = make_invitation(keyring, members, now=now, inputs=inputs)
@@ -80,7 +85,7 @@ def write_invitation(
 
 
 def make_invitation(
-    keyring: Keyring, members: Sequence[IssuedIdentity], *, now: int, inputs: Mapping[str, bytes] = {}
+    keyring: Keyring, members: Sequence[IssuedIdentity], *, now: Milliseconds, inputs: Mapping[str, bytes] = {}
 ) -> Invitation:
     """Return the signed invitation of one machine.
 

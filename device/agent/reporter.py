@@ -17,7 +17,7 @@ from fleetfed.device.sensors.supervisor import SensorProcess
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.supervisor import TrainerProcess
 from fleetfed.device.worker import TrainingWorker
-from fleetfed.shared.clock import processor_ms, steady_ms
+from fleetfed.shared.clock import Milliseconds, processor_ms, steady_ms
 from fleetfed.shared.errors import TooOldError
 from fleetfed.shared.mqtt.diagnosis import not_connected
 from fleetfed.shared.system import health
@@ -81,7 +81,7 @@ class Reporter:
         self.stopped = False
         self.failure = ""
 
-    def report_if_due(self) -> int:
+    def report_if_due(self) -> Milliseconds:
         """Send telemetry and write the status if they are due; return when to call again, in unix milliseconds."""
         now = self._trust.clock()
         report_at = self._telemetry.next_deadline(now) if self._sender.online else None
@@ -162,7 +162,7 @@ class Reporter:
         self._status.write(trust.clock(), self._session.meter.snapshot(), facts)
         self._next_write_ms = steady_ms() + round(1000 * health.MIN_WRITE_INTERVAL_SECONDS)
 
-    def _send_telemetry(self, now: int) -> None:
+    def _send_telemetry(self, now: Milliseconds) -> None:
         models = self._store.models
         report = self._telemetry.report(
             now,

@@ -55,7 +55,7 @@ from fleetfed.device.training.crashing_models import Probes
 from fleetfed.device.training.delays import Delays
 from fleetfed.device.training.supervisor import AnyTrainer, TrainerProcess
 from fleetfed.device.worker import DataState, RoundLost, TrainingWorker
-from fleetfed.shared.clock import steady_ms, unix_ms
+from fleetfed.shared.clock import Milliseconds, steady_ms, unix_ms
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.mqtt.message import WillMessage
@@ -423,7 +423,7 @@ class DeviceRuntime:
             return self._executor.machine.state is DeviceState.SENDING
         return self._executor.machine.state is not DeviceState.IDLE or self._worker.is_working
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when the next timer is due, in unix milliseconds; None for never."""
         deadlines = (part.next_deadline() for part in (self._executor.machine, self._sync, self._applications))
         return min((deadline for deadline in deadlines if deadline is not None), default=None)

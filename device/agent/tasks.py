@@ -9,6 +9,7 @@ from fleetfed.device.agent.crash_record import CrashRecord
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
 from fleetfed.device.link.session import SessionThread
+from fleetfed.shared.clock import Milliseconds
 
 
 class SharedByTasks:
@@ -60,7 +61,7 @@ class SharedByTasks:
             if self._departed_tasks == len(self._listeners):
                 self.renewal.stop()
 
-    def _now(self) -> int:
+    def _now(self) -> Milliseconds:
         # Renewing early is harmless, and renewing late is not.
         return max(clock() for clock in self._clocks)
 

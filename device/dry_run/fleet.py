@@ -17,7 +17,7 @@ from fleetfed.device.dry_run.session import MemorySession
 from fleetfed.device.dry_run.watch import Watch, describe_error
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.supervisor import AnyTrainer
-from fleetfed.shared.clock import steady_ms
+from fleetfed.shared.clock import Milliseconds, steady_ms
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system.logs import make_thread
 from fleetfed.shared.system.state_directory import task_directory
@@ -105,7 +105,7 @@ class ScriptedFleet:
         self._thread = make_thread(self._run, name=TRIAL_NAME)
         self._thread.start()
 
-    def now(self) -> int:
+    def now(self) -> Milliseconds:
         """Return the fleet's time, in Unix milliseconds."""
         return _START_TIME_MS + steady_ms() - self._began
 

@@ -7,7 +7,7 @@ import os
 from typing import Any, Final
 
 from fleetfed.device.dry_run import TRIAL_NAME
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
@@ -31,7 +31,7 @@ class ThrowawayKeys:
         coordinator, gateway: Sign as these members.
     """
 
-    def __init__(self, task: str, now: int) -> None:
+    def __init__(self, task: str, now: Milliseconds) -> None:
         self._task = task
         self._now = now
         self._expires = tuf.to_datetime(now + DAY_MS)

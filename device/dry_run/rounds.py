@@ -17,6 +17,7 @@ from fleetfed.device.modes.plan import select_mode
 from fleetfed.device.training.trainer import Floats, Trained, TrainingTask
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import Values
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.round_scheme import Scheme, derive_scheme
 from fleetfed.shared.secure import masking, prg
@@ -55,7 +56,7 @@ class SyntheticTrainer:
         return Trained(delta=synthetic_delta(task.card), examples=1, seen=1, steps=1, training_loss=1.0)
 
 
-def plain_plan(card: ModelCard, *, sha256: bytes = bytes(32), now: int = 0) -> Plan:
+def plain_plan(card: ModelCard, *, sha256: bytes = bytes(32), now: Milliseconds = 0) -> Plan:
     """Return a plan for version 1 of a model. Its round is 0, which no real round has."""
     quantization = Quantization(bits=6, lane_bits=8, clips=(1.0,) * len(card.tensors), weight_cap=1)
     purpose = TrainPurpose(

@@ -6,6 +6,7 @@ import queue
 from typing import Any
 
 from fleetfed.device.link.session import ConnectionOpened, DeviceSession, LinkProbed, PublishDone, ReceivedMessage
+from fleetfed.shared.clock import Milliseconds
 
 
 class MemorySession(DeviceSession):
@@ -46,7 +47,7 @@ class MemorySession(DeviceSession):
     def unsubscribe(self, *filters: str) -> None:
         """Do nothing, because no subscription is kept."""
 
-    def probe(self, sent: int) -> None:
+    def probe(self, sent: Milliseconds) -> None:
         """Answer at once."""
         self._events.put(LinkProbed(sent))
 

@@ -28,6 +28,7 @@ from typing import Final
 from fleetfed.device.enrollment import csr
 from fleetfed.device.enrollment.config import CONFIG_FILE, EnrollmentConfig
 from fleetfed.device.enrollment.hardware import hardware_name
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.keystore import tpm
 from fleetfed.shared.mqtt.assignment import assign_broker
@@ -59,7 +60,9 @@ URL_PATH_BY_PURPOSE: Final = {Purpose.ENROLL: "/v1/enroll", Purpose.RENEW: "/v1/
 # --- Requests --------------------------------------------------------------------------------------------------------
 
 
-def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now: int, seal: bool = False) -> bytes:
+def first_request(
+    directory: Path, token: str, *, config: EnrollmentConfig, now: Milliseconds, seal: bool = False
+) -> bytes:
     """Make the device's keys and a request to enroll it with a token; both are durable when this returns.
 
     Args:
@@ -114,7 +117,7 @@ def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now:
     return request
 
 
-def renewal_request(directory: Path, *, now: int) -> bytes:
+def renewal_request(directory: Path, *, now: Milliseconds) -> bytes:
     """Make a request to renew the identity in a directory, signed by its key; durable when this returns.
 
     Raises:
@@ -335,7 +338,11 @@ def _check_tls(directory: Path, certificate: bytes) -> None:
 
 
 def renew(
-    directory: Path, *, now: int, via: ProxyConfig | None = None, ask: Callable[[str, bytes], bytes] | None = None
+    directory: Path,
+    *,
+    now: Milliseconds,
+    via: ProxyConfig | None = None,
+    ask: Callable[[str, bytes], bytes] | None = None,
 ) -> Identity:
     """Renew the identity in a directory at the service that it was enrolled at.
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.device.enrollment.config import CONFIG_FILE, EnrollmentConfig
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.network import ProxyConfig
 from fleetfed.shared.system.logs import make_thread
@@ -47,7 +47,7 @@ class CertificateRenewed:
     identity: Identity
 
 
-def renewal_time(certificate: Certificate) -> int:
+def renewal_time(certificate: Certificate) -> Milliseconds:
     """Return when to renew a certificate, in unix milliseconds: at half of its lifetime, plus a delay by device id."""
     lifetime = certificate.not_after - certificate.not_before
     share = int.from_bytes(hashlib.blake2b(certificate.id.encode(), digest_size=4).digest()) / 2**32

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.bulletin import BULLETIN_TOPICS, TOPIC_BY_KIND, Bulletin, Entry, MessageCache, tag_of
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 
@@ -56,7 +57,7 @@ class BulletinReader:
         """Return all messages of the next bulletin, even the unchanged ones."""
         self._delivered.clear()
 
-    def receive(self, topic: str, payload: bytes, now: int) -> list[tuple[str, bytes]]:
+    def receive(self, topic: str, payload: bytes, now: Milliseconds) -> list[tuple[str, bytes]]:
         """Return the topics and payloads to verify: a bulletin's new messages, or any other message unchanged.
 
         Raises:
@@ -75,7 +76,7 @@ class BulletinReader:
             self._delivered[topic] = tag_of(payload)
         return [(topic, payload)]
 
-    def _read(self, bulletin: Bulletin, now: int) -> list[tuple[str, bytes]]:
+    def _read(self, bulletin: Bulletin, now: Milliseconds) -> list[tuple[str, bytes]]:
         self._latest = bulletin
         self.cache.read(bulletin)
         new = []
@@ -93,7 +94,7 @@ class BulletinReader:
     def _topic(self, entry: Entry) -> str:
         return self._topics.broadcast(TOPIC_BY_KIND[entry.kind])
 
-    def _fetch_missing(self, now: int) -> None:
+    def _fetch_missing(self, now: Milliseconds) -> None:
         unanswered = [topic for topic in self._fetchable if topic in self._unanswered]
         missing = [self._topic(entry) for entry in self._latest.entries if not self.cache.has(entry)]
         needed_topics = list(dict.fromkeys(unanswered + missing))[:MAX_FETCHED_TOPICS]

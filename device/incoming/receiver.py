@@ -19,6 +19,7 @@ from fleetfed.device.round.events import (
     RoundEnded,
 )
 from fleetfed.device.storage.records import Answer
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.node.unknown_fields import UnknownFields
 from fleetfed.shared.trust.certificates import Certificate, Role, claimed_end
@@ -92,7 +93,7 @@ class DeviceReceiver:
         self._trust_received = False
 
     def receive(
-        self, topic: str, payload: bytes, now: int, *, retained: bool = False, answers: Iterable[Answer] = ()
+        self, topic: str, payload: bytes, now: Milliseconds, *, retained: bool = False, answers: Iterable[Answer] = ()
     ) -> Message | None:
         """Verify a message and return its event; None if there is nothing to do.
 
@@ -199,7 +200,7 @@ class DeviceReceiver:
         """Expect trust metadata again: the broker sends it on every new connection."""
         self._trust_received = False
 
-    def _verify(self, parsed_topic: Topic, payload: bytes, now: int, *, retained: bool) -> Message | None:
+    def _verify(self, parsed_topic: Topic, payload: bytes, now: Milliseconds, *, retained: bool) -> Message | None:
         verifier = self._verifier
         match parsed_topic:
             case BlobTopic(digest=digest, index=index):
@@ -250,7 +251,7 @@ class DeviceReceiver:
             self._notice = _RevocationNotice(serial, version, signer.serial)
             self._on_revoked(payload)
 
-    def _receive_plan(self, payload: bytes, now: int) -> PlanArrived | RoundEnded:
+    def _receive_plan(self, payload: bytes, now: Milliseconds) -> PlanArrived | RoundEnded:
         payload, _, fraction = split_fraction(payload)
         header = parse_header(payload)
         if header.fields.kind is MessageKind.ROUND_END:
@@ -276,7 +277,7 @@ class DeviceReceiver:
         signed = SignedPlan(plan, header.hash, header.fields.sender)
         return PlanArrived(signed, verdict or self.check_plan(signed, now))
 
-    def _receive_cosign(self, payload: bytes, now: int) -> CosignArrived:
+    def _receive_cosign(self, payload: bytes, now: Milliseconds) -> CosignArrived:
         cosign, header, signer = self._verifier.open(payload, Cosign, kind=MessageKind.COSIGN, now=now)
         self._check_node(signer, header, "a cosignature")
         # Imported late, so that a device in plain rounds does not hold it in memory.
@@ -300,7 +301,7 @@ class DeviceReceiver:
         """The stricter values of the fleet's and the owner's privacy floors; None if neither has one."""
         return stricter_floor(self._verifier.policy.privacy, self.own_policy.privacy if self.own_policy else None)
 
-    def check_plan(self, signed: SignedPlan, now: int) -> PlanVerdict:
+    def check_plan(self, signed: SignedPlan, now: Milliseconds) -> PlanVerdict:
         """Check a verified plan against the fleet's policy and the owner's, and the keys that it names."""
         own_policy = self.own_policy
         floor = self.floor

@@ -25,6 +25,7 @@ from fleetfed.device.link.sender import Sender
 from fleetfed.device.round.events import ModelInstalled, ModelUnavailable
 from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.storage.store import DeviceStore
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.mqtt.download import Download
 from fleetfed.shared.trust.policy import Policy
@@ -103,7 +104,7 @@ class ModelSync:
         self._download: Download | None = None
         self._online = False
         self._retry_pause_ms = _FIRST_RETRY_MS
-        self._retry_at: int | None = None
+        self._retry_at: Milliseconds | None = None
 
     @property
     def is_fetching(self) -> bool:
@@ -119,13 +120,13 @@ class ModelSync:
         """Return whether the download of this release was unusable, and waits for another attempt."""
         return release == self._release and self._retry_at is not None
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when to call `on_timer`, in unix milliseconds; None for never."""
         if self._retry_at is not None:
             return self._retry_at
         return self._download.next_deadline() if self._download is not None and self._online else None
 
-    def on_connected(self, now: int) -> None:
+    def on_connected(self, now: Milliseconds) -> None:
         """Subscribe again to the chunks of the current download."""
         self._online = True
         if self._download is not None:
@@ -155,7 +156,7 @@ class ModelSync:
         self._fetched.clear()
 
     def on_manifest(
-        self, event: ManifestArrived, now: int, patch: bytes = b""
+        self, event: ManifestArrived, now: Milliseconds, patch: bytes = b""
     ) -> ModelInstalled | ModelUnavailable | None:
         """Follow a verified manifest, unless its version is held or being fetched. ``patch`` came with the bulletin."""
         manifest = event.manifest
@@ -247,7 +248,7 @@ class ModelSync:
         full = [manifest.full] if self._base is None else []
         return [*card, *full, *(patch.blob for patch in self._chain)]
 
-    def _continue(self, manifest: Manifest, now: int) -> ModelInstalled | ModelUnavailable | None:
+    def _continue(self, manifest: Manifest, now: Milliseconds) -> ModelInstalled | ModelUnavailable | None:
         """Fetch the next object that is missing, or install the model once all objects are here."""
         try:
             for ref in self._objects(manifest):
@@ -262,7 +263,7 @@ class ModelSync:
         self._collect()
         return ModelInstalled(self._store.models)
 
-    def fetch_release(self, release: Release, now: int) -> ModelInstalled | None:
+    def fetch_release(self, release: Release, now: Milliseconds) -> ModelInstalled | None:
         """Fetch the file of a release; return an event once it is on disk.
 
         While a version is being fetched this does nothing: that may be the release itself.
@@ -284,7 +285,7 @@ class ModelSync:
             self._end_fetching()
             self._collect()
 
-    def _continue_release(self, release: Release, now: int) -> ModelInstalled | None:
+    def _continue_release(self, release: Release, now: Milliseconds) -> ModelInstalled | None:
         try:
             card = [] if self._store.has_card(release.card.digest) else [release.card]
             for ref in (*card, release.file):
@@ -306,13 +307,13 @@ class ModelSync:
         self._collect()
         return ModelInstalled(self._store.models)
 
-    def _resume(self, now: int) -> ModelInstalled | ModelUnavailable | None:
+    def _resume(self, now: Milliseconds) -> ModelInstalled | ModelUnavailable | None:
         """Continue with the latest version, then with a release."""
         if self._manifest is not None:
             return self._continue(self._manifest, now)
         return None if self._release is None else self._continue_release(self._release, now)
 
-    def _ensure_downloaded(self, ref: BlobRef, now: int) -> bool:
+    def _ensure_downloaded(self, ref: BlobRef, now: Milliseconds) -> bool:
         """Return whether an object is on disk as a whole; fetch its missing chunks if it is not."""
         # A newer manifest often needs the same file. Starting again would request the chunks that are on their way.
         if self._download is not None and self._download.ref == ref:
@@ -341,7 +342,7 @@ class ModelSync:
         )
 
     def _on_unusable(
-        self, manifest: Manifest, error: RemoteProtocolError, now: int
+        self, manifest: Manifest, error: RemoteProtocolError, now: Milliseconds
     ) -> ModelInstalled | ModelUnavailable | None:
         """Count an object that cannot be used, and try another path to the version, or the same one later."""
         self._on_rejection(error.reason, error.detail)
@@ -360,7 +361,7 @@ class ModelSync:
         too_old = error.unknown if isinstance(error, TooOldError) else ""
         return ModelUnavailable(manifest.version, f"{error.reason}: {error.detail}"[:200], too_old)
 
-    def on_chunk(self, event: ChunkArrived, now: int) -> ModelInstalled | ModelUnavailable | None:
+    def on_chunk(self, event: ChunkArrived, now: Milliseconds) -> ModelInstalled | ModelUnavailable | None:
         """Check and store a chunk."""
         download = self._download
         if download is None or not download.ref.digest.startswith(event.digest):
@@ -380,12 +381,12 @@ class ModelSync:
         self._end_download()
         return self._resume(now)
 
-    def on_probed(self, sent: int, now: int) -> None:
+    def on_probed(self, sent: Milliseconds, now: Milliseconds) -> None:
         """Handle the answer to a probe of the link."""
         if self._download is not None and self._online:
             self._download.probed(sent, now)
 
-    def on_timer(self, now: int) -> ModelInstalled | ModelUnavailable | None:
+    def on_timer(self, now: Milliseconds) -> ModelInstalled | ModelUnavailable | None:
         """Retry what is due at `next_deadline`."""
         if self._retry_at is not None:
             if now >= self._retry_at:

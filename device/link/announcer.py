@@ -7,6 +7,7 @@ from typing import Final
 
 from fleetfed.device.config import StopAs
 from fleetfed.device.link.sender import Sender
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.node.presence import OwnPresence
 from fleetfed.shared.wire.messages import READING_DATA, MemberState, Presence
 from fleetfed.shared.wire.progress import Progress
@@ -87,7 +88,7 @@ class Announcer:
         if self._presence.failure and self._updates_since_failure >= _UPDATES_TO_FORGET_FAILURE:
             self.report_failure("", 0)
 
-    def report_speed(self, work_time: int) -> None:
+    def report_speed(self, work_time: Milliseconds) -> None:
         """Announce the milliseconds that training takes, if they changed by more than a quarter and a second."""
         before = self._presence.work_time
         if abs(work_time - before) > (max(before / 4, _TIMING_NOISE_MS) if before and work_time else 0):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fleetfed.device.link.session import DeviceSession, PublishDone
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Need
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
@@ -38,7 +39,7 @@ class Sender:
         topic = self._topics.up(MemberKind.DEVICE, self._device, verb)
         return self._session.publish(topic, payload, qos=qos, retain=retain)
 
-    def probe(self, sent: int) -> None:
+    def probe(self, sent: Milliseconds) -> None:
         """Probe the link, as `DeviceSession.probe`."""
         self._session.probe(sent)
 

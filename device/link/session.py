@@ -34,6 +34,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.errors import QUOTA_CODES, PublishRejectedError, SessionLostError, SubscribeRejectedError
 from fleetfed.shared.mqtt.message import WillMessage, check_topic
@@ -73,7 +74,7 @@ class PublishDone:
 class LinkProbed:
     """Everything has arrived that was on the link when `DeviceSession.probe` was called with ``sent``."""
 
-    sent: int
+    sent: Milliseconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +206,7 @@ class DeviceSession:
         """Unsubscribe from filters permanently."""
         self._submit(self._unsubscribe(filters))
 
-    def probe(self, sent: int) -> None:
+    def probe(self, sent: Milliseconds) -> None:
         """Probe the link (`fleetfed.shared.mqtt.probe`); a `LinkProbed` or a `ConnectionLost` follows."""
         self._submit(self._probe(sent))
 
@@ -254,7 +255,7 @@ class DeviceSession:
         with contextlib.suppress(SessionLostError):
             await self._session.unsubscribe(filters)
 
-    async def _probe(self, sent: int) -> None:
+    async def _probe(self, sent: Milliseconds) -> None:
         with contextlib.suppress(SessionLostError):
             await probe(self._session)
             self._events.put(LinkProbed(sent))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.mqtt.meter import ByteCount
 
 _MIN_PROGRESS_BYTES: Final = 1024
@@ -21,7 +22,7 @@ class LinkWatch:
         steady_clock: A monotonic clock, in milliseconds.
     """
 
-    def __init__(self, traffic: Callable[[], ByteCount], steady_clock: Callable[[], int]) -> None:
+    def __init__(self, traffic: Callable[[], ByteCount], steady_clock: Callable[[], Milliseconds]) -> None:
         self._traffic = traffic
         self._steady_clock = steady_clock
         self._received = 0

@@ -16,6 +16,7 @@ from fleetfed.device.storage.ledger import NO_SPENDING, PrivacySpending
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.aggregate.lanes import Values, Words
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.round_scheme import Scheme
 from fleetfed.shared.trust.policy import PrivacyFloor
 from fleetfed.shared.trust.signer import SignedMessage, Signer
@@ -81,8 +82,8 @@ class SecrecyRules(ABC):
         extension: UpdateExtension,
         signer: Signer,
         *,
-        now: int,
-        lifetime: int,
+        now: Milliseconds,
+        lifetime: Milliseconds,
         gateway_key: bytes,
         hedge: Callable[[], bytes],
     ) -> SignedMessage:

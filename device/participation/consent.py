@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.shared import schema
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire.codec import written_fields
 
@@ -32,12 +32,12 @@ class _Decision:
         until: When that pause ends; 0 for never.
     """
 
-    consented: int = 0
+    consented: Milliseconds = 0
     paused: bool = False
-    until: int = 0
+    until: Milliseconds = 0
 
 
-def pause(path: Path, *, until: int = 0) -> None:
+def pause(path: Path, *, until: Milliseconds = 0) -> None:
     """Pause the device until a Unix time, or with 0 until `resume`. The end of a pause does not count as consent.
 
     Raises:
@@ -49,7 +49,7 @@ def pause(path: Path, *, until: int = 0) -> None:
     _write(path, replace(previous, paused=True, until=until))
 
 
-def resume(path: Path, *, now: int) -> None:
+def resume(path: Path, *, now: Milliseconds) -> None:
     """End a pause, and record the owner's consent at this Unix time.
 
     Raises:
@@ -58,7 +58,7 @@ def resume(path: Path, *, now: int) -> None:
     _write(path, _Decision(consented=now))
 
 
-def pause_reason(path: Path, *, required: bool, now: int) -> str:
+def pause_reason(path: Path, *, required: bool, now: Milliseconds) -> str:
     """Return why the device may not take part; empty if it may. A file that cannot be read pauses the device.
 
     Args:

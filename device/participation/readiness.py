@@ -25,7 +25,7 @@ from fleetfed.device.config import DeviceConfig, PowerSource, ReadyConfig
 from fleetfed.device.participation.consent import pause_reason
 from fleetfed.device.participation.used_examples import UsedExamples
 from fleetfed.device.storage.records import Answer
-from fleetfed.shared.clock import processor_seconds, unix_ms
+from fleetfed.shared.clock import Milliseconds, processor_seconds, unix_ms
 from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints, count_new
@@ -186,7 +186,7 @@ class Conditions:
         data: DataConfig,
         state: Path,
         *,
-        clock: Callable[[], int],
+        clock: Callable[[], Milliseconds],
         hardware: Hardware | None = None,
     ) -> None:
         self._config = config
@@ -381,7 +381,12 @@ class ReadinessTracker:
     """
 
     def __init__(
-        self, config: DeviceConfig, state: Path, *, clock: Callable[[], int], on_change: Callable[[Readiness], object]
+        self,
+        config: DeviceConfig,
+        state: Path,
+        *,
+        clock: Callable[[], Milliseconds],
+        on_change: Callable[[Readiness], object],
     ) -> None:
         self._config = config
         self._conditions = Conditions(config.ready, config.data, state, clock=clock)

@@ -11,6 +11,7 @@ from fleetfed.device.round.events import PreparedUpdate
 from fleetfed.device.storage.records import Answer, AnswerOutcome
 from fleetfed.device.training.delays import Delays
 from fleetfed.device.worker import RoundLost
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.wire.messages import Plan
@@ -37,8 +38,8 @@ class RoundRecorder:
         telemetry: TelemetryReporter,
         *,
         traffic: Callable[[], ByteCount],
-        clock: Callable[[], int],
-        steady_clock: Callable[[], int],
+        clock: Callable[[], Milliseconds],
+        steady_clock: Callable[[], Milliseconds],
         delays: Callable[[], Delays] = Delays,
     ) -> None:
         self._status = status
@@ -50,7 +51,7 @@ class RoundRecorder:
         self._delays_at_start = Delays()
 
     @property
-    def work_time(self) -> int:
+    def work_time(self) -> Milliseconds:
         """The same as `StatusFile.work_time`."""
         return self._status.work_time
 

@@ -19,6 +19,7 @@ from fleetfed.device.serving.release import ReleaseState
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.training.delays import Delays
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.meter import ByteCount
@@ -104,12 +105,12 @@ class StatusFile:
         for answer in answers:
             self.record_answer(answer)
 
-    def on_training_started(self, round_: int, now: int, *, purpose: str = "train") -> None:
+    def on_training_started(self, round_: int, now: Milliseconds, *, purpose: str = "train") -> None:
         """Record that the work for a round with this purpose started."""
         self._row(round_).update(train_started=now, train_ended=0, outcome="training", purpose=purpose)
 
     def on_update_made(
-        self, round_: int, now: int, update: PreparedUpdate, *, size: int, delays: Delays = _NO_DELAYS
+        self, round_: int, now: Milliseconds, update: PreparedUpdate, *, size: int, delays: Delays = _NO_DELAYS
     ) -> None:
         """Record an update of ``size`` bytes and how its training went."""
         started = min(self._row(round_)["train_started"] + delays.waiting, now)
@@ -131,7 +132,7 @@ class StatusFile:
         )
 
     @property
-    def work_time(self) -> int:
+    def work_time(self) -> Milliseconds:
         """How long the full work of the last plan takes on this device; 0 before the first plan."""
         return next((row["work_time"] for row in reversed(self._rounds.values()) if row.get("work_time")), 0)
 
@@ -181,7 +182,7 @@ class StatusFile:
         """Return the bytes on the connections of this run and of all earlier ones."""
         return self._earlier_traffic + wire
 
-    def touch_if_due(self, now: int) -> int:
+    def touch_if_due(self, now: Milliseconds) -> Milliseconds:
         """Update the file's time if that is due; return when it is due again, in unix milliseconds."""
         if not 0 <= now - self._touched_at < TOUCH_INTERVAL_SECONDS * 1000:
             self._touched_at = now
@@ -189,7 +190,7 @@ class StatusFile:
                 health.touch(self._path)
         return self._touched_at + round(TOUCH_INTERVAL_SECONDS * 1000)
 
-    def write(self, now: int, wire: ByteCount, facts: Mapping[str, Any]) -> None:
+    def write(self, now: Milliseconds, wire: ByteCount, facts: Mapping[str, Any]) -> None:
         """Replace the file atomically.
 
         Args:

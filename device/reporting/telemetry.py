@@ -6,6 +6,7 @@ from collections import Counter
 from typing import Final
 
 from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.wire.telemetry import Telemetry
 
@@ -26,18 +27,23 @@ class TelemetryReporter:
     """
 
     def __init__(
-        self, *, started: int, enabled: bool = True, min_interval_ms: int = MINUTE_MS, max_interval_ms: int = HOUR_MS
+        self,
+        *,
+        started: Milliseconds,
+        enabled: bool = True,
+        min_interval_ms: int = MINUTE_MS,
+        max_interval_ms: int = HOUR_MS,
     ) -> None:
         self._started = started
         self._enabled = enabled
         self._min_interval_ms = min_interval_ms
         self._max_interval_ms = max_interval_ms
-        self._last_report_at: int | None = None
+        self._last_report_at: Milliseconds | None = None
         self._changed = True
         self._rounds: Counter[str] = Counter()
         self._reasons: Counter[str] = Counter()
         self._rejected: Counter[str] = Counter()
-        self._training_since: int | None = None
+        self._training_since: Milliseconds | None = None
         self._trained_ms = 0
 
     def count_outcome(self, outcome: str) -> None:
@@ -66,17 +72,17 @@ class TelemetryReporter:
         """Report at the next opportunity: the gateway restarted and knows nothing of this device."""
         self._last_report_at = None
 
-    def on_training_started(self, now: int) -> None:
+    def on_training_started(self, now: Milliseconds) -> None:
         """Start to measure the time of a training."""
         self._training_since = now
 
-    def on_training_ended(self, now: int) -> None:
+    def on_training_ended(self, now: Milliseconds) -> None:
         """Add the time of the training that ended."""
         if self._training_since is not None:
             self._trained_ms += max(0, now - self._training_since)
             self._training_since = None
 
-    def next_deadline(self, now: int) -> int | None:
+    def next_deadline(self, now: Milliseconds) -> Milliseconds | None:
         """Return when to report next, in unix milliseconds; None if telemetry is turned off."""
         if not self._enabled:
             return None
@@ -87,7 +93,7 @@ class TelemetryReporter:
 
     def report(
         self,
-        now: int,
+        now: Milliseconds,
         *,
         wire: ByteCount,
         model_version: int,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fleetfed.shared.clock import processor_ms
+from fleetfed.shared.clock import Milliseconds, processor_ms
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.wire.update import Usage
 
@@ -27,13 +27,13 @@ class UsageMeter:
         self._training_ms = int(stored["training"]) if stored else 0
         self._reported = Usage(*map(int, stored["reported"])) if stored else Usage()
         self._offered = Usage(*map(int, stored["offered"])) if stored else Usage()
-        self._training_since: int | None = None
+        self._training_since: Milliseconds | None = None
 
-    def on_training_started(self, now: int) -> None:
+    def on_training_started(self, now: Milliseconds) -> None:
         """Start counting training time; ``now`` is in milliseconds of a steady clock."""
         self._training_since = now
 
-    def on_training_ended(self, now: int) -> None:
+    def on_training_ended(self, now: Milliseconds) -> None:
         """Stop counting training time, whatever the result."""
         if self._training_since is not None:
             self._training_ms += max(0, now - self._training_since)

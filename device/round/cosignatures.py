@@ -6,6 +6,7 @@ from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.round.events import (
     CosignArrived,
 )
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.envelope import Digest
 
 
@@ -37,7 +38,7 @@ class Cosignatures:
         self._rounds[cosign.round] = None
         return False
 
-    def find(self, plan: SignedPlan, now: int) -> CosignArrived | None:
+    def find(self, plan: SignedPlan, now: Milliseconds) -> CosignArrived | None:
         """Return the valid cosignature of a plan; None if there is none."""
         cosign = self._rounds.get(plan.plan.round)
         if cosign is None or cosign.plan != plan.hash or (cosign.expires and now > cosign.expires):

@@ -13,6 +13,7 @@ from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.device.storage.records import Answer, HeldModel
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.lanes import Words
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.trust.policy import PrivacyFloor
@@ -87,7 +88,7 @@ class CosignArrived:
     round: int
     plan: bytes
     seal_key: bytes
-    expires: int
+    expires: Milliseconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +155,7 @@ class ReceiptArrived:
     """A verified receipt of the site's gateway, signed at ``issued_at`` by its clock."""
 
     receipt: Receipt
-    issued_at: int = 0
+    issued_at: Milliseconds = 0
 
 
 @dataclass(frozen=True, slots=True)

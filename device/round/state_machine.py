@@ -78,6 +78,7 @@ from fleetfed.device.round.events import (
 )
 from fleetfed.device.storage.ledger import NO_SPENDING
 from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome, DurableState, HeldModel
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.wire import limits
@@ -161,7 +162,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self._online = False
         self._resting = False
         self._paused = False
-        self._resend_at: int | None = None
+        self._resend_at: Milliseconds | None = None
         self._resend_interval_ms = FIRST_RESEND_INTERVAL_MS
 
     @property
@@ -177,7 +178,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return False
         return self.state is DeviceState.WAITING and plan.round != self._release_settled_round
 
-    def _decide(self, event: Event, now: int) -> list[Instruction]:
+    def _decide(self, event: Event, now: Milliseconds) -> list[Instruction]:
         match event:
             case PlanArrived(plan, verdict):
                 return self._on_plan(plan, verdict, now)
@@ -235,7 +236,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             case _:
                 assert_never(event)
 
-    def _on_pause(self, paused: bool, now: int) -> list[Instruction]:
+    def _on_pause(self, paused: bool, now: Milliseconds) -> list[Instruction]:
         self._paused = paused
         if not paused:
             return [*self._resend_answer(now), *self._start_if_waiting(now)]
@@ -250,7 +251,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     # --- The plan arrives ---------------------------------------------------------------------------------------------
 
-    def _on_plan(self, signed: SignedPlan, verdict: PlanVerdict, now: int) -> list[Instruction]:
+    def _on_plan(self, signed: SignedPlan, verdict: PlanVerdict, now: Milliseconds) -> list[Instruction]:
         current = self._plan
         round_ = signed.plan.round
         if round_ <= self._last_ended_round:
@@ -275,13 +276,13 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     def _latest_round(self) -> int:
         return max(self._plan.plan.round if self._plan else 0, self.answer.round if self.answer else 0)
 
-    def _end_current_plan(self, now: int) -> list[Instruction]:
+    def _end_current_plan(self, now: Milliseconds) -> list[Instruction]:
         """End the work for the current plan, because a later one arrived or its round is over."""
         if self.state is DeviceState.SENDING:
             return self._stop_sending(now)
         return [] if self.state is DeviceState.IDLE else self._abandon_plan()
 
-    def _consider_plan(self, signed: SignedPlan, verdict: PlanVerdict, now: int) -> list[Instruction]:
+    def _consider_plan(self, signed: SignedPlan, verdict: PlanVerdict, now: Milliseconds) -> list[Instruction]:
         """Take part in the current plan, decline it, or wait for trust metadata."""
         plan = signed.plan
         self._verdict = verdict
@@ -333,7 +334,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     # --- The plan waits for cosignature and model ---------------------------------------------------------------------
 
-    def _on_cosign(self, event: CosignArrived, now: int) -> list[Instruction]:
+    def _on_cosign(self, event: CosignArrived, now: Milliseconds) -> list[Instruction]:
         plan = self._plan
         answer = self.answer
         round_ = event.round
@@ -360,7 +361,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     def _count_conflict(self, round_: int) -> CountRejection:
         return CountRejection(RejectReason.CONFLICT, f"the gateway cosigned a different plan for round {round_}")
 
-    def _gateway_key(self, signed: SignedPlan, now: int) -> bytes | None:
+    def _gateway_key(self, signed: SignedPlan, now: Milliseconds) -> bytes | None:
         """Return the gateway's key for the plan, empty if it needs none; None while the plan lacks its cosignature."""
         cosign = self._cosignatures.find(signed, now)
         return signed.mode.secrecy.gateway_key(cosign.seal_key if cosign else None)
@@ -369,10 +370,10 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         model_key = plan.model and (plan.model_version, plan.model.model_sha256)
         return next((model for model in self._models if (model.version, model.sha256) == model_key), None)
 
-    def _start_if_waiting(self, now: int) -> list[Instruction]:
+    def _start_if_waiting(self, now: Milliseconds) -> list[Instruction]:
         return self._start_if_ready(now) if self.state is DeviceState.WAITING else []
 
-    def _start_if_ready(self, now: int) -> list[Instruction]:
+    def _start_if_ready(self, now: Milliseconds) -> list[Instruction]:
         """Start training if the plan is open and its model and cosignature are here."""
         signed = self._plan
         assert signed is not None
@@ -393,7 +394,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return self._decline(signed, reason, self._unavailable.detail)
         return []
 
-    def _training_time(self, plan: Plan, now: int) -> int:
+    def _training_time(self, plan: Plan, now: Milliseconds) -> Milliseconds:
         """Return the time limit of a training that starts now, minus the time for its upload; 0 for no limit."""
         budget_ms = round(1000 * plan.seconds)
         if not budget_ms:
@@ -411,7 +412,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         """Return whether the result of a training is still wanted."""
         return self.state is DeviceState.TRAINING and self._plan is not None and self._plan.hash == signed.hash
 
-    def _on_trained(self, event: TrainingDone, now: int) -> list[Instruction]:
+    def _on_trained(self, event: TrainingDone, now: Milliseconds) -> list[Instruction]:
         signed = event.plan
         verdict = event.verdict
         self._verdict = verdict
@@ -445,7 +446,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     # --- The answer is sent until its receipt -------------------------------------------------------------------------
 
-    def _on_stored(self, answer: Answer, now: int) -> list[Instruction]:
+    def _on_stored(self, answer: Answer, now: Milliseconds) -> list[Instruction]:
         if self.answer is not None:
             self._keep_if_undecided(self.answer)
         self.answer = answer
@@ -453,7 +454,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             self.state = DeviceState.SENDING
         return self._resend_answer(now, first=True)
 
-    def _resend_answer(self, now: int, *, first: bool = False) -> list[Instruction]:
+    def _resend_answer(self, now: Milliseconds, *, first: bool = False) -> list[Instruction]:
         """Send the latest answer if it is new or short, and ask for all other missing receipts."""
         answer = self.answer
         # Even the request for a receipt has the update's header, with its size and hash.
@@ -472,11 +473,11 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         send_in_full = first or answer.size <= limits.MAX_SHORT_MESSAGE_BYTES
         return [*requests, SendAnswer(answer) if send_in_full else AskForReceipt(answer)]
 
-    def _schedule_resend(self, now: int) -> None:
+    def _schedule_resend(self, now: Milliseconds) -> None:
         self._resend_at = now + self._resend_interval_ms
         self._resend_interval_ms = min(2 * self._resend_interval_ms, MAX_RESEND_INTERVAL_MS)
 
-    def _on_receipt(self, receipt: Receipt, now: int) -> list[Instruction]:
+    def _on_receipt(self, receipt: Receipt, now: Milliseconds) -> list[Instruction]:
         waiting = (
             candidate
             for candidate in self.answers
@@ -505,7 +506,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         outcome = AnswerOutcome.UNANSWERED if unknown else AnswerOutcome.REJECTED
         return self._set_outcome(answer, outcome, str(receipt.reason), receipt.detail[:300])
 
-    def _stop_sending(self, now: int) -> list[Instruction]:
+    def _stop_sending(self, now: Milliseconds) -> list[Instruction]:
         """Stop sending an answer whose round is over, and ask the gateway whether it had accepted the update."""
         assert self.answer is not None
         return [*self._set_outcome(self.answer, AnswerOutcome.UNANSWERED, ""), *self._resend_answer(now)]
@@ -544,7 +545,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     # --- The round ends, and its result becomes known -----------------------------------------------------------------
 
-    def _on_round_end(self, end: RoundEnd, now: int) -> list[Instruction]:
+    def _on_round_end(self, end: RoundEnd, now: Milliseconds) -> list[Instruction]:
         if end.round <= self._last_ended_round:
             return []
         self._last_ended_round = end.round
@@ -606,7 +607,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     # --- Time ---------------------------------------------------------------------------------------------------------
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when the machine needs the next `TimerFired`, in unix milliseconds; None for never."""
         if self.state is DeviceState.SENDING and self.answer is not None:
             resend = self._resend_at if self._online else None
@@ -623,7 +624,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         complete = self._find_model(plan) is not None and self._gateway_key(self._plan, opens_at) is not None
         return opens_at if complete and not self._defers_plans and not self.awaits_release else plan.deadline
 
-    def _on_timer(self, now: int) -> list[Instruction]:
+    def _on_timer(self, now: Milliseconds) -> list[Instruction]:
         if self.state is DeviceState.SENDING and self.answer is not None:
             if now >= self.answer.expires:
                 return self._stop_sending(now)

@@ -13,6 +13,7 @@ from fleetfed.device.serving.release import Releases
 from fleetfed.device.storage.records import model_of
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.worker import TrainingWorker
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.messages import Plan, Release
 from fleetfed.shared.wire.selection import release_for
 
@@ -54,16 +55,16 @@ class ApplicationUpdater:
         self._retry_at = 0
         self._retry_delay_ms = FIRST_RETRY_DELAY_MS
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when to call `update` to repeat a release, in unix milliseconds; None for never."""
         return self._retry_at if self._releases.wants_retry else None
 
-    def retry_soon(self, now: int) -> None:
+    def retry_soon(self, now: Milliseconds) -> None:
         """Reset the retry delay, because the device's data has changed."""
         self._retry_at = min(self._retry_at, now + FIRST_RETRY_DELAY_MS)
         self._retry_delay_ms = FIRST_RETRY_DELAY_MS
 
-    def update(self, now: int, *, reuse: bool) -> ModelInstalled | None:
+    def update(self, now: Milliseconds, *, reuse: bool) -> ModelInstalled | None:
         """Schedule the release of the right version, or fetch it first. Return an event if the fetch ends at once.
 
         Args:
@@ -103,7 +104,7 @@ class ApplicationUpdater:
         )
         return None
 
-    def fetch_compared_release(self, plan: Plan, now: int) -> bool:
+    def fetch_compared_release(self, plan: Plan, now: Milliseconds) -> bool:
         """Fetch the release that a plan compares. Return whether the wait is over, with or without the file.
 
         The download outlasts the round, so that a slow link completes it for a later one.

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from fleetfed.shared.clock import Milliseconds
+
 
 class Delays(NamedTuple):
     """Time that does not count as training time.
@@ -17,8 +19,8 @@ class Delays(NamedTuple):
         reading: time spent reading the examples.
     """
 
-    waiting: int = 0
-    reading: int = 0
+    waiting: Milliseconds = 0
+    reading: Milliseconds = 0
 
     def since(self, earlier: Delays) -> Delays:
         """Return the delays since ``earlier``."""

@@ -20,7 +20,7 @@ from fleetfed.gateway.publishing.upload import Connection, Upload, publish_frame
 from fleetfed.gateway.round.saved_round import RoundState
 from fleetfed.gateway.storage import journal as rows
 from fleetfed.gateway.storage.journal import Journal, JournalContents, Rows
-from fleetfed.shared.clock import ProcessorMeter
+from fleetfed.shared.clock import Milliseconds, ProcessorMeter
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
@@ -90,7 +90,7 @@ class InstructionExecutor:
         upstream: SiteTopics,
         rejections: Counters,
         randomness: Callable[[int], bytes],
-        clock: Callable[[], int],
+        clock: Callable[[], Milliseconds],
         on_round_over: Callable[[int], None],
         on_handled: Callable[[], None],
         chunk_below: int = limits.CHUNK_DATA_BYTES,

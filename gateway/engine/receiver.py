@@ -14,6 +14,7 @@ from fleetfed.gateway.machine.state_machine import GatewayMachine
 from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
 from fleetfed.gateway.publishing.relay import Relay
 from fleetfed.gateway.storage.journal import commit_event
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.node.reassembler import (
     CompleteMessage,
@@ -122,7 +123,7 @@ class GatewayReceiver:
         on_event: Callable[[ev.Event], None],
         on_revocations: Callable[[bytes], None],
         on_upstream_restart: Callable[[], None],
-        clock: Callable[[], int],
+        clock: Callable[[], Milliseconds],
         on_receipt: Callable[[bytes, int], None] = lambda _header, _at: None,
         on_trust_metadata: Callable[[bytes], bool] = lambda _: False,
         on_telemetry: Callable[[str, bytes], None] = lambda _device, _payload: None,
@@ -296,12 +297,12 @@ class GatewayReceiver:
     def _open(self, payload: bytes, cls: type[T], kind: MessageKind) -> tuple[T, SignedHeader, Certificate]:
         return self._verifier.open(payload, cls, kind=kind, now=self._clock())
 
-    def _admit_update(self, header: SignedHeader, certificate: Certificate, now: int) -> bool:
+    def _admit_update(self, header: SignedHeader, certificate: Certificate, now: Milliseconds) -> bool:
         if certificate.site != self._site.site:
             raise RemoteProtocolError(RejectReason.WRONG_SITE, f"{certificate.id} belongs to site {certificate.site}")
         return self._machine.admit(header, certificate.id, now=now)
 
-    def _admit_child(self, header: SignedHeader, certificate: Certificate, now: int) -> bool:
+    def _admit_child(self, header: SignedHeader, certificate: Certificate, now: Milliseconds) -> bool:
         fields = header.fields
         round_machine = self._machine.round
         if round_machine is None or fields.round != round_machine.record.plan.round:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from fleetfed.shared.clock import Milliseconds
+
 
 class DeadlineTimer:
     """Follows a deadline that any event can move.
@@ -16,12 +18,15 @@ class DeadlineTimer:
     """
 
     def __init__(
-        self, next_deadline: Callable[[], int | None], clock: Callable[[], int], fire: Callable[[], None]
+        self,
+        next_deadline: Callable[[], Milliseconds | None],
+        clock: Callable[[], Milliseconds],
+        fire: Callable[[], None],
     ) -> None:
         self._next_deadline = next_deadline
         self._clock = clock
         self._fire = fire
-        self._deadline: int | None = None
+        self._deadline: Milliseconds | None = None
         self._changed = asyncio.Event()
 
     def update(self) -> None:

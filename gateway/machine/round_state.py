@@ -35,6 +35,7 @@ from fleetfed.gateway.round.participants import Participants
 from fleetfed.gateway.round.retry import RetryTimer
 from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
 from fleetfed.shared.aggregate.accumulator import Ring
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.node.absence import AbsenceTracker
@@ -69,8 +70,8 @@ class GatewayContext:
     gateway: str
     direct: bool
     level: int = 0
-    settled: int = NEVER_MS
-    awake: int = 0
+    settled: Milliseconds = NEVER_MS
+    awake: Milliseconds = 0
     journal_limit_bytes: int = 1 << 30
 
 
@@ -118,7 +119,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         delayed: Iterable[str] = (),
         away: Mapping[str, bool] | None = None,
         absences: Mapping[MemberKind, AbsenceTracker] | None = None,
-        now: int,
+        now: Milliseconds,
         connected: bool = False,
     ) -> None:
         super().__init__(record.state())
@@ -157,7 +158,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self._message_ids = {update.message_id for update in record.accepted.values()}
         self._shortfall = self._count_shortfall()
 
-    def _decide(self, event: ev.RoundEvent, now: int) -> list[ev.Instruction]:
+    def _decide(self, event: ev.RoundEvent, now: Milliseconds) -> list[ev.Instruction]:
         match event:
             # Open: members answer, until the round closes and this gateway proposes their updates.
             case ev.UpdateArrived():
@@ -214,7 +215,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     # --- Open: members answer ----------------------------------------------------------------------------------------
 
-    def admit(self, header: SignedHeader, extension: UpdateExtension, device: str, *, now: int) -> bool:
+    def admit(self, header: SignedHeader, extension: UpdateExtension, device: str, *, now: Milliseconds) -> bool:
         """Return whether to receive the update with this verified header; changes nothing.
 
         Returns:
@@ -238,7 +239,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self._check_can_accept(device, fields.message_id, header.message_size, now)
         return True
 
-    def _check_can_accept(self, device: str, message_id: MessageId, size: int, now: int) -> None:
+    def _check_can_accept(self, device: str, message_id: MessageId, size: int, now: Milliseconds) -> None:
         if self.is_full and device not in self.record.accepted:
             detail = f"the round already has {self.contributors} contributors"
             raise RemoteProtocolError(RejectReason.COHORT_FULL, detail)
@@ -261,7 +262,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             known_ids |= child.members.intersection(message_ids)
         return known_ids
 
-    def _take_update(self, event: ev.UpdateArrived, now: int) -> list[ev.Instruction]:
+    def _take_update(self, event: ev.UpdateArrived, now: Milliseconds) -> list[ev.Instruction]:
         old = self.record.accepted.get(event.member)
         if old is not None and (old.message_id, old.header) == (event.message_id, event.header):
             return [ev.Confirm(event)]
@@ -288,12 +289,12 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         valid = (update for update in self.record.accepted.values() if update.serial not in self._revoked)
         return self.rules.shortfall([update.owner for update in valid])
 
-    def _await_reconnects(self, now: int) -> None:
+    def _await_reconnects(self, now: Milliseconds) -> None:
         """After an outage, extend the wait while updates keep arriving: a broker needs minutes to admit thousands."""
         if self._reconnect_time_ms:
             self.context = replace(self.context, awake=max(self.context.awake, now + self._reconnect_time_ms))
 
-    def _take_decline(self, event: ev.DeclineArrived, now: int) -> list[ev.Instruction]:
+    def _take_decline(self, event: ev.DeclineArrived, now: Milliseconds) -> list[ev.Instruction]:
         if event.member in self.record.declined or self.state is not RoundState.OPEN:
             return [ev.Confirm(event)]
         if not self.record.invites(event.member):
@@ -308,7 +309,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.devices.record_rejection(event.member, reason)
         return ev.Reject(event, reason, detail)
 
-    def _take_child_proposal(self, event: ev.ChildProposalArrived, now: int) -> list[ev.Instruction]:
+    def _take_child_proposal(self, event: ev.ChildProposalArrived, now: Milliseconds) -> list[ev.Instruction]:
         old = self.record.children.get(event.member)
         members = frozenset(event.members)
         if old is not None and old.proposal == event.message_id:
@@ -334,7 +335,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return [ev.RelayCommit(event.member)]
         return [ev.Confirm(event)]
 
-    def _take_presence(self, event: ev.MemberChanged, now: int) -> list[ev.Instruction]:
+    def _take_presence(self, event: ev.MemberChanged, now: Milliseconds) -> list[ev.Instruction]:
         if self.state is not RoundState.OPEN:
             return []
         participants = self.devices if event.kind is MemberKind.DEVICE else self.gateways
@@ -343,7 +344,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     # --- From open to proposed ---------------------------------------------------------------------------------------
 
-    def _close_if_due(self, now: int) -> list[ev.Instruction]:
+    def _close_if_due(self, now: Milliseconds) -> list[ev.Instruction]:
         if self.state is not RoundState.OPEN:
             return []
         record = self.record
@@ -395,7 +396,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             withdrawn.append(update.message_id)
         return [ev.DropUpdates(tuple(withdrawn))]
 
-    def _send_new_proposal(self, event: ev.ProposalMade, now: int) -> list[ev.Instruction]:
+    def _send_new_proposal(self, event: ev.ProposalMade, now: Milliseconds) -> list[ev.Instruction]:
         assert self.state is RoundState.PROPOSED, "only a fixed set of updates is proposed"
         self.record.proposal = SentMessage(event.message_id, event.header)
         return [ev.StoreProposal(event.raw, self.record.void), *self._send(ev.SendProposal(), now)]
@@ -439,7 +440,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         children = sorted(self.record.children.items())
         return [ev.RelayCommit(name) for name, child in children if child.members and child.reveal is None]
 
-    def _take_commit_again(self, event: ev.CommitArrived, now: int) -> list[ev.Instruction]:
+    def _take_commit_again(self, event: ev.CommitArrived, now: Milliseconds) -> list[ev.Instruction]:
         if self.record.commit is not None and event.header == self.record.commit.header:
             # The tier above may have missed the reveal. A duplicate from the broker does no harm.
             return self._send(ev.SendReveal(), now) if self.state is RoundState.REVEALED else []
@@ -493,7 +494,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return []
         return [ev.MakeReveal(commit=commit, own=local_ids, count=count, work=self.rules.reveal_work(len(local_ids)))]
 
-    def _send_new_reveal(self, event: ev.RevealMade, now: int) -> list[ev.Instruction]:
+    def _send_new_reveal(self, event: ev.RevealMade, now: Milliseconds) -> list[ev.Instruction]:
         commit = self.record.commit
         aborted = self.record.aborted
         if self.state in (RoundState.REVEALED, RoundState.CLOSED) or commit is None or event.commit != commit.header:
@@ -506,14 +507,14 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     # --- Repetitions, until the tier above answers -------------------------------------------------------------------
 
-    def _send(self, message: ev.SendProposal | ev.SendReveal, now: int) -> list[ev.Instruction]:
+    def _send(self, message: ev.SendProposal | ev.SendReveal, now: Milliseconds) -> list[ev.Instruction]:
         if not self._connected:
             self._retry.stop()
             return []
         self._retry.start(now)
         return [message]
 
-    def _send_again(self, now: int) -> list[ev.Instruction]:
+    def _send_again(self, now: Milliseconds) -> list[ev.Instruction]:
         if self.state is RoundState.PROPOSED and self.record.proposal is not None:
             return self._send(ev.SendProposal(), now)
         return self._send(ev.SendReveal(), now) if self.state is RoundState.REVEALED else []
@@ -526,7 +527,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return self.record.reveal
         return None
 
-    def _take_receipt(self, event: ev.UpstreamReceiptArrived, now: int) -> list[ev.Instruction]:
+    def _take_receipt(self, event: ev.UpstreamReceiptArrived, now: Milliseconds) -> list[ev.Instruction]:
         if event.message_id != self._unanswered() or event.reason is RejectReason.OVERLOADED:
             return []
         if event.reason is RejectReason.INCOMPLETE:
@@ -542,14 +543,14 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             rejected = [ev.CountRejection("own proposal or reveal", event.reason, event.detail)]
         return [*rejected, ev.StoreDone()]
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when to close the round, to send a message again, or to give up; in unix milliseconds."""
         if self.state is RoundState.OPEN:
             return closes_at(self.record.plan, self._progress())
         times = [time for time in (self._retry.due, self._give_up_at()) if time is not None]
         return min(times, default=None)
 
-    def _fire_timer(self, now: int) -> list[ev.Instruction]:
+    def _fire_timer(self, now: Milliseconds) -> list[ev.Instruction]:
         if self.state is RoundState.OPEN:
             return self._close_if_due(now)
         give_up_at = self._give_up_at()
@@ -561,11 +562,11 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return self._send_again(now)
         return []
 
-    def _give_up_at(self) -> int | None:
+    def _give_up_at(self) -> Milliseconds | None:
         is_waiting = self.state in (RoundState.PROPOSED, RoundState.COMMITTED)
         return self.record.plan.expires + MAX_WAIT_AFTER_EXPIRY_MS if is_waiting else None
 
-    def resume(self, now: int) -> list[ev.Instruction]:
+    def resume(self, now: Milliseconds) -> list[ev.Instruction]:
         """Return the instructions that a crash may have interrupted. Call this once the sum is rebuilt."""
         if self.state is not RoundState.COMMITTED:
             return []
@@ -574,7 +575,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     # --- Queries -----------------------------------------------------------------------------------------------------
 
     @property
-    def deadline(self) -> int:
+    def deadline(self) -> Milliseconds:
         """When the round closes here in any case, in unix milliseconds."""
         return site_deadline(self.record.plan, self.context.level)
 

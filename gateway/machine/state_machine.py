@@ -33,6 +33,7 @@ from fleetfed.gateway.members.site import Members
 from fleetfed.gateway.round.results import SiteResults
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound
 from fleetfed.shared.aggregate.accumulator import Ring
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.round_scheme import derive_ring
@@ -127,7 +128,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self._count_timer = DeviceCountTimer()
         self.listing = DeviceListing(site, self.members)
 
-    def restore(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
+    def restore(self, record: SavedRound, ring: Ring, now: Milliseconds) -> RoundMachine:
         """Continue a round from the journal; call `resume` once its sum is built.
 
         Raises:
@@ -140,11 +141,11 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self.last_round = max(self.last_round, record.plan.round)
         return round_machine
 
-    def resume(self, now: int) -> list[ev.Instruction]:
+    def resume(self, now: Milliseconds) -> list[ev.Instruction]:
         """Return the instructions that the previous process may not have completed."""
         return [*self._publish_results(), *(self.round.resume(now) if self.round else [])]
 
-    def admit(self, header: SignedHeader, device: str, *, now: int) -> bool:
+    def admit(self, header: SignedHeader, device: str, *, now: Milliseconds) -> bool:
         """Return whether to receive the update with this verified header; see `RoundMachine.admit`.
 
         Raises:
@@ -177,7 +178,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             return accepted or (None if self.round.state is RoundState.OPEN else False)
         return self.results.was_accepted(plan, message_id) if self.results.is_over(plan) else None
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return the earliest deadline of the round, the device count and the device list, in unix milliseconds."""
         # Without a connection a device count cannot be sent, and would stay due forever.
         reports = [self._count_timer.due, self.listing.next_deadline()] if self._connected else []
@@ -186,7 +187,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             times.append(min(self.context.settled, self._pending.plan.expires))
         return min((time for time in times if time is not None), default=None)
 
-    def workload(self, now: int) -> Workload:
+    def workload(self, now: Milliseconds) -> Workload:
         """Return whether a round needs this gateway: until the tier above has its sum, or the plan expires."""
         unfinished = self.round.record if self.round and self.round.state is not RoundState.CLOSED else self._pending
         return Workload.BUSY if unfinished is not None and now < unfinished.plan.expires else Workload.NONE
@@ -205,7 +206,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     # --- Events --------------------------------------------------------------------------------------------------
 
-    def _decide(self, event: ev.Event, now: int) -> list[ev.Instruction]:
+    def _decide(self, event: ev.Event, now: Milliseconds) -> list[ev.Instruction]:
         match event:
             # From the tier above: events that open and end rounds.
             case ev.UpstreamPlanArrived():
@@ -266,7 +267,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             case _:
                 assert_never(event)
 
-    def _forward_to_round(self, event: ev.RoundEvent, now: int) -> list[ev.Instruction]:
+    def _forward_to_round(self, event: ev.RoundEvent, now: Milliseconds) -> list[ev.Instruction]:
         if self.round is None:
             return []
         if isinstance(event, ev.UpdateArrived | ev.DeclineArrived):
@@ -323,7 +324,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     # --- Plans ---------------------------------------------------------------------------------------------------
 
-    def _take_plan(self, event: ev.UpstreamPlanArrived, now: int) -> list[ev.Instruction]:
+    def _take_plan(self, event: ev.UpstreamPlanArrived, now: Milliseconds) -> list[ev.Instruction]:
         current = self.round.record if self.round else self._pending
         if event.hash == self.previous.hash or (current is not None and event.hash == current.hash):
             return []
@@ -347,7 +348,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         detail = f"site {self.site} was offline when the upstream gateway closed the round"
         return [*self._publish_results(), ev.CountRejection(f"plan {event.plan.round}", RejectReason.LATE, detail)]
 
-    def _open_if_served(self, now: int) -> list[ev.Instruction]:
+    def _open_if_served(self, now: Milliseconds) -> list[ev.Instruction]:
         self._awaits_presence = False
         pending = self._pending
         served = self.served
@@ -415,7 +416,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             for tracker in self.members.absences.values():
                 tracker.await_everyone()
 
-    def _begin_round(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
+    def _begin_round(self, record: SavedRound, ring: Ring, now: Milliseconds) -> RoundMachine:
         level = self.members.level
         if not level and (record.gateways or record.children):
             # After a restart, only the journal knows of the gateways below until their presence arrives.
@@ -438,7 +439,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self.state = GatewayState.ROUND
         return self.round
 
-    def _end_round(self, now: int) -> list[ev.Instruction]:
+    def _end_round(self, now: Milliseconds) -> list[ev.Instruction]:
         """End the open round, and drop a plan that waits for its model."""
         round_machine = self.round
         self.round = None
@@ -463,7 +464,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             *self._publish_results(),
         ]
 
-    def _take_results(self, above: Results, now: int) -> list[ev.Instruction]:
+    def _take_results(self, above: Results, now: Milliseconds) -> list[ev.Instruction]:
         instructions: list[ev.Instruction] = []
         if self.results.take_upstream(above):
             instructions = [ev.StoreResults(self.results.encode()), *self._publish_results()]
@@ -482,7 +483,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self._published_results = self.results.published()
         return [ev.PublishResults(self._published_results)] if self._published_results != previous else []
 
-    def _take_round_end(self, event: ev.RoundEndArrived, now: int) -> list[ev.Instruction]:
+    def _take_round_end(self, event: ev.RoundEndArrived, now: Milliseconds) -> list[ev.Instruction]:
         if event.raw == self._published_plan:
             return []
         if event.round < self.last_round:
@@ -499,7 +500,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
     def _remember_round(self, signer: bytes, round: int) -> None:
         self.last_round = self.counted[signer] = round
 
-    def _forget_removed_coordinators(self, listed: frozenset[bytes], now: int) -> list[ev.Instruction]:
+    def _forget_removed_coordinators(self, listed: frozenset[bytes], now: Milliseconds) -> list[ev.Instruction]:
         removed = frozenset(key for key in self.counted if key not in listed)
         if not removed:
             return []
@@ -520,7 +521,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
     # --- Members -------------------------------------------------------------------------------------------------
 
     def _take_report(
-        self, event: ev.PresenceArrived | ev.DeviceCountArrived | ev.DeviceListArrived, now: int
+        self, event: ev.PresenceArrived | ev.DeviceCountArrived | ev.DeviceListArrived, now: Milliseconds
     ) -> list[ev.Instruction]:
         match event:
             case ev.DeviceListArrived(member=gateway, devices=devices):
@@ -548,7 +549,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 changed = ev.MemberChanged(kind=kind, member=member, state=state, transfer=transfer)
                 return [*notices, *self._forward_to_round(changed, now)]
 
-    def _end_liveness_check(self, now: int) -> list[ev.Instruction]:
+    def _end_liveness_check(self, now: Milliseconds) -> list[ev.Instruction]:
         """Apply the wills that a restarted broker has lost."""
         instructions: list[ev.Instruction] = []
         if silent := self._liveness_check.take_silent(now):
@@ -558,7 +559,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                     instructions += self._take_report(ev.PresenceArrived(kind=kind, member=name, presence=will), now)
         return instructions
 
-    def _send_devices(self, now: int) -> list[ev.Instruction]:
+    def _send_devices(self, now: Milliseconds) -> list[ev.Instruction]:
         due = self.listing.next_deadline()
         if due is None or now < due or not self._connected:
             return []
@@ -572,7 +573,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             self.listing.take_outcomes(self.round.record.plan, answered, now)
         return [ev.PublishDevices(self.listing.build(now))]
 
-    def _send_device_count(self, now: int) -> list[ev.Instruction]:
+    def _send_device_count(self, now: Milliseconds) -> list[ev.Instruction]:
         due = self._count_timer.due
         if due is None or now < due or not self._connected:
             return []
@@ -599,7 +600,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             return []
         return [ev.TellRevoked(device, presence.serial, self._revocations.version)]
 
-    def _apply_revocations(self, event: ev.RevocationsChanged, now: int) -> list[ev.Instruction]:
+    def _apply_revocations(self, event: ev.RevocationsChanged, now: Milliseconds) -> list[ev.Instruction]:
         self._revocations = event
         instructions = self._forward_to_round(event, now)
         for name, device in self.members.devices():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.messages import DeviceCount
 
 DEVICE_COUNT_DELAY_MS: Final = 100
@@ -19,11 +20,11 @@ class DeviceCountTimer:
     """
 
     def __init__(self) -> None:
-        self.due: int | None = None
+        self.due: Milliseconds | None = None
         self._sent: DeviceCount | None = None
         self._sent_at = 0
 
-    def schedule(self, now: int) -> None:
+    def schedule(self, now: Milliseconds) -> None:
         """Note that the count may have changed."""
         # The clock may have been set back since the last device count.
         sent_at = min(now, self._sent_at)
@@ -31,12 +32,12 @@ class DeviceCountTimer:
         if self.due is None or due < self.due:
             self.due = due
 
-    def repeat(self, now: int) -> None:
+    def repeat(self, now: Milliseconds) -> None:
         """Send the count soon, even if it has not changed."""
         self._sent = None
         self.due = now + DEVICE_COUNT_DELAY_MS
 
-    def take(self, count: DeviceCount, now: int) -> bool:
+    def take(self, count: DeviceCount, now: Milliseconds) -> bool:
         """Record the count that was due, and return whether to send it."""
         self.due = None
         if count == self._sent:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from fleetfed.gateway.members.site import PRESENT_STATES, Members
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
@@ -54,13 +55,13 @@ class DeviceListing:
         self._site = site
         self._members = members
         self._last_rounds: dict[str, LastRound] = {}
-        self._answered_at: dict[str, int] = {}
+        self._answered_at: dict[str, Milliseconds] = {}
         self._below: dict[str, DeviceList] = {}
-        self._due: int | None = None
+        self._due: Milliseconds | None = None
         self._budget_used_until = 0
         self._last_clock_ms = 0
 
-    def schedule(self, now: int) -> None:
+    def schedule(self, now: Milliseconds) -> None:
         """Schedule the list after a change, as early as the budget permits."""
         self._adjust_for_clock_change(now)
         if self._due is None:
@@ -68,26 +69,26 @@ class DeviceListing:
                 now + _SEND_DELAY_MS, self._budget_used_until - 1000 * MAX_BURST_BYTES // BUDGET_BYTES_PER_SECOND
             )
 
-    def _adjust_for_clock_change(self, now: int) -> None:
+    def _adjust_for_clock_change(self, now: Milliseconds) -> None:
         """If the clock was set back, keep the remaining wait instead of the absolute time."""
         if (set_back_ms := self._last_clock_ms - now) > 0:
             self._budget_used_until -= set_back_ms
             self._due = None if self._due is None else self._due - set_back_ms
         self._last_clock_ms = now
 
-    def record_answer(self, device: str, now: int) -> None:
+    def record_answer(self, device: str, now: Milliseconds) -> None:
         """Record that a device has answered."""
         # Integer seconds are precise enough, and take a third of the bytes.
         self._answered_at[device] = now // 1000 * 1000
         self.schedule(now)
 
-    def take_outcomes(self, plan: Plan, outcomes: Outcomes, now: int) -> None:
+    def take_outcomes(self, plan: Plan, outcomes: Outcomes, now: Milliseconds) -> None:
         """Record each device's outcome of a round, or the progress of those that have answered."""
         for device, (outcome, reason) in outcomes.items():
             self._last_rounds[device] = LastRound(plan.round, plan.model_version, outcome, reason[:64])
         self.schedule(now)
 
-    def take(self, gateway: str, devices: DeviceList, now: int) -> None:
+    def take(self, gateway: str, devices: DeviceList, now: Milliseconds) -> None:
         """Record the verified device list of a downstream gateway.
 
         Raises:
@@ -99,11 +100,11 @@ class DeviceListing:
         self._below[gateway] = devices
         self.schedule(now)
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when to call `build`, in unix milliseconds; None while nothing has changed."""
         return self._due
 
-    def build(self, now: int) -> DeviceList:
+    def build(self, now: Milliseconds) -> DeviceList:
         """Return the list as it is now, and wait for the next change."""
         self._due = None
         devices = self._local_summaries()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.topics import MemberKind
 
 LIVENESS_TIMEOUT_MS: Final = 180_000
@@ -21,7 +22,7 @@ class LivenessCheck:
     """
 
     def __init__(self) -> None:
-        self.due: int | None = None
+        self.due: Milliseconds | None = None
         self._heard: set[MemberKey] = set()
         self._silent: set[MemberKey] = set()
 
@@ -29,7 +30,7 @@ class LivenessCheck:
         """Note an interruption. Presence may then arrive before the gateway knows whether the broker has restarted."""
         self._heard.clear()
 
-    def start(self, connected: Iterable[MemberKey], now: int) -> None:
+    def start(self, connected: Iterable[MemberKey], now: Milliseconds) -> None:
         """Expect a presence from each member that was connected."""
         self._silent = set(connected) - self._heard
         self.due = now + LIVENESS_TIMEOUT_MS
@@ -39,7 +40,7 @@ class LivenessCheck:
         self._heard.add(member)
         self._silent.discard(member)
 
-    def take_silent(self, now: int) -> set[MemberKey]:
+    def take_silent(self, now: Milliseconds) -> set[MemberKey]:
         """End a check that is due, and return the members that have not repeated their presence."""
         if self.due is None or now < self.due:
             return set()

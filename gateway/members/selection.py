@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.members.site import Members
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.messages import MemberState
 from fleetfed.shared.wire.selection import (
     fraction_within_capacity,
@@ -17,7 +18,9 @@ from fleetfed.shared.wire.selection import (
 )
 
 
-def plan_for_site(event: ev.UpstreamPlanArrived, site: str, members: Members, now: int) -> ev.UpstreamPlanArrived:
+def plan_for_site(
+    event: ev.UpstreamPlanArrived, site: str, members: Members, now: Milliseconds
+) -> ev.UpstreamPlanArrived:
     """Return the plan for a site. It selects no more devices than one sum holds, and no fewer than the sum needs."""
     devices, below = members.candidates(event.plan.eligibility.labels)
     devices = [name for name in devices if name not in event.quarantined]

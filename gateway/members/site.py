@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from heapq import nsmallest
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.node.absence import AbsenceTracker, may_return, missing_below
 from fleetfed.shared.node.identity_conflict import IdentityConflict
@@ -45,8 +46,8 @@ class Member:
     presence: Presence
     contest: IdentityConflict = field(default_factory=IdentityConflict)
     device_count: DeviceCount | None = None
-    seen: int = 0
-    absence: int = 0
+    seen: Milliseconds = 0
+    absence: Milliseconds = 0
     owner: str | None = None
     failed: bool = False
 
@@ -72,7 +73,7 @@ class Members:
         self._by_kind: dict[MemberKind, dict[str, Member]] = {MemberKind.DEVICE: {}, MemberKind.GATEWAY: {}}
         self._revoked: Container[int] = frozenset()
 
-    def take_presence(self, kind: MemberKind, member: str, presence: Presence | None, *, now: int) -> bool:
+    def take_presence(self, kind: MemberKind, member: str, presence: Presence | None, *, now: Milliseconds) -> bool:
         """Record a retained presence or a will, or None if it was cleared. Return whether anything changed.
 
         Raises:
@@ -151,7 +152,7 @@ class Members:
             self.remove(kind, name)
         return revoked
 
-    def take_device_count(self, gateway: str, device_count: DeviceCount, *, now: int) -> bool:
+    def take_device_count(self, gateway: str, device_count: DeviceCount, *, now: Milliseconds) -> bool:
         """Record a verified device count of a gateway below; return whether anything changed.
 
         Raises:
@@ -180,7 +181,7 @@ class Members:
         record = self._by_kind[MemberKind.GATEWAY].get(gateway)
         return bool(record and record.presence.too_old)
 
-    def certified_until(self, kind: MemberKind, member: str) -> int:
+    def certified_until(self, kind: MemberKind, member: str) -> Milliseconds:
         """Return when the member's certificate expires, per its presence, in unix milliseconds; 0 if unknown."""
         record = self._by_kind[kind].get(member)
         return record.presence.until if record else 0
@@ -190,7 +191,7 @@ class Members:
         record = self._by_kind[kind].get(member)
         return None if record is None else record.presence.node_serial or None
 
-    def contested(self, kind: MemberKind, member: str) -> int:
+    def contested(self, kind: MemberKind, member: str) -> Milliseconds:
         """Return when two processes last used the member's identity at once, in unix milliseconds; 0 for never."""
         record = self._by_kind[kind].get(member)
         return record.contest.at if record else 0
@@ -220,7 +221,7 @@ class Members:
                 below += gateway.device_count.ready + gateway.device_count.sleeping
         return local_devices, _cap_count(below)
 
-    def available(self, plan: Plan, now: int) -> dict[str, Member]:
+    def available(self, plan: Plan, now: Milliseconds) -> dict[str, Member]:
         """Return the devices that have the plan's labels, and can be expected to answer before its deadline."""
         awaits = self.absences[MemberKind.DEVICE].awaits
         duration_ms = plan.deadline - plan.opened
@@ -238,7 +239,7 @@ class Members:
             and can_answer(name, device)
         }
 
-    def away(self, plan: Plan, now: int) -> dict[str, bool]:
+    def away(self, plan: Plan, now: Milliseconds) -> dict[str, bool]:
         """Return the available devices that are not ready, and for each whether it routinely returns in time."""
         return {
             name: _ROUTINE_ABSENCE_MS <= device.absence <= plan.deadline - plan.opened
@@ -280,7 +281,7 @@ class Members:
         answered: int,
         expected: int,
         awaited: Collection[str] = (),
-        until: int = 0,
+        until: Milliseconds = 0,
     ) -> DeviceCount:
         """Count the devices in the subtree: this site's, and those that the gateways below counted.
 
@@ -329,7 +330,9 @@ class Members:
             missing=self._missing(site, awaited, until, round=round),
         )
 
-    def _missing(self, site: str, awaited: Collection[str], until: int, *, round: int) -> tuple[MissingAnswer, ...]:
+    def _missing(
+        self, site: str, awaited: Collection[str], until: Milliseconds, *, round: int
+    ) -> tuple[MissingAnswer, ...]:
         """Name some of the awaited and some of the absent members of the subtree."""
         absent = {
             name

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.mqtt.probe import Link, probe
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.chunks import FRAME_BYTES, inquiry, split
@@ -62,7 +63,7 @@ class Upload:
         *,
         read: Callable[[], bytes | None],
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
-        clock: Callable[[], int],
+        clock: Callable[[], Milliseconds],
         chunk: int = limits.CHUNK_DATA_BYTES,
     ) -> None:
         self.topic = topic

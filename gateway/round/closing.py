@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.gateway.round.participant import Participant, ParticipantState, Tally
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.messages import STRAGGLER_WAIT_FACTOR, Plan
 
 IMMEDIATELY_MS: Final = 0
@@ -40,22 +41,22 @@ class SiteProgress:
     updates: int = 0
     shortfall: int = 0
     awaited_gateways: int = 0
-    opened: int
-    deadline: int
-    settled: int = 0
-    last_start: int = 0
-    last_answer: int = 0
+    opened: Milliseconds
+    deadline: Milliseconds
+    settled: Milliseconds = 0
+    last_start: Milliseconds = 0
+    last_answer: Milliseconds = 0
     has_resumed: bool = False
     opened_empty: bool = False
     must_close: bool = False
 
     @property
-    def started(self) -> int:
+    def started(self) -> Milliseconds:
         """The time from which the stragglers' training time counts."""
         return max(self.opened, self.last_start)
 
 
-def site_deadline(plan: Plan, level: int) -> int:
+def site_deadline(plan: Plan, level: int) -> Milliseconds:
     """Return the latest time at which a gateway of ``level`` closes: ``plan.deadline`` at level 0, later above."""
     step = (plan.expires - plan.deadline) / (plan.tiers + 1)
     return min(plan.expires, plan.deadline + round(level * step))
@@ -71,7 +72,7 @@ def is_shown_as_awaited(member: Participant, *, shortfall: int = 0) -> bool:
     return member.state is ParticipantState.AWAITED
 
 
-def closes_at(plan: Plan, site: SiteProgress) -> int:
+def closes_at(plan: Plan, site: SiteProgress) -> Milliseconds:
     """Return when the site closes if nothing more happens. The first rule that applies decides."""
     if site.must_close:
         return IMMEDIATELY_MS
@@ -84,7 +85,7 @@ def closes_at(plan: Plan, site: SiteProgress) -> int:
     return min(due, site.deadline)
 
 
-def stragglers_had_time(plan: Plan, site: SiteProgress, now: int) -> bool:
+def stragglers_had_time(plan: Plan, site: SiteProgress, now: Milliseconds) -> bool:
     """Return whether members that are still awaited have had their training time, or the whole round."""
     allowed_ms = _answer_time(plan)
     if allowed_ms and now >= site.started + allowed_ms:
@@ -103,7 +104,7 @@ def _needs_missing_devices(plan: Plan, site: SiteProgress) -> bool:
     return 0 < below_share <= coming
 
 
-def _stragglers_due(plan: Plan, site: SiteProgress) -> int:
+def _stragglers_due(plan: Plan, site: SiteProgress) -> Milliseconds:
     """Return until when the round waits for devices that it can do without."""
     devices = site.devices
     allowed_ms = _answer_time(plan)
@@ -131,7 +132,7 @@ def _stragglers_due(plan: Plan, site: SiteProgress) -> int:
     return site.deadline
 
 
-def _time_taken_by_answered(plan: Plan, site: SiteProgress) -> int:
+def _time_taken_by_answered(plan: Plan, site: SiteProgress) -> Milliseconds:
     """Return how long the devices that have answered took."""
     if not site.has_resumed:
         return site.last_answer - site.opened
@@ -139,7 +140,7 @@ def _time_taken_by_answered(plan: Plan, site: SiteProgress) -> int:
     return max(site.last_answer, site.opened) - plan.opened
 
 
-def _answer_time(plan: Plan) -> int:
+def _answer_time(plan: Plan) -> Milliseconds:
     """Return the time in which a ready device trains and sends its update; 0 if the plan sets no limit."""
     return round(1000 * STRAGGLER_WAIT_FACTOR * plan.seconds)
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import assert_never
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.messages import READING_DATA, MemberState
 
 
@@ -47,7 +48,7 @@ class Participant:
     is_reading: bool = False
     is_occasional: bool = False
     is_ready: bool = False
-    ready_at: int | None = None
+    ready_at: Milliseconds | None = None
     was_present: bool = False
     has_left: bool = False
     rejection: str = ""
@@ -66,7 +67,9 @@ class Participant:
         """Return the record after an accepted answer."""
         return self._moved_to(ParticipantState.ANSWERED)
 
-    def after_presence(self, presence: MemberState | None, transfer: str, *, may_await: bool, now: int) -> Participant:
+    def after_presence(
+        self, presence: MemberState | None, transfer: str, *, may_await: bool, now: Milliseconds
+    ) -> Participant:
         """Return the record after a new presence.
 
         Args:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from fleetfed.gateway.round.participant import Participant, ParticipantState, Tally
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.node.absence import AbsenceTracker
 from fleetfed.shared.wire.messages import MemberState
 
@@ -71,12 +72,12 @@ class Participants:
         """Return the members that are awaited or have answered."""
         return {name for name, member in self.items() if member.is_expected}
 
-    def record_answer(self, name: str, now: int) -> None:
+    def record_answer(self, name: str, now: Milliseconds) -> None:
         """Record an accepted answer."""
         self._put(name, self.get(name).after_answer())
         self.last_answer = now
 
-    def record_presence(self, name: str, presence: MemberState | None, transfer: str, now: int) -> None:
+    def record_presence(self, name: str, presence: MemberState | None, transfer: str, now: Milliseconds) -> None:
         """Record a new presence. `Participant.after_presence` describes the arguments."""
         if not self._is_invited(name):
             return

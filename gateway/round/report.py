@@ -9,6 +9,7 @@ from typing import Final
 from fleetfed.gateway.round.participant import ParticipantState
 from fleetfed.gateway.round.participants import Participants
 from fleetfed.gateway.round.saved_round import AcceptedUpdate, SavedRound
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.devices import DeviceOutcome
 
@@ -52,7 +53,7 @@ def rejections(record: SavedRound, devices: Participants) -> Counter[str]:
     return counts
 
 
-def late_starts(record: SavedRound, devices: Participants, *, opened: int) -> dict[str, int]:
+def late_starts(record: SavedRound, devices: Participants, *, opened: Milliseconds) -> dict[str, int]:
     """Return the seconds from the plan's opening until each late contributor could start to train.
 
     ``opened`` is when the round opened at this site, in unix milliseconds.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
+
 FIRST_RETRY_DELAY_MS: Final = 5_000
 """An unanswered message is sent again after this delay, which doubles up to `MAX_RETRY_DELAY_MS`."""
 MAX_RETRY_DELAY_MS: Final = 60_000
@@ -17,15 +19,15 @@ class RetryTimer:
     """
 
     def __init__(self) -> None:
-        self.due: int | None = None
+        self.due: Milliseconds | None = None
         self._delay_ms = FIRST_RETRY_DELAY_MS
 
-    def start(self, now: int) -> None:
+    def start(self, now: Milliseconds) -> None:
         """Start the timer. The next delay is twice as long."""
         self.due = now + self._delay_ms
         self._delay_ms = min(2 * self._delay_ms, MAX_RETRY_DELAY_MS)
 
-    def start_longest(self, now: int) -> None:
+    def start_longest(self, now: Milliseconds) -> None:
         """Start the timer with the maximum delay, and keep that delay."""
         self._delay_ms = MAX_RETRY_DELAY_MS
         self.start(now)

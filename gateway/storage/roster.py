@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Annotated, Final
 
 from fleetfed.gateway.members.site import PRESENT_STATES, Member, Members
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RemoteProtocolError, StorageError
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import write_atomic
@@ -69,7 +70,7 @@ class SiteRoster:
 class RosterFile:
     """Adds the stored devices to ``members`` as lost or disconnected ones, and stores later changes."""
 
-    def __init__(self, path: Path, members: Members, *, now: int) -> None:
+    def __init__(self, path: Path, members: Members, *, now: Milliseconds) -> None:
         self._path, self._members, self._stored = path, members, SiteRoster(devices={})
         self._written_at = now
         try:
@@ -80,7 +81,7 @@ class RosterFile:
         self._restore(self._stored.devices, MemberState.LOST, now)
         self._restore(self._stored.stopped, MemberState.DISCONNECTED, now)
 
-    def _restore(self, entries: _Entries, state: MemberState, now: int) -> None:
+    def _restore(self, entries: _Entries, state: MemberState, now: Milliseconds) -> None:
         for name, entry in entries.items():
             seen = max(1, now - entry.away)
             presence = Presence(
@@ -94,7 +95,7 @@ class RosterFile:
             )
             self._members.restore_device(name, Member(presence=presence, seen=seen, absence=entry.absence))
 
-    def save(self, now: int, *, is_last: bool = False) -> None:
+    def save(self, now: Milliseconds, *, is_last: bool = False) -> None:
         """Write the file if the membership has changed.
 
         Times are written every `MIN_REFRESH_INTERVAL_MS`, and by the last call.

@@ -11,6 +11,7 @@ from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of, revocations_for_devices
 from fleetfed.sdk.client.control import OperatorConfig
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
@@ -66,7 +67,15 @@ class Hub:
             raise CommandFailedError(f"the hub rejected the command: {error}") from error
 
     def invite(
-        self, keyring: Keyring, secret: bytes, grant: Grant, *, uses: int, lifetime: int, spent: int | None, now: int
+        self,
+        keyring: Keyring,
+        secret: bytes,
+        grant: Grant,
+        *,
+        uses: int,
+        lifetime: Milliseconds,
+        spent: int | None,
+        now: Milliseconds,
     ) -> Invitation:
         """Register the result of `admissions.invite`, and return the devices' invitation. Errors are as `ask`.
 

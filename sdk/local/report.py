@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.wire.metric import Metric, Score
 
@@ -46,8 +47,8 @@ class RoundSummary:
     participants: int
     update_bytes: int
     patch_bytes: int
-    opened: int
-    closed: int
+    opened: Milliseconds
+    closed: Milliseconds
     wire_up: int = 0
     wire_down: int = 0
 

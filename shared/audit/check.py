@@ -16,7 +16,7 @@ from fleetfed.shared.audit.log import (
     missing_entries,
     read_log,
 )
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import certificates
@@ -25,7 +25,7 @@ from fleetfed.shared.trust.identity import Identity
 
 
 def read_logs(
-    path: Path, identity: Identity | None, *, since: int, entry_filter: Callable[[AuditEntry], bool]
+    path: Path, identity: Identity | None, *, since: Milliseconds, entry_filter: Callable[[AuditEntry], bool]
 ) -> dict[Path, AuditReport]:
     """Read and verify a log, and the earlier logs in its directory.
 

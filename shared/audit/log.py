@@ -38,7 +38,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.keys import SigningKey, is_valid_signature
@@ -82,7 +82,7 @@ class AuditEntry:
     about: Mapping[str, object] = field(default_factory=dict)
     rejected: str = ""
     number: int = 0
-    at: int = 0
+    at: Milliseconds = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class Head:
     entries: int = 0
     size: int = 0
     hash: str = _INITIAL_HASH
-    at: int = 0
+    at: Milliseconds = 0
     key: bytes = b""
     certificate: bytes = b""
 
@@ -191,7 +191,7 @@ class AuditLog:
         """Return the current log, the earlier logs, and their heads."""
         return sorted(path for path in self._path.parent.iterdir() if FILE_NAME_PATTERN.fullmatch(path.name))
 
-    def append(self, *entries: AuditEntry, now: int, anchor: bytes = b"") -> None:
+    def append(self, *entries: AuditEntry, now: Milliseconds, anchor: bytes = b"") -> None:
         """Add entries; they are durable when this returns. Without any, only begin, check or repair the log.
 
         Call it last in the transaction that performs the action. The transaction also keeps other processes from
@@ -219,7 +219,7 @@ class AuditLog:
                 f"{self._path}: {error.strerror}; the action was not performed because it could not be logged"
             ) from error
 
-    def _write(self, head: Head, entries: Iterable[AuditEntry], now: int) -> Head:
+    def _write(self, head: Head, entries: Iterable[AuditEntry], now: Milliseconds) -> Head:
         number = head.entries
         last_hash = head.hash
         text = bytearray()
@@ -242,7 +242,7 @@ class AuditLog:
             directory = self._path.parent.stat()
             os.lchown(self._path, directory.st_uid, directory.st_gid)
 
-    def _trim(self, head: Head, count: int, now: int) -> None:
+    def _trim(self, head: Head, count: int, now: Milliseconds) -> None:
         """Delete the entries up to number ``count``. A log that was tampered with is kept intact, as evidence."""
         if problem := read_log(self._path, entry_filter=lambda entry: False).problem:
             self._write(*self._start_new_log(now, problem=problem), now)
@@ -266,7 +266,7 @@ class AuditLog:
         if key != self._key.public:
             raise RemoteProtocolError(RejectReason.WRONG_SENDER, "the anchor was signed with a different key")
 
-    def _resume(self, now: int, anchor: bytes) -> tuple[Head, list[AuditEntry]]:
+    def _resume(self, now: Milliseconds, anchor: bytes) -> tuple[Head, list[AuditEntry]]:
         """Return the head to continue from, and entries about a new log, or about what was wrong."""
         anchors = {self.anchor, anchor} - {b""}
         size = self._path.stat().st_size if self._path.exists() else 0
@@ -303,13 +303,15 @@ class AuditLog:
             self.anchor = self._encode_head(head)
         return head, notes
 
-    def _was_restored(self, *, since: int) -> bool:
+    def _was_restored(self, *, since: Milliseconds) -> bool:
         report = read_log(self._path, entry_filter=lambda entry: False)
         return not report.problem and any(
             entry.what == RESTORE_EVENT and entry.at >= since for entry in report.maintenance_entries
         )
 
-    def _start_new_log(self, now: int, *, problem: str, old: Head | None = None) -> tuple[Head, list[AuditEntry]]:
+    def _start_new_log(
+        self, now: Milliseconds, *, problem: str, old: Head | None = None
+    ) -> tuple[Head, list[AuditEntry]]:
         """Rename the log, because of a ``problem``, or because another key signed its ``old`` head."""
         archive_path = self._path.with_stem(f"{self._path.stem}-{now}")
         for path, target in ((self._path, archive_path), (head_of(self._path), head_of(archive_path))):

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from fleetfed.shared.clock import format_countdown
+from fleetfed.shared.clock import Milliseconds, format_countdown
 from fleetfed.shared.system.console import printable
 from fleetfed.shared.trust.device_names import name_order
 from fleetfed.shared.wire.messages import MissingAnswer, Status
@@ -32,7 +32,7 @@ class Naming:
 NAMING_BY_ID: Final = Naming()
 
 
-def describe_awaited(status: Status, *, now: int, naming: Naming = NAMING_BY_ID) -> str:
+def describe_awaited(status: Status, *, now: Milliseconds, naming: Naming = NAMING_BY_ID) -> str:
     """Return the members that the open round waits for, and for how much longer; empty for none."""
     members = [missing for missing in status.missing if missing.until]
     if not members:

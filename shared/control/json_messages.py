@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import Annotated, Any, Final
 
 from fleetfed.shared import schema
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ReleaseRow, RoundRow, RoundStatus, RunStarted, RunSummary
 from fleetfed.shared.control.tables import Reply, Table, to_table
@@ -93,7 +94,7 @@ class JsonEvent(Reply):
 
     event: EventKind
     task: str
-    time: int
+    time: Milliseconds
     round: RoundRow | None = None
     release: ReleaseRow | None = None
     warning: str = ""

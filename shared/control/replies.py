@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from fleetfed.shared import schema
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.tables import Reply, Table
 from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.wire.codec import SPARSE
@@ -47,7 +48,7 @@ class TrustStatus(Reply):
     versions: dict[str, int]
     expiries: dict[str, int]
     policy: int
-    expires: int
+    expires: Milliseconds
     stale: bool
     warnings: tuple[str, ...]
 
@@ -100,8 +101,8 @@ class RoundRow(Reply):
 
     round: int
     outcome: str
-    opened: int
-    closed: int
+    opened: Milliseconds
+    closed: Milliseconds
     seconds: float
     version: int
     weight: int | None = None
@@ -222,7 +223,7 @@ class RoundStatus(RunSummary):
 
     accepted: int
     expected: int
-    deadline: int
+    deadline: Milliseconds
     next_round: int
     evaluating: bool
     gateways_ready: int
@@ -336,7 +337,7 @@ class VersionRow(Reply):
     weight: int | None = None
     patch_bytes: int
     full_bytes: int
-    created: int
+    created: Milliseconds
     metrics: Table
 
 
@@ -438,7 +439,7 @@ class ReleaseRow(Reply):
 
     version: int
     state: str
-    decided: int
+    decided: Milliseconds
     score: float | None
     metric: str
     comparison: ComparisonRow | None
@@ -485,7 +486,7 @@ class GatewayRow(Reply):
 
     id: str
     state: MemberState
-    since: int | None = None
+    since: Milliseconds | None = None
     software: str | None = None
     notes: tuple[str, ...] | None = None
     site: str | None = None
@@ -506,7 +507,7 @@ class QuarantineRow(Reply):
 
     device: str
     reason: str
-    since: int
+    since: Milliseconds
     round: int
     by: str
 
@@ -534,7 +535,7 @@ class DeviceRow(DeviceSummary):
     """A device, with the gateway that lists it, the time of that list, and notes for operators."""
 
     gateway: str
-    told: int
+    told: Milliseconds
     notes: tuple[str, ...]
     has_problem: bool = field(default=False, metadata=SPARSE)
 
@@ -576,7 +577,7 @@ class DeviceDetails(Reply):
     kind: str
     id: str
     gateway: str
-    clock_offset: int | None = None
+    clock_offset: Milliseconds | None = None
     others: Table = field(metadata=schema.OTHER_KEYS_METADATA)
 
 

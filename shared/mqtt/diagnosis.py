@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from fleetfed.shared.clock import format_duration, format_time, unix_ms
+from fleetfed.shared.clock import Milliseconds, format_duration, format_time, unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.errors import QUOTA_CODES, SubscribeRejectedError
@@ -40,7 +40,7 @@ _RENEW_REMEDY: Final = (
 )
 
 
-def find_local_problem(connection: ConnectionConfig, *, now: int) -> str:
+def find_local_problem(connection: ConnectionConfig, *, now: Milliseconds) -> str:
     """Return what is wrong with a client's own TLS and password files; empty if nothing is.
 
     Args:
@@ -265,7 +265,7 @@ class CertificateWatch:
         return self._warnings
 
 
-def expiry_warning(kind: str, certificate: ValidityPeriod, *, now: int) -> str:
+def expiry_warning(kind: str, certificate: ValidityPeriod, *, now: Milliseconds) -> str:
     """Return a warning 60 days before a certificate expires, or in the last third of a shorter lifetime."""
     remaining_ms = certificate.ends - now
     if remaining_ms > min(EXPIRY_NOTICE_MS, (certificate.ends - certificate.begins) // 3):

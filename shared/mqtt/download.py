@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.blobs import check_ref, is_chunk, part_count, part_size
@@ -45,7 +46,7 @@ class ChunkLink(Protocol):
     def request_chunks(self, digest: bytes, missing: tuple[int, ...]) -> None:
         """Ask the site's node to publish chunks again."""
 
-    def probe(self, sent: int) -> None:
+    def probe(self, sent: Milliseconds) -> None:
         """Probe the link, and pass ``sent`` to `Download.probed` with the answer."""
 
 
@@ -78,8 +79,8 @@ class Download:
         self._chunk_timeout_ms = INITIAL_CHUNK_TIMEOUT_MS
         self._subscribed: set[int] = set()
         self._unanswered_retries = 0
-        self._deadline: int | None = None
-        self._probed_at: int | None = None
+        self._deadline: Milliseconds | None = None
+        self._probed_at: Milliseconds | None = None
         self._last_chunk_ms = 0
         self._slow = False
         self._progress: Progress | None = None
@@ -89,11 +90,11 @@ class Download:
         """Return whether every chunk is stored."""
         return not self._missing
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when to call `timer`, in unix milliseconds; None when complete, not begun, or probing."""
         return None if self.complete else self._deadline
 
-    def begin(self, now: int) -> None:
+    def begin(self, now: Milliseconds) -> None:
         """Subscribe to the first window. Call this again after a reconnect, when subscriptions may be gone."""
         if self._progress is None:
             missing = sum(part_size(self.ref, index) for index in self._missing)
@@ -105,7 +106,7 @@ class Download:
         if not slow:
             self._fill_window(resubscribe=self._subscribed)
 
-    def _restart_timer(self, now: int) -> None:
+    def _restart_timer(self, now: Milliseconds) -> None:
         self._deadline = now + self._chunk_timeout_ms
         self._probed_at = None
 
@@ -115,11 +116,11 @@ class Download:
         for index in sorted({*resubscribe, *new}):
             self._link.subscribe_chunk(self.ref.digest, index)
 
-    def _report(self, size: int, now: int) -> None:
+    def _report(self, size: int, now: Milliseconds) -> None:
         if self._progress is not None and self._progress.advance(size, now):
             self._on_progress(self._progress)
 
-    def chunk(self, index: int, data: bytes, now: int) -> None:
+    def chunk(self, index: int, data: bytes, now: Milliseconds) -> None:
         """Check and store a chunk that arrived.
 
         Raises:
@@ -144,7 +145,7 @@ class Download:
             self._link.unsubscribe_chunk(self.ref.digest, index)
         self._fill_window()
 
-    def timer(self, now: int) -> None:
+    def timer(self, now: Milliseconds) -> None:
         """Probe the link if no chunk came for too long."""
         if not self.complete and self._deadline is not None and now >= self._deadline:
             self._deadline = None
@@ -152,7 +153,7 @@ class Download:
             self._link.probe(now)
             self._report(0, now)
 
-    def probed(self, sent: int, now: int) -> None:
+    def probed(self, sent: Milliseconds, now: Milliseconds) -> None:
         """Handle a probe's answer. On an idle link, resubscribe, and the second time also request the chunks."""
         if sent != self._probed_at:
             return

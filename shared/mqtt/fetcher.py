@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection
 from typing import Protocol
 
-from fleetfed.shared.clock import steady_ms
+from fleetfed.shared.clock import Milliseconds, steady_ms
 from fleetfed.shared.mqtt.download import WINDOW_CHUNKS, Download
 from fleetfed.shared.mqtt.errors import BrokerRejectedError, SessionLostError
 from fleetfed.shared.mqtt.probe import probe
@@ -131,7 +131,7 @@ class Fetcher:
         if self._request is not None:
             self._spawn(self._request(Need(digest=digest, missing=missing)))
 
-    def probe(self, sent: int) -> None:  # noqa: D102
+    def probe(self, sent: Milliseconds) -> None:  # noqa: D102
         async def await_answer() -> None:
             await probe(self._connection)
             for download in self._downloads.values():

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from fleetfed.shared.clock import format_duration, format_time, steady_ms, unix_ms
+from fleetfed.shared.clock import Milliseconds, format_duration, format_time, steady_ms, unix_ms
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.wire.envelope import Digest, MessageId, digest
 from fleetfed.shared.wire.messages import MemberState, Presence
@@ -29,7 +29,7 @@ CLOCK_TOLERANCE_MS: Final = 5_000
 _COMPARE_INTERVAL_MS: Final = 86_400_000
 
 
-def clock_answer(payload: bytes, presence: Presence, *, now: int) -> tuple[MessageId, Digest] | None:
+def clock_answer(payload: bytes, presence: Presence, *, now: Milliseconds) -> tuple[MessageId, Digest] | None:
     """Return the hash for a receipt that tells a member the time; None if its clock agrees or it is not ready.
 
     Args:
@@ -62,7 +62,7 @@ class FleetClock:
         *,
         wall_clock: Callable[[], int] = unix_ms,
         steady: Callable[[], int] = steady_ms,
-        last: int = 0,
+        last: Milliseconds = 0,
     ) -> None:
         self.certificate = certificate
         self._wall_clock = wall_clock
@@ -73,7 +73,7 @@ class FleetClock:
         self._is_guessed = not self.is_set
         self._fleet_minus_steady_ms = max(certificate.not_before, last) - steady() if self._is_guessed else None
 
-    def __call__(self) -> int:
+    def __call__(self) -> Milliseconds:
         """Return the fleet's time."""
         return (
             self._wall_clock() if self._fleet_minus_steady_ms is None else self._fleet_minus_steady_ms + self._steady()
@@ -85,13 +85,13 @@ class FleetClock:
         return self._wall_clock() >= self.certificate.not_before
 
     @property
-    def offset(self) -> int:
+    def offset(self) -> Milliseconds:
         """Milliseconds by which this machine's clock is ahead of the fleet's; 0 where they agree."""
         offset = 0 if self._fleet_minus_steady_ms is None else self._wall_clock() - self()
         return offset if abs(offset) > CLOCK_TOLERANCE_MS else 0
 
     @property
-    def expiry_lead(self) -> int:
+    def expiry_lead(self) -> Milliseconds:
         """Milliseconds to add to this time before checking the expiry of certificates and metadata (rule 3)."""
         return self.offset if self.is_set else 0
 
@@ -118,7 +118,7 @@ class FleetClock:
             self._fleet_minus_steady_ms = None
         return self._fleet_minus_steady_ms is None
 
-    def apply_receipt(self, header: bytes, issued_at: int) -> bool:
+    def apply_receipt(self, header: bytes, issued_at: Milliseconds) -> bool:
         """Set the clock from a verified receipt, and return whether the time changed.
 
         Args:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
+
 _MIN_RETURNS_FOR_CONFLICT: Final = 3
 """A replaced process must come back this often to prove that two processes share an identity.
 
@@ -26,9 +28,9 @@ class IdentityConflict:
     session: int = 0
     replaced: int = 0
     returns: int = 0
-    at: int = 0
+    at: Milliseconds = 0
 
-    def record(self, session: int, now: int) -> IdentityConflict:
+    def record(self, session: int, now: Milliseconds) -> IdentityConflict:
         """Return a copy that includes the session of a new presence."""
         if session == self.session:
             return self

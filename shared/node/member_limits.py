@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.node.rate_limit import RateLimiter
 from fleetfed.shared.wire.chunks import continues_message
@@ -29,7 +30,7 @@ class MemberLimits:
         self._answers = RateLimiter(rate=1 / _OVERLOAD_RECEIPT_INTERVAL_SECONDS, burst=0)
         self._rejected: dict[MemberTopic, tuple[bytes, int]] = {}
 
-    def check(self, topic: MemberTopic, payload: bytes, now: int) -> None:
+    def check(self, topic: MemberTopic, payload: bytes, now: Milliseconds) -> None:
         """Count one message that came at ``now`` (unix milliseconds).
 
         Raises:
@@ -50,7 +51,7 @@ class MemberLimits:
                 self._rejected[topic] = payload, now
             raise
 
-    def due(self, now: int) -> list[tuple[MemberTopic, bytes]]:
+    def due(self, now: Milliseconds) -> list[tuple[MemberTopic, bytes]]:
         """Return the last rejected presence of each member that has since become quiet."""
         if not self._rejected:
             return []
@@ -64,7 +65,7 @@ class MemberLimits:
             del self._rejected[topic]
         return presences
 
-    def spend(self, topic: MemberTopic, cost: int, now: int) -> None:
+    def spend(self, topic: MemberTopic, cost: int, now: Milliseconds) -> None:
         """Count something that takes as much work as ``cost`` messages.
 
         Raises:
@@ -75,6 +76,6 @@ class MemberLimits:
             detail = f"{topic.member} is sending more than {MAX_MESSAGES_PER_SECOND} messages per second"
             raise RemoteProtocolError(RejectReason.OVERLOADED, detail)
 
-    def answer_due(self, topic: MemberTopic, now: int) -> bool:
+    def answer_due(self, topic: MemberTopic, now: Milliseconds) -> bool:
         """Return whether to tell the member that it sends too much, which happens once in ten seconds."""
         return self._answers.allows(f"{topic.kind}/{topic.member}", now=now / 1000)

@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.unknown_fields import UnknownFields
 from fleetfed.shared.trust.certificates import Certificate
@@ -91,10 +92,10 @@ class OwnPresence:
     def _problem(self) -> str:
         return TOO_OLD_PROBLEM if self._unknown and self._unknown.blocking else self.problem
 
-    def _encode(self, state: MemberState, *, since: int, problem: str = "") -> bytes:
+    def _encode(self, state: MemberState, *, since: Milliseconds, problem: str = "") -> bytes:
         return codec.encode(self._build(state, since=since, problem=problem))
 
-    def _build(self, state: MemberState, *, since: int, problem: str) -> Presence:
+    def _build(self, state: MemberState, *, since: Milliseconds, problem: str) -> Presence:
         connected = state in (MemberState.READY, MemberState.RESTING, MemberState.NOT_READY)
         presence = Presence(
             state=state,

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.verifier import Verifier
@@ -81,7 +82,7 @@ class _Sender:
     """
 
     assembler: Assembler
-    last_chunk_at: int
+    last_chunk_at: Milliseconds
     certificate: Certificate | None = None
     rejected: SignedHeader | None = None
 
@@ -127,7 +128,7 @@ class MessageReassembler:
         """Allow the next message of a member, once its last one was handled."""
         self._busy.discard(member)
 
-    def feed(self, member: str, frame: bytes, now: int) -> Reassembled | None:
+    def feed(self, member: str, frame: bytes, now: Milliseconds) -> Reassembled | None:
         """Handle a chunk or an inquiry from the member that the topic names; after `CompleteMessage` call `done`."""
         if member in self._busy:
             return None
@@ -185,7 +186,7 @@ class MessageReassembler:
         sender.certificate = certificate
         sender.rejected = None
 
-    def _make_room(self, size: int, now: int) -> None:
+    def _make_room(self, size: int, now: Milliseconds) -> None:
         if self.reserved + size <= self._budget_bytes:
             return
         for member, sender in list(self._senders.items()):

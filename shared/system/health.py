@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from fleetfed.shared.clock import format_time, unix_ms
+from fleetfed.shared.clock import Milliseconds, format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system import console
 
@@ -28,7 +28,7 @@ WAITING_MESSAGE: Final = "takes part in no round:"
 """Marks the problem of a service that runs only to report that it cannot read its state."""
 
 
-def find_problem(status: Mapping[str, Any], *, now: int, max_age_seconds: float = STALE_STATUS_SECONDS) -> str:
+def find_problem(status: Mapping[str, Any], *, now: Milliseconds, max_age_seconds: float = STALE_STATUS_SECONDS) -> str:
     """Return one line that describes the problem, or an empty string for a healthy service.
 
     Args:
@@ -148,7 +148,9 @@ def _format_value(name: str, value: Any) -> str:
     return "; ".join(map(str, value)) if isinstance(value, list) else str(value)
 
 
-def report(read: Callable[[], Mapping[str, Any]], *, now: int, max_age_seconds: float = STALE_STATUS_SECONDS) -> int:
+def report(
+    read: Callable[[], Mapping[str, Any]], *, now: Milliseconds, max_age_seconds: float = STALE_STATUS_SECONDS
+) -> int:
     """Print the problem in one line, for ``status --healthy``. Return the exit code, 0 for a healthy service.
 
     Args:

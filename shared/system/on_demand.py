@@ -9,6 +9,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import NotReadyError
 
 if TYPE_CHECKING:
@@ -43,11 +44,11 @@ class IdleWatch:
         wait_ms: ``wait_ms`` in milliseconds.
     """
 
-    def __init__(self, wait: float, *, now: int) -> None:
+    def __init__(self, wait: float, *, now: Milliseconds) -> None:
         self.wait_ms = round(1000 * wait)
         self._started_at = self._ready_at = self._active_at = now
 
-    def expected_from(self, node: Presence | None, *, now: int, fleet_time: int) -> Workload:
+    def expected_from(self, node: Presence | None, *, now: Milliseconds, fleet_time: Milliseconds) -> Workload:
         """Return whether a member can expect work from its node, given the node's last presence."""
         # This import is late because command lines read the constants above, and `--help` must start fast.
         from fleetfed.shared.wire.messages import MemberState
@@ -60,11 +61,11 @@ class IdleWatch:
         finished = node.state is MemberState.SLEEPING and fleet_time - node.since <= now - self._started_at
         return Workload.NONE if is_always_on or finished else Workload.EXPECTED
 
-    def record_activity(self, now: int) -> None:
+    def record_activity(self, now: Milliseconds) -> None:
         """Record work that may be over before the next call of `is_over`."""
         self._active_at = now
 
-    def is_over(self, workload: Workload, *, not_ready_reason: str, now: int) -> bool:
+    def is_over(self, workload: Workload, *, not_ready_reason: str, now: Milliseconds) -> bool:
         """Return whether the process should exit now.
 
         Args:

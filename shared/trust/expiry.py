@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Final
 
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire.fields import Count, Id, Millis
 
@@ -19,7 +19,7 @@ MAX_EXPIRIES: Final = 100
 """The coordinator is told this many of the earliest dates."""
 
 
-def is_limited(not_before: int, not_after: int) -> bool:
+def is_limited(not_before: Milliseconds, not_after: Milliseconds) -> bool:
     """Return whether a certificate with these dates has less than the default lifetime."""
     return not_after - not_before < UNLIMITED_LIFETIME_DAYS * DAY_MS
 
@@ -47,7 +47,7 @@ class Expiry:
             return f"fleetfed keys add-ca {self.name} --listener {self.listener} --chain FILE --crl FILE"
         return f"fleetfed keys renew-certificates {self.name}"
 
-    def warning(self, now: int) -> str:
+    def warning(self, now: Milliseconds) -> str:
         """Return what expires, when, and what to do."""
         subject = "certificate or revocation list of the CA" if self.listener else "certificate of"
         days = (self.at - now) / DAY_MS

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.schema import MUST_UNDERSTAND_KEY
 from fleetfed.shared.trust import files, tuf
@@ -118,7 +118,7 @@ class TrustSet:
         if unknown and self.trust is not None:
             self.trust = replace(self.trust, too_old=unknown)
 
-    def update(self, data: bytes, *, now: int) -> bool:
+    def update(self, data: bytes, *, now: Milliseconds) -> bool:
         """Apply a received bundle, and return whether anything is new.
 
         Args:
@@ -227,7 +227,9 @@ class TrustSet:
             )
         return timestamp
 
-    def _verify(self, timestamp: Metadata[Timestamp], bundle: TrustBundle, now: int | None) -> tuple[_Current, Trust]:
+    def _verify(
+        self, timestamp: Metadata[Timestamp], bundle: TrustBundle, now: Milliseconds | None
+    ) -> tuple[_Current, Trust]:
         """Verify all parts that the timestamp names; without ``now`` nothing can have expired."""
         root = self._root.signed
         old = self._current
@@ -250,7 +252,7 @@ class TrustSet:
         current = _Current(timestamp, snapshot)
         return current, self._trust(bundle, targets, current)
 
-    def _targets(self, snapshot: Metadata[Snapshot], data: bytes, now: int | None) -> Metadata[Targets]:
+    def _targets(self, snapshot: Metadata[Snapshot], data: bytes, now: Milliseconds | None) -> Metadata[Targets]:
         """Return the targets, if they are the ones that the snapshot lists."""
         name = tuf.TARGETS_METADATA_FILE
         meta = snapshot.signed.meta.get(name)
@@ -345,7 +347,7 @@ def _digest_of(root: Metadata[Root]) -> bytes:
     return digest(root.signed_bytes)
 
 
-def _check_expiry(part: _Part, name: str, now: int | None) -> None:
+def _check_expiry(part: _Part, name: str, now: Milliseconds | None) -> None:
     if now is not None and now >= tuf.to_unix_ms(part.signed.expires):
         raise RemoteProtocolError(
             RejectReason.STALE_TRUST,
@@ -364,7 +366,7 @@ def _check_version(description: str, version: int, expected_version: int) -> Non
         raise metadata_error(f"{description}: expected version {expected_version}, found version {version}")
 
 
-def _issued_at(timestamp: Metadata[Timestamp], owners_expiry: int) -> int:
+def _issued_at(timestamp: Metadata[Timestamp], owners_expiry: Milliseconds) -> Milliseconds:
     """Return when the timestamp was signed; 0 if it does not state a valid time.
 
     A member without a clock starts from this time. A thief of the timestamp key must not move it past

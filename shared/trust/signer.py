@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire import codec, limits
@@ -86,9 +87,9 @@ class Signer:
         kind: MessageKind,
         body: object,
         *,
-        now: int,
+        now: Milliseconds,
         round: int = 0,
-        lifetime: int = 0,
+        lifetime: Milliseconds = 0,
         extension: bytes = b"",
     ) -> SignedMessage:
         """Sign a dataclass of `messages` as ``kind``, compressed where that helps.
@@ -125,9 +126,9 @@ class Signer:
         *,
         raw_size: int,
         compressed: bool,
-        now: int,
+        now: Milliseconds,
         round: int = 0,
-        lifetime: int = 0,
+        lifetime: Milliseconds = 0,
         extension: bytes = b"",
         body_hash: Digest | None = None,
     ) -> SignedMessage:
@@ -160,9 +161,9 @@ class Signer:
         *,
         body_size: int,
         extension_size: int,
-        now: int,
+        now: Milliseconds,
         round: int = 0,
-        lifetime: int = 0,
+        lifetime: Milliseconds = 0,
     ) -> SignedMessage:
         """Sign a message whose body and extension depend on its header, such as keys that are bound to it.
 
@@ -188,9 +189,9 @@ class Signer:
     def _header(
         self,
         kind: MessageKind,
-        now: int,
+        now: Milliseconds,
         round: int,
-        lifetime: int,
+        lifetime: Milliseconds,
         *,
         body_size: int,
         raw_size: int,

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict
 
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, UnreadableStateError
 from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
 from fleetfed.shared.trust.checkpoint import TrustCheckpoint
@@ -101,7 +101,7 @@ class TrustStore:
         """The coordinators' keys; empty until metadata has been verified."""
         return self.trust.coordinators if self.trust is not None else frozenset()
 
-    def apply_bundle(self, data: bytes, *, now: int) -> bool:
+    def apply_bundle(self, data: bytes, *, now: Milliseconds) -> bool:
         """Apply a bundle, and return whether it is new. A new one is then durable and active.
 
         Raises:
@@ -120,11 +120,11 @@ class TrustStore:
         return is_new
 
     @property
-    def issued(self) -> int:
+    def issued(self) -> Milliseconds:
         """The time at which the last verified timestamp was signed, in unix milliseconds."""
         return self.trust.issued if self.trust is not None else 0
 
-    def status(self, now: int) -> TrustFacts:
+    def status(self, now: Milliseconds) -> TrustFacts:
         """Return versions, expiry and warnings for status files."""
         trust = self.trust or Trust()
         now += self._verifier.expiry_lead()
@@ -153,7 +153,7 @@ class TrustStore:
         self._verifier.install(self._set.trust or Trust())
 
 
-def warnings(trust: Trust, now: int) -> list[str]:
+def warnings(trust: Trust, now: Milliseconds) -> list[str]:
     """Return a line for each key holder who has to sign again soon; empty if none has."""
     if not trust.expires:
         return ["the trust metadata may be stale: no timestamp has arrived from the coordinator yet"]

@@ -27,6 +27,7 @@ from tuf.api.metadata import (
 )
 from tuf.api.serialization import DeserializationError, SerializationError
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.keys import SigningKey, is_valid_signature
 from fleetfed.shared.wire.envelope import SIGNATURE_BYTES, KeyId, key_id
@@ -182,7 +183,7 @@ def check_file(file: BaseFile, data: bytes, description: str) -> None:
         raise metadata_error(f"{description}: {error}") from error
 
 
-def to_unix_ms(moment: datetime) -> int:
+def to_unix_ms(moment: datetime) -> Milliseconds:
     """Convert a time to unix milliseconds."""
     return int(moment.timestamp()) * 1000
 

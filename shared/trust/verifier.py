@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, TypeVar
 
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.trust import admission, certificates
 from fleetfed.shared.trust.certificates import OPERATOR_ROLES, Certificate, RevokedSerials, Role
@@ -107,8 +107,8 @@ class Trust:
     revocations: int = 0
     versions: dict[str, int] = field(default_factory=dict)
     expiries: dict[str, int] = field(default_factory=dict)
-    expires: int = 0
-    issued: int = 0
+    expires: Milliseconds = 0
+    issued: Milliseconds = 0
     too_old: str = ""
 
     def outdated(self) -> Trust:
@@ -273,7 +273,7 @@ class Verifier:
             follower.revoke(revocations)
         return True
 
-    def open_revocations(self, data: bytes, *, now: int, short: bool = False) -> Revocations:
+    def open_revocations(self, data: bytes, *, now: Milliseconds, short: bool = False) -> Revocations:
         """Verify that the authority signed a revocation list, and return it.
 
         Args:
@@ -291,7 +291,7 @@ class Verifier:
             return codec.decode(Revocations, header.extension, limit=MAX_EXTENSION_BYTES)
         return decode_signed(Revocations, header.fields, memoryview(data)[header.size :])
 
-    def restore(self, data: bytes, *, now: int, short: bool = False) -> None:
+    def restore(self, data: bytes, *, now: Milliseconds, short: bool = False) -> None:
         """Reactivate a list that was verified when it was kept.
 
         It is checked as of its issue time. A clock that is not set yet, or an authority certificate that has expired
@@ -308,7 +308,7 @@ class Verifier:
         issued = parse_header(data).fields.issued_at
         self.revoke(self.open_revocations(data, now=issued or now, short=short))
 
-    def restore_or_wait(self, data: bytes, *, now: int, short: bool = False) -> bool:
+    def restore_or_wait(self, data: bytes, *, now: Milliseconds, short: bool = False) -> bool:
         """Reactivate a stored list as `restore` does, and return whether that worked.
 
         A list that cannot be read may revoke anyone. So no plan, manifest or commit is accepted until the authority's
@@ -354,7 +354,7 @@ class Verifier:
             return False
         return self.revoke(revocations)
 
-    def _signed_version(self, data: bytes, now: int) -> int:
+    def _signed_version(self, data: bytes, now: Milliseconds) -> int:
         with suppress(RemoteProtocolError):
             header = parse_header(data)
             self.header(header, kind=MessageKind.REVOCATIONS, now=header.fields.issued_at or now)
@@ -369,7 +369,7 @@ class Verifier:
             raise TooOldError(self._unreadable_list.too_old)
         raise RemoteProtocolError(RejectReason.STALE_TRUST, self._unreadable_list.reason)
 
-    def certificate(self, encoded: bytes, *, now: int) -> Certificate:
+    def certificate(self, encoded: bytes, *, now: Milliseconds) -> Certificate:
         """Verify a certificate: authority, fleet, time, revocation.
 
         Raises:
@@ -400,7 +400,7 @@ class Verifier:
             raise RemoteProtocolError(RejectReason.REVOKED, f"{certificate.id} is revoked")
         return certificate
 
-    def check_plan(self, plan: Plan, *, now: int) -> None:
+    def check_plan(self, plan: Plan, *, now: Milliseconds) -> None:
         """Reject a plan that is weaker than the pinned policy, or that arrives after the trust metadata has expired.
 
         Args:
@@ -489,7 +489,9 @@ class Verifier:
         keys = (authority.public_key for authority in self._authorities.values() if authority.is_offline)
         return any(admission.is_admitted(device, certificate.fleet, key) for key in keys)
 
-    def header(self, header: SignedHeader, *, kind: MessageKind, now: int, sender: str | None = None) -> Certificate:
+    def header(
+        self, header: SignedHeader, *, kind: MessageKind, now: Milliseconds, sender: str | None = None
+    ) -> Certificate:
         """Verify a header; return the certificate of its signer.
 
         Args:
@@ -534,7 +536,7 @@ class Verifier:
         return certificate
 
     def open(
-        self, data: bytes, cls: type[T], *, kind: MessageKind, now: int, sender: str | None = None
+        self, data: bytes, cls: type[T], *, kind: MessageKind, now: Milliseconds, sender: str | None = None
     ) -> tuple[T, SignedHeader, Certificate]:
         """Verify a whole message and decode its body as ``cls``.
 

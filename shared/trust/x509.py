@@ -16,6 +16,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
+
 _PEM_BLOCK_PATTERN: Final = re.compile(rb"-----BEGIN (X509 CRL|CERTIFICATE)-----(.+?)-----END \1-----", re.DOTALL)
 _SEQUENCE_TAG: Final = 0x30
 _VERSION_TAG: Final = 0xA0
@@ -35,8 +37,8 @@ class ValidityPeriod:
     """
 
     name: str
-    begins: int
-    ends: int
+    begins: Milliseconds
+    ends: Milliseconds
 
 
 def read(path: Path) -> list[ValidityPeriod]:
@@ -56,7 +58,7 @@ def read(path: Path) -> list[ValidityPeriod]:
     return periods
 
 
-def earliest_end(path: Path) -> int:
+def earliest_end(path: Path) -> Milliseconds:
     """Return when the first certificate or revocation list of a PEM file expires, in unix milliseconds.
 
     Raises:

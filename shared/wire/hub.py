@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Literal
 
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.admission import AdmittedDevice, Grant
 from fleetfed.shared.wire.codec import SPARSE
@@ -143,7 +143,7 @@ class InvitationRow:
     state: str
     used: int
     uses: int
-    expires: int
+    expires: Milliseconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,10 +160,10 @@ class EnrolledRow:
     site: str
     owner: str
     serial: int
-    not_after: int
+    not_after: Milliseconds
     spent: int
-    revoked: int
-    locked_out: int
+    revoked: Milliseconds
+    locked_out: Milliseconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.schema import Length, Range, if_unknown
 from fleetfed.shared.version import FORMAT_VERSION
@@ -785,7 +786,7 @@ class Presence(MemberStatus):
             return False
         return self.session != last.session or self.connection < last.connection
 
-    def is_outdated(self, now: int) -> bool:
+    def is_outdated(self, now: Milliseconds) -> bool:
         """Return whether this is the last presence of a member that no broker admits anymore.
 
         A will is never outdated. Its member may have renewed the certificate since, and no round waits for that member.

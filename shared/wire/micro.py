@@ -9,12 +9,13 @@ from __future__ import annotations
 import struct
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.limits import MICRO_CHUNK_BYTES
 
 _EXTENSION_STRUCT: Final = struct.Struct("<QQ")
 
 
-def encode_extension(*, version: int, decided: int) -> bytes:
+def encode_extension(*, version: int, decided: Milliseconds) -> bytes:
     """Return the header's extension: the model version, and the time of the release decision in unix milliseconds."""
     return _EXTENSION_STRUCT.pack(version, decided)
 

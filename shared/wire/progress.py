@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
+
 FIRST_REPORT_DELAY_MS: Final = 5_000
 """A shorter transfer is not reported."""
 _MIN_REPORT_INTERVAL_MS: Final = 10_000
@@ -25,7 +27,7 @@ class Progress:
         elapsed_ms: milliseconds from the start to the last call of `advance`.
     """
 
-    def __init__(self, size: int, *, done: int, now: int) -> None:
+    def __init__(self, size: int, *, done: int, now: Milliseconds) -> None:
         self.elapsed_ms = 0
         self._size = size
         self._done_bytes = self._resumed_bytes = done
@@ -42,7 +44,7 @@ class Progress:
         """The progress, from 0 to 100."""
         return 100 * self._done_bytes // self._size
 
-    def advance(self, size: int, now: int) -> bool:
+    def advance(self, size: int, now: Milliseconds) -> bool:
         """Count ``size`` more bytes; return whether a report is due."""
         self._done_bytes = min(self._size, self._done_bytes + size)
         self.elapsed_ms = max(0, now - self._began)

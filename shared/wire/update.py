@@ -10,6 +10,7 @@ import struct
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader
 from fleetfed.shared.wire.limits import MAX_USAGE_COUNTER
@@ -38,8 +39,8 @@ class Usage(NamedTuple):
 
     sent: int = 0
     received: int = 0
-    processor: int = 0
-    training: int = 0
+    processor: Milliseconds = 0
+    training: Milliseconds = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

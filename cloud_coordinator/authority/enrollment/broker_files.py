@@ -25,6 +25,7 @@ from fleetfed.cloud_coordinator.authority.enrollment.authority import CA_BUNDLE_
 from fleetfed.cloud_coordinator.authority.enrollment.config import BrokerFiles
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.keys.external_ca import is_list_signed
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import DISK, write_atomic
 from fleetfed.shared.wire.topics import MemberKind
@@ -66,7 +67,7 @@ def _verify_lists(pem: bytes, authorities: list[x509.Certificate]) -> None:
 
 
 def broker_files(
-    enroller: Enroller, inventory: str, *, now: int, listed: bool = False, topic_prefix: str = ""
+    enroller: Enroller, inventory: str, *, now: Milliseconds, listed: bool = False, topic_prefix: str = ""
 ) -> dict[str, bytes]:
     """Return a broker's files by name.
 
@@ -88,7 +89,7 @@ def broker_files(
     return {"ca.pem": bundle + enroller.tls_authority, "crl.pem": crl + enroller.crl(now=now), "acl": acl.encode()}
 
 
-def write_broker_files(enroller: Enroller, settings: BrokerFiles, *, now: int) -> Path:
+def write_broker_files(enroller: Enroller, settings: BrokerFiles, *, now: Milliseconds) -> Path:
     """Atomically replace an existing broker's files and reload the broker. Return the files' directory.
 
     Raises:

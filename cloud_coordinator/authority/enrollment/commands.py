@@ -10,6 +10,7 @@ from fleetfed.cloud_coordinator.authority.enrollment.broker_files import broker_
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.enrollment.store import Token
 from fleetfed.cloud_coordinator.authority.keys.network import Network
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.device_names import safe_name
@@ -18,7 +19,7 @@ from fleetfed.shared.wire import hub
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 
-def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: int) -> hub.HubReply:
+def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: Milliseconds) -> hub.HubReply:
     """Execute a command at ``now``, in unix milliseconds. Call this from one thread at a time.
 
     Raises:
@@ -79,7 +80,7 @@ def execute(enroller: Enroller, command: OpenedMessage[hub.HubCommand], *, now: 
             return hub.HubReply(invitations=invitations, devices=tuple(devices))
 
 
-def _authenticate_operator(enroller: Enroller, command: OpenedMessage[hub.HubCommand], now: int) -> str:
+def _authenticate_operator(enroller: Enroller, command: OpenedMessage[hub.HubCommand], now: Milliseconds) -> str:
     """Return the ID of the signer, who must be an unrevoked operator of the whole fleet."""
     certificate = enroller.decisions.read().verifier.certificate(command.body.certificate, now=now)
     if certificate.public_key != command.key:
@@ -89,7 +90,7 @@ def _authenticate_operator(enroller: Enroller, command: OpenedMessage[hub.HubCom
     return certificate.id
 
 
-def _invite(enroller: Enroller, request: hub.InviteDevices, now: int) -> hub.HubReply:
+def _invite(enroller: Enroller, request: hub.InviteDevices, now: Milliseconds) -> hub.HubReply:
     trust = request.root, request.bundle, request.revocations
     token = enroller.add_token(
         request.grant, lifetime=request.lifetime, uses=request.uses, spent=request.spent, trust=trust, now=now
@@ -97,7 +98,7 @@ def _invite(enroller: Enroller, request: hub.InviteDevices, now: int) -> hub.Hub
     return hub.HubReply(invitations=(_invitation_row(token, now),))
 
 
-def _invitation_row(token: Token, now: int) -> hub.InvitationRow:
+def _invitation_row(token: Token, now: Milliseconds) -> hub.InvitationRow:
     return hub.InvitationRow(
         label=token.label,
         site=token.site,

@@ -8,6 +8,7 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.authority.enrollment.store import Device, Token
 from fleetfed.cloud_coordinator.authority.keys.admissions import MOVES_FILE, Move, read_moves
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, TooOldError
 from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION
 from fleetfed.shared.trust.identity import Identity
@@ -31,7 +32,7 @@ class Decisions:
     """
 
     verifier: Verifier
-    signed_at: int
+    signed_at: Milliseconds
     moves: dict[str, Move]
     issuers: dict[KeyId, bytes]
 

@@ -34,7 +34,7 @@ from fleetfed.cloud_coordinator.authority.keys.tls_authority import (
     read_request,
 )
 from fleetfed.shared.audit.log import AuditEntry, AuditLog
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import admission, certificates, enrollment
 from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION, Certificate, Role
@@ -53,7 +53,7 @@ _RENEWAL_LIFETIME_DIVISOR: Final = 4
 """A certificate is not renewed before a quarter of its lifetime has passed."""
 
 
-def create_state(settings: EnrollConfig, *, now: int) -> None:
+def create_state(settings: EnrollConfig, *, now: Milliseconds) -> None:
     """Create the device registry, the audit log and the TLS authority, unless the service has them.
 
     Raises:
@@ -127,9 +127,9 @@ class Enroller:
         self,
         grant: Grant,
         *,
-        lifetime: int,
+        lifetime: Milliseconds,
         trust: tuple[bytes, bytes, bytes],
-        now: int,
+        now: Milliseconds,
         uses: int = 1,
         spent: int | None = None,
     ) -> Token:
@@ -172,7 +172,7 @@ class Enroller:
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
-    def answer(self, data: bytes, *, now: int, purpose: Purpose | None = None) -> bytes:
+    def answer(self, data: bytes, *, now: Milliseconds, purpose: Purpose | None = None) -> bytes:
         """Process a request and return the sealed answer.
 
         Args:
@@ -206,7 +206,9 @@ class Enroller:
             raise
         return answer
 
-    def _enroll(self, request: OpenedMessage[EnrollRequest], key: ClientKey, tls_key: bytes, now: int) -> bytes:
+    def _enroll(
+        self, request: OpenedMessage[EnrollRequest], key: ClientKey, tls_key: bytes, now: Milliseconds
+    ) -> bytes:
         body = request.body
         token = self._usable_token(body, now)
         admitted = admission.admit(token.grant, request.key, body.endorsement)
@@ -259,7 +261,7 @@ class Enroller:
                 RejectReason.CLONED_KEY, "this key has the serial number of another device; join again with new keys"
             )
 
-    def _usable_token(self, body: EnrollRequest, now: int) -> Token:
+    def _usable_token(self, body: EnrollRequest, now: Milliseconds) -> Token:
         token = self._store.token(body.invitation)
         if token is None:
             raise RemoteProtocolError(RejectReason.BAD_TOKEN, "the invitation is unknown, or expired long ago")
@@ -275,7 +277,7 @@ class Enroller:
                 raise RemoteProtocolError(RejectReason.EXPIRED, f"invitation {token.label} has expired")
         return token
 
-    def _renew(self, request: OpenedMessage[EnrollRequest], key: ClientKey, tls_key: bytes, now: int) -> bytes:
+    def _renew(self, request: OpenedMessage[EnrollRequest], key: ClientKey, tls_key: bytes, now: Milliseconds) -> bytes:
         stored = self._store.device(public_key=request.key) or self._restore_device(request, tls_key, now)
         device = self.decisions.read().apply(stored)
         if device.revoked:
@@ -296,12 +298,12 @@ class Enroller:
         self._store.update_admission(device)
         return self._issue(device, request, key, about, now)
 
-    def _is_fresh(self, issued: IssuedCertificate, device: Device, now: int) -> bool:
+    def _is_fresh(self, issued: IssuedCertificate, device: Device, now: Milliseconds) -> bool:
         if issued.serial != device.serial or certificates.issuer(issued.encoded) != self.identity.key.id:
             return False
         return now < issued.not_before + (issued.not_after - issued.not_before) // _RENEWAL_LIFETIME_DIVISOR
 
-    def _restore_device(self, request: OpenedMessage[EnrollRequest], tls_key: bytes, now: int) -> Device:
+    def _restore_device(self, request: OpenedMessage[EnrollRequest], tls_key: bytes, now: Milliseconds) -> Device:
         """Register a device from a lost or stolen registry, so that a new hub needs nothing from the old one.
 
         An admission alone is not enough, because it would bypass its invitation's count and expiry.
@@ -338,7 +340,7 @@ class Enroller:
         request: OpenedMessage[EnrollRequest],
         key: ClientKey,
         about: dict[str, str],
-        now: int,
+        now: Milliseconds,
         *,
         trust: str = "",
     ) -> bytes:
@@ -402,7 +404,7 @@ class Enroller:
 
     # --- Lockouts -----------------------------------------------------------------------------------------------------
 
-    def lock_out(self, names: Sequence[str], *, operator_id: str, now: int) -> None:
+    def lock_out(self, names: Sequence[str], *, operator_id: str, now: Milliseconds) -> None:
         """Make the brokers and this service reject devices, and cancel invitations.
 
         Rounds are not affected: only the authority revokes a device.
@@ -431,7 +433,7 @@ class Enroller:
                 self._store.revoke_token(number, now)
                 self._record(operator_id, "token.revoke", now, token=label)
 
-    def unlock(self, names: Sequence[str], *, operator_id: str, now: int) -> None:
+    def unlock(self, names: Sequence[str], *, operator_id: str, now: Milliseconds) -> None:
         """Undo `lock_out` for devices.
 
         Raises:
@@ -464,7 +466,7 @@ class Enroller:
             devices.append(decisions.apply(device))
         return devices
 
-    def crl(self, *, now: int) -> bytes:
+    def crl(self, *, now: Milliseconds) -> bytes:
         """Return the TLS revocation list of enrolled devices, PEM."""
         with self._lock:
             devices = map(self.decisions.read().apply, self._store.devices())
@@ -496,7 +498,7 @@ class Enroller:
         with self._lock:
             return self._store.names()
 
-    def delete_name(self, device: str, *, operator_id: str, now: int) -> None:
+    def delete_name(self, device: str, *, operator_id: str, now: Milliseconds) -> None:
         """Delete a device's name, if it has one. The audit log gets only the ID."""
         with self._transaction():
             if self._store.delete_name(device):
@@ -513,14 +515,14 @@ class Enroller:
                 if device is not None and (moved := decisions.apply(device)).serial != device.serial:
                     self._store.update_admission(moved)
 
-    def prune(self, *, now: int) -> None:
+    def prune(self, *, now: Milliseconds) -> None:
         """Delete answers, tokens and certificates that no device can need any more."""
         with self._transaction():
             self._store.forget_answers(now - _ANSWER_RETENTION_MS)
             self._store.forget_tokens(now - _ANSWER_RETENTION_MS)
             self._store.forget_certificates()
 
-    def check_audit_log(self, *, now: int) -> None:
+    def check_audit_log(self, *, now: Milliseconds) -> None:
         """Note in the audit log if it was truncated since the last call; other processes append to it too."""
         with self._transaction():
             self._audit.append(now=now)
@@ -533,5 +535,5 @@ class Enroller:
         with self._lock, self._store.transaction():
             yield
 
-    def _record(self, actor: str, action: str, now: int, **about: str | int) -> None:
+    def _record(self, actor: str, action: str, now: Milliseconds, **about: str | int) -> None:
         self._audit.append(AuditEntry(who=actor, what=action, about=about), now=now)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import CorruptStateError, StorageError
 from fleetfed.shared.system.database import WrongSchemaError, open_database, transaction
 from fleetfed.shared.system.fatal import database_error
@@ -67,12 +68,12 @@ class Token:
     device: str
     signature: bytes
     spent_rounds: int | None
-    created: int
-    expires: int
+    created: Milliseconds
+    expires: Milliseconds
     trust: str
     uses: int = 1
     used: int = 0
-    revoked: int = 0
+    revoked: Milliseconds = 0
 
     @property
     def label(self) -> str:
@@ -91,7 +92,7 @@ class Token:
             signature=self.signature,
         )
 
-    def state(self, now: int) -> str:
+    def state(self, now: Milliseconds) -> str:
         """Return "revoked", "used", "expired" or "open"."""
         if self.revoked:
             return "revoked"
@@ -118,10 +119,10 @@ class Device:
     admission: bytes
     hardware: bytes
     spent_rounds: int
-    enrolled: int
-    locked_out: int = 0
+    enrolled: Milliseconds
+    locked_out: Milliseconds = 0
     name: str = ""
-    revoked: int = dataclasses.field(default=0, metadata={"stored": False})
+    revoked: Milliseconds = dataclasses.field(default=0, metadata={"stored": False})
 
     @property
     def is_excluded(self) -> bool:
@@ -147,8 +148,8 @@ class IssuedCertificate:
 
     serial: int
     device: str
-    not_before: int
-    not_after: int
+    not_before: Milliseconds
+    not_after: Milliseconds
     encoded: bytes
     tls: bytes
     tls_serial: str
@@ -250,11 +251,11 @@ class EnrollmentStore:
         """Count one use of a token."""
         self._db.execute("UPDATE token SET used = used + 1 WHERE number = ?", (number,))
 
-    def revoke_token(self, number: int, now: int) -> None:
+    def revoke_token(self, number: int, now: Milliseconds) -> None:
         """Let no more devices use a token."""
         self._db.execute("UPDATE token SET revoked = ? WHERE number = ?", (now, number))
 
-    def forget_tokens(self, before: int) -> None:
+    def forget_tokens(self, before: Milliseconds) -> None:
         """Delete tokens that expired before ``before``, and the trust metadata that only they needed."""
         self._db.execute("DELETE FROM token WHERE expires < ?", (before,))
         self._db.execute(
@@ -283,7 +284,7 @@ class EnrollmentStore:
         """Return all devices, oldest first."""
         return self._select(Device, "ORDER BY enrolled, id")
 
-    def lock_out(self, id: str, at: int) -> None:
+    def lock_out(self, id: str, at: Milliseconds) -> None:
         """Record when a device was locked out; 0 undoes that."""
         self._db.execute("UPDATE device SET locked_out = ? WHERE id = ?", (at, id))
 
@@ -328,11 +329,11 @@ class EnrollmentStore:
         rows = self._rows("SELECT answer FROM answer WHERE request = ?", request)
         return bytes(rows[0][0]) if rows else None
 
-    def add_answer(self, request: bytes, answer: bytes, now: int) -> None:
+    def add_answer(self, request: bytes, answer: bytes, now: Milliseconds) -> None:
         """Store the answer to a request."""
         self._db.execute("INSERT INTO answer (request, answer, created) VALUES (?, ?, ?)", (request, answer, now))
 
-    def forget_answers(self, before: int) -> None:
+    def forget_answers(self, before: Milliseconds) -> None:
         """Delete answers that were given before ``before``."""
         self._db.execute("DELETE FROM answer WHERE created < ?", (before,))
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtocolError, StorageError, TooOldError
 from fleetfed.shared.system.files import lock_file, write_atomic
 from fleetfed.shared.trust import admission
@@ -61,7 +62,9 @@ def read_moves(directory: Path) -> dict[str, Move]:
         raise StorageError(f"{path} is corrupt: {error}. Restore it from a backup of the key directory") from error
 
 
-def invite(keyring: Keyring, *, site: str = "", owner: str = "", device: str = "", now: int) -> tuple[bytes, Grant]:
+def invite(
+    keyring: Keyring, *, site: str = "", owner: str = "", device: str = "", now: Milliseconds
+) -> tuple[bytes, Grant]:
     """Create an invitation for devices, and record it in the audit log.
 
     Args:
@@ -116,7 +119,12 @@ def serials_of(keyring: Keyring, devices: Sequence[AdmittedDevice]) -> list[int]
 
 
 def move(
-    keyring: Keyring, devices: Sequence[AdmittedDevice], site: str, *, now: int, active: Revocations | None = None
+    keyring: Keyring,
+    devices: Sequence[AdmittedDevice],
+    site: str,
+    *,
+    now: Milliseconds,
+    active: Revocations | None = None,
 ) -> None:
     """Admit devices at another site, and revoke them at the old one. After a crash, repeat the call.
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from tuf.api.metadata import DelegatedRole, Delegations
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.tuf import (
     Ed25519Key,
@@ -32,7 +33,7 @@ class Signers:
     threshold: int = 1
 
 
-def root(version: int, expires: int, roles: Mapping[str, Signers]) -> Metadata[Root]:
+def root(version: int, expires: Milliseconds, roles: Mapping[str, Signers]) -> Metadata[Root]:
     """Create the root metadata, which lists each role's keys.
 
     Args:
@@ -54,7 +55,7 @@ def root(version: int, expires: int, roles: Mapping[str, Signers]) -> Metadata[R
 
 
 def targets(
-    version: int, expires: int, files: Mapping[str, bytes], *, rounds: Sequence[Ed25519Key]
+    version: int, expires: Milliseconds, files: Mapping[str, bytes], *, rounds: Sequence[Ed25519Key]
 ) -> Metadata[Targets]:
     """Create the owners' targets metadata.
 
@@ -76,7 +77,7 @@ def targets(
     )
 
 
-def snapshot(version: int, expires: int, parts: Mapping[str, bytes]) -> Metadata[Snapshot]:
+def snapshot(version: int, expires: Milliseconds, parts: Mapping[str, bytes]) -> Metadata[Snapshot]:
     """Create the snapshot metadata, which lists the versions of all `Targets`, by file name."""
     return Metadata(
         Snapshot(
@@ -90,7 +91,9 @@ def snapshot(version: int, expires: int, parts: Mapping[str, bytes]) -> Metadata
     )
 
 
-def timestamp(version: int, expires: int, current: bytes, *, issued: int, revocations: int) -> Metadata[Timestamp]:
+def timestamp(
+    version: int, expires: Milliseconds, current: bytes, *, issued: Milliseconds, revocations: int
+) -> Metadata[Timestamp]:
     """Create the timestamp metadata for the current snapshot.
 
     Args:

@@ -8,7 +8,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.errors import ConfigError
 
 
@@ -39,7 +39,7 @@ def is_list_signed(revoked: x509.CertificateRevocationList, authorities: list[x5
     return any(revoked.is_signature_valid(key) for key in keys)  # type: ignore[arg-type]
 
 
-def read_authority(chain: Path, crl: Path, *, now: int) -> tuple[bytes, bytes]:
+def read_authority(chain: Path, crl: Path, *, now: Milliseconds) -> tuple[bytes, bytes]:
     """Return a CA's certificate chain and its revocation list (PEM or DER), both as PEM.
 
     If the file has several lists, the last one is used. In a site broker's files, that is the enrollment service's

@@ -34,7 +34,7 @@ from typing import Annotated, Self
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole, Pki, external_expiries
 from fleetfed.shared import config, toml_text
 from fleetfed.shared.audit.log import AuditEntry, AuditLog, current_user
-from fleetfed.shared.clock import DAY_MS, format_time
+from fleetfed.shared.clock import DAY_MS, Milliseconds, format_time
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtocolError, StorageError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.files import lock_file, write_atomic
@@ -138,11 +138,11 @@ class IssuedIdentity:
     site: str
     upstream: str = CLOUD_SITE
     owner: str = ""
-    not_before: int
-    not_after: int
+    not_before: Milliseconds
+    not_after: Milliseconds
     public_key: str = ""
     listener: BrokerPort = BrokerPort.SITE
-    revoked: int = 0
+    revoked: Milliseconds = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -161,7 +161,7 @@ class Keyring:
         self._cached_registry: tuple[bytes, tuple[IssuedIdentity, ...]] | None = None
 
     @classmethod
-    def create(cls, directory: Path, fleet: str, *, now: int, passphrase: str = "") -> Self:
+    def create(cls, directory: Path, fleet: str, *, now: Milliseconds, passphrase: str = "") -> Self:
         """Create an authority with its TLS authorities in a directory that has none.
 
         Args:
@@ -252,12 +252,12 @@ class Keyring:
         """Return the path of the TLS revocation list (PEM) for a broker's port."""
         return self.directory / "tls" / f"crl-{listener}.pem"
 
-    def write_crl(self, *, now: int) -> None:
+    def write_crl(self, *, now: Milliseconds) -> None:
         """Write the brokers' CA bundles and TLS revocation lists again."""
         with self._locked():
             Pki.open(self.directory / "tls").write_crl(now=now)
 
-    def add_ca(self, name: str, chain: Path, crl: Path, listener: BrokerPort, *, now: int) -> None:
+    def add_ca(self, name: str, chain: Path, crl: Path, listener: BrokerPort, *, now: Milliseconds) -> None:
         """Make brokers accept the TLS certificates of an external CA, or replace its revocation list.
 
         Raises:
@@ -289,7 +289,11 @@ class Keyring:
         return self.directory / "identities" / member
 
     def issue(
-        self, requests: Sequence[NewMember], *, now: int, progress: Callable[[IssuedIdentity], None] = lambda _: None
+        self,
+        requests: Sequence[NewMember],
+        *,
+        now: Milliseconds,
+        progress: Callable[[IssuedIdentity], None] = lambda _: None,
     ) -> tuple[IssuedIdentity, ...]:
         """Issue identities for new members and write their directories.
 
@@ -351,7 +355,7 @@ class Keyring:
                 progress(member)
         return issued
 
-    def extend(self, names: Sequence[str], *, now: int, days: int | None = None) -> tuple[IssuedIdentity, ...]:
+    def extend(self, names: Sequence[str], *, now: Milliseconds, days: int | None = None) -> tuple[IssuedIdentity, ...]:
         """Write certificates that expire later, even for expired ones. Ids, keys and serial numbers stay the same.
 
         Args:
@@ -394,12 +398,12 @@ class Keyring:
                     write_atomic(directory / CERTIFICATE_FILE, self._certify(member)[1])
         return tuple(extended.values())
 
-    def audit(self, action: str, details: Iterable[dict[str, str]], *, now: int) -> None:
+    def audit(self, action: str, details: Iterable[dict[str, str]], *, now: Milliseconds) -> None:
         """Add one entry per item of ``details`` to the key directory's audit log."""
         with self._locked():
             self._audit(action, details, now)
 
-    def _audit(self, action: str, details: Iterable[dict[str, str]], now: int) -> None:
+    def _audit(self, action: str, details: Iterable[dict[str, str]], now: Milliseconds) -> None:
         log = AuditLog(self.directory, self._authority, (self.directory / "authority.bin").read_bytes())
         log.append(*(AuditEntry(who=current_user(), what=action, about=dict(detail)) for detail in details), now=now)
 
@@ -447,7 +451,7 @@ class Keyring:
         return service_certificates
 
     def revoke(
-        self, names: Sequence[str], *, now: int, active: Revocations | None = None, devices: Sequence[str] = ()
+        self, names: Sequence[str], *, now: Milliseconds, active: Revocations | None = None, devices: Sequence[str] = ()
     ) -> tuple[IssuedIdentity, ...]:
         """Revoke certificates in the registry, the signed list (`revocations`) and the TLS revocation lists.
 
@@ -529,7 +533,7 @@ class Keyring:
         members: Sequence[IssuedIdentity],
         authorities: Pki,
         *,
-        now: int,
+        now: Milliseconds,
         active: Revocations | None,
         extra_serials: Sequence[int] = (),
         extra_devices: Sequence[str] = (),
@@ -627,7 +631,7 @@ class Keyring:
         return lock_file(self.directory / ".lock", wait=True)
 
 
-def _revoke_tls_certificates(members: Sequence[IssuedIdentity], authorities: Pki, *, now: int) -> None:
+def _revoke_tls_certificates(members: Sequence[IssuedIdentity], authorities: Pki, *, now: Milliseconds) -> None:
     # A name has at most one valid certificate, because `issue` rejects a second.
     revoked = {member.id for member in members if member.revoked}
     unrevoked = {member.id for member in members if not member.revoked}
@@ -638,7 +642,7 @@ def _revoke_tls_certificates(members: Sequence[IssuedIdentity], authorities: Pki
     authorities.write_crl(now=now)
 
 
-def _revoked_serials(members: Sequence[IssuedIdentity], listed: set[int], *, now: int) -> tuple[int, ...]:
+def _revoked_serials(members: Sequence[IssuedIdentity], listed: set[int], *, now: Milliseconds) -> tuple[int, ...]:
     """Return the serial numbers of a new revocation list: the ``listed`` ones, and those of revoked members."""
     # The entry of an invitation replaces those of its devices.
     invitations = {

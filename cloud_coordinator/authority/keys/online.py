@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.delivered import owners_part
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.errors import ConfigError, TooOldError
 from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.identity import TRUST_DIRECTORY, Identity
@@ -63,11 +63,11 @@ class OnlineTrust:
         """The published bundle."""
         return self.store.bundle
 
-    def is_due(self, now: int) -> bool:
+    def is_due(self, now: Milliseconds) -> bool:
         """Return whether `renew` must be called now, or the clock was set back since the deadline was set."""
         return not self.due - TIMESTAMP_LIFETIME_MS <= now < self.due
 
-    def start(self, *, now: int) -> bool:
+    def start(self, *, now: Milliseconds) -> bool:
         """Load the metadata from the identity directory, which an operator may have replaced, and sign it.
 
         Raises:
@@ -88,7 +88,7 @@ class OnlineTrust:
             current.roots
         )
 
-    def offer(self, data: bytes, *, now: int) -> bool:
+    def offer(self, data: bytes, *, now: Milliseconds) -> bool:
         """Accept metadata from the owners, sign it as current, and activate it.
 
         Args:
@@ -104,7 +104,7 @@ class OnlineTrust:
             raise tuf.metadata_error(f"the coordinator is too old to understand {unknown}. Upgrade it first")
         return self._sign(new, now, fresh=True)
 
-    def renew(self, *, now: int) -> bool:
+    def renew(self, *, now: Milliseconds) -> bool:
         """Sign the current metadata again if that is due; return whether anything changed.
 
         Raises:
@@ -117,7 +117,7 @@ class OnlineTrust:
             raise TooOldError(self._unknown_field)
         return self._sign(self._parts, now, fresh=False)
 
-    def _sign(self, parts: TrustBundle, now: int, *, fresh: bool) -> bool:
+    def _sign(self, parts: TrustBundle, now: Milliseconds, *, fresh: bool) -> bool:
         root = tuf.parse(Root, parts.roots[-1]).signed
         timestamp_key = self._key(root, Timestamp.type)
         snapshot_key = self._key(root, Snapshot.type)
@@ -193,10 +193,10 @@ def _signed_by(key: SigningKey, part: _P | None) -> _P | None:
     return part if part is not None and key.id.hex() in part.signatures else None
 
 
-def _needs_renewal(part: Metadata[Snapshot] | Metadata[Timestamp], lifetime: int, now: int) -> bool:
+def _needs_renewal(part: Metadata[Snapshot] | Metadata[Timestamp], lifetime: Milliseconds, now: Milliseconds) -> bool:
     """Return whether half of the lifetime is over, or the expiry is too late because a clock was ahead."""
     return not lifetime // 2 < tuf.to_unix_ms(part.signed.expires) - now <= lifetime + _MAX_CLOCK_SKEW_MS
 
 
-def _next_version(previous: Metadata[Snapshot] | Metadata[Timestamp] | None, now: int) -> int:
+def _next_version(previous: Metadata[Snapshot] | Metadata[Timestamp] | None, now: Milliseconds) -> int:
     return max(previous.signed.version + 1 if previous is not None else 1, now // 1000)

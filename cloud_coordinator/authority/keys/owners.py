@@ -25,7 +25,7 @@ from typing import Final, Self
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.authoring import Signers
 from fleetfed.cloud_coordinator.authority.keys.trust_files import render_authorities, render_policy
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import files, tuf
@@ -99,7 +99,7 @@ class Owners:
         directory: Path,
         online: OnlineServices,
         *,
-        now: int,
+        now: Milliseconds,
         policy: Policy,
         root: tuple[int, int] = (2, 3),
         targets: tuple[int, int] = (2, 3),
@@ -187,7 +187,7 @@ class Owners:
     def stage_targets(
         self,
         *,
-        now: int,
+        now: Milliseconds,
         policy: Policy | None = None,
         online: OnlineServices | None = None,
         days: int = METADATA_LIFETIME_DAYS,
@@ -238,7 +238,7 @@ class Owners:
     def stage_root(
         self,
         *,
-        now: int,
+        now: Milliseconds,
         rotate: str = "",
         remove: Sequence[str] = (),
         days: int = METADATA_LIFETIME_DAYS,
@@ -294,7 +294,7 @@ class Owners:
         )
         return new_names
 
-    def stage_renewal(self, role: str, *, now: int, days: int | None = None) -> int:
+    def stage_renewal(self, role: str, *, now: Milliseconds, days: int | None = None) -> Milliseconds:
         """Stage the root or the targets with a new expiry; return that expiry in unix milliseconds.
 
         Metadata that is already staged stays as it is until it expires. Any change would void its signatures,

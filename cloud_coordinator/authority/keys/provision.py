@@ -9,6 +9,7 @@ from pathlib import Path
 from fleetfed.cloud_coordinator.authority.keys.keyring import IssuedIdentity, Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import MissingSignatures, OnlineServices, Owners
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.identity import BUNDLE_FILE, KEY_FILE, REVOCATIONS_FILE, ROOT_FILE, TRUST_DIRECTORY
@@ -50,7 +51,7 @@ def online_services_of(keyring: Keyring) -> OnlineServices:
 def make_trust(
     keyring: Keyring,
     *,
-    now: int,
+    now: Milliseconds,
     policy: Policy | None = None,
     root: tuple[int, int] = (2, 3),
     targets: tuple[int, int] = (2, 3),
@@ -82,7 +83,7 @@ def make_trust(
     return owners
 
 
-def update_trust(keyring: Keyring, members: Iterable[IssuedIdentity], *, now: int) -> list[MissingSignatures]:
+def update_trust(keyring: Keyring, members: Iterable[IssuedIdentity], *, now: Milliseconds) -> list[MissingSignatures]:
     """Update the listed services after members were issued or revoked, and provision the new members.
 
     Args:

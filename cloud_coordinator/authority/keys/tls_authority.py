@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from fleetfed.shared.clock import to_datetime
+from fleetfed.shared.clock import Milliseconds, to_datetime
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.expiry import UNLIMITED_LIFETIME_DAYS
@@ -36,7 +36,7 @@ class RevokedCertificate:
     """A revoked certificate: its serial number, and the time of the revocation (unix milliseconds)."""
 
     serial: int
-    at: int
+    at: Milliseconds
 
 
 class TlsAuthority:
@@ -55,7 +55,7 @@ class TlsAuthority:
         fleet: str,
         name: str,
         *,
-        now: int,
+        now: Milliseconds,
         days: int = UNLIMITED_LIFETIME_DAYS,
         devices: bool,
     ) -> Self:
@@ -115,7 +115,7 @@ class TlsAuthority:
         return self._certificate.public_bytes(serialization.Encoding.PEM)
 
     def issue(
-        self, name: str, unit: str, key: ClientKey, *, now: int, days: int, hosts: Sequence[str] = ()
+        self, name: str, unit: str, key: ClientKey, *, now: Milliseconds, days: int, hosts: Sequence[str] = ()
     ) -> x509.Certificate:
         """Issue a certificate for a client, or for a server that is known by ``hosts``.
 
@@ -144,7 +144,7 @@ class TlsAuthority:
             )
         return builder.sign(self._key, hashes.SHA256())
 
-    def revocation_list(self, revoked: Iterable[RevokedCertificate], *, now: int) -> bytes:
+    def revocation_list(self, revoked: Iterable[RevokedCertificate], *, now: Milliseconds) -> bytes:
         """Return a revocation list, PEM. It lasts as long as the authority: an expired list rejects every client."""
         at = to_datetime(now)
         builder = (

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import OFFLINE_ROLES, Owners
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.control.replies import TrustStatus
 from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.expiry import EXPIRY_NOTICE_MS, Expiry
@@ -34,12 +34,12 @@ class RoleStatus:
     version: int
     keys: tuple[str, ...]
     signatures: str
-    expires: int
+    expires: Milliseconds
     days: float
     warning: str
 
 
-def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, now: int) -> list[RoleStatus]:
+def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, now: Milliseconds) -> list[RoleStatus]:
     """Return the status of all trust roles, online services, limited certificates and external CAs.
 
     Args:
@@ -73,7 +73,7 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, n
     return rows + _certificate_rows(owners, keyring, now)
 
 
-def _certificate_rows(owners: Owners, keyring: Keyring, now: int) -> list[RoleStatus]:
+def _certificate_rows(owners: Owners, keyring: Keyring, now: Milliseconds) -> list[RoleStatus]:
     roles = {member.serial: member.role.value for member in keyring.members}
     expiries = keyring.expiries()
     unlisted = set()
@@ -104,7 +104,7 @@ def _certificate_rows(owners: Owners, keyring: Keyring, now: int) -> list[RoleSt
     return rows
 
 
-def _row(owners: Owners, role: str, version: int, expires: int, now: int, warning: str) -> RoleStatus:
+def _row(owners: Owners, role: str, version: int, expires: Milliseconds, now: Milliseconds, warning: str) -> RoleStatus:
     keys = tuple(key.name for key in tuf.keys_of(owners.root.signed, role).values())
     threshold = owners.root.signed.roles[role].threshold
     return RoleStatus(

@@ -8,6 +8,7 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.storage.store import RESTORE_TIME_DOCUMENT
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.errors import CLOCK_ERROR_LABEL, CommandError
 from fleetfed.shared.control.tables import Reply, Table, to_table
 from fleetfed.shared.trust.certificates import Certificate
@@ -32,7 +33,7 @@ class Call(ABC):
     operator: str
     request: Request
     key: MessageId
-    keep_until: int
+    keep_until: Milliseconds
     about: Table = field(default_factory=dict)
 
     @abstractmethod
@@ -57,7 +58,7 @@ class SignedCall(Call):
     """A request that ``sender`` signed at ``issued_at`` (unix milliseconds). Its response is kept until it expires."""
 
     sender: Certificate
-    issued_at: int
+    issued_at: Milliseconds
 
     def admit(self, *, changes: bool) -> Certificate:
         """Require that a change expires within a day, and that it was signed after the last restore."""

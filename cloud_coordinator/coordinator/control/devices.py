@@ -11,7 +11,7 @@ from operator import attrgetter, itemgetter
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.release.rollout import is_behind
-from fleetfed.shared.clock import format_duration
+from fleetfed.shared.clock import Milliseconds, format_duration
 from fleetfed.shared.control.commands import ListDevices
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import DeviceCounts, DevicePage, DeviceRow
@@ -71,7 +71,7 @@ def _matches(query: ListDevices, named: Container[str], releases: Sequence[Relea
     )
 
 
-def notes(device: DeviceSummary, *, quarantined: Container[str], now: int) -> list[str]:
+def notes(device: DeviceSummary, *, quarantined: Container[str], now: Milliseconds) -> list[str]:
     """Return notes for operators about a device, in addition to its state and its last round."""
     remarks = member_notes(contested=device.contested, clock_offset=device.clock_offset, now=now)
     if device.problem == OTHER_FORMAT_PROBLEM:
@@ -103,7 +103,7 @@ def too_old_note(member: MemberStatus) -> str:
     )
 
 
-def member_notes(*, contested: int, clock_offset: int, now: int) -> list[str]:
+def member_notes(*, contested: Milliseconds, clock_offset: Milliseconds, now: Milliseconds) -> list[str]:
     """Return notes for operators about a device or gateway; the arguments are fields of `DeviceSummary`."""
     remarks = []
     if _is_contested(contested, now):
@@ -113,11 +113,11 @@ def member_notes(*, contested: int, clock_offset: int, now: int) -> list[str]:
     return remarks
 
 
-def _is_contested(contested: int, now: int) -> bool:
+def _is_contested(contested: Milliseconds, now: Milliseconds) -> bool:
     return contested > 0 and contested > now - _SHARED_IDENTITY_WARNING_MS
 
 
-def _is_healthy(device: DeviceSummary, now: int) -> bool:
+def _is_healthy(device: DeviceSummary, now: Milliseconds) -> bool:
     """Return whether a device has no problem; faster than `notes`, because it is called for the whole fleet."""
     return not (
         device.state in _PROBLEM_STATES
@@ -136,7 +136,7 @@ def list_devices(
     *,
     offline_gateways: Container[str],
     quarantined: Container[str],
-    now: int,
+    now: Milliseconds,
     releases: Sequence[Release] = (),
 ) -> DevicePage:
     """Return one page of the devices that match a query, with counts of all of them.

@@ -11,6 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.members.expiries import save_expirie
 from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.commands import PublishRevocations, PublishTrust
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import RevocationSummary, TrustStatus
@@ -78,7 +79,7 @@ class KeyCommands:
             )
 
 
-def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> Revocations:
+def open_revocations(message: bytes, verifier: Verifier, *, now: Milliseconds) -> Revocations:
     """Verify a revocation list, and return it.
 
     Raises:

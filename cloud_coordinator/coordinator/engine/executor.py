@@ -24,6 +24,7 @@ from fleetfed.cloud_coordinator.coordinator.round.exchanges import Exchanges
 from fleetfed.cloud_coordinator.coordinator.round.stages import Rounds
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN_DOCUMENT
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire import codec
 
 
@@ -56,7 +57,7 @@ class InstructionExecutor:
                     queue.extend(self._perform(instruction, now))
         self.context.wake()
 
-    def _perform(self, instruction: events.Instruction, now: int) -> list[events.Event]:
+    def _perform(self, instruction: events.Instruction, now: Milliseconds) -> list[events.Event]:
         """Execute one instruction, and return the resulting events."""
         match instruction:
             case events.OpenRound():

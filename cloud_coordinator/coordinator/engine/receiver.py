@@ -28,6 +28,7 @@ from fleetfed.cloud_coordinator.coordinator.modes.headers import leave_out
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
 from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.node.reassembler import (
     CompleteMessage,
@@ -288,7 +289,7 @@ class CoordinatorReceiver:
         else:
             self.responder.resend_receipt(stored)
 
-    def _admit(self, verb: Verb, header: SignedHeader, certificate: Certificate, now: int) -> bool:
+    def _admit(self, verb: Verb, header: SignedHeader, certificate: Certificate, now: Milliseconds) -> bool:
         """Check a message by its header, before memory is allocated for its body."""
         if self._answered_exchange(certificate.id, header):
             return False

@@ -20,6 +20,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.audit.log import AuditLog
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control import aborts
 from fleetfed.shared.control.states import State
 from fleetfed.shared.control.tables import Table, to_table
@@ -56,7 +57,7 @@ class StatusPublisher:
     counters: CoordinatorCounters
     lag: Lag
     audit: AuditLog
-    due: int | None = field(default=None, init=False)
+    due: Milliseconds | None = field(default=None, init=False)
 
     def publish_soon(self) -> None:
         """Schedule the next status, so that a burst of changes is published once."""

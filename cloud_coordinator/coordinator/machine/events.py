@@ -18,6 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
 )
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import Round
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.wire.codec import SPARSE
@@ -92,7 +93,7 @@ class RunRequest:
     diverged: bool = False
     measurement: MeasurementRequested | None = None
     best: BestScore = field(default_factory=BestScore)
-    repeats_at: int = field(default=0, metadata=SPARSE)
+    repeats_at: Milliseconds = field(default=0, metadata=SPARSE)
 
 
 # --- Events -----------------------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from fleetfed.shared.aggregate.accumulator import PartialSum
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.update import Usage
@@ -32,7 +33,7 @@ class UpdateHeader:
     message_id: MessageId
     header: Digest
     size: int
-    signed_at: int = 0
+    signed_at: Milliseconds = 0
     usage: Usage | None = None
     seed: bytes = field(default=b"", repr=False, compare=False)
     serial: int = field(default=0, compare=False)

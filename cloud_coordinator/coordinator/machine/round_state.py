@@ -11,6 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
     RevealVerified,
     UpdateHeader,
 )
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.masking import may_leave_out
@@ -96,8 +97,8 @@ class Round:
         *,
         number: int,
         plan: Digest,
-        opened: int,
-        expires: int,
+        opened: Milliseconds,
+        expires: Milliseconds,
         minimum: int,
         cohort_cap: int,
         awaited: Iterable[str],

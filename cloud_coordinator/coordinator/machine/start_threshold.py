@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from fleetfed.shared.clock import Milliseconds
+
 RECONNECT_GRACE_MS: Final = 15_000
 """Rounds wait this long for a device to reconnect before they open without it."""
 
@@ -15,9 +17,9 @@ class DeviceRequirement:
         self._known = 0
         self._max_known = 0
         self._excused = 0
-        self._since: int | None = None
+        self._since: Milliseconds | None = None
 
-    def update(self, *, known: int, present: int, now: int) -> None:
+    def update(self, *, known: int, present: int, now: Milliseconds) -> None:
         """Update the counts.
 
         Args:
@@ -54,6 +56,6 @@ class DeviceRequirement:
         remaining = max(start_when - revoked, min(start_when, known))
         return max(1, remaining - excused, min(remaining, known - excused))
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when the requirement drops because devices are offline, in unix milliseconds, or None."""
         return None if self._since is None else self._since + RECONNECT_GRACE_MS

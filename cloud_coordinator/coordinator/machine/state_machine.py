@@ -59,7 +59,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import Round
 from fleetfed.cloud_coordinator.coordinator.machine.start_threshold import DeviceRequirement
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.control.states import NOT_OPENED_WARNING_PREFIX, State
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
@@ -124,7 +124,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         versions_made: int = 0,
         score: Score | None = None,
         round_: Round | None = None,
-        closed: int = 0,
+        closed: Milliseconds = 0,
         policy: Callable[[], Policy] = lambda: UNRESTRICTED_POLICY,
     ) -> None:
         self.run = run
@@ -146,7 +146,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._seen_gateways: frozenset[str] = frozenset()
         super().__init__(State.COLLECTING if round_ is not None else self._idle_state())
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when the open round expires or the next one may open, in unix milliseconds, or None."""
         if self.state is State.COLLECTING and self.round is not None:
             return self.round.expires
@@ -160,14 +160,14 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         return self._failures
 
     @property
-    def next_round(self) -> int:
+    def next_round(self) -> Milliseconds:
         """When the next round opens, in unix milliseconds, if only the schedule delays it. Otherwise 0."""
         if self.state is State.FINISHED:
             return self.run.repeats_at
         return self._opens_at if self.state is State.WAITING and self._fleet_is_ready() else 0
 
     @property
-    def _opens_at(self) -> int:
+    def _opens_at(self) -> Milliseconds:
         """The earliest time of the next round; a measurement does not wait for the interval."""
         return (
             min(self._not_before, self._waiting_since + _GATEWAY_SETTLE_MS)
@@ -234,7 +234,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             assert self.round.number == self.last_round
             self.round.validate()
 
-    def workload(self, now: int) -> Workload:
+    def workload(self, now: Milliseconds) -> Workload:
         """Return whether a round is open, or is due and waits for the fleet."""
         if self.round is not None:
             return Workload.BUSY
@@ -249,7 +249,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         pending = self.round.pending(self.fleet.gateways)
         return {gateway: self.round.expires if gateway in awaited else 0 for gateway in pending}
 
-    def _decide(self, event: Event, now: int) -> list[Instruction]:
+    def _decide(self, event: Event, now: Milliseconds) -> list[Instruction]:
         match event:
             case Started():
                 return self._idle(now) if self.round is None else self._resume_round(self.round, now)
@@ -328,7 +328,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             return State.PAUSED
         return State.FINISHED if self._is_finished else State.WAITING
 
-    def _update_requirement(self, now: int) -> None:
+    def _update_requirement(self, now: Milliseconds) -> None:
         # Rounds wait for resting devices: `start_when` can specify how many must have new examples, for instance.
         fleet = self.fleet
         self._requirement.update(known=fleet.known, present=fleet.devices + fleet.resting, now=now)
@@ -337,7 +337,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         enough = bool(self.fleet.gateways) and self.fleet.devices >= self.devices_needed
         return enough and not self.fleet.ahead
 
-    def _idle(self, now: int) -> list[Instruction]:
+    def _idle(self, now: Milliseconds) -> list[Instruction]:
         """Enter the state between rounds; open the next round if the fleet is ready and the interval is over."""
         self.round = None
         stored = self._run_again() if 0 < self.run.repeats_at <= now else []
@@ -363,7 +363,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self.run = replace(self.run, config=config)
         return [StoreRun()]
 
-    def _stay_or_idle(self, now: int) -> list[Instruction]:
+    def _stay_or_idle(self, now: Milliseconds) -> list[Instruction]:
         """Continue an open round; without one, do what the operator's request now asks for."""
         return self._idle(now) if self.round is None else [PublishStatus()]
 
@@ -372,19 +372,19 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         present = self.fleet.gateways | self.fleet.sleeping
         return frozenset(filter(self._absences.awaits, present)) or present
 
-    def _adjust_for_clock_change(self, now: int) -> None:
+    def _adjust_for_clock_change(self, now: Milliseconds) -> None:
         """Keep the remaining wait instead of the absolute time if the clock was set back."""
         if now < self._waiting_since:
             self._not_before = now + self._not_before - self._waiting_since
             self._waiting_since = now
 
-    def _retry_soon(self, now: int) -> None:
+    def _retry_soon(self, now: Milliseconds) -> None:
         """Open the next round without delay: the operator may have fixed the cause of the last failures."""
         self._failures = self._timeouts = 0
         self._not_before = min(self._not_before, now + _GATEWAY_SETTLE_MS)
         self._waiting_since = now
 
-    def _schedule_next(self, now: int, seconds: float) -> list[Instruction]:
+    def _schedule_next(self, now: Milliseconds, seconds: float) -> list[Instruction]:
         """Schedule the next round after a pause, or after a growing delay if the last ones failed."""
         wait_ms = round(seconds * 1000)
         if self._failures:
@@ -393,7 +393,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._waiting_since = now
         return self._idle(now)
 
-    def _check_clock(self, now: int) -> list[Instruction]:
+    def _check_clock(self, now: Milliseconds) -> list[Instruction]:
         """Close a round that has expired, or open the next one if it is due."""
         if self.state is State.WAITING or self.next_round:
             return self._idle(now)
@@ -403,7 +403,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             return self._abort_future_round(self.round, now)
         return self._close(self.round, now) if now >= self.round.expires else []
 
-    def _update_fleet(self, event: FleetChanged, now: int) -> list[Instruction]:
+    def _update_fleet(self, event: FleetChanged, now: Milliseconds) -> list[Instruction]:
         for gateway in event.gateways - self.fleet.gateways:
             self._absences.member_returned(gateway)
         if self._failures and event.devices > self.fleet.devices:
@@ -422,13 +422,13 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             return self._close_if_complete(now)
         return self._idle(now) if self.state is State.WAITING else []
 
-    def _count_revoked(self, count: int, now: int) -> list[Instruction]:
+    def _count_revoked(self, count: int, now: Milliseconds) -> list[Instruction]:
         if self.run.desired_state is DesiredState.NOTHING:
             return []
         self.run = replace(self.run, revoked=self.run.revoked + count)
         return [StoreRun(), *(self._idle(now) if self.state is State.WAITING else [])]
 
-    def _replace_model(self, event: ModelStored, now: int) -> list[Instruction]:
+    def _replace_model(self, event: ModelStored, now: Milliseconds) -> list[Instruction]:
         assert self.round is None
         self._has_model = True
         # An operator who rolls back wants to inspect that version first. A finished run must not start again just
@@ -441,7 +441,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._score, self.run = None, replace(self.run, best=BestScore())
         return [*([StoreRun()] if self.run != previous_run else []), PublishModel(), *self._idle(now)]
 
-    def _stop_diverged(self, event: ModelDiverged, now: int) -> list[Instruction]:
+    def _stop_diverged(self, event: ModelDiverged, now: Milliseconds) -> list[Instruction]:
         self.run = replace(
             self.run, desired_state=DesiredState.PAUSE, problem=f"{event.reason}. {event.advice}", diverged=True
         )
@@ -453,7 +453,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     # --- The operator's request ---------------------------------------------------------------------------------------
 
-    def _start_run(self, config: RoundConfig, now: int) -> list[Instruction]:
+    def _start_run(self, config: RoundConfig, now: Milliseconds) -> list[Instruction]:
         assert self.round is None
         previous_config = self.run.config
         # The same start_when as before still counts the devices that were revoked since it was set.
@@ -486,11 +486,11 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._score = None
         return [StoreRun()]
 
-    def _end_measurement(self, now: int) -> list[Instruction]:
+    def _end_measurement(self, now: Milliseconds) -> list[Instruction]:
         self.run = replace(self.run, measurement=None)
         return [StoreRun(), *self._idle(now)]
 
-    def _resume_run(self, now: int) -> list[Instruction]:
+    def _resume_run(self, now: Milliseconds) -> list[Instruction]:
         self.run = replace(self.run, desired_state=DesiredState.ROUNDS, problem="", diverged=False)
         if self._failures and self.round is None:
             self._retry_soon(now)
@@ -507,7 +507,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             self.run = replace(self.run, problem="")
         return [*([StoreRun()] if solved else []), PublishPlan(), PublishStatus()]
 
-    def _retry_opening(self, event: OpenRejected, now: int) -> list[Instruction]:
+    def _retry_opening(self, event: OpenRejected, now: Milliseconds) -> list[Instruction]:
         # No plan was published under this number, so the next round reuses it.
         self.last_round -= 1
         if self.run.measurement:
@@ -521,7 +521,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         stored = [StoreRun()] if self.run != previous_run else []
         return [*stored, *self._schedule_next(now, 0)]
 
-    def _resume_round(self, round_: Round, now: int) -> list[Instruction]:
+    def _resume_round(self, round_: Round, now: Milliseconds) -> list[Instruction]:
         """Continue a round that was open when the process exited."""
         if ended := self._check_clock(now):
             return ended
@@ -543,7 +543,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         members, excluded = self.round.admit(event)
         return [StoreCommit(proposal=event, members=members, excluded=excluded)]
 
-    def _add_partial_sum(self, event: RevealVerified, now: int) -> list[Instruction]:
+    def _add_partial_sum(self, event: RevealVerified, now: Milliseconds) -> list[Instruction]:
         if self.round is None or self.state is not State.COLLECTING:
             return [_late_rejection(event.message)]
         reason = self.round.judge_reveal(event)
@@ -560,11 +560,11 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             *self._close_if_complete(now),
         ]
 
-    def _close_if_complete(self, now: int) -> list[Instruction]:
+    def _close_if_complete(self, now: Milliseconds) -> list[Instruction]:
         assert self.round is not None
         return [] if self.awaited else self._close(self.round, now)
 
-    def _close(self, round_: Round, now: int) -> list[Instruction]:
+    def _close(self, round_: Round, now: Milliseconds) -> list[Instruction]:
         """Update the model with the partial sums that have arrived, or abort if there are too few."""
         self._record_absences(round_, now)
         if round_.has_quorum:
@@ -578,7 +578,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             f"{RejectReason.BELOW_MINIMUM}: only {contributors} of {required} required contributors", now
         )
 
-    def _count_version(self, event: StepStored, now: int) -> list[Instruction]:
+    def _count_version(self, event: StepStored, now: Milliseconds) -> list[Instruction]:
         assert self.round is not None
         self.versions_made += 1
         self._score = event.score
@@ -591,7 +591,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         stored = [StoreRun()] if self.run != previous_run else []
         return [*stored, PublishModel(), PublishEnd(), *self._schedule_next(now, self.run.config.interval)]
 
-    def _end_run(self, now: int, *, evaluate: bool) -> None:
+    def _end_run(self, now: Milliseconds, *, evaluate: bool) -> None:
         """Schedule the next run, and an evaluation of the last version before the devices' data change."""
         config = self.run.config
         if config.repeat:
@@ -605,7 +605,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             self.run = replace(self.run, measurement=request)
             self.measurement_requested = now
 
-    def _record_absences(self, round_: Round, now: int) -> None:
+    def _record_absences(self, round_: Round, now: Milliseconds) -> None:
         """Record which gateways answered and which the round waited for until it expired."""
         silent = round_.pending(self.fleet.gateways)
         answered = round_.exchanges.keys() - silent
@@ -614,7 +614,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             missed = self.awaited if now >= round_.expires else set()
             self._absences.record_round(answered=answered, silent=silent, missed=missed)
 
-    def _abort(self, reason: str, now: int) -> list[Instruction]:
+    def _abort(self, reason: str, now: Milliseconds) -> list[Instruction]:
         assert self.round is not None
         number = self.round.number
         if not self.round.trains:
@@ -632,7 +632,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             *self._schedule_next(now, max(config.interval, pause_seconds)),
         ]
 
-    def _abort_future_round(self, round_: Round, now: int) -> list[Instruction]:
+    def _abort_future_round(self, round_: Round, now: Milliseconds) -> list[Instruction]:
         """Abort a round that was opened before the clock was set back: it would last until that time comes again."""
         return self._abort(
             f"clock: the round opened at {format_time(round_.opened)}, but this coordinator's clock now reads "

@@ -12,6 +12,7 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.members.list_index import ListIndex
 from fleetfed.cloud_coordinator.coordinator.members.sorted_lists import SortedLists
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import MAX_SETTING_SECONDS, RoundConfig
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
 from fleetfed.shared.wire.messages import STRAGGLER_WAIT_FACTOR, MemberState
@@ -34,7 +35,9 @@ class _AnswerTimes:
     growing: list[int] = field(default_factory=list)
 
 
-def deadline_advice(indexes: Iterable[ListIndex], config: RoundConfig, *, failing: bool, now: int) -> list[str]:
+def deadline_advice(
+    indexes: Iterable[ListIndex], config: RoundConfig, *, failing: bool, now: Milliseconds
+) -> list[str]:
     """Return warnings that name a longer deadline, for sites that lack their cohort and for a fleet without versions.
 
     Args:
@@ -67,7 +70,7 @@ def deadline_advice(indexes: Iterable[ListIndex], config: RoundConfig, *, failin
     return warnings[:_MAX_DEADLINE_WARNINGS]
 
 
-def _seconds_to_collect(updates: int, group: Iterable[_AnswerTimes], now: int) -> float:
+def _seconds_to_collect(updates: int, group: Iterable[_AnswerTimes], now: Milliseconds) -> float:
     """Return how long these sites take to send this many updates; infinity if they have too few devices."""
     milliseconds = SortedLists()
     for times in group:
@@ -78,7 +81,7 @@ def _seconds_to_collect(updates: int, group: Iterable[_AnswerTimes], now: int) -
     return milliseconds.at(updates - 1) / 1000
 
 
-def _times_by_site(device_list: DeviceList, config: RoundConfig, now: int) -> dict[str, _AnswerTimes]:
+def _times_by_site(device_list: DeviceList, config: RoundConfig, now: Milliseconds) -> dict[str, _AnswerTimes]:
     """Return the answer times of the devices that rounds can invite, valid until another one is overdue."""
     deadline_ms = round(1000 * config.deadline)
     sites: defaultdict[str, _AnswerTimes] = defaultdict(_AnswerTimes)

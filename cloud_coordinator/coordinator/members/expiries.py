@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.trust.expiry import EXPIRY_NOTICE_MS, Expiry
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec
@@ -30,7 +31,7 @@ def save_expiries(store: CoordinatorStore, dates: tuple[Expiry, ...]) -> None:
 
 
 def expiry_warnings(
-    store: CoordinatorStore, verifier: Verifier, gateways: Mapping[str, Presence], *, now: int
+    store: CoordinatorStore, verifier: Verifier, gateways: Mapping[str, Presence], *, now: Milliseconds
 ) -> list[str]:
     """Return warnings for the published dates, and for the certificates that the direct ``gateways`` use."""
     saved = (

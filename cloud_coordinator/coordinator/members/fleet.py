@@ -10,7 +10,7 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.machine.events import FleetChanged
 from fleetfed.cloud_coordinator.coordinator.members.list_index import ListIndex
 from fleetfed.cloud_coordinator.coordinator.members.sorted_lists import SortedLists
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.node.absence import may_return, missing_below
 from fleetfed.shared.node.identity_conflict import IdentityConflict
@@ -68,7 +68,7 @@ class KnownFleet:
         self._serials: dict[str, int] = {}
         self._expelled: set[str] = set()
 
-    def update_presence(self, gateway: str, presence: Presence | None, *, now: int = 0) -> bool:
+    def update_presence(self, gateway: str, presence: Presence | None, *, now: Milliseconds = 0) -> bool:
         """Record a gateway's presence, None for a cleared one; return whether anything changed."""
         previous = self.presences.get(gateway)
         if presence is None:
@@ -84,7 +84,7 @@ class KnownFleet:
         )
         return True
 
-    def contested_at(self, gateway: str) -> int:
+    def contested_at(self, gateway: str) -> Milliseconds:
         """Return when two processes last used a gateway's identity at once, in unix milliseconds; 0 for never."""
         return self._identity_conflicts.get(gateway, IdentityConflict()).at
 
@@ -176,7 +176,7 @@ class KnownFleet:
             tiers=min(1 + highest_level, _MAX_GATEWAY_TIERS),
         )
 
-    def clock_warning(self, now: int) -> str:
+    def clock_warning(self, now: Milliseconds) -> str:
         """Return a warning if most members' clocks agree with each other but not with the coordinator's."""
         offsets = SortedLists()
         for name, presence in self.presences.items():
@@ -268,7 +268,7 @@ class KnownFleet:
         """Return the indexes of the gateways that are ready or asleep."""
         return [index for name, index in self.indexes.items() if self.state(name) in _PRESENT_STATES]
 
-    def available(self, deadline_ms: float, now: int) -> tuple[list[DeviceSummary], int]:
+    def available(self, deadline_ms: float, now: Milliseconds) -> tuple[list[DeviceSummary], int]:
         """Return the listed devices that can answer within ``deadline_ms``, and the number of unlisted ones.
 
         Devices are unlisted if there are too many, or if their list has not arrived.
@@ -347,7 +347,7 @@ class KnownFleet:
         return listed[1].site if (listed := self.device(name)) else None
 
 
-def is_available(device: DeviceSummary, deadline_ms: float, now: int) -> bool:
+def is_available(device: DeviceSummary, deadline_ms: float, now: Milliseconds) -> bool:
     """Return whether a device is ready or asleep, or may return within ``deadline_ms`` milliseconds."""
     return device.state in _PRESENT_STATES or (device.takes_part and may_return(now - device.since, deadline_ms))
 
@@ -357,5 +357,5 @@ def _total(counts: Iterable[int]) -> int:
     return min(sum(counts), limits.MAX_TALLY)
 
 
-def _count_near(offsets: SortedLists, offset: int) -> int:
+def _count_near(offsets: SortedLists, offset: Milliseconds) -> int:
     return offsets.count_up_to(offset + _CLOCK_TOLERANCE_MS) - offsets.count_up_to(offset - _CLOCK_TOLERANCE_MS - 1)

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.messages import MemberState
 
@@ -34,7 +35,7 @@ class ListIndex:
         """Return how many devices have not been ready since ``time_ms`` (unix time) or earlier."""
         return bisect_right(self._departures, time_ms)
 
-    def overdue(self, now: int) -> int:
+    def overdue(self, now: Milliseconds) -> int:
         """Return how many devices have been away for at least as long as their last absence."""
         return bisect_right(self._expected_returns, now)
 

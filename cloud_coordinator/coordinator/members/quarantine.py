@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Annotated, Final
 
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import STRIKE_WINDOW_ROUNDS
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Count, Id, Millis, Text
@@ -61,7 +62,7 @@ class Quarantine:
     )
 
     def add_outliers(
-        self, outliers: Mapping[str, tuple[float, str]], *, round: int, now: int, limit: int
+        self, outliers: Mapping[str, tuple[float, str]], *, round: int, now: Milliseconds, limit: int
     ) -> Quarantine:
         """Return the quarantine after a round with these outliers.
 
@@ -94,7 +95,7 @@ class Quarantine:
             return self
         return replace(self, quarantined={**self.quarantined, device: entry})
 
-    def add_bad_seals(self, devices: Iterable[str], *, round: int, now: int, limit: int) -> Quarantine:
+    def add_bad_seals(self, devices: Iterable[str], *, round: int, now: Milliseconds, limit: int) -> Quarantine:
         """Return the quarantine with devices whose sealed keys do not open: one such strike is enough."""
         entry = QuarantinedDevice(reason=_BAD_SEAL_MESSAGE, since=now, round=round)
         updated = self

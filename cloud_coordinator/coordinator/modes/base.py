@@ -22,6 +22,7 @@ from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.cloud_coordinator.coordinator.workers import Workers
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring
 from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.trust.verifier import Verifier
@@ -74,7 +75,13 @@ class RoundUpdates(ABC):
         """Return the rules for the headers of updates."""
 
     async def on_proposal(
-        self, message: MessageReference, header: SignedHeader, body: memoryview, *, verifier: Verifier, now: int
+        self,
+        message: MessageReference,
+        header: SignedHeader,
+        body: memoryview,
+        *,
+        verifier: Verifier,
+        now: Milliseconds,
     ) -> ProposalVerified:
         """Let a worker verify a proposal.
 

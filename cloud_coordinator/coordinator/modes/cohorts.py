@@ -14,6 +14,7 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet, is_available
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.node.absence import max_absence_ms, may_return
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.messages import MemberState, Mode, ShortSite
@@ -27,7 +28,7 @@ _AVAILABILITY_CHECK_INTERVAL_MS: Final = 10_000
 
 
 def find_short_sites(
-    fleet: KnownFleet, config: RoundConfig, *, quarantined: frozenset[str], now: int
+    fleet: KnownFleet, config: RoundConfig, *, quarantined: frozenset[str], now: Milliseconds
 ) -> tuple[ShortSite, ...]:
     """Return the sites whose updates will probably not count. Those with quarantined devices come first.
 
@@ -78,7 +79,9 @@ class _Inputs:
     gone: int
 
 
-def _check_list(device_list: DeviceList, inputs: _Inputs, owner_of: Mapping[str, str], now: int) -> list[ShortSite]:
+def _check_list(
+    device_list: DeviceList, inputs: _Inputs, owner_of: Mapping[str, str], now: Milliseconds
+) -> list[ShortSite]:
     """Return a gateway's sites that are too small; ``owner_of`` has the owner of each device, where it is known."""
     if device_list.truncated:
         return []

@@ -16,6 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
     UpdateHeader,
 )
 from fleetfed.shared.aggregate.lanes import LaneLayout
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.round_scheme import widths
 from fleetfed.shared.trust.certificates import claimed_site
@@ -87,7 +88,7 @@ class PlainHeaderRules(HeaderRules):
 
 
 def verify_proposal(
-    signed: bytes, message: MessageReference, *, current: HeaderRules, verifier: Verifier, now: int
+    signed: bytes, message: MessageReference, *, current: HeaderRules, verifier: Verifier, now: Milliseconds
 ) -> ProposalVerified:
     """Verify the headers of a proposal one by one; a bad one does not affect the others.
 
@@ -148,7 +149,9 @@ def leave_out(
     )
 
 
-def _verify_header(raw: bytes, *, current: HeaderRules, verifier: Verifier, now: int) -> tuple[UpdateHeader, bytes]:
+def _verify_header(
+    raw: bytes, *, current: HeaderRules, verifier: Verifier, now: Milliseconds
+) -> tuple[UpdateHeader, bytes]:
     """Verify one update's header against the plan; return it and the key of its mask.
 
     Raises:

@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Obse
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
-from fleetfed.shared.clock import ProcessorMeter
+from fleetfed.shared.clock import Milliseconds, ProcessorMeter
 from fleetfed.shared.control.replies import CostRow
 from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.topics import CLOUD_SITE
@@ -58,7 +58,7 @@ class CostObserver(Observer):
 
 
 def round_costs(
-    exchanges: Iterable[ExchangeRecord], *, processor: int, counted: bool, keep_sizes: bool
+    exchanges: Iterable[ExchangeRecord], *, processor: Milliseconds, counted: bool, keep_sizes: bool
 ) -> dict[tuple[str, str], Counter[str]]:
     """Return the costs of a round by site and owner, with the names of `tables.COST_COLUMNS`.
 

@@ -18,6 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.training.drift import DRIFT_KEY, Dat
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
 from fleetfed.cloud_coordinator.coordinator.training.votes import TOO_FEW_SUMS_MESSAGE
 from fleetfed.shared.aggregate.meta import Report
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.analytics import AnalyticsQuery
@@ -111,7 +112,7 @@ class DriftObserver(Observer):
         warning = self._current(self._unconfirmed).warning
         return warning and f"unconfirmed: {warning}, but no drift alarm was raised. {TOO_FEW_SUMS_MESSAGE}"
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when a finished run is evaluated, at its end and after each interval, or None."""
         machine = self.machine
         history = self.history
@@ -123,7 +124,7 @@ class DriftObserver(Observer):
             return last.closed
         return max(last.closed, machine.measurement_requested) + round(1000 * config.interval)
 
-    def timer(self, now: int) -> Sequence[events.Event]:
+    def timer(self, now: Milliseconds) -> Sequence[events.Event]:
         """Request an evaluation round on the devices that train."""
         config = self.machine.run.config
         return [

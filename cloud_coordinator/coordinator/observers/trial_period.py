@@ -15,6 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistr
 from fleetfed.cloud_coordinator.coordinator.release.rollout import verdict_of
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.system.on_demand import Workload
 
 _DEVICE_LIST_WAIT_MS: Final = 30_000
@@ -59,7 +60,7 @@ class TrialPeriodObserver(Observer):
                 f"`{self.registry.promote_command(previous.release.version)}`"
             )
 
-    def next_deadline(self) -> int | None:
+    def next_deadline(self) -> Milliseconds | None:
         """Return when the trial period of the latest release ends."""
         due_at = trial_end_time(self.registry.releases, self._config)
         present = self.machine.fleet
@@ -68,13 +69,13 @@ class TrialPeriodObserver(Observer):
             return None
         return max(due_at, self._started + _DEVICE_LIST_WAIT_MS)
 
-    def timer(self, now: int) -> Sequence[events.Event]:
+    def timer(self, now: Milliseconds) -> Sequence[events.Event]:
         """Promote the latest release or roll it back, depending on how many devices hold it back."""
         blocker = self.registry.rollback_blocker()
         self.registry.change_releases(judge(self.registry.releases, self.fleet.lists.values(), now, blocker=blocker))
         return ()
 
-    def workload(self, now: int) -> Workload:
+    def workload(self, now: Milliseconds) -> Workload:
         """Return whether a pending decision keeps an on-demand coordinator running."""
         due_at = trial_end_time(self.registry.releases, self._config)
         if due_at is None or now < due_at:

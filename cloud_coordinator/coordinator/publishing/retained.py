@@ -20,6 +20,7 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, decode_stored_message
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.blobs import part_count, part_size, wrap
 from fleetfed.shared.wire.envelope import Digest
@@ -148,7 +149,7 @@ class Publisher:
             self._on_manifest(self._current.manifest)
         self.publish_end()
 
-    def need(self, need: Need, now: int) -> int:
+    def need(self, need: Need, now: Milliseconds) -> int:
         """Republish the chunks that a member is missing, and return their number.
 
         Such requests are unsigned, so only published objects are served, each chunk at most every two seconds.

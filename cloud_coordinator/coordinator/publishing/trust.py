@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from fleetfed.cloud_coordinator.authority.keys.online import OnlineTrust
-from fleetfed.shared.clock import DAY_MS
+from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.store import TrustFacts, TrustStore
@@ -46,7 +46,7 @@ class TrustPublisher:
         self._clock = clock
         self._publish = publish
         self._last_warning_ms = -DAY_MS
-        self.due: int | None = None
+        self.due: Milliseconds | None = None
         """When to call `timer`, in unix milliseconds, or None."""
         self.store = TrustStore(state / "trust.bin", identity, verifier)
         """The active metadata."""

@@ -47,7 +47,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST_OUTCOME
 from fleetfed.cloud_coordinator.coordinator.storage.task_names import task_names
 from fleetfed.shared import schema
 from fleetfed.shared.audit.log import FILE_NAME_PATTERN, LOG_FILE_NAME, RESTORE_EVENT, AuditEntry, signed_part
-from fleetfed.shared.clock import format_time
+from fleetfed.shared.clock import Milliseconds, format_time
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.schema import SchemaError
 from fleetfed.shared.system.blobstore import BlobStore
@@ -87,13 +87,15 @@ class Backup:
     software: str = VERSION
     fleet: str
     authority: str
-    created: int
+    created: Milliseconds
     version: int
     round: int
     database: str
 
 
-def write_backup(config: CoordinatorConfig, file: Path, *, now: int, identity: Identity | None = None) -> Backup:
+def write_backup(
+    config: CoordinatorConfig, file: Path, *, now: Milliseconds, identity: Identity | None = None
+) -> Backup:
     """Write a backup to ``file``, which is replaced only by a complete one. The coordinator may run meanwhile.
 
     Raises:
@@ -126,7 +128,7 @@ def write_backup(config: CoordinatorConfig, file: Path, *, now: int, identity: I
     return metadata
 
 
-def back_up_before_migration(config: CoordinatorConfig, identity: Identity, schema: int, *, now: int) -> None:
+def back_up_before_migration(config: CoordinatorConfig, identity: Identity, schema: int, *, now: Milliseconds) -> None:
     """Write a backup of all tasks to the locked state directory. Raises as `write_backup`."""
     file = config.state / f"schema-{schema}.tar"
     for interrupted in config.state.glob(f".{file.name}.*"):
@@ -159,7 +161,12 @@ def _check_replaceable(file: Path, new: Backup) -> None:
 
 
 def _write(
-    archive: tarfile.TarFile, config: CoordinatorConfig, blobs: BlobStore, identity: Identity, copy: Path, now: int
+    archive: tarfile.TarFile,
+    config: CoordinatorConfig,
+    blobs: BlobStore,
+    identity: Identity,
+    copy: Path,
+    now: Milliseconds,
 ) -> Backup:
     # The version that wrote an older schema must be able to restore it. This version reads a migrated second copy.
     is_older = copy_if_older(config.database_url, copy)
@@ -220,7 +227,7 @@ def _local_files(state: Path) -> dict[str, bytes]:
     return {path.name: content for path, content in files.items()}
 
 
-def _make_restorable(store: CoordinatorStore, now: int) -> int:
+def _make_restorable(store: CoordinatorStore, now: Milliseconds) -> int:
     """End the open round of a snapshot, remove its secrets and pause its rounds; return the last round's number."""
     last = next(iter(store.rounds(limit=1)), None)
     with store.transaction():
@@ -240,7 +247,7 @@ def _make_restorable(store: CoordinatorStore, now: int) -> int:
     return last.number if last else 0
 
 
-def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[Backup, Path | None]:
+def restore_backup(config: CoordinatorConfig, file: Path, *, now: Milliseconds) -> tuple[Backup, Path | None]:
     """Replace the database with a backup's, and add its objects. An existing audit log is newer, so it stays.
 
     All permissions for JSON requests end. Commands that were signed before ``now``, in unix milliseconds, are rejected.
@@ -289,7 +296,7 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
     return metadata, replaced
 
 
-def _load(store: CoordinatorStore, blobs: BlobStore, unpacked: Path, replaced: Path | None, now: int) -> None:
+def _load(store: CoordinatorStore, blobs: BlobStore, unpacked: Path, replaced: Path | None, now: Milliseconds) -> None:
     with _open_copy(unpacked / _DATABASE_FILE, blobs) as snapshot, snapshot.transaction():
         # The backup lacks the permissions that were withdrawn since, and the commands that were answered since.
         snapshot.delete_documents(JSON_LOGIN_DOCUMENT_PREFIX)
@@ -321,7 +328,7 @@ def claim_store(config: CoordinatorConfig) -> None:
                 claim_store(config.for_task(task))
 
 
-def _prepare(config: CoordinatorConfig, unpacked: Path, now: int) -> tuple[BlobStore, Path | None]:
+def _prepare(config: CoordinatorConfig, unpacked: Path, now: Milliseconds) -> tuple[BlobStore, Path | None]:
     """Add a backup's objects to a task's store; return the store, and where its old database was moved."""
     blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
     blobs.discard_corrupt()

@@ -27,6 +27,7 @@ from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import FastFor
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.errors import BrokerRejectedError, SessionLostError
 from fleetfed.shared.mqtt.task_session import TaskSession
@@ -293,5 +294,5 @@ class CatchUp:
             _log.warning("catch-up: waiting for %s", self.lag.behind)
 
 
-def _last_decision_time(manifest: Manifest) -> int:
+def _last_decision_time(manifest: Manifest) -> Milliseconds:
     return max((release.decided for release in manifest.releases), default=0)

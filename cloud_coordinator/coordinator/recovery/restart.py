@@ -11,6 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY_ROUNDS
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN_DOCUMENT, CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.metric import Score
 
@@ -71,7 +72,7 @@ def _latest_score(newest_first: list[RoundRecord], latest: VersionRecord | None)
     return None
 
 
-def _last_training_closed(newest_first: list[RoundRecord]) -> int:
+def _last_training_closed(newest_first: list[RoundRecord]) -> Milliseconds:
     for record in newest_first:
         if record.trains:
             return record.closed

@@ -20,6 +20,7 @@ from typing import Annotated, Final
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.release.gate import Decision
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire.devices import DeviceList
@@ -153,7 +154,9 @@ class ReleaseLog:
         """Return the decision about a recently rejected candidate, or None."""
         return next((decision for decision in self.rejected if decision.version == version), None)
 
-    def add(self, release: Release, *, now: int, reason: str = "", decision: Decision | None = None) -> ReleaseLog:
+    def add(
+        self, release: Release, *, now: Milliseconds, reason: str = "", decision: Decision | None = None
+    ) -> ReleaseLog:
         """Release a version, for the devices that the release names."""
         canary = release.is_canary
         now = self._next_decision_time(now)
@@ -192,7 +195,7 @@ class ReleaseLog:
         )
         return replace(self, records=tuple(records))
 
-    def promote(self, now: int, *, by_operator: bool = False) -> ReleaseLog:
+    def promote(self, now: Milliseconds, *, by_operator: bool = False) -> ReleaseLog:
         """Promote the canary release to all devices."""
         canary = self.last(ReleaseStage.CANARY)
         assert canary is not None
@@ -205,7 +208,7 @@ class ReleaseLog:
             log, records=tuple(record if existing is canary else existing for existing in log.records), decided=now
         )
 
-    def roll_back(self, stage: ReleaseStage, reason: str, now: int) -> ReleaseLog | None:
+    def roll_back(self, stage: ReleaseStage, reason: str, now: Milliseconds) -> ReleaseLog | None:
         """End the latest release; the one before it is active again. Return None if there is none before it.
 
         Args:
@@ -223,7 +226,7 @@ class ReleaseLog:
         log = self._end(ReleaseStage.ACTIVE, stage, reason)._reactivate(ReleaseStage.REPLACED, now)
         return replace(log, rejected=())
 
-    def _reactivate(self, stage: ReleaseStage, now: int, *, lost: float = 0.0) -> ReleaseLog:
+    def _reactivate(self, stage: ReleaseStage, now: Milliseconds, *, lost: float = 0.0) -> ReleaseLog:
         """Reactivate the latest release in a state, with a new decision."""
         old = self.last(stage)
         if old is None:
@@ -242,7 +245,7 @@ class ReleaseLog:
         record = replace(old, stage=new_stage, reason=reason or old.reason)
         return replace(self, records=tuple(record if existing is old else existing for existing in self.records))
 
-    def _next_decision_time(self, now: int) -> int:
+    def _next_decision_time(self, now: Milliseconds) -> Milliseconds:
         # Devices follow the latest decision, even after this machine's clock was set back.
         return max(now, self.decided + 1)
 
@@ -291,7 +294,7 @@ def as_canary(release: Release, config: ReleaseConfig) -> Release:
     return replace(release, fraction=config.fraction, labels=config.labels, sites=config.sites)
 
 
-def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int, *, blocker: str = "") -> ReleaseLog:
+def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: Milliseconds, *, blocker: str = "") -> ReleaseLog:
     """Promote the latest release to all devices or roll it back, based on its devices' reports.
 
     ``blocker`` is the reason why the previous release must not be used again, if there is one.
@@ -320,7 +323,7 @@ def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int, *, blocker: st
     return replace(log, records=tuple(judged if existing is record else existing for existing in log.records))
 
 
-def trial_end_time(log: ReleaseLog, config: ReleaseConfig) -> int | None:
+def trial_end_time(log: ReleaseLog, config: ReleaseConfig) -> Milliseconds | None:
     """Return when to call `judge`, in unix milliseconds, or None."""
     record = log.last(ReleaseStage.CANARY) or log.active
     # A canary release that waited for the end of a hold is judged again.

@@ -18,6 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, Versio
 from fleetfed.cloud_coordinator.coordinator.training.divergence import is_guessing
 from fleetfed.cloud_coordinator.coordinator.training.guard import chance_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.untrained import is_untrained
@@ -214,7 +215,7 @@ class ModelRegistry:
         self.releases = changed
         self.context.store.put_document(RELEASES_DOCUMENT, codec.encode(changed))
 
-    def store_manifest(self, now: int) -> None:
+    def store_manifest(self, now: Milliseconds) -> None:
         """Sign and store the manifest of the latest version."""
         manifest = manifest_of(self.versions.recent, available=self.context.blobs.has, releases=self._offered)
         manifest = self.publisher.fit_chunks(manifest)

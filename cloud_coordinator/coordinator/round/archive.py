@@ -15,6 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.round.report import result_of
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.store import decode_stored_message, signer_of
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord, RoundRecord
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control import aborts
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import KeyId, MessageKind
@@ -81,7 +82,7 @@ class RoundArchive:
         results = (*self._results(), result_of(record, exchanges))
         self._store_results(latest(results, size=self.context.config.broker.chunk), record.closed)
 
-    def take_over_results(self, own_key_id: KeyId, now: int) -> None:
+    def take_over_results(self, own_key_id: KeyId, now: Milliseconds) -> None:
         """Re-sign the results of the last rounds unless the key ``own_key_id`` signed them."""
         stored = self.context.store.document(RESULTS_DOCUMENT)
         if stored is not None and signer_of(stored) != own_key_id:
@@ -91,7 +92,7 @@ class RoundArchive:
         stored = self.context.store.document(RESULTS_DOCUMENT)
         return () if stored is None else decode_stored_message(stored, Results)[0].rounds
 
-    def _store_results(self, results: Results, now: int) -> None:
+    def _store_results(self, results: Results, now: Milliseconds) -> None:
         self.context.store.put_document(
             RESULTS_DOCUMENT, self.context.signer.sign(MessageKind.RESULTS, results, now=now).encode()
         )

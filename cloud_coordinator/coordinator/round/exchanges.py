@@ -11,6 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import Reve
 from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.round.report import tally
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Commit, Receipt
@@ -25,7 +26,7 @@ class Exchanges:
     context: Context
     active: ActiveRound
 
-    def commit(self, instruction: events.StoreCommit, now: int) -> events.CommitStored:
+    def commit(self, instruction: events.StoreCommit, now: Milliseconds) -> events.CommitStored:
         """Sign a commit and store it with its proposal."""
         current = self.active.updates
         proposal = instruction.proposal
@@ -64,7 +65,7 @@ class Exchanges:
         _log.info("round %d: %s: %d committed, %d excluded", *counts, extra={"gateway": gateway})
         return events.CommitStored(gateway=gateway, commit=signed.header.hash)
 
-    def add_partial_sum(self, reveal: RevealVerified, now: int) -> None:
+    def add_partial_sum(self, reveal: RevealVerified, now: Milliseconds) -> None:
         """Store the sum of a reveal together with its receipt."""
         assert self.active.updates is not None
         message = reveal.message

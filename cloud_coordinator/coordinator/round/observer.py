@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from fleetfed.cloud_coordinator.coordinator.machine import events
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 
 
@@ -51,6 +52,6 @@ class Observer(ABC):
         """Return when to call `timer`, in unix milliseconds, or None."""
         return None
 
-    def timer(self, now: int) -> Sequence[events.Event]:
+    def timer(self, now: Milliseconds) -> Sequence[events.Event]:
         """Do the work that `next_deadline` scheduled, and return events for the state machine."""
         return ()

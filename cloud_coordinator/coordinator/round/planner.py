@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.round.purpose import PurposeHandler
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training.noise import EligibleFleet
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.kdf import KEY_BYTES
@@ -66,7 +67,9 @@ class RoundPlanner:
                 "`fleetfed round start --set privacy=none` (in Python, privacy=False)."
             )
 
-    def draft(self, config: RoundConfig, request: MeasurementRequested | None, *, number: int, now: int) -> Draft:
+    def draft(
+        self, config: RoundConfig, request: MeasurementRequested | None, *, number: int, now: Milliseconds
+    ) -> Draft:
         """Return a plan that the fleet's policy allows. Without a ``request``, it is for a training round.
 
         Raises:
@@ -97,7 +100,7 @@ class RoundPlanner:
         verifier.check_plan(plan, now=now)
         return Draft(plan, secret, left_out)
 
-    def fleet_size_warnings(self, config: RoundConfig, now: int) -> tuple[str, ...]:
+    def fleet_size_warnings(self, config: RoundConfig, now: Milliseconds) -> tuple[str, ...]:
         """Return a warning if the fleet is too small to train the latest version with the DP of these settings."""
         versions = self.modes.versions
         if versions.latest is None:
@@ -117,7 +120,7 @@ class RoundPlanner:
             sites = max(sites, len(self.machine.fleet.gateways))
         return EligibleFleet(devices=len(device_sites) + unlisted, sites=sites)
 
-    def sign(self, draft: Draft, now: int) -> SignedMessage | None:
+    def sign(self, draft: Draft, now: Milliseconds) -> SignedMessage | None:
         """Sign a plan that selects enough devices for a version; return None after `_MAX_SELECTION_DRAWS` draws.
 
         A plan's hash determines which devices it selects, and every signature changes the hash. So all tiers agree on

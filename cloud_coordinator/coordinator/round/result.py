@@ -14,6 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
 from fleetfed.shared.aggregate.meta import Comparison, MetaSum
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.messages import Outcome, Plan
 
 
@@ -68,7 +69,9 @@ class ClosedRound:
         """The round's plan."""
         return self.updates.plan
 
-    def ended(self, outcome: Outcome, report: Mapping[str, object], *, now: int, **columns: Any) -> ClosedRound:
+    def ended(
+        self, outcome: Outcome, report: Mapping[str, object], *, now: Milliseconds, **columns: Any
+    ) -> ClosedRound:
         """Return the round with an outcome.
 
         Args:

@@ -27,6 +27,7 @@ from fleetfed.cloud_coordinator.coordinator.round.purpose import PurposeHandler
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN_DOCUMENT
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PURPOSE_KEY, RoundRecord
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control import aborts
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.messages import Outcome
@@ -55,7 +56,7 @@ class Rounds:
     purposes: Mapping[str, PurposeHandler]
     observers: Sequence[Observer]
 
-    def open(self, instruction: events.OpenRound, now: int) -> events.RoundOpened | events.OpenRejected:
+    def open(self, instruction: events.OpenRound, now: Milliseconds) -> events.RoundOpened | events.OpenRejected:
         """Sign and store a round's plan, and its secret if it needs one."""
         config = instruction.config
         store = self.context.store
@@ -129,7 +130,7 @@ class Rounds:
             for event in (*follow_up_events, final_event):
                 handle(event)
 
-    def abort(self, reason: str, now: int) -> list[events.Event]:
+    def abort(self, reason: str, now: Milliseconds) -> list[events.Event]:
         """End the open round without using its sum, and return the events that follow."""
         result = self.active.closed().ended(Outcome.ABORTED, {}, now=now, reason=reason[:_MAX_ABORT_REASON_CHARACTERS])
         return [*self._end(result), *self.purposes[result.plan.purpose.kind].aborted(result)]

@@ -22,6 +22,7 @@ from fleetfed.shared.audit.log import (
     missing_entries,
     signed_part,
 )
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import Identity
@@ -41,7 +42,7 @@ class SharedLog(AuditLog):
         self._copied, self._trimmed = Head(), Trimmed()
         self._others: dict[str, bytes] = {}
 
-    def append(self, *entries: AuditEntry, now: int, anchor: bytes = b"") -> None:
+    def append(self, *entries: AuditEntry, now: Milliseconds, anchor: bytes = b"") -> None:
         """Add entries as `AuditLog.append` does, and copy what has changed to the database."""
         super().append(*entries, now=now, anchor=anchor)
         try:

@@ -37,6 +37,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     RoundRecord,
     VersionRecord,
 )
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import (
     ConfigError,
     CorruptStateError,
@@ -768,7 +769,9 @@ class CoordinatorStore:
         rows = self._read(statements.SELECT_RESPONSE_SQL, key=message_id)
         return bytes(rows[0]["response"]) if rows else None
 
-    def add_response(self, message_id: MessageId, *, operator: str, expires: int, response: bytes, now: int) -> None:
+    def add_response(
+        self, message_id: MessageId, *, operator: str, expires: Milliseconds, response: bytes, now: Milliseconds
+    ) -> None:
         """Store a response, and delete the responses to expired requests."""
         t = tables.requests
         with self.transaction():

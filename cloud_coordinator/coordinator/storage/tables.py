@@ -28,6 +28,7 @@ from sqlalchemy import (
 
 from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import UpdateHeader
 from fleetfed.shared import schema
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import (
     CorruptStateError,
@@ -152,7 +153,7 @@ class VersionRecord:
     contributors: int = 0
     weight: int = 0
     metrics: dict[str, float] = field(default_factory=dict)
-    created: int
+    created: Milliseconds
     state: bytes | None = None
     clips: ClipState
 
@@ -203,11 +204,11 @@ class RoundRecord:
     plan: bytes
     base: int
     awaited: frozenset[str]
-    opened: int
-    expires: int
+    opened: Milliseconds
+    expires: Milliseconds
     outcome: str = ""
     reason: str = ""
-    closed: int = 0
+    closed: Milliseconds = 0
     version: int = 0
     participants: int = 0
     weight: int = 0

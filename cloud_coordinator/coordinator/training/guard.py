@@ -42,6 +42,7 @@ from fleetfed.cloud_coordinator.coordinator.training.step_limit import RunProgre
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion, Versions
 from fleetfed.shared.aggregate.meta import MetaSum, Report
 from fleetfed.shared.assignments import overrides_of
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard, Task
@@ -179,7 +180,7 @@ class DivergenceGuard:
         self.save(GuardState(standing=history, good=state.good, latest=state.good))
 
     async def judge(
-        self, round_version: RoundVersion, *, number: int, config: RoundConfig, now: int, run: RunProgress
+        self, round_version: RoundVersion, *, number: int, config: RoundConfig, now: Milliseconds, run: RunProgress
     ) -> Judgment:
         """Judge the model after a round's step, before the version is stored.
 
@@ -282,7 +283,7 @@ class DivergenceGuard:
             proven=state.proven + 1 if configured == state.configured else 1,
         )
 
-    def judge_abort(self, record: RoundRecord, *, config: RoundConfig, now: int) -> Judgment | None:
+    def judge_abort(self, record: RoundRecord, *, config: RoundConfig, now: Milliseconds) -> Judgment | None:
         """Judge a round that made no version; return None unless training diverged on most devices that answered.
 
         The cause is either the round's settings or the version that it started from, which cannot be measured then.
@@ -408,7 +409,7 @@ class DivergenceGuard:
                 records.append(record)
         return records
 
-    def _restore_first(self, older: Sequence[VersionRecord], now: int) -> VersionRecord | None:
+    def _restore_first(self, older: Sequence[VersionRecord], now: Milliseconds) -> VersionRecord | None:
         for source in older:
             try:
                 return self._versions.of_version(source, now)

@@ -18,6 +18,7 @@ from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import BASELINE_WORDS, COMPARISON_WORDS, meta_words
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.data.class_weights import class_weights
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
@@ -188,7 +189,7 @@ def make_plan(
     *,
     number: int,
     tiers: int,
-    now: int,
+    now: Milliseconds,
     nonce: bytes,
     devices: int = 0,
     policy: int = 0,

@@ -21,6 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, Serv
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import RobustMean
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.data.rehearsal import measure_agreement
 from fleetfed.shared.errors import (
@@ -182,7 +183,7 @@ class Versions:
 
     # --- Published by an operator -------------------------------------------------------------------------------------
 
-    def of_file(self, source: SourceModel, now: int) -> VersionRecord:
+    def of_file(self, source: SourceModel, now: Milliseconds) -> VersionRecord:
         """Evaluate a model file and store its objects; return the record of its version.
 
         Raises:
@@ -212,7 +213,7 @@ class Versions:
                 "`fleetfed keys policy allow-model FILE`"
             )
 
-    def of_fleet(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
+    def of_fleet(self, source: SourceModel, parent: int, now: Milliseconds) -> VersionRecord:
         """Return the record of the version after ``parent``, whose file the fleet has and the database lacks.
 
         Raises:
@@ -226,7 +227,7 @@ class Versions:
             else record
         )
 
-    def _full_version(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
+    def _full_version(self, source: SourceModel, parent: int, now: Milliseconds) -> VersionRecord:
         source.card.check_file(source.file)
         try:
             # In a container, /tmp is smaller than a model may be.
@@ -271,7 +272,7 @@ class Versions:
             clips=clips,
         )
 
-    def of_version(self, source: VersionRecord, now: int) -> VersionRecord:
+    def of_version(self, source: VersionRecord, now: Milliseconds) -> VersionRecord:
         """Return the record of a rollback: a new version with an old file and the server's old state.
 
         Raises:

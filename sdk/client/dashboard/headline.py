@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.sdk.client.dashboard.view import View
-from fleetfed.shared.clock import format_countdown, format_duration
+from fleetfed.shared.clock import Milliseconds, format_countdown, format_duration
 from fleetfed.shared.control.awaited import Naming, describe_absent, describe_awaited
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Status
@@ -45,7 +45,7 @@ class Headline:
     part: float = 0.0
 
 
-def headline(view: View, *, now: int) -> Headline:
+def headline(view: View, *, now: Milliseconds) -> Headline:
     """Return the description of a view.
 
     Args:
@@ -68,7 +68,7 @@ def headline(view: View, *, now: int) -> Headline:
     )
 
 
-def _describe_activity(status: Status, view: View, now: int) -> str:
+def _describe_activity(status: Status, view: View, now: Milliseconds) -> str:
     match status.state:
         case State.COLLECTING:
             remaining_ms = status.deadline - now
@@ -88,7 +88,7 @@ def _describe_activity(status: Status, view: View, now: int) -> str:
             return " · ".join(parts)
 
 
-def _describe_delay(status: Status, naming: Naming, now: int) -> str:
+def _describe_delay(status: Status, naming: Naming, now: Milliseconds) -> str:
     if waiting := status.waiting_for or describe_awaited(status, now=now, naming=naming):
         return f"Waiting for {waiting}"
     if status.next_round - now >= 1000:

@@ -18,6 +18,7 @@ from typing import Any, Final
 from fleetfed.sdk.client.dashboard.headline import ROUND_STAGES, headline
 from fleetfed.sdk.client.dashboard.trouble import find_trouble
 from fleetfed.sdk.client.dashboard.view import View
+from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.control.tables import to_table
 
 _ASSETS_DIRECTORY: Final = Path(__file__).with_name("browser")
@@ -70,7 +71,7 @@ def _csp_hash(text: str) -> str:
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
 
 
-def content(view: View, *, now: int) -> dict[str, object]:
+def content(view: View, *, now: Milliseconds) -> dict[str, object]:
     """Return everything that the page shows, by name.
 
     Args:
@@ -101,6 +102,6 @@ def _replace_non_finite(value: Any) -> Any:
             return value
 
 
-def saved_copy(view: View, *, now: int) -> str:
+def saved_copy(view: View, *, now: Milliseconds) -> str:
     """Return a snapshot of the dashboard with the fleet's data embedded, as one portable file."""
     return render(to_json(content(view, now=now) | {"saved": now}))

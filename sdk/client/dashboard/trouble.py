@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from fleetfed.sdk.client.dashboard.view import View
-from fleetfed.shared.clock import format_duration
+from fleetfed.shared.clock import Milliseconds, format_duration
 from fleetfed.shared.control import aborts, cohorts
 from fleetfed.shared.control.commands import UnquarantineDevice
 from fleetfed.shared.control.replies import DeviceRow, RoundRow
@@ -62,7 +62,7 @@ class Trouble:
     remedy: Remedy | None = None
 
 
-def find_trouble(view: View, *, now: int) -> tuple[Trouble, ...]:
+def find_trouble(view: View, *, now: Milliseconds) -> tuple[Trouble, ...]:
     """Return the problems of a fleet, the worst first.
 
     Args:
@@ -88,7 +88,7 @@ def _coordinator_problems(view: View) -> Iterator[Trouble]:
         yield Trouble(what=summary, why=_join_as_sentence(view.problem), severe=True)
 
 
-def _site_problems(view: View, now: int) -> Iterator[Trouble]:
+def _site_problems(view: View, now: Milliseconds) -> Iterator[Trouble]:
     latest = 0 if view.status is None else view.status.version
     for site in view.sites:
         name = site.name
@@ -104,7 +104,7 @@ def _site_problems(view: View, now: int) -> Iterator[Trouble]:
             yield Trouble(what=f"Gateway {gateway}: {note}.", remedy=show)
 
 
-def _lost_device_problems(view: View, now: int) -> Iterator[Trouble]:
+def _lost_device_problems(view: View, now: Milliseconds) -> Iterator[Trouble]:
     has_several_sites = len(view.naming.sites) > 1
     lost_by_gateway: dict[str, list[DeviceRow]] = defaultdict(list)
     for device in view.devices:
