@@ -156,7 +156,7 @@ def allow_model(
     """Allow a new architecture or externally trained weights.
 
     FILE is a .tflite, .keras or .toml file, or the name of a built-in model. A model file is code that runs on
-    every device, so allow only files that you trust.
+    every device, and this command loads a Keras file next to your keys. So allow only files that you trust.
 
     The command signs the change with the available keys and lists any keys that still need to sign.
     """

@@ -184,7 +184,7 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
 )
 @click.option("--input-unit", default="", help="Unit of the inputs, such as g. For display only.")
 @click.option(
-    "--seed", type=click.IntRange(0), default=0, help="Random seed for the initial weights of a built-in model."
+    "--seed", type=click.IntRange(0), default=1, help="Random seed for the initial weights of a built-in model."
 )
 @output.json_option
 def build(

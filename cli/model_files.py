@@ -7,16 +7,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
 
 from fleetfed.cli.options import combined
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.console import printable
-
-if TYPE_CHECKING:
-    from fleetfed.models.assembly.built import BuiltModel
 
 _Source = TypeVar("_Source", bound=str | Path | None)
 
@@ -92,15 +89,6 @@ def say(line: str) -> None:
     click.echo(printable(line), err=True)
 
 
-def load_for_fleet(source: str | Path, targets: Callable[[], Any] = lambda: None) -> BuiltModel:
-    """Load a model with the same initial weights in every command that signs or publishes it."""
-    from fleetfed.models.loader import SourceKind, load_and_report, source_kind
-
-    # A description gets the weights of `fleetfed model build`, and a built-in model those of `Fleet.publish`.
-    seed = 0 if source_kind(source) is SourceKind.DESCRIPTION else 1
-    return load_and_report(source, say, seed=seed, targets=targets)
-
-
 @contextmanager
 def imported(source: _Source) -> Iterator[_Source | Path]:
     """Yield the path of a model file with a card, which is built if necessary. None stays None.
@@ -108,15 +96,16 @@ def imported(source: _Source) -> Iterator[_Source | Path]:
     Raises:
         ConfigError: The model cannot be built, or is a function.
     """
-    from fleetfed.models.loader import SourceKind, source_kind
+    from fleetfed.models import keras_source
+    from fleetfed.models.loader import SourceKind, load_and_report, source_kind
 
     if source is None or source_kind(source) is SourceKind.FILE_WITH_CARD:
         yield source
         return
-    if ":" in Path(source).name and not Path(source).is_file():
+    if source_kind(source) is SourceKind.KERAS and keras_source.is_function(str(source)):
         raise ConfigError(
             f"{source} is a function, which may return other weights each time, but the policy must allow exactly the "
             f"file that is published. Run `fleetfed model build {source}`, and pass the resulting .tflite file"
         )
     with tempfile.TemporaryDirectory(prefix="fleetfed-model-") as directory:
-        yield load_for_fleet(source).save(Path(directory))
+        yield load_and_report(source, say).save(Path(directory))

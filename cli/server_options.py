@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from fleetfed.cli.model_files import load_for_fleet
+from fleetfed.cli.model_files import say
 from fleetfed.cli.options import F, combined
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import split_address
@@ -84,12 +84,13 @@ def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
         ConfigError: The model cannot be read or built.
     """
     from fleetfed.models.assembly.built import scaling_advice
+    from fleetfed.models.loader import load_and_report
     from fleetfed.sdk.data.sources import DataSource
     from fleetfed.sdk.models import targets_of
     from fleetfed.shared.data.config import DataConfig
 
     data = None if validation is None else DataSource(DataConfig(path=validation))
-    built = load_for_fleet(model, lambda: targets_of(data))
+    built = load_and_report(model, say, targets=lambda: targets_of(data))
     advice = scaling_advice(built.card)
     if advice:
         click.echo(f"Note: {advice}", err=True)

@@ -70,11 +70,11 @@ def simulate(
 ) -> None:
     """Train MODEL on DATA in a simulated fleet, in a single process.
 
-    MODEL is the name of a built-in model, a .keras file, a .tflite file, or a .toml file that describes channels. DATA
-    is `digits`, a file, or a directory with one file, log or subdirectory per device. Part of the data is used as the
-    validation set, except for logs and anomaly detectors. Choose the server optimizer with --set server=NAME.
+    MODEL is the name of a built-in model, a .keras file, a .tflite file, or a .toml file that lists sensor channels.
+    DATA is `digits`, a file, or a directory with one file, log or subdirectory per device. Part of the data is used as
+    the validation set, except for logs and anomaly detectors. Choose the server optimizer with --set server=NAME.
 
-    An untrained Keras model is made to standardize values that are far from 1. The file from --out includes that.
+    If the data's scale is far from 1, standardization is added to an untrained Keras model. --out saves it too.
     """
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")
@@ -94,14 +94,12 @@ def simulate(
         devices=devices, scheme=partition, alpha=alpha, per_device=per_device, seed=seed
     )
     hints = {"loss": loss, "objective": objective, **described}
-    built, examples = prepare_files(
-        model, data, partitioning, reading, say, may_standardize=not settings.get("replay"), **hints
-    )
+    built, examples = prepare_files(model, data, partitioning, reading, say, settings=settings, **hints)
     start = Run(model=built.data, card=built.card)
     if out is not None and out.suffix != start.card.suffix:
         raise click.UsageError(f"--out must end in {start.card.suffix}")
     if source_kind(model) is SourceKind.KERAS and (start.card.inputs[0].std or start.card.output.std):
-        say(f"Note: {model} itself lacks these statistics. Pass the file from --out to `fleetfed init --model`")
+        say(f"Note: {model} does not standardize its data. Pass the file from --out to `fleetfed init --model`")
     for note in examples.notes:
         say(f"Warning: {note}")
     validation, *parts = (split.arrays for split in (examples.validation, *examples.devices))

@@ -27,7 +27,12 @@ _MAX_SAMPLE_TARGETS: Final = 256
 
 def is_keras_model(source: str) -> bool:
     """Return whether a model's name refers to a Keras model: a file saved by Keras, or a function."""
-    return source.endswith(_KERAS_FILE_SUFFIXES) or ":" in source
+    return source.endswith(_KERAS_FILE_SUFFIXES) or is_function(source)
+
+
+def is_function(source: str) -> bool:
+    """Return whether a model's name has the form ``module:function``, so that loading it runs Python code."""
+    return ":" in source and not source.endswith(_KERAS_FILE_SUFFIXES)
 
 
 def flags(*, loss: str | None = None, objective: str | None = None, class_names: Sequence[str] = ()) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -34,14 +34,15 @@ def prepare_files(
     reading: DataConfig | None,
     on_progress: Callable[[str], object],
     *,
-    may_standardize: bool = True,
+    settings: Mapping[str, Any],
     input_range: InputRange | None = None,
     class_names: Sequence[str] = (),
     **hints: Any,
 ) -> tuple[BuiltModel, datasets.Partition]:
     """Return the model and the devices' examples for a command's MODEL and DATA.
 
-    ``hints`` are ``loss`` and ``objective``. ``on_progress`` gets the lines for the user.
+    ``settings`` are the run's settings. ``hints`` are ``loss`` and ``objective``. ``on_progress`` gets the lines for
+    the user.
 
     Raises:
         ConfigError: The model cannot be loaded, or the data does not fit it.
@@ -65,10 +66,10 @@ def prepare_files(
     if kind is SourceKind.ORDINARY_TFLITE:
         hints["input_range"] = input_range
     model, partition = read_data(load_and_report(source, on_progress, seed=partitioning.seed, targets=targets, **hints))
-    if kind is not SourceKind.KERAS or not may_standardize:
+    if kind is not SourceKind.KERAS or settings.get("replay"):
         return model, partition
     standardized = standardize.apply(
-        model, partition.devices, rebuild, lambda problem: on_progress(f"Warning: {problem}")
+        model, partition.devices, rebuild, lambda problem: on_progress(f"Warning: {problem}"), settings
     )
     if standardized is not None:
         model, partition = read_data(standardized)
@@ -77,7 +78,15 @@ def prepare_files(
     return model, partition
 
 
-def prepare_run(model: Any, sources: Sequence[DataSource], *, seed: int, may_standardize: bool, progress: bool) -> Run:
+def prepare_run(
+    model: Any,
+    sources: Sequence[DataSource],
+    *,
+    settings: Mapping[str, Any],
+    seed: int,
+    may_standardize: bool,
+    progress: bool,
+) -> Run:
     """Return the initial run for the arguments of Python's `simulate`.
 
     Raises:
@@ -101,7 +110,7 @@ def prepare_run(model: Any, sources: Sequence[DataSource], *, seed: int, may_sta
         return start
     built = BuiltModel(data=start.model, card=start.card)
     warn = partial(warnings.warn, stacklevel=4)
-    standardized = standardize.apply(built, _read_examples(sources, start.card), rebuild, warn)
+    standardized = standardize.apply(built, _read_examples(sources, start.card), rebuild, warn, settings)
     if standardized is None:
         return start
     if progress:

@@ -5,17 +5,17 @@ from __future__ import annotations
 import json
 import logging
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privacy_off
 from fleetfed.models import keras_source
 from fleetfed.models.assembly.built import scaled_on_device
 from fleetfed.models.builder import BuiltModel
 from fleetfed.sdk.data.datasets import Examples
-from fleetfed.sdk.run import Run
 from fleetfed.sdk.statistics import statistics
 from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.statistics import Statistics
@@ -24,7 +24,6 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Scaling
 from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.model.untrained import has_trained_layers, is_untrained
-from fleetfed.shared.wire.metric import Metric
 
 _log = logging.getLogger(__name__)
 
@@ -38,8 +37,17 @@ def apply(
     devices: Sequence[Examples],
     rebuild: Callable[[Statistics], BuiltModel],
     warn: Callable[[str], object],
+    settings: Mapping[str, Any],
 ) -> BuiltModel | None:
-    """Return the standardized form of a Keras model, or None if it needs none. ``warn`` gets the reason if it fails."""
+    """Return the standardized form of a Keras model, or None if it needs none or cannot get it.
+
+    Args:
+        model: The model as it was built without statistics.
+        devices: Each device's examples.
+        rebuild: Builds the model again with statistics.
+        warn: Gets the reason if the model needs standardization but cannot get it.
+        settings: The run's settings. ``privacy`` and ``policy`` can forbid statistics.
+    """
     if model.card.scales_on_device:
         return None
     moments = required_statistics(model.card, devices, model.data)
@@ -48,19 +56,35 @@ def apply(
     try:
         if model.card.is_detector and not devices[0].y.size:
             return scaled_on_device(model)
+        _check_statistics_allowed(settings)
         return rebuild(moments)
     except ConfigError as error:
         warn(str(error))
         return None
 
 
+def _check_statistics_allowed(settings: Mapping[str, Any]) -> None:
+    """Raise `ConfigError` if a real fleet would reject statistics. The model file would reveal them to everyone."""
+    policy = settings.get("policy")
+    if "privacy" in settings and not turns_privacy_off(settings):
+        reason = "differential privacy does not cover exact statistics"
+    elif isinstance(policy, Mapping) and policy.get("exact_statistics") is False:
+        reason = "the policy forbids exact statistics"
+    else:
+        return
+    raise ConfigError(
+        f"the model needs standardized data, but {reason}, so it gets raw values and may learn little. "
+        "Build it with public statistics: `fleetfed model build --standardize FILE`"
+    )
+
+
 def required_statistics(card: ModelCard, devices: Sequence[Examples], file: bytes = b"") -> Statistics | None:
     """Return the devices' federated statistics if the model needs standardization, else None.
 
-    The moments of the input or the targets are empty if these need none. If the model's ``file`` has already learned
-    the raw targets, it keeps them. A model with trained layers keeps its raw inputs.
+    The input's moments are empty if only the targets need standardization. A trained model needs none. A new head on a
+    trained base may get standardized targets, but the base keeps its raw inputs.
     """
-    if file and card.is_detector and not is_untrained(file, card):
+    if file and not is_untrained(file, card):
         return None
     no_moments = np.empty(0)
     inputs = None if file and has_trained_layers(file, card) else _input_statistics(card, devices)
@@ -69,7 +93,7 @@ def required_statistics(card: ModelCard, devices: Sequence[Examples], file: byte
         return inputs
     if inputs is not None:
         return replace(inputs, target_mean=targets.mean, target_variance=targets.variance)
-    if not _is_far_from_one(targets) or (file and _has_learned(file, card, devices[0])):
+    if not _is_far_from_one(targets):
         return None
     return replace(
         targets, mean=no_moments, variance=no_moments, target_mean=targets.mean, target_variance=targets.variance
@@ -102,12 +126,6 @@ def _statistics(arrays: Sequence[Array]) -> Statistics | None:
 def _is_far_from_one(moments: Statistics) -> bool:
     largest = float(np.hypot(moments.mean, moments.std).max())
     return largest > _MAX_FEATURE_RMS or 0 < largest < _MIN_FEATURE_RMS
-
-
-def _has_learned(file: bytes, card: ModelCard, examples: Examples) -> bool:
-    """Return whether a model has at most half the error of an output of 0, which is about an untrained model's."""
-    error = Run(model=file, card=card).evaluate(examples.x, examples.y)[Metric.ERROR]
-    return error < float(np.abs(examples.y).mean()) / 2
 
 
 def describe(card: ModelCard) -> str:

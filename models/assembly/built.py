@@ -31,7 +31,7 @@ from fleetfed.shared.model.card import (
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.pixels import Pixels
 from fleetfed.shared.model.table import FLOAT32, write_weights
-from fleetfed.shared.model.untrained import is_untrained
+from fleetfed.shared.model.untrained import has_trained_layers
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire import limits
 
@@ -189,7 +189,7 @@ def with_default_scaling(built: BuiltModel) -> BuiltModel:
     """
     card = built.card
     is_unscaled = card.inputs[0].scaling is Scaling.NONE and len(card.inputs[0].shape) <= 2
-    if card.task is Task.RECONSTRUCTION and is_unscaled and is_untrained(built.data, card):
+    if card.task is Task.RECONSTRUCTION and is_unscaled and not has_trained_layers(built.data, card):
         with suppress(ConfigError):
             return scaled_on_device(built)
     return built

@@ -155,6 +155,7 @@ def build(
         card = replace(
             card,
             inputs=describe_input(card.inputs, input_range, input_unit, columns),
+            may_have_trained_base=_may_have_trained_base(model),
             optimizer=optimizer,
             metrics=read_metrics(model, card.outputs)[0],
         )
@@ -165,6 +166,23 @@ def build(
         if model_input.pixel_rule == UNKNOWN_PIXEL_RANGE and len(model_input.shape) == 3:
             on_progress(f"Note: {describe_pixels(model_input, 'the model is trained and has no rescaling layer')}")
     return with_default_scaling(built) if standardize is None else built
+
+
+def _may_have_trained_base(model: keras.Model) -> bool:
+    """Return whether a kernel is frozen, or has neither a bias nor a normalization layer that would show training."""
+    if any(variable.name.endswith("kernel") for variable in model.non_trainable_weights):
+        return True
+    if any(variable.name == "beta" for variable in model.weights):
+        return False
+    layers_with_kernel = set()
+    layers_with_bias = set()
+    for variable in model.weights:
+        layer = variable.path.rpartition("/")[0]
+        if variable.name.endswith("kernel"):
+            layers_with_kernel.add(layer)
+        elif variable.name.endswith("bias"):
+            layers_with_bias.add(layer)
+    return not layers_with_kernel <= layers_with_bias
 
 
 def _cached_conversion(key: bytes, programs: Programs) -> tuple[bytes, tuple[TensorSlot, ...]] | None:

@@ -189,7 +189,14 @@ def simulate(
     if pytorch.is_module(model):
         model = pytorch.build(model, sources[0], batch=pytorch.batch_size_of(data_by_device[devices[0].id]))
     may_standardize = not replay and trainer is None and all(map(_is_locally_readable, sources))
-    start = prepare_run(model, sources, seed=seed, may_standardize=may_standardize, progress=progress)
+    start = prepare_run(
+        model,
+        sources,
+        settings=user_rounds | {"policy": policy},
+        seed=seed,
+        may_standardize=may_standardize,
+        progress=progress,
+    )
     _check_simulatable(configured.rounds, combines=combine is not None)
     _check_earlier_privacy(configured.rounds, start, disables_privacy=disables_privacy)
     if scaffold:

@@ -354,6 +354,8 @@ class ModelCard:
         series: the timed readings that make up its input, or None.
         features: the outputs of its frozen base, if devices cache them.
         is_pretrained: whether an import has kept a trained head. For other models, only the weights show that.
+        may_have_trained_base: whether a Keras model has a kernel whose training the weight table would not show,
+            because the kernel is frozen or has no bias.
         added_classes: how many of the last classes the import has added to that head.
         origin: the ordinary file that applications get, with the trained weights; None if they get this file.
         rehearsal: the examples in the file that devices rehearse, or None.
@@ -382,6 +384,7 @@ class ModelCard:
     series: Series | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     features: Features | None = field(default=None, metadata=codec.SPARSE)
     is_pretrained: bool = field(default=False, metadata=codec.SPARSE)
+    may_have_trained_base: bool = field(default=False, metadata=codec.SPARSE)
     added_classes: Annotated[int, Range(0, 65_536)] = field(default=0, metadata=codec.SPARSE)
     origin: Origin | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
     rehearsal: Rehearsal | None = field(default=None, metadata=codec.MUST_UNDERSTAND)

@@ -47,11 +47,8 @@ def is_untrained(file: bytes, card: ModelCard) -> bool:
 
 
 def has_trained_layers(file: bytes, card: ModelCard) -> bool:
-    """Return whether any part of a Keras model is trained, such as a pretrained base under a new head.
-
-    Frozen weights are not in the table, so a frozen base is noticed only if devices cache its outputs.
-    """
-    if card.features or not is_untrained(file, card):
+    """Return whether any part of a Keras model may be trained, such as a pretrained base under a new head."""
+    if card.may_have_trained_base or not is_untrained(file, card):
         return True
     weights = read_weights(file, card.table)
     for slot, part in zip(card.tensors, card.table.splits(), strict=True):

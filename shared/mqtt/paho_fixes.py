@@ -32,7 +32,7 @@ extras.require_version(
 
 _HANDSHAKE_TIMEOUT_FACTOR: Final = 3
 """The TLS handshake gets this multiple of the socket's timeout, because it carries 5 kB in two round trips."""
-_CONTROL_FRAME_FIRST_BYTES: Final = (0x88, 0x8A)
+_CONTROL_FRAME_FIRST_OCTETS: Final = (0x88, 0x8A)
 """WebSocket close and pong frames."""
 _WEBSOCKET_MASK_FLAG: Final = 0x80
 
@@ -125,7 +125,7 @@ class _WebSocketStream(_Stream):
     _pending_control_frame = b""
 
     def send(self, data: Any, flags: int = 0) -> int:
-        if data[0] in _CONTROL_FRAME_FIRST_BYTES and not data[1] & _WEBSOCKET_MASK_FLAG:
+        if data[0] in _CONTROL_FRAME_FIRST_OCTETS and not data[1] & _WEBSOCKET_MASK_FLAG:
             # RFC 6455 section 5.5.3 lets an endpoint skip a pong while it cannot send.
             if not self._data_unsent:
                 self._pending_control_frame = self._pending_control_frame or _mask(data)

@@ -8,6 +8,7 @@ from fleetfed_testing.command_line import call, run_module
 from fleetfed_testing.deployed import DIGITS_INT8, digits, perceptron, with_custom_operator
 from fleetfed_testing.documents import ROOT, Reader, steps
 from fleetfed_testing.local_fleet import running
+from fleetfed_testing.pumps import describe
 
 import fleetfed
 from fleetfed.cli import exits, model_files
@@ -146,13 +147,19 @@ def test_tutorial_improves_the_deployed_file(tmp_path: Path) -> None:
     assert after > 0.78
 
 
-def test_built_in_model_is_the_same_file_for_init_and_for_commands_that_publish_it() -> None:
-    with model_files.imported(Path("digits")) as path:
-        assert path.read_bytes() == read_inputs("digits", None)["model.tflite"] == fleetfed.build("digits").model
+@pytest.mark.parametrize("is_built_in", [True, False])
+def test_model_is_the_same_file_in_every_command_and_in_python(is_built_in: bool, tmp_path: Path) -> None:
+    name = "digits" if is_built_in else str(describe(tmp_path, "detector"))
+    assert run(["model", "build", name, "--out", "built"]) == 0
+    (built,) = Path("built").glob("*.tflite")
+    with model_files.imported(Path(name)) as path:
+        assert path.read_bytes() == built.read_bytes() == read_inputs(name, None)["model.tflite"]
+    assert built.read_bytes() == fleetfed.build(name).model
 
 
 @pytest.mark.parametrize("command", ["model publish", "keys init --fleet lab --model", "task add second --model"])
 def test_function_is_rejected_where_the_policy_must_allow_the_same_file(command: str, capsys) -> None:
+    Path("net.py:net").touch()
     assert run([*command.split(), "net.py:net"]) == 2
     assert "Run `fleetfed model build net.py:net`" in capsys.readouterr().err
     assert not Path("keys").exists()

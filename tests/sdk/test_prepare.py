@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
 X = np.random.default_rng(0).normal((1013, 20), (10, 1), (400, 2)).astype(np.float32)
 Y = (X[:, 1] > 20).astype(np.int32)
 DEVICES = [(X[:200], Y[:200]), (X[200:], Y[200:])]
+PRIVACY = {"noise_multiplier": 1.0, "clip": 0.1, "participations": 1}
 
 
 @pytest.fixture
@@ -46,6 +47,27 @@ def test_trained_or_built_model_keeps_its_raw_inputs(classifier):
     assert not fleetfed.simulate(fleetfed.build(classifier), DEVICES, 1).card.inputs[0].std
     classifier.train_on_batch(X, Y)
     assert not fleetfed.simulate(classifier, DEVICES, 1).card.inputs[0].std
+
+
+@pytest.mark.parametrize("base_options", [{"trainable": False}, {"use_bias": False}], ids=["frozen", "no bias"])
+@pytest.mark.parametrize("is_autoencoder", [False, True])
+def test_new_head_keeps_the_raw_inputs_of_a_base_that_may_be_trained(base_options, is_autoencoder):
+    import keras
+
+    head = keras.layers.Dense(2, None if is_autoencoder else "softmax")
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(3, **base_options), head])
+    model.compile("sgd", "mse" if is_autoencoder else "sparse_categorical_crossentropy")
+    card = fleetfed.simulate(model, [X[:200], X[200:]] if is_autoencoder else DEVICES, 1).card
+    assert card.is_detector == is_autoencoder
+    assert not card.inputs[0].std
+    assert not card.scales_on_device
+
+
+@pytest.mark.parametrize("settings", [{"privacy": PRIVACY}, {"policy": {"exact_statistics": False}}], ids=str)
+def test_run_that_forbids_exact_statistics_warns_and_puts_none_into_the_model(classifier, settings):
+    with pytest.warns(UserWarning, match="Build it with public statistics"):
+        run = fleetfed.simulate(classifier, DEVICES * 3, 1, **settings)
+    assert not run.card.inputs[0].mean
 
 
 def test_replay_does_not_standardize(classifier, tmp_path, capsys):

@@ -36,14 +36,15 @@ def test_need_to_standardize_depends_on_values_and_input_scaling(value, scaling,
 
 
 @pytest.mark.parametrize(
-    ("mean", "is_trained", "expected"), [(1013, False, True), (1013, True, False), (1, False, False)]
+    ("mean", "bias", "expected"), [(1013, 0, True), (1013, 1013, False), (1013, 3, False), (1, 0, False)]
 )
-def test_large_targets_are_scaled_unless_the_model_has_learned_them(mean, is_trained, expected):
+def test_large_targets_are_scaled_only_if_the_output_layer_is_untrained(mean, bias, expected):
     built = imported(perceptron(3, 1), objective="regression")
+    card = replace(built.card, is_pretrained=False)
     file = bytearray(built.data)
-    write_weights(file, built.card.table, np.full(4, mean * is_trained, np.float32))
+    write_weights(file, card.table, np.full(4, bias, np.float32))
     devices = [Examples(np.zeros((8, 3), np.float32), np.full((8, 1), mean, np.float32))] * 2
-    found = required_statistics(built.card, devices, bytes(file))
+    found = required_statistics(card, devices, bytes(file))
     assert (found and (found.mean.size, *found.target_mean)) == ((0, mean) if expected else None)
 
 

@@ -55,6 +55,7 @@ def test_a_model_is_built_with_its_own_weights_from_a_file_and_from_a_function(t
 
 @tensorflow
 @quiet
+@pytest.mark.usefixtures("no_build_cache")
 def test_the_same_model_gives_the_same_file():
     from fleetfed.models.builder import build
 
