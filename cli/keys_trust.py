@@ -299,7 +299,7 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
         )
         return 0
     if (operator := operator_of_fleet(operator, keyring.fleet)) is None:
-        raise ConfigError("specify --config operator.toml or --file FILE")
+        raise ConfigError("specify --config operator.toml or --out FILE")
     from fleetfed.sdk.client.hub import Hub
 
     try:

@@ -134,7 +134,7 @@ def _check_readable(path: Path, description: str) -> None:
                 raise ConfigError(f"{path}: {description} is empty; recreate it")
     except FileNotFoundError as error:
         raise ConfigError(
-            f"{path}: {description} is missing; create it, or correct the path in the [tls] table"
+            f"{path}: {description} is missing; create it, or correct the path in the config file"
         ) from error
     except OSError as error:
         raise ConfigError(

@@ -20,7 +20,7 @@ from fleetfed_testing.waiting import PATIENCE, eventually
 from fleetfed.device.storage.ledger import Ledger
 from fleetfed.sdk.local.layout import COORDINATOR_ID
 from fleetfed.shared import toml_text
-from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
+from fleetfed.shared.audit.log import CATCH_UP_EVENT, LOG_FILE_NAME, read_log
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.privacy.cost import add_costs, spent_epsilon
 from fleetfed.shared.system.files import DISK
@@ -162,6 +162,8 @@ async def test_a_backup_holds_every_task(tmp_path: Path) -> None:
         caught = json.loads(await command("coordinator", "catch-up", "--task", "camera", "--json", *config))
         assert (caught["version"], caught["round"]) == (5, 3)
         assert camera.directory.status(COORDINATOR_ID)["model_sha256"] == latest
+        catch_ups = [entry for entry in read_log(state / LOG_FILE_NAME).entries if entry.what == CATCH_UP_EVENT]
+        assert "camera" in [entry.about.get("task") for entry in catch_ups]
 
 
 async def train(path: Path, tasks: dict[str, dict[str, Any]]) -> dict[str, str]:

@@ -50,7 +50,6 @@ class FastForward:
     privacy: PrivacyBudget
     history: deque[RoundRecord]
     shared: SharedState
-    task: str = ""
 
     async def pause(self) -> None:
         """Abort the open round, and open no other until an operator asks for rounds."""
@@ -161,10 +160,7 @@ class FastForward:
             return self._record(text, from_version=database_version, fleet_version=version, version=record.version)
 
     def _record(self, text: str, **about: int) -> str:
-        self.shared.write_audit(
-            AuditEntry(
-                who="fleetfed", what=CATCH_UP_EVENT, about={**about, **({"task": self.task} if self.task else {})}
-            )
-        )
+        task = {"task": self.context.task} if self.context.task else {}
+        self.shared.write_audit(AuditEntry(who="fleetfed", what=CATCH_UP_EVENT, about={**about, **task}))
         _log.warning("catch-up: %s", text)
         return text
