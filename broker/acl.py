@@ -7,9 +7,10 @@
     topic readwrite ff1/demo/north/b/#   read, write, readwrite (the default) or deny
     pattern write ff1/demo/+/d/%u/up/+   for every user; %u is the user name, %c the client id
 
-The order of lines does not matter, except that ``deny`` lines are checked first: a user's own lines come before the
-patterns, and the first line that matches *and grants* ends the search. Access that no line grants is rejected. A
-subscription itself is always granted; messages that the client may not read are left out at delivery.
+The order in the file does not matter. A user's own lines are checked before the patterns, and within each group
+``deny`` lines are checked first. The first matching line that denies or grants the requested access decides. Access
+that no line grants is rejected. A subscription itself is always granted; messages that the client may not read are left
+out at delivery.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ class Acl:
                     return False
                 if rule.access & access:
                     return True
-        # A wildcard in a name would widen every pattern that the name is put into.
+        # A wildcard in a user name or client id would make the expanded patterns match other clients' topics.
         if any(mark in name for name in (username or "", client_id) for mark in "+#"):
             return False
         for rule in self.patterns:
@@ -102,7 +103,7 @@ def parse_acl(text: str, name: str = "acl") -> Acl:
         name: the file's name in error messages.
 
     Raises:
-        ConfigError: a line is not understood; the message has its number.
+        ConfigError: a line is invalid. The message includes the line number.
     """
     users: dict[str | None, list[AclRule]] = {}
     patterns: list[AclRule] = []

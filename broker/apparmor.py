@@ -1,4 +1,4 @@
-"""Let Mosquitto read the broker's directory where AppArmor confines it, as on Ubuntu 26.04."""
+"""Let Mosquitto read the broker's directory on systems that confine it with AppArmor, such as Ubuntu 26.04."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import write_atomic
 
 PROFILES_DIRECTORY: Final = Path("/etc/apparmor.d")
-# The package's postrm repeats the next three values, because it runs after this code is gone.
+# The Debian package's postrm script duplicates the next three values, because it runs after this module is removed.
 _PROFILE_NAMES: Final = ("mosquitto", "usr.sbin.mosquitto")
 _MARKER_COMMENT: Final = "# FleetFed added the next line."
 _RELOAD_OPTIONS: Final = ("--replace", "--skip-read-cache", "--write-cache")
@@ -29,7 +29,7 @@ def rule_for(directory: Path) -> str:
 
 
 def advice(directory: Path) -> str:
-    """Return how to allow a directory by hand; empty if the machine has no profile for Mosquitto."""
+    """Return instructions for allowing a directory manually; empty if the machine has no profile for Mosquitto."""
     profiles = _profiles()
     if not profiles:
         return ""
@@ -44,7 +44,7 @@ def allow(directory: Path) -> None:
     """Add the rule for a directory to each profile that lacks it, and reload that profile. This needs root.
 
     Raises:
-        ConfigError: A profile takes no local additions, or cannot be reloaded.
+        ConfigError: A profile does not include a file of local additions, or cannot be reloaded.
         OSError: The rule cannot be written.
     """
     for profile in _profiles():
@@ -64,7 +64,7 @@ def _local_additions_path(profile: Path) -> Path:
 
 
 def _add_rule(path: Path, rule: str) -> bool:
-    """Append a rule to the owner's lines; return whether it was missing."""
+    """Append a rule to a file of local additions unless it is already there; return whether the file changed."""
     text = b""
     mode = 0o644
     if path.exists():
@@ -82,7 +82,7 @@ def _reload(profile: Path) -> None:
     parser = shutil.which("apparmor_parser") or shutil.which("apparmor_parser", path="/usr/sbin:/sbin")
     is_disabled = os.path.lexists(profile.parent / "disable" / profile.name)
     if parser is None or is_disabled:
-        # Nothing has loaded the profile.
+        # The profile is not loaded, so there is nothing to reload.
         return
     process = subprocess.run(
         [parser, *_RELOAD_OPTIONS, profile], capture_output=True, text=True, errors="replace", check=False

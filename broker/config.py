@@ -15,7 +15,7 @@ Example of a file::
     [limits]
     max_connections = 2000
 
-Relative paths are taken from the file's own directory. Unknown keys are rejected.
+Relative paths are resolved against the file's directory. Unknown keys are rejected.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def load_config(path: Path) -> BrokerConfig:
     """Read ``broker.toml``; relative paths start at its directory.
 
     Raises:
-        ConfigError: the file is missing, is not TOML, or has a key or a value that it must not have.
+        ConfigError: the file is missing, is not TOML, or has an unknown key or an invalid value.
     """
     return config.load(BrokerConfig, path)
 

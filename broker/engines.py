@@ -43,7 +43,7 @@ def render_permissions(engine: Engine, inventory: Inventory, directory: Path, *,
     try:
         for path, text in files.items():
             path.parent.mkdir(parents=True, exist_ok=True)
-            # Files are replaced whole: a broker that reloads must not find half of its users.
+            # Write atomically, so that a broker that reloads meanwhile never reads a partial list of users.
             write_atomic(path, text.encode())
             path.chmod(_FILE_MODE)
     except OSError as error:

@@ -44,7 +44,7 @@ def probe_version(program: str | None = None) -> tuple[int, int, int]:
         raise ConfigError(
             "Mosquitto is not installed, but a broker for other machines needs it; install the `mosquitto` package"
         )
-    # `mosquitto -h` exits with 3 in some versions and 0 in others, so only its text counts.
+    # `mosquitto -h` exits with 3 in some versions and 0 in others, so ignore the exit code.
     result = subprocess.run([program, "-h"], capture_output=True, text=True, timeout=10, check=False)
     match = _VERSION_PATTERN.search(result.stdout + result.stderr)
     if match is None:
@@ -65,17 +65,17 @@ def render_config(
 
     Args:
         config: the address, the files and the limits.
-        version: the Mosquitto that will read it.
-        acl_file: replaces the one in ``config``.
-        port: replaces the one in ``config``, because Mosquitto does not accept 0.
-        user: the account to run as when root starts it. With None, Mosquitto changes to ``mosquitto``.
-        log_file: where to log. With None, it logs to standard error.
+        version: the version of the Mosquitto that will read the file.
+        acl_file: overrides ``config.acl_file``.
+        port: overrides ``config.port``. Use it if that is 0, which Mosquitto does not accept.
+        user: the account that Mosquitto switches to when root starts it. With None, that is ``mosquitto``.
+        log_file: where to log. With None, Mosquitto logs to standard error.
     """
     limits = config.limits
     acl_file = acl_file or config.acl_file
     lines = [
         "# Generated; do not edit. SIGHUP makes Mosquitto read the ACL, certificates and revocation list again.",
-        # A TLS client always has its certificate's name: this concerns a plain loopback listener only.
+        # A TLS client is named by its certificate, so only an unencrypted loopback listener has anonymous clients.
         f"allow_anonymous {'true' if config.tls is None else 'false'}",
         f"log_dest {f'file {log_file}' if log_file is not None else 'stderr'}",
         "log_type error",
@@ -87,7 +87,7 @@ def render_config(
         f"max_queued_messages {limits.max_queued_messages}",
         f"max_queued_bytes {limits.max_queued_bytes}",
         "max_keepalive 300",
-        # Members republish what a broker loses. Mosquitto would rewrite its whole database at every save.
+        # Persistence is unnecessary, as members republish lost messages, and each save rewrites the whole database.
         "persistence false",
         "persistent_client_expiration 168h",
         # Otherwise, a small answer may wait 40 ms for another packet to share a segment with.
@@ -96,7 +96,7 @@ def render_config(
     if user is not None:
         lines.append(f"user {user}")
     if acl_file is not None:
-        # Mosquitto 2.1 moved this code into a plugin and deprecates the option, which 3.0 will remove.
+        # Mosquitto 2.1 moved ACL files into a plugin and deprecated the `acl_file` option, which 3.0 will remove.
         plugin = find_acl_plugin() if version >= (2, 1) else None
         if plugin is not None:
             lines += [f"global_plugin {plugin}", f"plugin_opt_acl_file {acl_file}"]

@@ -11,14 +11,14 @@ from typing import IO, Final
 from fleetfed.shared.system.logs import make_thread
 
 _KEPT_LOG_LINES: Final = 5
-"""Mosquitto follows an error with a few lines of details from OpenSSL."""
+"""Several lines are kept, because Mosquitto prints a few lines of OpenSSL details after an error."""
 _MAX_LINE_BYTES: Final = 1000
 _TIMESTAMP_PATTERN: Final = re.compile(r"^\d+: ")
 _DRAIN_TIMEOUT_SECONDS: Final = 5.0
 
 
 class MosquittoLog:
-    """Copies the standard error of one Mosquitto to that of this process, and closes the pipe at its end."""
+    """Copies a Mosquitto process's stderr to this process's stderr, and closes the pipe at end of file."""
 
     def __init__(self, pipe: IO[bytes]) -> None:
         self._pipe = pipe
@@ -39,6 +39,6 @@ class MosquittoLog:
                 line = data.decode(errors="replace")
                 if line.strip():
                     self._last_lines.append(_TIMESTAMP_PATTERN.sub("", line).strip().rstrip("."))
-                # Mosquitto would block if a full disk ended this thread.
+                # Keep reading even if the disk is full. Otherwise the pipe would fill up and block Mosquitto.
                 with suppress(OSError):
                     sys.stderr.write(line)

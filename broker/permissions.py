@@ -1,11 +1,11 @@
 """The topics that each identity of an inventory may read and write. Every broker's access rules derive from these.
 
-Least privilege: a member writes below its own id and reads the messages to itself and to its whole site; the node that
-serves a site reads its members, answers them and is the only publisher of the site's broadcasts; operators
-have their own branches at the cloud site. All other access is rejected.
+A member writes to topics under its own id, and reads its own incoming messages and its site's broadcasts. A site's node
+reads its members' messages, answers them, and is the only publisher of the site's broadcasts. Operators have their own
+topics at the coordinator's site. All other access is rejected.
 
 Topics that a member may write are listed one by one, so that it cannot fill the broker with retained messages on unused
-topics. For reading, the member gets the filter that it subscribes to: only its node writes there.
+topics. Its read rules can use wildcards, because only its node writes to those topics.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
     for site, node in sorted(inventory.sites.items()):
         root = inventory.root(site)
         kinds = tuple(MemberKind) if site == CLOUD_SITE else (MemberKind.DEVICE, MemberKind.GATEWAY)
-        # NATS and RabbitMQ check a filter as it is written, and a gateway has one for all kinds of members.
+        # A gateway subscribes with `+` for the member kind. NATS and RabbitMQ need a rule that covers this filter.
         read = kinds if site == CLOUD_SITE else ("+",)
         users[node] += [AclRule(Access.READ, f"{root}/{kind}/+/{Direction.UP}/+") for kind in read]
         users[node] += [AclRule(Access.WRITE, f"{root}/{kind}/+/{Direction.DOWN}/+") for kind in kinds]
@@ -62,7 +62,7 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
         root = inventory.root(CLOUD_SITE)
         rules = member_rules(root, MemberKind.OPERATOR, name, limited.get(name, ("#",)))
         if name in inventory.key_publishers:
-            # The coordinator reports the status to every login that can send a JSON request.
+            # A key publisher must not see the status, which the coordinator gives to any sender of a JSON request.
             rules = [rule for rule in rules if not rule.topic_filter.endswith(f"/{Verb.JSON_REQUEST}")]
         else:
             rules.append(AclRule(Access.READ, f"{root}/json/#"))
@@ -72,7 +72,7 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
 
 
 def member_rules(root: str, kind: MemberKind, name: str, broadcasts: Iterable[str] = ("#",)) -> list[AclRule]:
-    """Return the rules of one member of the site at ``root``; ``name`` is its id, or a broker's variable for it."""
+    """Return the rules of one member of the site at ``root``; ``name`` is its id, or a placeholder like ``%u``."""
     member_root = f"{root}/{kind}/{name}"
     rules = [AclRule(Access.WRITE, f"{member_root}/{Direction.UP}/{verb}") for verb in verbs(kind, Direction.UP)]
     rules.append(AclRule(Access.READ, f"{member_root}/{Direction.DOWN}/+"))

@@ -2,14 +2,14 @@
 
 RabbitMQ's MQTT plugin publishes every topic through one exchange, ``amq.topic``, with ``/`` as ``.``, and keeps a
 session in a queue that is named for the client id. Permissions are regular expressions in two layers: on the names of
-exchanges and queues, and on topics. The first layer ties the client id to the certificate's name, because no client may
-access the queue of another's session; the second is the access list. A forbidden operation ends the connection.
+exchanges and queues, and on topics. The resource layer lets a client use only its own session's queue, which ties the
+client id to the certificate's name. The topic layer is the access list. A forbidden operation ends the connection.
 
-The layers come in two files. RabbitMQ loads the first layer before the second, may admit clients in between, and allows
-every topic to a user without topic permissions. Therefore the first file has the topic permissions, and a user can do
-nothing until the second file is loaded.
+The layers are written to two files. From a single file, RabbitMQ would load the resource layer first and might admit
+clients before it has the topic layer. A user without topic permissions may use every topic. Therefore the first file
+has the topic layer, and a user can do nothing until the second file adds the resource layer.
 
-A user must exist before it connects, so every member has to be listed: there is no "any certified device".
+A user must exist before it connects, so every member must be listed: RabbitMQ cannot admit "any valid certificate".
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ DEFINITIONS_DIRECTORY: Final = "definitions"
 
 
 def render_definitions(inventory: Inventory, *, vhost: str = "/") -> dict[str, str]:
-    """Return names and texts of the files for ``load_definitions``, which loads a directory's files by name.
+    """Return the contents of the files for ``load_definitions``, by file name. RabbitMQ loads them in name order.
 
     Raises:
         ConfigError: the topic prefix contains a dot.
@@ -79,6 +79,6 @@ def _expression(rules: Iterable[AclRule], access: Access) -> str:
 def _translate(topic_filter: str) -> str:
     levels = topic_filter.split("/")
     wildcard = levels.pop() if levels[-1] == "#" else None
-    # A subscription is checked as written, with `*` for `+`: a level may be `*`, but never `#`.
+    # RabbitMQ matches this against the subscription's filter. So `+` may match its wildcard `*`, but never `#`.
     text = r"\.".join("[^.#]+" if level == "+" else re.escape(level) for level in levels)
     return text if wildcard is None else rf"{text}(\..+)?"

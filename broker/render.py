@@ -5,9 +5,9 @@ A pattern applies to every certificate. Therefore every other identity of the in
 site, and has the permissions of `fleetfed.broker.permissions` and no more. Only a certificate that the inventory does
 not know gains permissions: it counts as a device of that site.
 
-Patterns can serve one site only. A broadcast's topic contains no member's id, so all identities without a ``user``
-block read the same broadcasts. An *open* list, of an inventory without devices, accepts that: it has patterns for every
-site. docs/how-to/brokers.md has the measurements.
+Patterns can isolate only one site, because a broadcast's topic contains no member id: all identities without a ``user``
+block read the same broadcasts. An inventory without devices gives an *open* list, which has patterns for every site and
+so lets devices read other sites' broadcasts. docs/how-to/brokers.md has the measurements.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from fleetfed.shared.wire.topics import (
 )
 
 MAX_EXACT_DEVICES: Final = 1000
-"""Up to this many devices of one site keep their ``user`` blocks. These load at once, and admit no unknown certificate.
+"""A site with up to this many devices gets ``user`` blocks, which still load fast and admit no unknown certificate.
 """
 _SLOW_LOAD_USER_BLOCKS: Final = 5000
 """With this many ``user`` blocks, Mosquitto 2.0 needs about a second to load the list."""
@@ -45,7 +45,7 @@ def pattern_sites(inventory: Inventory) -> list[str]:
     if not devices:
         return sorted(inventory.sites.keys() - {CLOUD_SITE})
     ((site, count),) = devices.most_common(1)
-    # Patterns need a block of one line for every denied id. Two of those load as slowly as one device's block.
+    # Use patterns only if they load faster: they need a block per denied id, which costs half of a device's block.
     return [site] if count > max(MAX_EXACT_DEVICES, len(inventory.denied) // 2) else []
 
 
@@ -64,7 +64,7 @@ def render_acl(inventory: Inventory, *, exact: bool = False) -> str:
 
 
 def acl_warnings(inventory: Inventory, *, exact: bool = False) -> list[str]:
-    """Return what an operator must know about the list of `render_acl`: whom it admits, and if it loads slowly."""
+    """Return warnings if the list from `render_acl` admits unlisted certificates or will load slowly."""
     sites = [] if exact else pattern_sites(inventory)
     warnings = []
     if sites:
@@ -94,7 +94,7 @@ def _users(inventory: Inventory, sites: list[str]) -> dict[str, list[AclRule]]:
         elif name in nodes_and_operators:
             users[name] = rules
     if sites:
-        # These come last, because each line of a block costs Mosquitto a search through all blocks before it.
+        # The one-line blocks of denied ids come last, because for each line Mosquitto searches all earlier blocks.
         everything = AclRule(Access.DENY, prefixed(inventory.topic_prefix, f"{ROOT_TOPIC_LEVEL}/{inventory.fleet}/#"))
         for name in sorted(inventory.denied):
             users[name] = [everything]
@@ -106,8 +106,7 @@ def _denials(name: str, rules: list[AclRule], roots: list[str]) -> list[AclRule]
     granted = {rule.topic_filter for rule in rules}
     denials = []
     for root in roots:
-        # An identity that belongs to the site reads its broadcasts anyway. It is only kept from acting as a device
-        # there.
+        # An identity that belongs to the site must still read its broadcasts, so deny only the device topics.
         if f"{root}/b/#" in granted:
             denials.append(AclRule(Access.DENY, f"{root}/{MemberKind.DEVICE}/{name}/#"))
         else:
@@ -135,9 +134,9 @@ def render(
         config: address, TLS files and limits; its ``acl_file`` is replaced by the one written here. Its other files
             are named by absolute paths, so that the broker may be started in any directory. With None, only ``acl`` is
             written.
-        directory: made if it is missing.
-        version: the Mosquitto that will read the configuration (`fleetfed.broker.mosquitto.probe_version`).
-        broker_directory: where the broker finds ``directory``, if that is elsewhere: on another machine, or in a
+        directory: the output directory. It is created if it is missing.
+        version: the version of the Mosquitto that will read the files (`fleetfed.broker.mosquitto.probe_version`).
+        broker_directory: the path of ``directory`` as the broker sees it, if it runs on another machine or in a
             container.
         exact: as for `render_acl`.
 

@@ -1,4 +1,4 @@
-"""The broker service: run Mosquitto, and keep its access list, CAs and revocation lists equal to the hub's.
+"""The broker service: run Mosquitto, and keep its access list, CAs and revocation lists in sync with the hub.
 
 `fleetfed join` starts it as ``python -m fleetfed.broker.service mosquitto.toml``. The files stay on disk, so a site's
 broker also starts while its uplink is down.
@@ -139,10 +139,11 @@ class BrokerService:
         if not count:
             return
         files = self._fetched[count - 1]
-        # Mosquitto reads its CAs only when it starts. A new hub has a new CA, so no file of the old one can delay it.
+        # Mosquitto reads its CAs only when it starts, so restart it. A new hub has a new CA, so its files are installed
+        # even if Mosquitto is still loading the old hub's access list.
         if self._mosquitto is not None and (self._state / "ca.pem").read_bytes() != files["ca.pem"]:
             self._stop_mosquitto()
-        # Mosquitto has no handler for SIGHUP while it starts.
+        # Wait until Mosquitto listens. While it starts, it has no handler for SIGHUP, so the signal would kill it.
         if self._mosquitto is not None and not self._is_listening:
             return
         del self._fetched[:count]

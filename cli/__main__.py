@@ -20,7 +20,7 @@ For the operator's commands, {install}."""
 def main() -> None:
     """Run the operator's command line and exit with its code."""
     if sys.argv[1:2] == ["join"]:
-        # Devices and gateways have none of the other commands' libraries.
+        # Bypass click: the libraries of the other commands are not installed on devices and gateways.
         from fleetfed.cli.join import command
 
         sys.exit(command.main(sys.argv[2:]))
@@ -33,7 +33,7 @@ def main() -> None:
     with extras.run_program("fleetfed", _needed_extra()):
         from fleetfed.cli.app import main as run
 
-        # Python would add a line of source code, which is of no use to the command's user.
+        # Python's default warning format adds a line of source code, which is of no use to the command's user.
         warnings.formatwarning = lambda message, *_, **__: f"Warning: {message}\n"
         run()
 

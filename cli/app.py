@@ -52,12 +52,12 @@ _HELP_SECTIONS: Final = {
         "broker": (".broker:broker", "Run the embedded broker, or configure an external one."),
     },
 }
-"""Each command's module and description, so that `fleetfed --help` imports none of them."""
+"""Each command's module and description, so that `fleetfed --help` need not import the modules."""
 _COMMANDS: Final = {name: command for section in _HELP_SECTIONS.values() for name, command in section.items()}
 
 
 class _LazyGroup(click.Group):
-    """Command group that imports a subcommand on use, so that each starts without the others' libraries."""
+    """Command group that imports a subcommand on use, so that it loads only the libraries that it needs."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         del ctx

@@ -185,7 +185,7 @@ def _verdict(path: Path, report: AuditReport) -> str:
 
 
 def _download(operator: Path, directory: Path) -> dict[Path, Identity | None]:
-    """Copy the coordinator's logs to ``directory``; return the current one with the operator's identity."""
+    """Copy the coordinator's logs to ``directory``; map the current log's path to the operator's identity."""
     # Imported late, because reading a local log needs no MQTT client.
     from fleetfed.cli.control import connected
     from fleetfed.sdk.client.audit import download_audit_log
@@ -206,7 +206,7 @@ def _find_logs(paths: tuple[Path, ...]) -> dict[Path, Identity | None]:
         if path.suffix != ".toml":
             identities[path] = None
             continue
-        # The settings name a key, and the key can name a library to load.
+        # The configuration names a key, which can name a PKCS#11 library. Root would run that library's code.
         if owner := other_owner(path.absolute().parent):
             raise ConfigError(
                 f"another account controls {path}, so root must not load it. Use `sudo -u '#{owner.st_uid}'`"

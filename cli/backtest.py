@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fleetfed.sdk.backtest.summary import Summary
 
 _EXISTING_FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
-_DESCRIPTION_FILE: Final = "detector.toml"
+_DETECTOR_FILE: Final = "detector.toml"
 
 
 @click.command(
@@ -125,9 +125,9 @@ def backtest(
         parsed = exports.read_exports(logs, export_hints, series=series, config=data, progress=progress)
     if not as_json:
         _print_lines(*parsed.assumptions)
-    # These are written first, because the remedy for a failed replay may be to edit them.
-    files = _write(directory, {_DESCRIPTION_FILE: parsed.description, "settings.toml": parsed.settings})
-    start = start or as_run(directory / _DESCRIPTION_FILE, seed=seed)
+    # Write these files before the replay, because the user may need to edit them if it fails.
+    files = _write(directory, {_DETECTOR_FILE: parsed.description, "settings.toml": parsed.settings})
+    start = start or as_run(directory / _DETECTOR_FILE, seed=seed)
     margin = margin or configured_margin
     options = replay.Options(
         learn=learn, renew=renew, margin=margin, data=data or DataConfig(), seed=seed, alone=not fleet_only
@@ -234,7 +234,7 @@ def _read_settings(path: Path) -> tuple[DataConfig, float]:
         raise ConfigError(f"{path} has no [data] table. Pass a device's settings, or use --model for a description")
     sensors = data.get("sensors")
     if not (isinstance(sensors, dict) and "broker" in sensors):
-        # The logs take the place of the file.
+        # A backtest reads the logs instead of the device's data file, so `path` only needs a placeholder.
         data["path"] = "."
     release = config.build(ReleaseConfig, tables.get("release", {}), where=str(path))
     return config.build(DataConfig, data, where=str(path), base=path.parent), release.anomaly_margin

@@ -59,13 +59,13 @@ def bench(
 ) -> None:
     """Reproduce a paper's experiments in a simulated fleet.
 
-    FLoX and FedKeeper run in the papers' own settings, and show the published result too. They take from half an hour
+    FLoX and FedKeeper use the papers' settings, and also show the published results. They take from half an hour
     to several hours of CPU time. Wearables compares the fleet with central and local-only training.
 
     Each table is written as Markdown and as a plot. If a run is interrupted, repeat the command to resume it. See
     docs/benchmarks.md for the results.
     """
-    # The coordinator's image does not include the device package.
+    # Check for the device package explicitly, because the coordinator's container image lacks it.
     extras.require("demo", "fleetfed.device", "matplotlib", purpose="a benchmark")
     from fleetfed.sdk.simulation.papers import measure, report, tables
 

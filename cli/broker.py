@@ -150,7 +150,7 @@ def render_(
     Without --config or --identity, only the access list is written. Use this for an existing Mosquitto broker.
 
     For RabbitMQ, the command writes a definitions directory. For NATS, it writes users.conf. For AWS IoT Core, it
-    writes one policy document per role. docs/how-to/rabbitmq-nats.md has the remaining configuration of the first two.
+    writes one policy document per role. docs/how-to/rabbitmq-nats.md explains how to configure RabbitMQ and NATS.
     """
     if (keys is None) == (inventory is None):
         raise click.UsageError("specify either --keys or --inventory")

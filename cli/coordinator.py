@@ -222,7 +222,7 @@ def run(
         return Runtime(config, identity=identity()).once(wait if once else None)
 
     def make_waiting(error: UnreadableStateError) -> WaitingService:
-        # It holds neither the database nor a connection, so that a newer standby can take over.
+        # A waiting service holds no database lock or connection, so a standby with a newer release can take over.
         return WaitingService(error, identity(), config.state, config.monitoring)
 
     serve = partial(run_coordinator, config, make_runtime, None if once else make_waiting)

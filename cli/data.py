@@ -56,8 +56,8 @@ def describe(
 ) -> None:
     """Show counts, class shares, means, standard deviations, histograms and missing values.
 
-    The running fleet computes them in three rounds, which use secure aggregation if the training rounds do. It needs no
-    model. To describe local data instead, pass a DIRECTORY with one file per device.
+    The fleet computes these statistics in three rounds, which use secure aggregation if the training rounds do. No
+    model is needed. To describe local data instead, pass a DIRECTORY with one file per device.
     """
     from fleetfed.sdk.data.sources import by_device
     from fleetfed.sdk.fleet import Fleet

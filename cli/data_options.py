@@ -74,10 +74,10 @@ def partition_options(*, max_devices: int | None = None) -> Callable[[Any], Any]
 
 
 def reject_partitioning(data: str) -> None:
-    """Reject the current command's options for partitioning one file, if ``data`` is already per device.
+    """Reject the partitioning options if ``data`` already has one file per device.
 
     Raises:
-        click.UsageError: The command line has such an option.
+        click.UsageError: The command line has a partitioning option, although ``data`` needs none.
     """
     from fleetfed.sdk.data import datasets
 

@@ -32,7 +32,7 @@ from fleetfed.shared.wire.metric import Metric, Score, missed_baselines
     "--metric",
     "metrics",
     multiple=True,
-    help="Metric to measure. Repeat for several.  [default: those of the training rounds]",
+    help="Metric to measure. Repeat for several.  [default: the training rounds' metrics]",
 )
 @control_options
 @output.json_option

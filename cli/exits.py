@@ -1,4 +1,4 @@
-"""Exit codes, and how a command reports a failure. `fleetfed join` uses them, so they import no library."""
+"""Exit codes and error reporting. `fleetfed join` uses this module, so it must import no third-party library."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ class _ExportInfo(TypedDict, total=False):
 @click.option(
     "--after",
     type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="Previous export deployed on the devices. Weights are rounded to keep the patch from it small.",
+    help="Previous export deployed on the devices. Weights are rounded so that the patch is small.",
 )
 @click.option(
     "--int8", is_flag=True, help="Export an int8 model for the Edge TPU and microcontrollers. Requires --data."
@@ -110,7 +110,7 @@ def export(
     same directory.
 
     The result is a small inference-only .tflite file. It works with XNNPACK and other delegates, the Coral compiler and
-    TFLite Micro. For an imported model, it is the file that devices release: the original with the trained weights.
+    TFLite Micro. For an imported model, the result is the original file with the trained weights, as on devices.
     Applications and firmware then need no change.
     """
     from fleetfed.shared.model.card import ModelCard
@@ -121,7 +121,7 @@ def export(
         raise click.UsageError("FILE, --version and --latest are mutually exclusive")
     if int8 and data is None:
         raise click.UsageError("--int8 needs --data, because calibration requires representative examples")
-    # A leftover patch of another file in this directory would be read together with this one.
+    # Also reject a leftover .card or .patch with the same name, which would be taken for part of this export.
     for path in (out,) if int8 or source else (out, out.with_suffix(".card"), out.with_suffix(".patch")):
         if path.exists():
             raise CommandFailedError(f"{path} already exists. Choose a different name.")
@@ -170,7 +170,7 @@ def _print_comparison(compared: list[_ComparisonRow], *, title: str) -> None:
 def _read_local(file: Path) -> tuple[bytes, bytes, _ExportInfo]:
     from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 
-    # In a device's release, the card belongs to the fleet's file.
+    # In a device's release directory, the card describes the trainable NAME.fleet.tflite, so read that file instead.
     trainable = file.with_stem(f"{file.stem}.fleet")
     card = file.with_suffix(".card")
     if trainable.exists() and trainable.stat().st_size != file.stat().st_size:

@@ -331,7 +331,7 @@ def unquarantine(device: str, config: Path, timeout: float, as_json: bool) -> No
 def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, timeout: float, as_json: bool) -> int:
     """Delete DEVICE's record and name, and show the last model version without its updates.
 
-    The device is quarantined, so that it takes no part until you revoke it. Revoking needs the key directory. No
+    The device is quarantined, which keeps it out of rounds until you revoke it. Revoking needs the key directory. No
     round may be open.
     """
     from fleetfed.cli.members import revoke_members
@@ -341,7 +341,7 @@ def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, ti
     try:
         result = ask(config, commands.WithdrawDevice(id=device), timeout=timeout)
     except RejectedError as error:
-        # The hub may have been down the first time.
+        # Retry deleting the name, because the hub may have been down during the first withdrawal.
         if error.label == "already_withdrawn":
             delete_name(device, config)
         raise

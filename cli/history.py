@@ -11,7 +11,7 @@ from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.metric import Metric
 
 OPTIONAL_COLUMNS: Final = ("mode", "patch", "lost", "up", "seconds")
-"""A narrow terminal omits these, the least important first."""
+"""The columns that are dropped on a narrow terminal, least important first."""
 
 
 def round_rows(rounds: Sequence[RoundRow]) -> tuple[Sequence[str], Iterable[Sequence[object]]]:
@@ -43,6 +43,6 @@ def _cells(row: RoundRow, metric: Metric) -> Sequence[object]:
 
 
 def _lost_cell(row: RoundRow) -> str:
-    """Return the number of committed devices that the version lacks."""
+    """Return how many committed updates are missing from the new version."""
     lost = (row.committed or 0) - row.contributors
     return str(lost) if lost > 0 else "-"

@@ -63,7 +63,7 @@ def invite() -> None:
     """Invite a device, a site's gateway or an operator.
 
     Every invitation needs the key directory, so neither the hub nor an operator without it can create a member.
-    Devices get a line, and generate their own keys. Others get a file. `fleetfed revoke` ends either.
+    Devices get a line, and generate their own keys. Other members get a file. `fleetfed revoke` cancels either.
     """
 
 
@@ -234,7 +234,7 @@ def coordinator(
 ) -> int:
     """Write the invitation of a new coordinator identity.
 
-    On the same host, the coordinator keeps its models and history. On another one, restore a backup.
+    On the same host, the coordinator keeps its models and history. On another host, restore a backup.
     """
     keyring = _open_keyring(directory, config)
     inputs = read_inputs(model, validation)
@@ -267,7 +267,7 @@ def hub(
     operator_of_fleet(config, keyring.fleet)
     network = Network.load(directory)
     broker_entry = network.brokers.get(CLOUD_SITE)
-    # Members know the former hub's addresses.
+    # Default to the former hub's ports and broker, because the members are configured with them.
     if network.hub and _is_default("port"):
         _, port = hub_address(network.hub)
     if broker_entry is not None and _is_default("broker_port"):
@@ -326,7 +326,7 @@ def _finish(
     problem: str = "",
     inputs: Mapping[str, bytes] = {},
 ) -> int:
-    """Write the invitation, update the hub of ``config``, and print what to run."""
+    """Write the invitation, update the hub that ``config`` names, and print what to run."""
     missing = update_trust(keyring, members, now=unix_ms())
     invitations.write_invitation(keyring, members, out, now=unix_ms(), inputs=inputs)
     try:

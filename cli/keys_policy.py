@@ -68,8 +68,8 @@ def set_(changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None,
     The change is signed with the available keys. Run `fleetfed keys policy show` to list the settings, and see
     docs/reference/trust.md for what each one protects.
 
-    Devices reject plans that are weaker than the policy. The coordinator follows stricter modes, minimum_cohort and
-    minimum_owners. For any other setting, tighten its configuration first.
+    Devices reject plans that are weaker than the policy. The coordinator adopts stricter modes, minimum_cohort and
+    minimum_owners. For other settings, tighten the coordinator's configuration first.
     """
     keyring, owners = open_owners(directory)
     if len(changes) == 1 and "=" not in changes[0]:
@@ -100,7 +100,7 @@ def require_masks(
 ) -> int:
     """Turn secure aggregation on, and forbid plain rounds.
 
-    The coordinator follows from its next round. The command changes nothing if a site has fewer devices than the
+    This takes effect in the next round. The command changes nothing if a site has fewer devices than the
     minimum cohort, because that site could no longer train.
     """
     keyring, owners = open_owners(directory)
@@ -189,7 +189,7 @@ def _sign(
     """Stage and sign a policy, and publish it once it is complete; repeating this changes nothing."""
     from fleetfed.sdk.client.trust_exchange import deliver_bundle
 
-    # A wrong --config must not leave a new policy behind.
+    # Check --config first, so that a wrong file does not leave a staged policy behind.
     operator = operator_of_fleet(operator, keyring.fleet)
     published = False
     signers = [SigningKey.open(name) for name in keys]

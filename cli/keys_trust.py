@@ -63,14 +63,14 @@ def open_owners(directory: Path) -> tuple[Keyring, Owners]:
     """Open the key directory and the owners' part of its trust metadata.
 
     Raises:
-        ConfigError: one of them is missing.
+        ConfigError: the key directory or its trust metadata is missing.
     """
     keyring = Keyring.load(directory)
     return keyring, owners_of(keyring)
 
 
 def print_missing(missing: Sequence[MissingSignatures]) -> None:
-    """Print which signatures are missing before the fleet learns of a change."""
+    """Print which signatures a change still needs before it can be published."""
     for shortfall in missing:
         print(
             f"Not active yet: {shortfall.role} needs {shortfall.needs} more of these keys to sign: "

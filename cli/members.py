@@ -104,7 +104,7 @@ def move(names: tuple[str, ...], site: str, config: Path, directory: Path, as_js
     keyring = require_keyring(directory, hub, "moving a device")
     names = _to_ids(names, config, keyring)
     admissions.move(keyring, hub.admitted(keyring, names), site, now=unix_ms(), active=fetch_list(config))
-    # The hub comes first, because a device asks it for a new certificate as soon as the old one is revoked.
+    # Update the hub first, because a device asks it for a new certificate as soon as the old one is revoked.
     problem = _update_hub(hub, keyring)
     if not problem and (signed := keyring.revocations()):
         problem = deliver_list(config, signed)
@@ -153,7 +153,7 @@ def revoke(
         names = _to_ids(names, operator, keyring)
     if keyring is not None:
         result = revoke_members(keyring, names, operator, with_devices=with_devices, unlisted=unlisted)
-    elif with_devices or unlisted or operator is None or not _are_enrolled(names):
+    elif with_devices or unlisted or operator is None or not _are_device_ids_or_invitations(names):
         raise missing_keys_error("signing a revocation list", directory)
     elif undo:
         result = _unlock(names, operator)
@@ -173,7 +173,7 @@ def _to_ids(names: Sequence[str], operator: Path | None, keyring: Keyring | None
     return to_ids(names, operator, known_ids={member.id for member in keyring.members})
 
 
-def _are_enrolled(names: Sequence[str]) -> bool:
+def _are_device_ids_or_invitations(names: Sequence[str]) -> bool:
     return bool(names) and all(name.startswith(DEVICE_ID_PREFIX) or number_of(name) for name in names)
 
 
@@ -186,7 +186,7 @@ def require_keyring(directory: Path, hub: Hub, purpose: str) -> Keyring:
     """Open the key directory of a hub's fleet.
 
     Raises:
-        ConfigError: It is missing, or belongs to another fleet.
+        ConfigError: The directory is missing, or belongs to another fleet.
     """
     if not directory.exists():
         raise missing_keys_error(purpose, directory)
@@ -240,7 +240,7 @@ class Revocation:
 def revoke_members(
     keyring: Keyring, names: Sequence[str], operator: Path | None, *, with_devices: bool = False, unlisted: bool = False
 ) -> Revocation:
-    """Sign a new revocation list, and send it to the hub and the coordinator of the configuration ``operator``.
+    """Sign a new revocation list, and send it to the hub and the coordinator that ``operator`` names.
 
     Args:
         keyring: The key directory.
@@ -272,12 +272,13 @@ def revoke_members(
             canceled.append(name)
         else:
             enrolled.append(name)
-    # The hub's devices come first, so that an unknown name changes nothing.
+    # Look up the hub's devices before revoking anything, so that an unknown name changes nothing.
     by_id = enrolled
     if hub and not unlisted:
         devices = _find_at_hub(hub, keyring, enrolled)
         entries += map(str, admissions.serials_of(keyring, devices))
-        # Several invitations can name the same ID, and the hub may report only one. Other IDs have one admission.
+        # Also revoke by ID if an invitation chose the ID: several invitations can name it, and the hub may report only
+        # one of them. Any other ID has exactly one admission.
         by_id = [device.id for device in devices if granted_id(device)]
     for name in by_id:
         if not re.fullmatch(f"{DEVICE_ID_PREFIX}[a-z0-9_-]{{1,{MAX_ID_CHARACTERS - len(DEVICE_ID_PREFIX)}}}", name):
@@ -315,7 +316,7 @@ def _find_at_hub(hub: Hub, keyring: Keyring, names: Sequence[str]) -> Sequence[A
     try:
         return hub.admitted(keyring, names)
     except (ConfigError, NoAnswerError) as error:
-        if not _are_enrolled(names):
+        if not _are_device_ids_or_invitations(names):
             raise
         raise type(error)(f"{error}. If you are sure of the IDs, add --unlisted") from error
 
@@ -330,7 +331,7 @@ def _update_hub(hub: Hub, keyring: Keyring) -> str:
 
 
 def _lock_out(names: Sequence[str], operator: Path) -> Revocation:
-    """Exclude devices as far as an operator can without the key directory, and cancel invitations."""
+    """Lock out and quarantine devices, and cancel invitations. Unlike a revocation, this needs no key directory."""
     canceled = [name for name in names if number_of(name)]
     devices = [name for name in names if name not in canceled]
     hub = Hub(operator)

@@ -28,7 +28,7 @@ metric_option = partial(click.option, type=click.Choice([metric.value for metric
 def metrics(site: str, matrix: bool, config: Path, timeout: float, as_json: bool) -> None:
     """Show the last round's metrics per class and per site.
 
-    A validation set always has metrics per class. Devices report them if the rounds have the setting `metrics`, and
+    A validation set always has metrics per class. Devices report per-class metrics if the setting `metrics` is set, and
     after `fleetfed round evaluate --metric recall`. A site is shown if it has at least minimum_cohort contributors.
     """
     report = connected(config, lambda client: ask_metrics(client, site=site), timeout=timeout)

@@ -41,7 +41,7 @@ def model() -> None:
 def _target_options(function: output.F) -> output.F:
     """Add the options that describe the targets. The command receives ``target_shape``, ``data`` and ``targets``."""
     file = click.Path(path_type=Path, exists=True)
-    # Other commands pass targets that they have already read.
+    # --targets is hidden, because only other commands use it, to pass targets that they have already read.
     function = click.option("--targets", type=file, hidden=True)(function)
     function = click.option(
         "--target-shape",
@@ -330,8 +330,8 @@ def check(
     """Check whether a model can be built, and list what devices do differently.
 
     SOURCE is a Keras model, a .tflite file or a description, as in `fleetfed model build`. The check takes seconds.
-    With --data, it also shows what the model sees of that data, and a trained classifier's score. A
-    Keras model for pictures is built for that. The exit code is 2 if the model cannot be built, or scores near chance.
+    With --data, it also shows what the model sees of that data, and a trained classifier's score. That requires
+    building a Keras picture model. The exit code is 2 if the model cannot be built, or scores near chance.
 
     For an object detector, it draws labels and detections into a new file in the current directory.
     """

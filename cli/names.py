@@ -38,7 +38,7 @@ class LiveNames:
 
     @asynccontextmanager
     async def following(self) -> AsyncIterator[None]:
-        """Look up names and sites in the background. A slow hub delays the block by only a few seconds."""
+        """Look up names and sites in the background. Entering waits a few seconds at most for the first lookup."""
         task = asyncio.create_task(self._follow())
         try:
             with suppress(TimeoutError):
@@ -50,7 +50,7 @@ class LiveNames:
     async def _follow(self) -> None:
         while True:
             await self._look_up_names()
-            # The command itself reports a coordinator that does not answer.
+            # Ignore errors here, because the command itself reports an unreachable coordinator.
             with suppress(FleetFedError):
                 gateways = (await self._client.ask(ListGateways())).gateways
                 self.naming = replace(self.naming, sites=frozenset(gateway.site or gateway.id for gateway in gateways))
@@ -82,12 +82,12 @@ def _warn_no_names(error: FleetFedError) -> None:
 
 
 def to_ids(texts: Sequence[str], config: Path | None, *, known_ids: Container[str] = ()) -> tuple[str, ...]:
-    """Replace the names of devices by their IDs. The hub is not asked about IDs, so it cannot redirect them.
+    """Replace the names of devices by their IDs. IDs are never looked up, so a malicious hub cannot remap them.
 
     Args:
         texts: A command's arguments.
         config: ``operator.toml``; None if there is none.
-        known_ids: The IDs of other members.
+        known_ids: Further texts to treat as IDs, such as the IDs of gateways and operators.
 
     Raises:
         ConfigError: A name is ambiguous.
@@ -122,7 +122,7 @@ def to_member_id(text: str, config: Path, *, timeout: float) -> str:
     if any(row.device == text for row in quarantined):
         return text
     (device,) = to_ids([text], config)
-    # As an ID, a mistyped or deleted name would end up in the quarantine list and the audit log, which viewers read.
+    # Do not pass an unknown name on as an ID. Viewers could read it in the quarantine list and the audit log.
     if device == text:
         raise RejectedError("no_such_member", f"{text} is not a known ID or name. See `fleetfed fleet devices`.")
     return device

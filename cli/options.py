@@ -51,7 +51,7 @@ def operator_option(purpose: str) -> Callable[[F], F]:
     """Return the option ``--config`` for commands that also work without the coordinator.
 
     Args:
-        purpose: what the command does with the coordinator, after "If there is one,".
+        purpose: completes the help sentence "If there is one, ...", which says what the command uses the file for.
     """
     return click.option(
         "--config",
@@ -65,7 +65,7 @@ def operator_option(purpose: str) -> Callable[[F], F]:
 
 
 def operator_is_named() -> bool:
-    """Return whether the user named the file of `operator_option`, instead of leaving it to the search."""
+    """Return whether the user specified ``operator.toml`` explicitly, with ``--config`` or its variable."""
     context = click.get_current_context(silent=True)
     return context is None or context.get_parameter_source("operator") is not click.core.ParameterSource.DEFAULT
 

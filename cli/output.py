@@ -95,7 +95,7 @@ def table(
 
 
 _NON_TERMINAL_WIDTH_CHARS: Final = 100_000
-"""Output that is not a terminal is neither wrapped nor truncated, because that would hinder its reader."""
+"""Output that is not a terminal is neither wrapped nor truncated, so that programs can parse it."""
 _COLUMN_GAP_CHARS: Final = 2
 _PREFERRED_TEXT_WIDTH_CHARS: Final = 24
 """A spare column is omitted before a text column is wrapped to less than this."""
@@ -199,7 +199,7 @@ def metric(rows: Iterable[Mapping[str, Any]]) -> Metric:
 def score(metrics: Mapping[str, Any], column: Metric) -> str:
     """Return a version's score on the validation set, else on the devices' held-out examples, marked with ``*``.
 
-    The score includes its metric if the column has another one: an earlier model may have had another task.
+    The score includes its metric if the column has another one: an earlier model may have had another objective.
     """
     value = Score.of(metrics)
     if value is None:

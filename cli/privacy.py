@@ -100,7 +100,7 @@ def privacy() -> None:
     type=click.FloatRange(1e-6, 1e6),
     default=1.0,
     show_default=True,
-    help="Maximum L2 norm of an update. Rounds lower it if the model does not tolerate its noise.",
+    help="Maximum L2 norm of an update. Rounds lower it if the resulting noise would harm the model.",
 )
 @click.option(
     "--resolution",

@@ -56,8 +56,8 @@ def quickstart(
     DATA is a directory with one file or subdirectory per device. It can also be a single file, or a directory of images
     or audio files by class, which is partitioned among the devices. See docs/how-to/data.md for the formats.
     If the directory contains validation.npz, that file is the validation set. Otherwise, a fifth of the data is
-    held out. An untrained Keras model that does not scale its input is made to standardize values far from 1.
-    The same applies to the targets of a regression.
+    held out. If the scale of the inputs or regression targets is far from 1, standardization is added to an untrained
+    Keras model that lacks it.
 
     The fleet's keys and configuration are kept in --dir. Run the command without MODEL and DATA to resume training.
     """

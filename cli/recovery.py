@@ -171,8 +171,8 @@ def _await_status(path: Path, wait: float) -> tuple[CatchUpStatus, int, int]:
 def claim_store(config_path: Path, as_json: bool) -> None:
     """Let this database delete old model files.
 
-    Only the database that owns the stored files deletes any. Run this command after you have replaced that database for
-    good, and stop the coordinator first. Its next start deletes every model file that this database does not know.
+    Only the database that owns the stored files deletes them. Run this command after you have replaced that database
+    for good, and stop the coordinator first. Its next start deletes every model file that this database does not know.
     """
     from fleetfed.cloud_coordinator.coordinator.recovery import backup
 

@@ -59,7 +59,7 @@ async def _fetch(client: ControlClient, query: ListCosts, groups: Sequence[str])
     pages = {}
     for group in groups:
         page = pages[group] = await ask_costs(client, replace(query, by=CostGroup(group)))
-        # Rounds that end in the meantime would appear in some tables only.
+        # Pin the last round, so that a round that ends between two requests does not appear in only some tables.
         query = replace(query, last=page.last or query.last)
     return pages
 

@@ -110,7 +110,7 @@ _MODULES = {
 
 
 def _load(name: str) -> object:
-    """Import a name at its first use, so that a process pays only for what it needs."""
+    """Import a name at its first use, so that a process loads only the modules that it needs."""
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(f"fleetfed.{_MODULES[name]}"), name)

@@ -93,7 +93,7 @@ def check(
 
 
 def _describe_levels(config: DeviceConfig) -> Iterator[str]:
-    """Yield which level of each channel raises an alarm in the current release."""
+    """Yield, for each sensor channel, the values at which the current release raises an alarm."""
     try:
         release_info = json.loads((config.state / "release" / "model.json").read_bytes())
     except (OSError, ValueError):
@@ -125,7 +125,7 @@ def check_model(config: DeviceConfig, path: Path, *, listen: float = 0.0) -> Ite
 
     Args:
         config: the device's configuration.
-        path: the model file with its card next to it, or only the card.
+        path: the path of a model file with its card in the same directory, or the path of the card alone.
         listen: as for `check`.
 
     Raises:

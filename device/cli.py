@@ -294,7 +294,7 @@ def _run_several(options: argparse.Namespace) -> int:
 
 def _check(options: argparse.Namespace) -> int:
     configure_logging("device", "warning")
-    # The settings can name code, and so can a module next to them.
+    # The settings can load code from their own directory, and that code must not run as root.
     reject_root(options.config.absolute().parent, f"run the settings in {options.config}")
     config = _load_config(options.config, for_data=options.trial or options.model is not None)
     reject_root(config.state, f"load the models in {config.state}")
@@ -349,7 +349,7 @@ def _load_for_consent(path: Path) -> DeviceConfig:
     from fleetfed.device import config
 
     if path.absolute().is_relative_to(layout.CONFIG_DIRECTORY):
-        # Relative paths start in the device's own directory. From here, a pause would have no effect.
+        # Relative paths must resolve from the device's own directory, or the device would never see the pause.
         path = layout.DEVICE_SETTINGS_FILE
     reject_root(path.absolute().parent, f"use the settings in {path}")
     settings = config.load(path)
@@ -392,7 +392,7 @@ def _iterate_tasks(
 
 
 def _select_tasks(config: DeviceConfig, only_task: str | None) -> dict[str, tuple[str, DeviceConfig]]:
-    """Return the name and the settings of one task or of all, by the name that people see."""
+    """Return the name and the settings of one task or of all tasks, keyed by display name."""
     from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
     tasks = {name or DEFAULT_TASK_NAME: (name, task) for name, task in config.joined().items()}

@@ -66,7 +66,7 @@ def open_trainers(config: DeviceConfig, directory: Path, *, fork: bool = False) 
 
 
 def _has_changed(config: DeviceConfig, path: Path) -> bool:
-    """Return whether a file now has other valid settings."""
+    """Return whether the file at ``path`` is valid and now differs from ``config``."""
     try:
         return load(path) != config
     except FleetFedError:
@@ -85,7 +85,7 @@ class DeviceProcess:
         self._wait = wait
         self._runtimes: list[DeviceRuntime] = []
         self._stopping = threading.Event()
-        # Threads inherit the mask, so all of them leave the signals to the one that waits for them.
+        # New threads inherit this signal mask, so only the thread that calls `sigwait` receives the stop signals.
         signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
         make_thread(self._stop_at_signal, name="signals").start()
 
@@ -94,11 +94,11 @@ class DeviceProcess:
     ) -> None:
         """Run one device, and restart its training runtime after each move to another site.
 
-        A device that can score its sensors keeps running after an error of that runtime, unless it runs once.
+        If that runtime fails, a device with sensors and a release keeps publishing results, unless ``once`` is set.
 
         Args:
-            path: its ``device.toml``.
-            on_start: receives its ID and its site before each run.
+            path: the device's ``device.toml``.
+            on_start: called with the device's ID and site before each run.
             trainers: the result of `open_trainers` for the first run, or None.
 
         Raises:
@@ -121,7 +121,7 @@ class DeviceProcess:
                             pause = _FIRST_RETRY_SECONDS
                         wait_for_retry(error, config, pause, self._stopping)
                         if _has_changed(config, path):
-                            # The lock and the sensor processes have the old settings.
+                            # Exit instead of retrying, because the lock and the sensor processes use the old settings.
                             raise
                         pause = min(2 * pause, _MAX_RETRY_SECONDS)
                         trainers = None
@@ -145,7 +145,7 @@ class DeviceProcess:
             on_start(identity.certificate.id, site)
             with nullcontext(trainers) if trainers else open_trainers(config, path.parent) as active_trainers:
                 self._run_at_site(config, identity, active_trainers, sensors)
-            # A run closes its trainers permanently.
+            # A run closes its trainers permanently, so the next run must open new ones.
             trainers = None
 
     def _run_at_site(
@@ -161,7 +161,8 @@ class DeviceProcess:
         """
         tasks = config.joined()
         for name in (name for name, task in tasks.items() if task.trainer):
-            # A wrong factory is a wrong setting, and ends the run. The running device reports a crash or a hang.
+            # An invalid factory is a configuration error and ends the run. A crash or a hang is ignored here, because
+            # the running device reports it.
             with suppress(ProcessFailedError):
                 run_on(trainers[name], CheckData(None), Signals(self._stopping.is_set))
         caches.delete_unused(config)
@@ -236,17 +237,17 @@ class DeviceProcess:
             raise errors[0]
 
     def run_several(self, paths: Sequence[Path]) -> list[Path]:
-        """Run a device for each ``device.toml``; return those that failed, which does not stop the others."""
+        """Run a device for each ``device.toml``; return the paths of those that failed. The others keep running."""
         failed: list[Path] = []
         paths = list({path.resolve(): path for path in paths}.values())
-        threads = [make_thread(self._run_one_of, path, len(paths), failed, name=str(path)) for path in paths]
+        threads = [make_thread(self._run_one_of_several, path, len(paths), failed, name=str(path)) for path in paths]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
         return sorted(failed)
 
-    def _run_one_of(self, path: Path, devices: int, failed: list[Path]) -> None:
+    def _run_one_of_several(self, path: Path, devices: int, failed: list[Path]) -> None:
         try:
             MEMBERS_PER_PROCESS.set(devices)
             self.run(path, lambda name, site: CURRENT_MEMBER.set((name, site)))

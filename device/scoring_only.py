@@ -1,4 +1,4 @@
-"""Run the sensor processes outside the training runtime, so that a full disk or a corrupt key stops no results."""
+"""Run the sensor processes outside the training runtime, so that results continue despite a full disk or a bad key."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def run_sensor_processes(config: DeviceConfig) -> Iterator[dict[str, SensorProce
 
 
 def _device_id(config: DeviceConfig) -> str:
-    """Return the ID in the results' topics, even if the identity is corrupt."""
+    """Return the device ID for the result topics, even if the identity is corrupt."""
     try:
         return Identity.load(config.identity, role=Role.DEVICE).certificate.id
     except ConfigError:
@@ -70,7 +70,7 @@ def can_score(config: DeviceConfig) -> bool:
 
 
 def wait_for_retry(error: Exception, config: DeviceConfig, seconds: float, stopping: threading.Event) -> None:
-    """Report why training has stopped, until the pause is over and the disk is writable, or ``stopping`` is set."""
+    """Report why training has stopped. Return after ``seconds`` once the disk is writable, or on ``stopping``."""
     problem = (
         f"the device runs its sensor process, but {health.WAITING_MESSAGE} {find_disk_problem(config.state) or error}"
     )
@@ -82,7 +82,7 @@ def wait_for_retry(error: Exception, config: DeviceConfig, seconds: float, stopp
     while not stopping.is_set() and (time.monotonic() < deadline or find_disk_problem(config.state)):
         systemd.alive()
         for path in statuses:
-            # Readers of the status check the disk themselves.
+            # A failed write can be ignored, because readers of the status file detect disk problems themselves.
             with suppress(OSError):
                 _report(path, problem)
         stopping.wait(min(_POLL_SECONDS, systemd.interval or _POLL_SECONDS))
@@ -90,7 +90,7 @@ def wait_for_retry(error: Exception, config: DeviceConfig, seconds: float, stopp
 
 
 def _report(path: Path, problem: str) -> None:
-    """Add the problem to the last run's status, from which the next run continues its history."""
+    """Add the problem to the existing status file, and keep its history for the next run."""
     status = {}
     with suppress(ConfigError, StorageError):
         status = health.read(path)

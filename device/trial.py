@@ -1,6 +1,7 @@
-"""Learn whether this software can do each `Job` of this device. Nothing is sent, and no privacy budget is spent.
+"""Test whether this software can do each `Job` of this device. Nothing is sent, and no privacy budget is spent.
 
-A trial neither locks nor changes the state directory. So it can run next to the device, and with another release.
+A trial neither locks nor changes the state directory. So it can run alongside the device service, even from another
+software release.
 """
 
 from __future__ import annotations
@@ -61,11 +62,11 @@ _EXCLUDED_STATE_ENTRIES: Final = frozenset(
 
 
 class _Findings(dict[str, str]):
-    """The problem of each check that has run; empty if it passed."""
+    """Maps the name of each check that has run to its problem, or to an empty string if it passed."""
 
     def check(self, name: str, function: Callable[..., object], *arguments: object) -> bool:
         """Run a check, and return whether it passed."""
-        # The check before this one may have left several copies of the model.
+        # Free memory first, because the previous check may have left several copies of the model.
         gc.collect()
         memory.trim()
         try:
@@ -75,7 +76,7 @@ class _Findings(dict[str, str]):
             if name == Job.TRAINING and _is_caused_by_data(error):
                 name = "data"
             elif name == "data" and isinstance(error, ProcessFailedError):
-                # Unlike missing data, a crash makes the running device unhealthy.
+                # Unlike missing data, a crash makes the running device unhealthy, so report it under training.
                 name = Job.TRAINING
             self[str(name)] = describe_error(error)[:_MAX_PROBLEM_CHARACTERS]
             return False
@@ -84,13 +85,13 @@ class _Findings(dict[str, str]):
 
 
 def run_trial(config: DeviceConfig, task: str = "") -> dict[str, str]:
-    """Return the problem of each check that could run for one task, or an empty string if it passed.
+    """Run the checks for one task, and map each check's name to its problem; an empty string means it passed.
 
-    The checks are ``runtime``, ``data``, and each `Job` but booting and connecting. All need the runtime. Only training
-    needs data, and only the sensors' jobs work without a model.
+    The checks are ``runtime``, ``data``, and each `Job` except booting and connecting. All need the runtime. Only
+    training needs data, and only the sensors' jobs work without a model.
     """
     findings = _Findings()
-    # The trial runs next to the device, without its caches. One step needs few examples.
+    # Read few examples: one step needs no more, and the trial runs alongside the device without its caches.
     config = replace(config, data=replace(config.data, max_examples=min(config.data.max_examples, _MAX_EXAMPLES)))
     with scratch_settings(config) as scratch_config, latest_model(config) as latest:
         subject = None
@@ -103,7 +104,7 @@ def run_trial(config: DeviceConfig, task: str = "") -> dict[str, str]:
         if subject is not None:
             findings.check(Job.MASKING, try_masking, subject)
             findings.check(Job.PATCHING, try_patching, subject)
-        # With a clock that was never set, the device rightly skips every reading.
+        # If the clock was never set, the device skips every reading by design, so the sensors cannot be tested.
         if config.data.listens and time.time() > EARLIEST_VALID_UNIX_SECONDS:
             _try_sensors(findings, scratch_config, subject)
     return findings
@@ -112,12 +113,12 @@ def run_trial(config: DeviceConfig, task: str = "") -> dict[str, str]:
 def _try_trainer(findings: _Findings, config: DeviceConfig, subject: Subject | None) -> None:
     """Run the checks that need the real trainer."""
     card = subject.card if subject else None
-    # A frozen base trains through the cache of features, which is small.
+    # A model with a frozen base trains from the feature cache. The cache is small, so the trial builds its own.
     config = replace(config, data=replace(config.data, features=config.state / "features.db"))
     with closing(TrainerProcess(config, config.state, cached=False)) as process:
         if not findings.check("runtime", process.run, CheckRuntime(card), Signals()):
             return
-        # As in the device itself, the wait for a remote function must not count as a hang.
+        # A FaaS trainer runs in this process, as on a running device, so that waiting for it does not count as a hang.
         trainer = process if config.faas is None else make_trainer(config)
         has_data = findings.check("data", run_on, trainer, CheckData(card), Signals())
         if subject is None:
@@ -131,7 +132,7 @@ def _try_training(trainer: AnyTrainer, subject: Subject) -> None:
     plan = plain_plan(card).with_train(training=Training(max_steps=1))
     # With a fixed seed, two releases are compared on the same batch.
     job = update.TrainingJob(plan=SignedPlan(plan, Digest(bytes(32))), card=card, model=subject.file, seed=[0])
-    # A custom trainer may ignore max_steps.
+    # A custom trainer may ignore max_steps, so also tell it to finish at once.
     job.finish.set()
     try:
         job.make_update(trainer, lambda: False)
@@ -158,7 +159,7 @@ def _is_caused_by_data(error: BaseException) -> bool:
 
 @contextmanager
 def scratch_settings(config: DeviceConfig) -> Iterator[DeviceConfig]:
-    """Provide settings with a temporary state directory. A custom trainer finds its own files there."""
+    """Provide settings with a temporary state directory. A custom trainer's files are copied into it."""
     with tempfile.TemporaryDirectory(prefix="fleetfed-trial-") as directory:
         if config.trainer:
             _copy_trainer_files(config.state, Path(directory))
@@ -206,7 +207,7 @@ def train_one_step(trainer: Trainer, card: ModelCard, file: Path) -> Trained:
         model=file,
         rng=np.random.default_rng(0),
         cancelled=lambda: False,
-        # One step is done in any case.
+        # The trainer always completes one step before it checks the time.
         time_is_up=lambda _: True,
     )
     return trainer.train(task)

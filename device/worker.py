@@ -1,11 +1,11 @@
 """The worker thread that schedules the trainer's tasks, so that the device's loop never blocks on training.
 
-Training comes first. The thread also checks the device's data, and works for applications while there is nothing to
-train. After `MAX_CONSECUTIVE_FAILURES` trainings in a row in which the training process failed, the device is not
-ready. The thread then repeats the failed work at growing intervals, without sending the result, until the process
-survives it.
+Training comes first. The thread also checks the device's data, and does idle work for applications while there is
+nothing to train. If the training process hangs or crashes in `MAX_CONSECUTIVE_FAILURES` trainings in a row, the device
+is not ready. The thread then repeats the failed work at growing intervals, without sending the result, until the
+process survives it.
 
-After as many trainings in a row that ended with an error, the device is unhealthy. It still takes part in rounds, since
+If the same number of trainings in a row raise an error, the device is unhealthy. It still takes part in rounds, since
 a decline delays nobody. Between rounds, the thread repeats the last training in the same way, until one succeeds.
 """
 
@@ -59,14 +59,14 @@ from fleetfed.shared.wire.messages import DeclineReason
 _log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 10.0
-"""Unusable data is checked again after this time, and failed work is first repeated."""
+"""The interval between checks of unusable data, and the delay before the first retry of failed work."""
 MAX_CONSECUTIVE_FAILURES: Final = 3
 """After this many failures of the training process, the device is not ready. After this many errors, it is unhealthy.
 """
 _MAX_RETRY_SECONDS: Final = 600.0
 _MIN_ATTEMPTS_PER_PROCESS: Final = 2
 _MAX_ATTEMPTS_PER_PROCESS: Final = 60
-"""The training process is replaced after a number of failed attempts that grows between these bounds."""
+"""The training process is replaced after n failed attempts. n doubles each time, from the minimum to the maximum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +74,8 @@ class DataState:
     """Whether the device can train on its data.
 
     Attributes:
-        problem: why it cannot, as a stable label; empty if it can.
-        detail: the reason for the person at the device, with what to do. It never leaves the device.
+        problem: why the device cannot train, as a stable label; empty if it can.
+        detail: an explanation and a remedy for the person at the device. It never leaves the device.
         failing: whether the problem is a training process that hangs, crashes or runs out of memory.
     """
 
@@ -143,7 +143,7 @@ class TrainingWorker:
         self._lock = threading.Lock()
         self._next: tuple[Job | _Repetition, threading.Event] | None = None
         self._idle_work: Callable[[Callable[[], bool]], bool] | None = None
-        self._update_first = False
+        self._is_answer_unsent = False
         self._stopping = False
         self._failures = 0
         self._failed_work: Work[Any] | None = None
@@ -153,7 +153,7 @@ class TrainingWorker:
         self._errors = 0
         self._last_error = ""
         self._repeat_timer: threading.Timer | None = None
-        self._repeat_pause = RETRY_SECONDS
+        self._repeat_pause_seconds = RETRY_SECONDS
         self._is_resting = False
         self._repetition = threading.Event()
         self.data = DataState()
@@ -171,7 +171,7 @@ class TrainingWorker:
     def start(self, job: Job) -> None:
         """Start a job; cancel the job before it."""
         if isinstance(job, ModelJob):
-            # A training reads the data, too. If it does not fit the model, later checks use that model.
+            # A training also checks the data. If the data does not fit the job's model, later checks use that model.
             self._check = work.CheckData(job.card)
             self._finish = job.finish
         with self._lock:
@@ -210,13 +210,14 @@ class TrainingWorker:
         return self._thread is not None
 
     def when_idle(self, idle_work: Callable[[Callable[[], bool]], bool]) -> None:
-        """Run ``idle_work`` while there is no job, in place of an earlier call.
+        """Run ``idle_work`` while there is no job. It replaces any earlier idle work.
 
-        A job interrupts it, and it starts again later: after an update was made, with `resume_idle_work`.
+        A job interrupts the idle work, which starts again afterward. After a job that produced an update, the idle work
+        waits for `resume_idle_work`.
 
         Args:
-            idle_work: called in the worker's thread with a function that returns whether to stop; returns False if it
-                stopped.
+            idle_work: called in the worker's thread with a function that returns whether to stop. It must return False
+                if it stopped early.
         """
         with self._lock:
             self._idle_work = idle_work
@@ -226,7 +227,7 @@ class TrainingWorker:
     def resume_idle_work(self) -> None:
         """Resume the idle work. Call this when the last update has been sent."""
         with self._lock:
-            self._update_first = False
+            self._is_answer_unsent = False
             if self._idle_work is not None:
                 self._start_thread()
 
@@ -261,7 +262,7 @@ class TrainingWorker:
             while self.data.failing and not self._stopping:
                 self._try_to_recover()
             with self._lock:
-                if self._stopping or (self._next is None and (self._idle_work is None or self._update_first)):
+                if self._stopping or (self._next is None and (self._idle_work is None or self._is_answer_unsent)):
                     self._thread = None
                     return
                 job, cancel = self._next or (None, self._cancel)
@@ -308,8 +309,8 @@ class TrainingWorker:
             if isinstance(result, TrainingDone) or not result.is_fault:
                 self._failures = 0
                 self._pause = RETRY_SECONDS
-            self._update_first = True
-            self._trust_process()
+            self._is_answer_unsent = True
+            self._clear_process_failure()
             self._on_result(result)
         return bool(self.data.problem)
 
@@ -335,7 +336,7 @@ class TrainingWorker:
             )
         except ProcessClosedError:
             is_finished = True
-        # An error there must not end this thread, which trains as well.
+        # An error in idle work must not end this thread, which trains as well.
         except Exception:  # noqa: BLE001
             _log.exception("background work failed. Training is not affected")
             is_finished = True
@@ -379,7 +380,7 @@ class TrainingWorker:
         before = self.fault
         if isinstance(result, TrainingDone):
             self._errors = 0
-            self._repeat_pause = RETRY_SECONDS
+            self._repeat_pause_seconds = RETRY_SECONDS
             self._attempts = 0
             self._attempts_per_process = _MIN_ATTEMPTS_PER_PROCESS
             self._cancel_repetition()
@@ -394,7 +395,7 @@ class TrainingWorker:
 
     def _repeat_later(self, job: TrainingJob) -> None:
         self._cancel_repetition()
-        self._repeat_timer = threading.Timer(self._repeat_pause, self._start_repetition, [job])
+        self._repeat_timer = threading.Timer(self._repeat_pause_seconds, self._start_repetition, [job])
         self._repeat_timer.daemon = True
         self._repeat_timer.start()
 
@@ -417,13 +418,13 @@ class TrainingWorker:
         """Repeat a failed training in a new process, and discard its update."""
         card, model = self.latest or (job.card, job.model)
         if card != job.card:
-            # The errors were those of another architecture.
+            # The model has been replaced, so the errors of the old one no longer count.
             self._errors = 0
             self._on_result(self.data)
             return
         if self._process is not None:
             self._process.renew()
-        self._repeat_pause = min(2 * self._repeat_pause, _MAX_RETRY_SECONDS)
+        self._repeat_pause_seconds = min(2 * self._repeat_pause_seconds, _MAX_RETRY_SECONDS)
         job = replace(job, model=model, latest=math.inf, finish=threading.Event(), release=None)
         with suppress(ProcessFailedError):
             if isinstance(result := self._run_job(job, cancel), TrainingDone):
@@ -446,7 +447,7 @@ class TrainingWorker:
             self._on_result(RoundLost(job.plan.plan.round, error.reason, error.detail))
 
     def _try_to_recover(self) -> None:
-        """Work for applications during a pause, then repeat the failed work; be ready if the process survives it."""
+        """Run idle work during a pause, then repeat the failed work. If the process survives, report ready."""
         pause = self._pause
         self._pause = min(2 * self._pause, _MAX_RETRY_SECONDS)
         until = time.monotonic() + pause
@@ -469,22 +470,23 @@ class TrainingWorker:
             return
         except FleetFedError as error:
             _log.debug("the repeated work ended with an error, and the process survived: %s", error)
-        self._trust_process()
+        self._clear_process_failure()
         self._probes.forget()
         self._set_data(DataState())
         with self._lock:
-            # The data may have another problem. A training that waits finds that, too.
+            # The data may have another problem, so check it. A queued training would do that anyway.
             if self._next is None and self._check is not None:
                 self._cancel = threading.Event()
                 self._next = self._check, self._cancel
 
     def _cancel_when_overdue(self, pause: float | None = None) -> Signals:
-        """Return signals for work that no round's deadline ends, so that an endless loop in it is found.
+        """Return signals that cancel work after a timeout, to catch endless loops where no round deadline applies.
 
         Args:
-            pause: for repeated work, the minimum seconds that it may run, even if a release is waiting.
+            pause: for repeated work, the minimum seconds that it may run, even if idle work such as a release is
+                waiting.
         """
-        # The work begins with the first call, after any wait for another task.
+        # The clock starts at the first call of `is_overdue`, so time spent waiting for another task does not count.
         began = cache(time.monotonic)
 
         def is_overdue() -> bool:
@@ -495,7 +497,7 @@ class TrainingWorker:
 
         return Signals(is_overdue)
 
-    def _trust_process(self) -> None:
+    def _clear_process_failure(self) -> None:
         if self._process is not None:
             self._process.failed = False
 

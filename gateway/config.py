@@ -15,7 +15,7 @@ Example::
     host = "broker.example.org"
 
 Without ``[upstream.broker]``, the upstream site is on the same broker. If both sites are on the same host and port, one
-MQTT session serves both. A second connection would have the same client id, and would replace the first.
+MQTT session serves both. The broker would otherwise drop one of two connections with the same client id.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from fleetfed.shared.wire.topics import MemberKind
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpstreamPlanArrived:
-    """A plan of the coordinator, retained at the upstream site; ``signer`` is its key."""
+    """A plan of the coordinator, retained at the upstream site; ``signer`` is the coordinator's key."""
 
     plan: Plan
     hash: Digest
@@ -99,7 +99,7 @@ class DeviceListArrived:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundScoped:
-    """An event of one round; it is ignored, or rejected, unless the plan with this hash is the open one."""
+    """An event of one round; it is ignored or rejected unless ``plan`` is the hash of the open round's plan."""
 
     plan: bytes
 
@@ -109,7 +109,8 @@ class MemberMessage(RoundScoped):
     """A signed message of a member, which gets a receipt.
 
     Attributes:
-        KIND, MESSAGE_NAME: the kind of the sender, and the name of the message.
+        KIND: whether the sender is a device or a gateway.
+        MESSAGE_NAME: the name of the message in logs.
         member: id of the sender.
         message_id, header: id and header hash of the message.
     """
@@ -185,9 +186,9 @@ class ChildProposalArrived(MemberMessage):
     """The proposal of a gateway below, which has closed its part of the round.
 
     Attributes:
-        members: message ids of the updates whose headers it lists.
-        declined, rejected: its subtree's counts.
-        raw: the message.
+        members: message ids of the proposed updates.
+        declined, rejected: the numbers of declines and rejections in the child gateway's subtree, by reason.
+        raw: the signed message.
     """
 
     KIND = MemberKind.GATEWAY
@@ -204,10 +205,10 @@ class ChildRevealArrived(MemberMessage):
 
     Attributes:
         commit: header hash of the commit that it answers.
-        count: the number of contributors, per the message and, if visible, per the sum's count word.
-        reason, detail: why the gateway rejected that commit and sends no sum; None where it sends one.
+        count: the number of contributors that the message states. If the sum is readable, its count word agrees.
+        reason, detail: why the child gateway rejected the commit. ``reason`` is None if it sends a sum.
         partial: the decoded sum; None if the mode only forwards it, or if there is none.
-        raw: the message.
+        raw: the signed message.
     """
 
     KIND = MemberKind.GATEWAY
@@ -222,7 +223,7 @@ class ChildRevealArrived(MemberMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommitArrived(RoundScoped):
-    """The coordinator's final set for the direct gateway of this subtree.
+    """The coordinator's final set of updates, addressed to the top gateway of this subtree.
 
     ``excluded`` has the reason for each item that is left out, keyed by header hash in hex.
     """
@@ -285,7 +286,7 @@ class RevocationsChanged:
 
 @dataclass(frozen=True, slots=True)
 class CoordinatorsChanged:
-    """The trust metadata lists other coordinators; plans of those that are no longer listed are void."""
+    """The trust metadata's list of coordinators has changed. Plans of removed coordinators are void."""
 
     listed: frozenset[bytes]
 
@@ -413,7 +414,7 @@ class StoreProposal:
     """Store this gateway's proposal, and delete the updates that it leaves out, in one transaction.
 
     Attributes:
-        withdrawn: those updates, each with the reason.
+        withdrawn: the reason why each update is left out, by message id.
     """
 
     raw: bytes
@@ -429,19 +430,19 @@ class StoreCommit:
 
 @dataclass(frozen=True, slots=True)
 class StoreReveal:
-    """Store this gateway's reveal; bodies and secrets are deleted with it."""
+    """Store this gateway's reveal, and delete the updates' bodies and the round's secrets."""
 
     raw: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class StoreDone:
-    """Store that the tier above needs nothing more in this round; bodies and secrets are deleted with it."""
+    """Store that the tier above needs nothing more in this round, and delete the bodies and secrets."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreRejection:
-    """Store a rejected commit, the reason, and the reveal that reports it; bodies and secrets are deleted with it."""
+    """Store a rejected commit, the reason, and the reveal that reports it. Delete the bodies and secrets."""
 
     commit: bytes
     reason: str
@@ -450,7 +451,7 @@ class StoreRejection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ForgetRound:
-    """Delete a round that is over with its incomplete messages, and store the results of its updates.
+    """Delete a finished round and its incomplete messages, and store the results of its updates.
 
     Attributes:
         round, hash: the round's number, and the hash of its plan.
@@ -478,7 +479,7 @@ class StoreResults:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResetRoundCounters:
-    """Delete the round counters of removed coordinators; only they had opened rounds above ``round``."""
+    """Delete the round counters of the removed coordinators in ``forget``, and set the last round to ``round``."""
 
     round: int
     forget: frozenset[bytes]
@@ -489,7 +490,7 @@ class ResetRoundCounters:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MakeProposal:
-    """Sign a proposal of all stored updates and of those proposed from below; the result is `ProposalMade`.
+    """Sign a proposal of all stored updates and of the child gateways' updates; the result is `ProposalMade`.
 
     Attributes:
         plan: hash of the round's plan.
@@ -516,7 +517,7 @@ class MakeReveal:
         commit: the commit that the reveal answers.
         own: committed updates of this site.
         count: contributors in the whole sum.
-        work: number of updates that must be added up for it.
+        work: number of updates that must be added up to make the reveal.
     """
 
     commit: CommitArrived
@@ -555,7 +556,7 @@ class Reject:
 
 @dataclass(frozen=True, slots=True)
 class SendProposal:
-    """Send the stored proposal upstream, or ask for its answer if it was sent before."""
+    """Send the stored proposal upstream, or ask for the reply if it was sent before."""
 
 
 @dataclass(frozen=True, slots=True)

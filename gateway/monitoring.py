@@ -37,7 +37,7 @@ class TelemetryCache:
         """Store the telemetry of a device.
 
         Raises:
-            RemoteProtocolError: `PACKET_TOO_LARGE_CODE`, `MALFORMED`, or `OVERLOADED` for too many devices.
+            RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, or `OVERLOADED` for too many devices.
         """
         telemetry = codec.decode(Telemetry, payload, limit=MAX_TELEMETRY_BYTES)
         if device not in self._reports and len(self._reports) >= self._limit:
@@ -47,7 +47,7 @@ class TelemetryCache:
         self._reports[device] = telemetry
 
     def keep_only(self, devices: Collection[str]) -> None:
-        """Delete the telemetry of all other devices, which have left the site."""
+        """Delete the telemetry of devices that are not in ``devices``, because they have left the site."""
         self._reports = {device: report for device, report in self._reports.items() if device in devices}
 
     def __len__(self) -> int:

@@ -1,9 +1,9 @@
 """The gateway's runtime: its MQTT connections, its tasks and its components.
 
 The gateway is connected to its site and to the tier above, through one or two MQTT sessions. A connection has one last
-will. Where one session serves both sides, the will is the presence upstream, so that the coordinator does not wait for
-a gateway that crashed. Members of the site learn of the crash from the next presence on ``b/node``, which has another
-session number, and repeat whatever was not answered.
+will. If one session serves both sides, the will goes to the upstream presence topic, so that the coordinator does not
+wait for a gateway that crashed. Members of the site learn of the crash from the next presence on ``b/node``, which has
+another session number, and repeat whatever was not answered.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class SharedByTasks:
 
     Attributes:
         task_names: the named tasks.
-        site, upstream: the connections to the two brokers. If these are one broker, only ``site`` is used.
+        site, upstream: the connections to the two brokers. If both sides use the same broker, only ``site`` is used.
     """
 
     task_names: tuple[str, ...]
@@ -94,7 +94,7 @@ class Gateway(Service):
     Args:
         config: the content of ``gateway.toml``.
         identity: the gateway's identity. Its certificate names the site that it serves.
-        shared: what this task shares with the gateway's other tasks; None creates it.
+        shared: what this task shares with the gateway's other tasks; None for the first task, which creates it.
 
     Raises:
         ConfigError: the identity does not match the configuration.
@@ -187,7 +187,7 @@ class Gateway(Service):
         self.relay = Relay(
             state / "relay",
             above=self._above,
-            # The subscriptions of both sites leave only one of `limits.MAX_SUBSCRIPTIONS` for downloads.
+            # In a shared session, the two sites use all but one of the `limits.MAX_SUBSCRIPTIONS` subscriptions.
             window=1 if config.shared else WINDOW_CHUNKS,
             below=self._below,
             bulletin=self._bulletin,
@@ -353,7 +353,7 @@ class Gateway(Service):
         self._bulletin.flush()
         state = self.last_state
         if state is MemberState.DISCONNECTED and self.machine.workload(self.clock()) is Workload.BUSY:
-            # The open round waits for a lost gateway, so a restart costs none of the updates that it has accepted.
+            # Report LOST, because an open round waits for a lost gateway. A restart then loses no accepted update.
             state = MemberState.LOST
         try:
             async with asyncio.timeout(_GOODBYE_TIMEOUT_SECONDS):
@@ -404,7 +404,7 @@ class Gateway(Service):
             await self._on_upstream_lost(reason)
 
     def _await_reconnects(self) -> None:
-        """Keep a quorum from closing the round while devices that also lost the broker are still in their backoff."""
+        """Keep the round open, despite a quorum, while devices that also lost the broker wait to reconnect."""
         self._handle(ev.SiteInterrupted(self.clock() + round(1000 * self.config.broker.reconnect_cap)))
 
     def _await_members(self) -> None:
@@ -487,7 +487,7 @@ class Gateway(Service):
         try:
             is_new = self.trust.apply_bundle(raw, now=self.clock())
         finally:
-            # A new root alone may also have removed a coordinator.
+            # Even a rejected bundle may contain a valid new root that removes a coordinator.
             if self.trust.trust is not None:
                 self._handle(ev.CoordinatorsChanged(listed=frozenset(self.trust.coordinators)))
         if is_new:
@@ -536,7 +536,7 @@ class Gateway(Service):
             await self._above.refetch([*map(self.upstream.broadcast, UPSTREAM_BROADCASTS)])
 
     def connections(self) -> list[tuple[str, SessionStatistics, ByteCount]]:
-        """Return the MQTT connections with their statistics: ``site`` and, if it is another one, ``upstream``."""
+        """Return the MQTT connections with their statistics: ``site`` and, if it is separate, ``upstream``."""
         connections = [("site", self._below.statistics(), self._below.meter.snapshot())]
         if self._above is not self._below:
             connections.append(("upstream", self._above.statistics(), self._above.meter.snapshot()))
@@ -570,7 +570,7 @@ class Gateway(Service):
             "site": self.site.site,
             "model_version": manifest.version if manifest else 0,
             "model_sha256": manifest.sha256.hex() if manifest else "",
-            # One MQTT session may serve both sides; then the two counts are one.
+            # One MQTT session may serve both sides; then both byte counts are the same.
             "shared_connection": shared,
             "wire_site": asdict(site),
             "wire_upstream": asdict(upstream),

@@ -53,7 +53,7 @@ def build(source: str, *options: str, y: Any = None) -> BuiltModel:
         ConfigError: the file does not exist, TensorFlow is not installed, or the model cannot be built.
     """
     if source.endswith(_KERAS_FILE_SUFFIXES) and not Path(source).is_file():
-        # TensorFlow takes many seconds to start, so a wrong name is reported before that.
+        # Check this first, because TensorFlow takes many seconds to start.
         raise ConfigError(f"{source}: no such file")
     extras.require("model", "tensorflow", purpose="a Keras model")
     with tempfile.TemporaryDirectory(prefix="fleetfed-model-") as directory:

@@ -1,4 +1,4 @@
-"""Read class names from the user's label file, and read or extend those in a .tflite. Both are untrusted."""
+"""Read class names from a user's label file, or read and extend those packed in a .tflite. All are untrusted."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ _MAX_CLASSES_PER_LINE: Final = 1.2
 """A numbered file may skip some classes. Sparser numbers are more likely to be part of the names."""
 _NUMBERED_LINE_PATTERN: Final = re.compile(r"([0-9]{1,6})(?:\s*[:,]|\s)(.+)")
 _BOUNDED_COMPRESSION_METHODS: Final = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
-"""`zipfile` unpacks the other methods without a limit."""
+"""`zipfile` decompresses other methods without a size limit, which would allow a ZIP bomb."""
 _ULTRALYTICS_METADATA_FILES: Final = ("metadata.json", "temp_meta.txt")
-"""Older exports have the second file, which holds a Python literal."""
+"""Older Ultralytics exports use temp_meta.txt, which holds a Python literal instead of JSON."""
 _MAX_LITERAL_BYTES: Final = 1 << 16
 """Python's parser needs far more memory than the size of its input."""
 
@@ -54,7 +54,7 @@ def read_label_file(path: Path) -> tuple[str, ...]:
 
 
 def parse_labels(content: bytes) -> tuple[str, ...]:
-    """Return the class names of a file with one per line. The lines may be numbered, as in ``0 cat`` or ``0: cat``.
+    """Parse a file with one class name per line. The lines may be numbered, as in ``0 cat`` or ``0: cat``.
 
     Raises:
         ValueError: the file is too large, is not text, or has an empty line before its last name.
@@ -72,19 +72,19 @@ def parse_labels(content: bytes) -> tuple[str, ...]:
 
 
 def _without_numbers(lines: list[str]) -> list[str]:
-    """Return the names in the order of their numbers, if the lines count from 0 or from 1. Else return the lines."""
+    """If the lines are numbered from 0 or 1, return the names in that order. Otherwise return the lines unchanged."""
     numbered = {int(match[1]): match[2].strip() for match in map(_NUMBERED_LINE_PATTERN.fullmatch, lines) if match}
     is_consecutive = sorted(numbered) == list(range(len(lines))) or list(numbered) == list(range(1, len(lines) + 1))
     # COCO's lists omit the numbers of ten unused classes.
     has_gaps = len(numbered) == len(lines) and 0 in numbered and max(numbered) < _MAX_CLASSES_PER_LINE * len(lines)
-    # In "1 euro" and "2 euro", the number is the name.
+    # If the names mostly repeat, as in "1 euro" and "2 euro", the numbers are part of the names.
     if not (is_consecutive or has_gaps) or len(set(numbered.values())) <= len(lines) / 2:
         return lines
     return [numbered.get(number, "???") for number in range(min(numbered), max(numbered) + 1)]
 
 
 def packed_labels(model: bytes, classes: int, declared: str = "") -> tuple[str, ...]:
-    """Return the class names in the ZIP archive at the end of a .tflite; nothing if it has no label file.
+    """Return the class names in the ZIP archive at the end of a .tflite, or () if it has no label file.
 
     Args:
         model: the file.
@@ -92,8 +92,8 @@ def packed_labels(model: bytes, classes: int, declared: str = "") -> tuple[str, 
         declared: the name of the label file, if the model's metadata gives one.
 
     Raises:
-        ValueError: the archive or its label file is corrupt, or its lists do not give exactly one set of names for the
-            classes.
+        ValueError: the archive or its label file is corrupt, no list has ``classes`` names, or several different lists
+            do.
     """
     files = _unpack(model, lambda name: name == declared if declared else _is_label_file(name))
     if declared and not files:
@@ -111,7 +111,7 @@ def packed_labels(model: bytes, classes: int, declared: str = "") -> tuple[str, 
 
 
 def pack_more_labels(model: bytes, source: bytes, classes: int, added: Sequence[str], declared: str = "") -> bytes:
-    """Return a model with the packed files of ``source``. Each list of ``classes`` names gets the ``added`` ones.
+    """Copy the packed files of ``source`` into ``model``. Append ``added`` to each list that has ``classes`` names.
 
     ``declared`` is as in `packed_labels`.
 
@@ -165,7 +165,7 @@ def _extend_ultralytics(content: bytes, classes: int, added: Sequence[str]) -> b
 
 
 def _unpack(model: bytes, is_wanted: Callable[[str], bool]) -> dict[str, bytes]:
-    """Return some packed files by name. Raise `ValueError` if they are corrupt, too many or too large."""
+    """Return the wanted packed files by name. Raise `ValueError` if they are corrupt, too many or too large."""
     contents: dict[str, bytes] = {}
     try:
         if not zipfile.is_zipfile(io.BytesIO(model)):
@@ -187,7 +187,7 @@ def _unpack(model: bytes, is_wanted: Callable[[str], bool]) -> dict[str, bytes]:
 
 
 def _ultralytics_names(content: bytes) -> tuple[str, ...]:
-    """Return the names in ``{"names": {"0": "cat"}}``; nothing for data of another form."""
+    """Return the names in ``{"names": {"0": "cat"}}``, or () for data of another form."""
     metadata = _parse_ultralytics(content)
     try:
         names = {str(number): name for number, name in metadata["names"].items()}

@@ -1,4 +1,4 @@
-"""Accept a .tflite file wherever a model is expected. An ordinary one is imported, and one with a card is not."""
+"""Accept a .tflite file wherever a model is expected. An ordinary file is imported; a trainable one is used as is."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ def is_original_of(path: Path, trainable: bytes) -> bool:
 
 
 def check_original(path: Path, trainable: bytes, card: ModelCard) -> None:
-    """Raise `ConfigError` unless a model can be written back into exactly this file."""
+    """Raise `ConfigError` unless ``path`` is exactly the file that the model was imported from."""
     expected, actual = (hashlib.sha256(content).hexdigest() for content in (original_of(trainable, card), read(path)))
-    # With added classes, the model carries a larger file than the imported one.
+    # With added classes, the attached original is larger than the imported file, so also check the import's hash.
     if actual != expected and not is_original_of(path, trainable):
         raise ConfigError(
             f"model {card.name} was imported from a file with the SHA-256 {expected[:12]}, but {path} has "
@@ -60,8 +60,8 @@ def check_original(path: Path, trainable: bytes, card: ModelCard) -> None:
 def build(path: Path, **options: Any) -> BuiltModel:
     """Return a trainable model for a .tflite file.
 
-    A trainable file with a card is returned as it is, unless it gets a new head. Otherwise, a card next to the file
-    describes the new model.
+    A trainable file with a card is returned unchanged, unless it gets a new head. Any other file is imported, and
+    reuses the inputs and class names of a card next to it.
 
     Args:
         path: the file.

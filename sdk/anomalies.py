@@ -1,4 +1,4 @@
-"""Detect anomalies after a simulation, with the code that a device runs at a release."""
+"""Detect anomalies after a simulation, with the calibration code that a device runs for each release."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ _LINE_HEIGHT_PIXELS: Final = 14
 
 
 class Sample(NamedTuple):
-    """One picture as the model takes it, the rows of its target, its detections, and its device's name."""
+    """One picture as the model takes it, with its labeled boxes, its detections and its device's name."""
 
     x: Array
     labels: Array
@@ -109,7 +109,7 @@ def _draw_text(picture: Image, corner: tuple[float, float], caption: str, color:
 
 
 def _as_rgb(x: Array, model_input: Input) -> Array:
-    """Undo the pixel rule, and return uint8 of shape (height, width, 3)."""
+    """Convert model input values back to pixels: uint8 of shape (height, width, 3)."""
     shape = picture_shape(model_input.shape)
     rule = model_input.pixel_rule
     assert shape is not None

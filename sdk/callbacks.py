@@ -16,7 +16,19 @@ Row = dict[str, Any]
 
 
 class Callback:
-    """The base class of callbacks. Override the methods that you need. An exception in one of them ends the call."""
+    """The base class of callbacks. Override the methods that you need. An exception in one of them aborts the run.
+
+    Examples:
+        The directory ``data`` has a file of digits for each of three devices.
+
+        >>> import fleetfed
+        >>> class Report(fleetfed.Callback):
+        ...     def on_round_end(self, row):
+        ...         print(f"round {row['round']}: {row['contributors']} devices")
+        >>> run = fleetfed.simulate("digits", "data", rounds=2, callbacks=[Report()], progress=False)
+        round 1: 3 devices
+        round 2: 3 devices
+    """
 
     def on_run_begin(self, settings: Mapping[str, Any]) -> None:
         """Handle the start of a run. ``settings`` is a ``[rounds]`` table with the settings that were passed."""
@@ -33,13 +45,13 @@ Callbacks = Iterable[Callback | Callable[[Row], object]]
 
 
 class CallbackList:
-    """The callbacks of one call. As a context manager, it begins their runs, and ends them even after an error.
+    """The callbacks of one run. As a context manager, it calls `on_run_begin`, and `on_run_end` even after an error.
 
     Attributes:
         result: The finished run. Set it inside the block.
 
     Raises:
-        ConfigError: Something is neither a `Callback` nor a function.
+        ConfigError: An entry is neither a `Callback` nor a function.
     """
 
     def __init__(self, callbacks: Callbacks, settings: Mapping[str, Any]) -> None:
@@ -89,6 +101,13 @@ class TensorBoardCallback(Callback):
 
     Raises:
         ConfigError: The ``tensorboard`` extra is not installed.
+
+    Examples:
+        Afterward, run ``tensorboard --logdir logs``.
+
+        >>> import fleetfed
+        >>> callback = fleetfed.TensorBoardCallback("logs/fedavg")
+        >>> run = fleetfed.simulate("digits", "data", rounds=2, callbacks=[callback], progress=False)
     """
 
     def __init__(self, log_dir: str | Path) -> None:

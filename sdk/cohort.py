@@ -1,4 +1,4 @@
-"""Choose the minimum cohort of a trial on one machine."""
+"""Choose the minimum cohort for a fleet that runs on one machine, such as the demo."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from fleetfed.shared.trust.policy import DEFAULT_MINIMUM_COHORT
 
 
 def cohort_for(devices: int, fraction: float) -> int:
-    """Return the ``minimum_cohort`` of a trial on one machine: the default, or less if a site is too small for it.
+    """Return a local fleet's ``minimum_cohort``: the default, or less if a site is too small for the default.
 
     Args:
         devices: The number of devices of the smallest site.
-        fraction: The fraction of them that a round selects.
+        fraction: The fraction of the devices that a round selects.
     """
     # Devices are selected independently, so half of the expected number leaves room for random variation.
     return min(max(2, devices if fraction == 1 else int(devices * fraction / 2)), DEFAULT_MINIMUM_COHORT)

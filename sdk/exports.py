@@ -104,11 +104,12 @@ def _load(name: str) -> object:
 def __dir__() -> list[str]:
     names = __all__
     if importlib.util.find_spec("sqlalchemy") is None:
-        # `help` loads every listed name, and most need the extra that has this library.
+        # Without the coordinator extra (detected by SQLAlchemy), list only the errors: `help` imports every listed
+        # name.
         names = [name for name in names if _MODULES[name] == "shared.errors"]
     return sorted({*globals(), *names})
 
 
-# A type checker that sees `__getattr__` accepts every misspelled name.
+# Hide `__getattr__` from type checkers, which would otherwise accept every misspelled name.
 if not TYPE_CHECKING:
     __getattr__ = _load

@@ -40,7 +40,7 @@ _log = logging.getLogger(__name__)
 T = TypeVar("T")
 _POLL_INTERVAL_SECONDS: Final = 0.5
 _MIN_MODEL_TIMEOUT_SECONDS: Final = 300.0
-"""Applies to the download of a model, and to the coordinator's evaluation of a new one."""
+"""The minimum timeout for downloading a model, and for the coordinator's evaluation of a new model."""
 
 
 class Fleet:
@@ -55,6 +55,14 @@ class Fleet:
         ConfigError: The configuration or the identity is invalid.
         RejectedError: The coordinator rejected a method's command. The error has a stable ``label``.
         NoAnswerError: The coordinator did not answer a method's command in time.
+
+    Examples:
+        >>> import fleetfed
+        >>> fleet = fleetfed.Fleet("operator.toml")
+        >>> version = fleet.publish("digits")
+        >>> run = fleet.fit(rounds=2, epochs=5, progress=False)
+        >>> run.history[-1]["version"] - version
+        2
     """
 
     def __init__(
@@ -92,7 +100,8 @@ class Fleet:
             )
             async with files as upload:
                 await client.ask(commands.AddTask(name=name, upload=upload), timeout=timeout if upload else None)
-                # The coordinator answers no more requests until it has restarted.
+                # The coordinator now restarts and answers nothing until it is back, so this request waits for the
+                # restart.
                 await client.ask(commands.ListTasks())
                 if upload:
                     async with ControlClient(config, timeout=self._timeout) as task:
@@ -142,7 +151,7 @@ class Fleet:
         return collect(ask, bins=bins, class_names=class_names)
 
     def metrics(self, site: str = "") -> MetricReport:
-        """Return the last round's metrics per class and per site. With ``site``, ``holdout`` is that site's."""
+        """Return the last round's metrics per class and per site. ``site`` limits ``holdout`` to one site."""
         return self._connected(lambda client: ask_metrics(client, site=site))
 
     def publish(self, model: Any) -> int:
@@ -211,10 +220,11 @@ class Fleet:
         return self._with_best(run, latest=fetched.version)
 
     def _with_best(self, run: Run, *, latest: int) -> Run:
-        """Add the model with the best score of a run, unless the coordinator no longer keeps it."""
+        """Add the run's best-scoring model to the run, unless the coordinator no longer stores that version."""
         best = BestScore()
         for row in run.history:
-            # An unconfirmed score decides nothing in the fleet, but the caller can judge it.
+            # Treat every score as confirmed: the fleet does not act on unconfirmed scores, but the caller can judge
+            # them.
             if row["version"] and (score := Score.of(row)):
                 best = best.after(replace(score, confirmed=True), row["version"])
         if best.score is None:
@@ -250,7 +260,7 @@ def _run_in_thread(coroutine: Coroutine[Any, Any, T]) -> T:
         try:
             return thread.submit(run).result()
         finally:
-            # The loop is closed unless this thread was interrupted.
+            # Cancel the task after Ctrl-C. Otherwise the loop is already closed, and this raises RuntimeError.
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(task.cancel)
 
@@ -261,7 +271,7 @@ async def _follow(
     stop: Callable[[dict[str, Any]], object] | None,
     show: Callable[[str], object],
 ) -> list[dict[str, Any]]:
-    """Start rounds, and return their rows after the last one."""
+    """Start rounds, wait until they finish or pause, and return their history rows."""
     started = await client.ask(commands.StartRounds(settings=table))
     last_seen_round = started.round - (started.state == "collecting")
     history = []
@@ -292,7 +302,7 @@ async def _follow(
                 continue
             history.append(row := history_row(entry, devices.get(entry.round, ()), ready=status.devices_ready))
             show(progress_line(row))
-            # A slow function must not block the connection.
+            # Call ``stop`` in a thread, so that a slow function does not block the connection.
             stopped = None if stop is None else await asyncio.to_thread(stop, row)
             if stopped and not (is_over or pausing):
                 pausing = True
@@ -309,7 +319,7 @@ async def _follow(
 
 
 def history_row(entry: RoundRow, participants: tuple[str, ...] | None, *, ready: int) -> dict[str, Any]:
-    """Return a round of the coordinator's history with the columns of a `Run`."""
+    """Convert a round of the coordinator's history to a row of `Run.history`."""
     missing = Counter(silent=aborts.silent_devices(entry))
     for counts in (entry.declined, entry.rejected, entry.excluded):
         missing += Counter(counts)

@@ -24,7 +24,7 @@ def from_flower(initial: Any, *, classes: int = 0, name: str = "flower") -> Run:
     Args:
         initial: An ``ArrayRecord``, a list of NumPy arrays of any shape, or a ``NumPyClient`` whose ``get_parameters``
             returns such a list. Floating-point arrays are aggregated as float32. All others keep their initial values.
-            A record's arrays keep their names, which identify the statistics of batch normalization.
+            An ``ArrayRecord``'s arrays keep their names, by which FleetFed recognizes batch normalization statistics.
             With Keras, pass ``model.weights`` for the same effect.
         classes: The number of classes, if the clients' ``evaluate`` reports an ``accuracy`` from 0 to 1. By default,
             the model's metric is the loss.
@@ -32,6 +32,13 @@ def from_flower(initial: Any, *, classes: int = 0, name: str = "flower") -> Run:
 
     Raises:
         ConfigError: There are no weights, a value is not finite, or the model is too large.
+
+    Examples:
+        >>> import fleetfed
+        >>> import numpy as np
+        >>> start = fleetfed.from_flower([np.zeros((64, 10)), np.zeros(10)], classes=10)
+        >>> [array.shape for array in start.to_flower()]
+        [(64, 10), (10,)]
     """
     initial_arrays = _initial_arrays(initial)
     arrays = [
@@ -76,7 +83,7 @@ def trainer_for(data: Mapping[str, Any]) -> partial[FlowerTrainer] | None:
     """Return the argument ``trainer`` of `simulate` if the devices' data are Flower clients; else None.
 
     Raises:
-        ConfigError: Only some of them are.
+        ConfigError: Some entries of ``data`` are Flower clients, and others are not.
     """
     if not any(map(_is_client, data.values())):
         return None

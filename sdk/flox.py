@@ -38,15 +38,15 @@ def federated_learning(
     Args:
         model: The model, in any form that `simulate` accepts. A running fleet publishes it as its next version. If
             omitted, the fleet continues from its current model.
-        devices: The data of each simulated device.
+        devices: The data of each simulated device, with the shapes and dtypes that `simulate` takes.
         fleet: A `Fleet`, or the path of its ``operator.toml``.
         loops: The number of rounds.
         epochs: The number of local epochs per round. A simulation also accepts a list with one value per device.
         num_samples: The maximum number of examples to train on per round. A simulation also accepts a list with one
             value per device.
-        validation: The examples on which every version is evaluated. Simulation only.
+        validation: The examples on which every version is evaluated, like one device's data. Simulation only.
         processing: A preprocessing function for the ``(x, y)`` arrays of each device and of the validation set.
-            Simulation only.
+            It gets them unchanged, and returns a pair that `simulate` takes. Simulation only.
         aggregation: A custom aggregation function, passed to `simulate` as ``combine``. Simulation only.
         **others: Additional arguments for `simulate` or `Fleet.fit`, such as ``interval``.
 
@@ -55,6 +55,14 @@ def federated_learning(
 
     Raises:
         ConfigError: An argument is invalid, or a simulation-only argument was passed with ``fleet``.
+
+    Examples:
+        The directory ``data`` has a file of digits for each of three devices.
+
+        >>> from fleetfed import federated_learning
+        >>> run = federated_learning("digits", devices="data", loops=2, epochs=2, num_samples=50, progress=False)
+        >>> [row["examples"] for row in run.history]
+        [300, 300]
     """
     work = {name: value for name, value in (("epochs", epochs), ("samples", num_samples)) if value is not None}
     lists: dict[str, Any] = {name: work.pop(name) for name in list(work) if np.ndim(work[name])}
@@ -73,7 +81,7 @@ def federated_learning(
                 raise ConfigError(f"a running fleet does not accept {remedy}")
         running = fleet if isinstance(fleet, Fleet) else Fleet(fleet)
         if model is not None:
-            # A wrong setting must be noticed before the fleet's model is replaced.
+            # Check the settings first, so that an invalid one is reported before the fleet's model is replaced.
             table = rounds_table(
                 loops, {name: setting for name, setting in settings.items() if name not in ("stop", "progress")}
             )
@@ -99,7 +107,7 @@ def _process(data: Data, processing: Callable[[Any, Any], tuple[Any, Any]]) -> D
 
 
 def _per_device_settings(devices: Sequence[str], lists: Mapping[str, Sequence[int]]) -> dict[str, Any]:
-    """Return labels and ``training_for`` that give each device its own work."""
+    """Return the ``device_labels`` and ``training_for`` that give each device its own epochs and samples."""
     if any(len(values) != len(devices) for values in lists.values()):
         raise ConfigError(
             f"if `epochs` or `num_samples` is a list, it must have one value per device ({len(devices)} in total)"

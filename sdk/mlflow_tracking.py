@@ -57,7 +57,7 @@ class _Tracker:
         """Log a round's numbers, with the round as the step. ``at`` is in unix milliseconds."""
         from mlflow.entities import Metric
 
-        # A custom evaluator may choose names that MLflow rejects.
+        # Replace special characters, because a custom evaluator may choose metric names that MLflow rejects.
         metrics = [
             Metric(re.sub(r"[^\w -]", "_", name), value, at, row["round"]) for name, value in scalars(row).items()
         ]
@@ -85,6 +85,14 @@ class MLflowCallback(Callback):
 
     Raises:
         ConfigError: The ``mlflow`` extra is not installed.
+
+    Examples:
+        >>> import fleetfed
+        >>> from mlflow import MlflowClient
+        >>> callback = fleetfed.MLflowCallback("digits", tracking_uri="sqlite:///mlflow.db")
+        >>> run = fleetfed.simulate("digits", "data", rounds=2, callbacks=[callback], progress=False)
+        >>> MlflowClient("sqlite:///mlflow.db").get_run(callback.run_id).data.params
+        {'rounds': '2'}
     """
 
     def __init__(self, experiment: str = "fleetfed", *, run_name: str = "", tracking_uri: str = "") -> None:
@@ -103,7 +111,7 @@ class MLflowCallback(Callback):
         self._owns_run = run is None
         run = run or client.create_run(self._tracker.experiment_id(), run_name=self._run_name or None)
         self.run_id = run.info.run_id
-        # MLflow rejects a second value for a parameter, as when a run that was joined is continued.
+        # MLflow rejects a second value for a parameter, as when a joined run is continued. Log those as tags.
         logged_params = client.get_run(self.run_id).data.params
         for name, value in _flatten(settings).items():
             (client.set_tag if name in logged_params else client.log_param)(self.run_id, name, value)
@@ -158,7 +166,7 @@ class MirrorResult:
 class MLflowMirror:
     """Copy a fleet's rounds into one MLflow run, and its releases into one registered model.
 
-    It only reads from the fleet, and keeps its position in MLflow. So it can be stopped and restarted at any time.
+    It only reads from the fleet, and stores its progress in MLflow, so it can be stopped and restarted at any time.
 
     Args:
         name: The name of the experiment, the run and the registered model.
@@ -232,7 +240,7 @@ class MLflowMirror:
         new = [row for row in reversed(rows) if row.round > after]
         for row in new:
             numbers = {key: value for key, value in to_table(row).items() if key not in ("opened", "closed")}
-            # With the round's own time, a round that is logged again after a crash adds nothing.
+            # Use the round's own timestamp, so that logging a round again after a crash adds no duplicate.
             tracker.log_round(run_id, numbers | {"version": row.version or None}, at=row.closed)
             tracker.client.set_tag(run_id, _ROUND_TAG, row.round)
         return len(new)
@@ -247,7 +255,7 @@ class MLflowMirror:
             raise CommandFailedError(f"version {release.version}: SHA-256 mismatch after the download")
         directory = f"releases/{release.version}"
         tracker.log_model(run.run_id, Run(model=fetched.data, card=ModelCard.decode(fetched.card)), directory)
-        # MLflow numbers its versions itself, so the fleet's number is a tag.
+        # MLflow assigns its own version numbers, so the fleet's version is stored as a tag.
         tags = {_VERSION_TAG: release.version, "fleetfed.sha256": details.sha256}
         score = {release.metric: release.score} if release.metric else {}
         return tracker.client.create_model_version(
@@ -255,7 +263,7 @@ class MLflowMirror:
         )
 
     def _set_aliases(self, client: Any, numbers: Mapping[str, str]) -> None:
-        """Point each alias at the registry's version of the release in that state, or remove it."""
+        """Point each alias at the registered version whose release has that state. Remove an alias that has none."""
         before = client.get_registered_model(self._name).aliases
         for alias in _RELEASE_ALIASES:
             if alias in numbers and str(before.get(alias)) != numbers[alias]:

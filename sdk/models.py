@@ -67,10 +67,11 @@ def build(
             With ``forecast``, the targets are later rows of the input, and a Keras model predicts the change from the
             last row.
         y: The targets of some examples, as for Keras's ``fit``. They show a custom loss's target shape, and whether the
-            model is an autoencoder. This replaces the command's ``--data``.
+            model is an autoencoder. This replaces the command's ``--data``. They have shape (n, ...), with integers for
+            class indices and floats for other targets.
         target_shape: The shape of one example's target, for a custom loss if there is no ``y``.
         frozen: The data type of frozen weights: ``float32``, ``float16`` or ``int8``.
-        gradient_clipping: Whether to support it. This is automatic if the optimizer has a ``clipnorm``.
+        gradient_clipping: Whether to support clipping. This is automatic if the optimizer has a ``clipnorm``.
         input_range: The expected range of the inputs. Devices use it to reject wrongly scaled data. For pictures,
             these are the values of black and white, such as ``(-1, 1)``. Each may have one number per channel.
         input_unit: The unit of the inputs, for display.
@@ -80,11 +81,11 @@ def build(
             pass ``"device"``: each device then uses its own statistics. That is the default for an untrained Keras
             autoencoder of rows or windows, if ``objective`` or ``y`` shows that the data has no targets.
         examples: For a .tflite: about 64 inputs like its original training data, as arrays or as a path. They restore
-            batch normalization.
+            batch normalization. An array has shape (n, ...) and any numeric dtype, such as uint8 for pictures.
         rehearse: For a .tflite: whether devices also train on the examples, with the original's answers. The model
             then keeps classes that they do not see. Everyone who gets the trainable file can read the examples.
-        last_layers: For a .tflite: how many layers at the end learn. Defaults to all, or to 1 with ``add_classes``
-            and for an object detector. From 2 on, an object detector's other classes change too.
+        last_layers: For a .tflite: how many final layers are trained. Defaults to all, or to 1 with ``add_classes`` and
+            for an object detector. Above 1, an object detector's other classes change too.
         train_classes: For an object detector: the classes that the devices label, by name or number. Only these learn.
         threshold: For an object detector: your application's confidence threshold, at which F1 is measured. Defaults
             to 0.25 for a YOLO, and 0.5 for an SSD.
@@ -97,6 +98,15 @@ def build(
 
     Raises:
         ConfigError: The model cannot be built. The message lists every reason.
+
+    Examples:
+        >>> import fleetfed
+        >>> import keras
+        >>> model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(2, activation="softmax")])
+        >>> model.compile(optimizer="sgd", loss="sparse_categorical_crossentropy")
+        >>> start = fleetfed.build(model, name="pump", class_names=["normal", "fault"])
+        >>> start.card.input_shape, start.card.parameters
+        ((4,), 10)
     """
     options = {key: value for key, value in locals().items() if key not in ("model", "label_file")}
     options["class_names"] = resolve_class_names(class_names, label_file)
@@ -176,6 +186,6 @@ def targets_of(data: DataSource | None) -> Any:
     """Return the targets of a source; None if it cannot be read without a model."""
     try:
         return None if data is None else dataset.read_targets(data.config, arrays=data.arrays)
-    # Reading the data for the built model reports the error again, if it still applies.
+    # Ignore the error here. If it still applies, it is raised again when the data is read for the built model.
     except ConfigError:
         return None

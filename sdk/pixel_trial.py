@@ -1,6 +1,7 @@
-"""Score an imported model with each usual pixel range, to notice that its card has the wrong one.
+"""Score an imported model with each common pixel range, to detect a wrong range in its card.
 
-Quantization shows how a file was calibrated, which may differ from what its application feeds.
+The card's range may come from the file's quantization. That shows how the file was calibrated, which may differ from
+what its application feeds it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _MIN_PICTURES: Final = 10
 _MAX_PICTURES: Final = 100
 _MIN_SCORE_GAIN: Final = 0.1
 _MIN_STANDARD_ERRORS: Final = 2.5
-"""Four other ranges compete, so two standard errors would be reached by chance too often."""
+"""The required gain in standard errors. With four competing ranges, 2 would be reached by chance too often."""
 
 
 class PixelTrial:
@@ -36,7 +37,7 @@ class PixelTrial:
         self._examples: list[tuple[Array, Array]] = []
 
     def add(self, data: Dataset, index: int) -> None:
-        """Keep an example, if it holds the bytes of a picture for an imported model."""
+        """Keep an example for the trial, if the model is imported and the example is a picture with raw byte values."""
         if self._card.is_imported and len(self._card.inputs) == 1 and data.pixels:
             example = data.take(np.array([index]))
             self._examples.append((example.x, part_of(example.y, self._card.output.name)))
@@ -78,7 +79,7 @@ class PixelTrial:
         """Return each picture's weight in the mean score, or None if these labels cannot tell the ranges apart."""
         if self._card.objects:
             return np.full(len(targets), 1 / len(targets))
-        # A wrong range tends to give a constant answer, which must not win because its class is frequent.
+        # Weight all classes equally: a wrong range tends to give a constant answer, which a frequent class would favor.
         _, classes, counts = np.unique(targets, return_inverse=True, return_counts=True)
         return 1 / (len(counts) * counts[classes]) if len(counts) > 1 else None
 

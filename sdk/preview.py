@@ -35,7 +35,7 @@ from fleetfed.shared.wire.metric import describe_detection_scores
 
 _MAX_SCORED_EXAMPLES: Final = 400
 _MAX_DETECTOR_PICTURES: Final = 24
-"""An object detector can take a second for each picture."""
+"""An object detector is scored on fewer examples, because it can take a second per picture."""
 _MAX_DRAWN_PICTURES: Final = 6
 _MIN_EXAMPLES_TO_JUDGE: Final = 10
 _MAX_LISTED_ITEMS: Final = 12
@@ -51,10 +51,10 @@ class Preview:
 
     Attributes:
         lines: the pixel range, the resizing, the classes and the first score, as sentences.
-        warnings: what training on this data can damage.
+        warnings: how training on this data could damage the model.
         accuracy: the accuracy of a trained head, from 0 to 1; None for other models.
         stop_reason: why training should not start, or an empty string.
-        notes: what reading the data has skipped or found odd. Devices report that too.
+        notes: what was skipped or looked suspicious when the data was read. Devices report the same notes.
         samples: a few pictures of an object detector, with their labels and detections.
     """
 
@@ -128,7 +128,7 @@ def of_path(file: bytes, card: ModelCard, path: Path) -> Preview:
 
 
 def without_data(inputs: Sequence[Input], card: ModelCard | None) -> Preview:
-    """Return what a model with these inputs will do with pictures, and its classes if it has a card already."""
+    """Describe how a model with these inputs treats pictures, and list its classes if it already has a card."""
     lines = []
     for model_input in inputs:
         if model_input.pixel_rule is not None and len(model_input.shape) == 3:
@@ -143,7 +143,7 @@ def _open(file: bytes, card: ModelCard) -> Model | OrdinaryModel:
 def _preview_objects(
     model: Model | OrdinaryModel, objects: Objects, parts: Iterator[Dataset], devices: Sequence[str]
 ) -> Preview:
-    """Score an object detector. A low score stops nothing, because it is usual for a stock file on new pictures."""
+    """Score an object detector. A low score does not stop training: it is normal for a stock model on new pictures."""
     rng = np.random.default_rng(0)
     lines: list[str] = []
     trial = PixelTrial(model)
@@ -182,7 +182,7 @@ def _preview_objects(
 
 
 def _with_trial(result: Preview, trial: PixelTrial, card: ModelCard) -> Preview:
-    """Stop if another pixel range is clearly better than an inferred one. Only warn if the user has stated it."""
+    """Add the pixel trial's finding. It stops training if the range was inferred, and warns if the user set it."""
     problem = trial.find_problem()
     if not problem:
         return result
@@ -193,15 +193,15 @@ def _with_trial(result: Preview, trial: PixelTrial, card: ModelCard) -> Preview:
     return replace(result, warnings=[*result.warnings, problem])
 
 
-def _preview_sound(model: Model | OrdinaryModel, parts: Iterator[Dataset], devices: int) -> Preview:
-    """Score a model with several labels by its recall. Its accuracy is near 1 even if it finds nothing."""
+def _preview_sound(model: Model | OrdinaryModel, parts: Iterator[Dataset], device_count: int) -> Preview:
+    """Score a multi-label sound model by recall, because its accuracy is near 1 even if it finds nothing."""
     card = model.card
     rng = np.random.default_rng(0)
     hits: list[bool] = []
     counts: Counter[int] = Counter()
     for data in parts:
         counts.update(np.nonzero(data.y)[-1].tolist())
-        for index in rng.permutation(len(data))[: math.ceil(_MAX_SCORED_EXAMPLES / devices)]:
+        for index in rng.permutation(len(data))[: math.ceil(_MAX_SCORED_EXAMPLES / device_count)]:
             x, y = data.batch(index[None])
             hits += answers_of(card.output, model.infer(x))[y > 0].astype(bool).tolist()
     score = f"the model finds {sum(hits):,} of {len(hits):,} labels in your clips"
@@ -257,7 +257,7 @@ def _preview_accuracy(card: ModelCard, labels: Array, answers: Array) -> Preview
 
 
 def _ignores_input(labels: Array, answers: Array) -> bool:
-    """Return whether answers are right only by their frequency. A wrong pixel range tends to give a constant one."""
+    """Return whether the answers are no better than if shuffled, like the constant answer of a wrong pixel range."""
     classes, counts = np.unique(labels, return_counts=True)
     shuffled = np.dot(counts / len(labels), [np.mean(answers == label) for label in classes])
     return bool(

@@ -34,9 +34,10 @@ def from_torch(
         module: A ``torch.nn.Module`` whose trainable parameters are float32. It is not changed.
         x: Some examples, of shape (n, ...) in the layout that the module takes. For several inputs, pass a dictionary
             keyed by the arguments of ``forward``. A ``Dataset`` or ``DataLoader`` also supplies the targets.
-            The examples determine shapes and dtypes, and are not stored.
-        y: Their targets. Omit them for an autoencoder or a causal language model.
-        batch: The number of examples in a training step. Defaults to that of a ``DataLoader``, or else to 32.
+            The examples determine shapes and dtypes, and are not stored. Pass floats, or integers for tokens.
+        y: Their targets, as integer or string labels of shape (n,), or other numbers of shape (n, ...). Omit them for
+            an autoencoder or a causal language model.
+        batch: The number of examples in a training step. Defaults to a ``DataLoader``'s batch size, or else 32.
         objective: ``classification``, ``multi_label``, ``regression``, ``reconstruction`` or ``custom``. By default, it
             follows from the targets.
         class_names: The name of each class. Defaults to the sorted labels, if these are strings and cover all classes.
@@ -46,6 +47,14 @@ def from_torch(
 
     Raises:
         ConfigError: The module cannot be trained on these examples, or an argument is invalid.
+
+    Examples:
+        >>> import fleetfed
+        >>> import torch
+        >>> x, y = torch.randn(32, 4), torch.arange(32) % 2
+        >>> start = fleetfed.from_torch(torch.nn.Linear(4, 2), x, y, class_names=["normal", "fault"])
+        >>> start.card.input_shape, start.card.parameters
+        ((4,), 10)
     """
     if not is_module(module):
         raise ConfigError(f"expected a torch.nn.Module, got {type(module).__name__}")

@@ -85,7 +85,7 @@ HISTORY_COLUMNS: Final = (
     "seconds",
     "fleet_seconds",
 )
-"""They are described in docs/how-to/python.md."""
+"""docs/how-to/python.md describes the columns."""
 _OPTIONAL_COLUMNS: Final = (
     *(name for metric in COUNTED_METRICS for name in (metric.value, metric.of_holdout)),
     AP50_KEY,
@@ -150,6 +150,15 @@ class Run:
         times: Each device's training time in the last simulated round, in seconds. These times determine the next
             round's time limit.
         experiment: A simulation's inputs, for `compare`. It refers to the devices' data, and is never saved or pickled.
+
+    Examples:
+        The directory ``data`` has a file of digits for each of three devices.
+
+        >>> import fleetfed
+        >>> import numpy as np
+        >>> run = fleetfed.simulate("digits", "data", rounds=2, progress=False)
+        >>> run.predict(np.zeros((5, 8, 8, 1), np.float32)).shape
+        (5, 10)
     """
 
     model: bytes
@@ -177,7 +186,7 @@ class Run:
 
     @property
     def warnings(self) -> list[str]:
-        """What limited the updates in the last call of `simulate` or `Fleet.fit`, with the settings that lift it.
+        """What limited the updates in the last call of `simulate` or `Fleet.fit`, and the settings to change.
 
         There is also a warning if the model does not beat its trivial baseline in the end.
         """
@@ -189,7 +198,7 @@ class Run:
     def best(self) -> Run:
         """The run up to the version with the best ``monitor``. Its optimizer state is reset.
 
-        Devices measure a version in the next round. So without a validation set, the last version is never the best.
+        Devices evaluate a version one round later, so without a validation set the last version is never the best.
 
         Raises:
             ConfigError: No round has a score, or the coordinator no longer keeps that version.
@@ -220,12 +229,19 @@ class Run:
         Args:
             validation: The examples on which all models are measured. The default is the run's validation set, or
                 else all devices' held-out examples, or else their training examples. Alternatively, pass a function
-                that takes a model's tensors by name and returns its metrics by name.
+                that takes a model's tensors by name and returns its metrics by name. Each tensor is float32, in its
+                shape in the model. Examples have the shapes and dtypes that `simulate` takes.
             progress: Whether to print a progress bar for each baseline.
 
         Raises:
             ConfigError: The run does not come directly from `simulate`, no round made a version, or the data cannot
                 be read. For a model with only weights, neither a trainer nor a function can measure it.
+
+        Examples:
+            >>> import fleetfed
+            >>> run = fleetfed.simulate("digits", "data", rounds=2, progress=False)
+            >>> list(run.compare(progress=False).rows)
+            ['FleetFed', 'float32 FedAvg', 'central', 'each device alone', 'initial model', 'most frequent class']
         """
         if self.experiment is None:
             raise ConfigError(
@@ -233,7 +249,7 @@ class Run:
                 "it, and saving or pickling drops it. Call simulate(model, data, rounds).compare(), with `checkpoint` "
                 "to reuse a simulation or `replay` to repeat a real fleet's rounds"
             )
-        # The coordinator's image has `Run`, but not the device's trainer.
+        # Imported late, because the coordinator's image includes `Run`, but not the device's trainer.
         from fleetfed.sdk.comparison.compare import compare, print_bar
 
         show = print_bar if progress else lambda *_: None
@@ -243,14 +259,14 @@ class Run:
         """Return the model's outputs, such as the probability of each class.
 
         Args:
-            x: The examples, of shape (n, ...), or a dictionary with an array for each input. They are scaled as on a
-                device.
+            x: The examples, of shape (n, ...) and any numeric dtype, or a dictionary with such an array for each input.
+                They are scaled as on a device.
             normal: For the built-in classifier with the class ``normal``, the source of the machine's statistics: its
-                normal windows in order of time, or its data in any form that `simulate` takes.
+                normal windows in order of time, like ``x``, or its data in any form that `simulate` takes.
             machine: The machine's name, if that data is a log with several.
 
         Returns:
-            float32 of shape (n, ...), or a structured array with a field for each of several outputs.
+            float32 of shape (n, ...), or for several outputs a structured array of shape (n,) with a field for each.
 
         Raises:
             ConfigError: The examples do not fit the model, or the run has only weights.
@@ -284,8 +300,8 @@ class Run:
         """Return what `CurrentModel.anomaly` returns on a device that has this model.
 
         Args:
-            x: The examples to check, of shape (n, ...), in the data's units.
-            normal: That device's data, in any form that `simulate` takes. It gives the statistics and the threshold.
+            x: The examples to check, of shape (n, ...), in the data's units. They are converted to float32.
+            normal: That device's data, in any form that `simulate` takes. It sets the statistics and the threshold.
             margin: The device's ``release.anomaly_margin``.
             holdout: The fraction of its examples that is held out.
             machine: The machine's name, if a log has several.
@@ -293,7 +309,7 @@ class Run:
         Raises:
             ConfigError: The model is not an autoencoder, or the data does not fit it or is too short.
         """
-        # The coordinator's image has `Run`, but not the device package.
+        # Imported late, because the coordinator's image includes `Run`, but not the device package.
         from fleetfed.sdk.anomalies import find_anomalies
 
         self._require_graph()
@@ -305,8 +321,9 @@ class Run:
         """Return the loss and all metrics of the model, by name.
 
         Args:
-            x: The examples, of shape (n, ...). Alternatively, any data that `simulate` takes, without ``y``.
-            y: Their targets.
+            x: The examples, of shape (n, ...) and any numeric dtype. Alternatively, any data that `simulate` takes,
+                without ``y``.
+            y: Their targets, as integer or string labels of shape (n,), or other numbers of shape (n, ...).
 
         Raises:
             ConfigError: The data does not fit the model, or the run has only weights.
@@ -376,6 +393,13 @@ class Run:
 
         Raises:
             ConfigError: The path's suffix does not match the model's format, or the model was imported from that file.
+
+        Examples:
+            >>> import fleetfed
+            >>> run = fleetfed.simulate("digits", "data", rounds=2, progress=False)
+            >>> path = run.save("models/digits.tflite")
+            >>> sorted(file.name for file in path.parent.iterdir())
+            ['digits.card', 'digits.tflite']
         """
         path = Path(path)
         if path.suffix != self.card.suffix:
@@ -392,7 +416,7 @@ class Run:
     def to_tflite(self, original: str | Path | None = None) -> bytes:
         """Return the ordinary .tflite that the run started from, with the trained weights.
 
-        Its operators and the scales of its inputs and outputs stay, so applications and firmware need no change.
+        Its operators and input and output scales are unchanged, so applications and firmware need no change.
         Devices release the same file. A warning names any weights that had to be clipped.
 
         Args:
@@ -411,7 +435,7 @@ class Run:
     def to_keras(self, model: Any) -> Any:
         """Copy the trained weights into the Keras model that the run started from, and return that model.
 
-        For a forecaster, or with ``standardize``, the result is a new model around it that takes raw values.
+        For a forecaster, or with ``standardize``, the result is a wrapper model that takes raw values.
         A detector that uses each machine's own statistics takes standardized values.
 
         Raises:
@@ -435,7 +459,7 @@ class Run:
     def state_dict(self) -> dict[str, Any]:
         """Return the tensors of a PyTorch model, for its module's ``load_state_dict``.
 
-        A frozen base comes from the run's `module`. A run from a real fleet lacks it, so use `to_torch` there.
+        A frozen base comes from the run's `module`. For a run from a real fleet, use `to_torch`.
 
         Raises:
             ConfigError: The model is a .tflite, PyTorch is not installed, or the module's base has changed.
@@ -503,14 +527,14 @@ class Run:
         return axes
 
     def plot_confusion_matrix(self, x: Any = None, y: Any = None, *, axes: Any = None) -> Any:
-        """Plot the result of `confusion_matrix`, and return the Matplotlib axes."""
+        """Plot the result of `confusion_matrix` for the same ``x`` and ``y``, and return the Matplotlib axes."""
         matrix = self.confusion_matrix(x, y)
         axes = axes or plots.new_axes()
         plots.draw_matrix(axes, matrix, self.card.class_names or [str(number) for number in range(len(matrix))])
         return axes
 
     def plot_class_metrics(self, x: Any = None, y: Any = None, *, axes: Any = None) -> Any:
-        """Plot the result of `class_metrics` as bars, and return the Matplotlib axes."""
+        """Plot the result of `class_metrics` for the same ``x`` and ``y`` as bars, and return the Matplotlib axes."""
         rows = self.class_metrics(x, y)
         axes = axes or plots.new_axes()
         plots.draw_bars(axes, rows)

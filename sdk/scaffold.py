@@ -1,7 +1,7 @@
 """SCAFFOLD: devices correct their gradients for client drift with control variates.
 
 Karimireddy et al. 2020, "SCAFFOLD: Stochastic Controlled Averaging for Federated Learning", algorithm 1 with option II.
-A real fleet cannot run it: that would take a second vector in each direction.
+A real fleet cannot run SCAFFOLD, because it would need to send a second vector in each direction.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class ControlVariates:
 
     Attributes:
         fleet: the paper's ``c``, the mean of all devices' variates.
-        devices: its ``c_i``, by id.
+        devices: the paper's ``c_i``, by device id.
     """
 
     fleet: Floats | float = 0.0

@@ -72,7 +72,7 @@ def nest(settings: Mapping[str, Any]) -> dict[str, Any]:
     for name in _NESTED_TABLES:
         if not isinstance(settings.get(name, {}), Mapping):
             raise ConfigError(f"`{name}` must be a dictionary of settings, got {settings[name]!r}")
-    # `epsilon` stays, and is rejected later. A user who means the privacy budget must not set Adam's.
+    # Do not move `epsilon`, so that it is rejected later: a user who means the privacy budget must not set Adam's.
     moved = [name for name in settings if name in _TABLE_BY_SETTING and name not in _MISPLACED_SETTING_HINTS]
     table = {name: value for name, value in settings.items() if name not in moved}
     for name in moved:

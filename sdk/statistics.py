@@ -28,20 +28,29 @@ Ask = Callable[[StatisticsQuery], tuple[int, Sequence[int]]]
 
 DEFAULT_HISTOGRAM_BINS: Final = 16
 _HISTOGRAM_STANDARD_DEVIATIONS: Final = 4.0
-"""A histogram covers this range on each side of the mean."""
+"""A histogram covers this many standard deviations on each side of the mean."""
 
 
 def statistics(data: FleetData, *, bins: int = DEFAULT_HISTOGRAM_BINS, class_names: Sequence[str] = ()) -> Statistics:
     """Compute the statistics that `Fleet.statistics` would return for devices with this data.
 
     Args:
-        data: The devices' data, as for `simulate`.
+        data: The devices' data, with the shapes and dtypes that `simulate` takes.
         bins: The number of bins in each feature's histogram, up to 64. The bins cover four standard deviations on each
             side of the mean. 0 omits the histograms.
         class_names: The names of the classes, if the labels are strings. Other names count as ``other_labels``.
 
     Raises:
         ConfigError: The data cannot be read, or the devices disagree about the number of features.
+
+    Examples:
+        >>> import fleetfed
+        >>> import numpy as np
+        >>> north = np.array([[1.0, 10.0], [3.0, 30.0]]), np.array([0, 0])
+        >>> south = np.array([[5.0, 50.0], [7.0, 70.0]]), np.array([0, 1])
+        >>> stats = fleetfed.statistics([north, south])
+        >>> stats.mean.tolist(), stats.class_counts.tolist()
+        ([4.0, 40.0], [3, 1])
     """
     sources = [DataSource.of(device_data, DataConfig(), name=name) for name, device_data in by_device(data).items()]
     return of_sources(sources, bins=bins, class_names=class_names)
@@ -81,12 +90,12 @@ def collect(ask: Ask, *, bins: int, class_names: Sequence[str]) -> Statistics:
         )
     query = replace(query, features=max(features, 1))
     stats = _run_query(ask, query, count)
-    values, remainder = divmod(int(stats.class_counts.sum()) + stats.other_labels, max(stats.examples, 1))
-    has_targets = 0 < values <= MAX_FEATURES and not remainder and not class_names
+    values_per_target, remainder = divmod(int(stats.class_counts.sum()) + stats.other_labels, max(stats.examples, 1))
+    has_targets = 0 < values_per_target <= MAX_FEATURES and not remainder and not class_names
     if has_targets and stats.other_labels:
-        query = replace(query, targets=values)
+        query = replace(query, targets=values_per_target)
     if bins:
-        # The bins of a constant feature need a width too.
+        # A constant feature has no standard deviation, so its magnitude sets the width of its bins.
         half_width = _HISTOGRAM_STANDARD_DEVIATIONS * np.where(
             stats.variance > 0, stats.std, np.maximum(np.abs(stats.mean), 1.0)
         )
@@ -94,11 +103,11 @@ def collect(ask: Ask, *, bins: int, class_names: Sequence[str]) -> Statistics:
         query = replace(query, bins=bins, low=low, high=high)
     if query.bins or query.targets:
         stats = _run_query(ask, query, count)
-    return _with_label_moments(stats, values) if has_targets and not query.targets else stats
+    return _with_label_moments(stats, values_per_target) if has_targets and not query.targets else stats
 
 
 def _with_label_moments(stats: Statistics, values: int) -> Statistics:
-    """Add the common moments of targets that are small integers. These look like classes, so they were counted."""
+    """Derive the targets' mean and variance from the class counts, for integer targets that were counted as classes."""
     labels = np.arange(len(stats.class_counts))
     mean = stats.class_shares @ labels
     variance = stats.class_shares @ np.square(labels - mean)

@@ -1,1 +1,1 @@
-"""Code shared by all roles. It imports none of them."""
+"""Code shared by all roles. It imports no role's package."""

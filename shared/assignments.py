@@ -23,7 +23,7 @@ def split_assignment(text: str, *, expected: str = "KEY=VALUE") -> tuple[str, st
 
 
 def parse_value(text: str) -> Any:
-    """Return a TOML value. Any other text is a string, because the shell has removed its quotes."""
+    """Return a TOML value. Invalid TOML is returned as a string, because shells remove quotes."""
     try:
         return tomllib.loads(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError:
@@ -31,7 +31,7 @@ def parse_value(text: str) -> Any:
 
 
 def parse_labels(texts: Iterable[str]) -> dict[str, str]:
-    """Return the labels that ``NAME=VALUE`` texts name. The errors are those of `split_assignment`."""
+    """Parse ``NAME=VALUE`` texts as labels. Raises like `split_assignment`."""
     return dict(split_assignment(text, expected="a label as NAME=VALUE") for text in texts)
 
 
@@ -42,7 +42,7 @@ def overrides_of(table: Mapping[str, Any], base: Mapping[str, Any], prefix: str 
         if value is None or value == base.get(name):
             continue
         if isinstance(value, dict) and value:
-            # Labels are replaced together, so the unchanged ones are needed too.
+            # An override replaces the whole table of labels, so it must include the unchanged labels.
             inner_base = {} if name == "labels" else base.get(name) or {}
             overrides |= overrides_of(value, inner_base, f"{prefix}{name}.")
         else:
@@ -66,7 +66,7 @@ def add_assignment(table: dict[str, Any], text: str) -> None:
         table = table.setdefault(parent, {})
         if not isinstance(table, dict):
             raise ConfigError(f"{text}: {parent} is a value, not a table")
-    # A whole table must not discard what other options have set in it, such as a minimum cohort.
+    # Merge tables, so that assigning one keeps the keys that earlier options set, such as a minimum cohort.
     previous = table.get(name)
     if isinstance(previous, dict) and isinstance(value, dict):
         value = previous | value

@@ -79,7 +79,7 @@ def merge(
     """Return the table ``base`` with ``changes``, for `build` to check.
 
     Nested tables of settings are merged key by key. Any other value, such as a map of labels, is replaced. If a change
-    switches the kind of a table, the settings in ``base`` that the new kind lacks are dropped.
+    selects another dataclass of a tagged union, the settings in ``base`` that this dataclass lacks are dropped.
 
     Args:
         hint: the dataclass that the tables describe, or a union of tagged dataclasses.
@@ -138,7 +138,7 @@ def _nearest_locations(hint: Any, path: list[str], prefix: str = "") -> list[str
 
 
 def _locations(hint: Any, key: str, prefix: str) -> Iterator[str]:
-    """Yield the full name of each setting called ``key``, with the tag that it needs if only some kinds have it."""
+    """Yield the full name of each setting called ``key``. For a tagged union, add the tag that it requires, if any."""
     kinds = {kind: _settings(kind) for kind in _kinds(hint)}
     for kind, settings in kinds.items():
         if key in settings:

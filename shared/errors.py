@@ -6,12 +6,12 @@
     ├── ConfigError              a setting or a file that a person wrote is wrong; the message says what to do
     │   ├── DirectoryInUseError         another process holds the state directory
     │   └── DataError                examples cannot be read, or do not fit the model; carries a `DataProblem`
-    ├── LocalProtocolError       we asked for something that the protocol forbids: a fault of ours
+    ├── LocalProtocolError       we asked for something that the protocol forbids: a bug here
     │   └── IllegalTransitionError   a state machine met an event that its table does not allow
     ├── RemoteProtocolError      bytes from a peer break a rule; carries a `RejectReason`
-    │   └── TooOldError              they have a field that this version must understand, and does not
+    │   └── TooOldError              the bytes have a required field that this version does not know
     └── StorageError             durable state is missing or corrupt
-        ├── CorruptStateError        a file's content is wrong; whoever runs the program adds the remedy
+        ├── CorruptStateError        a file's content is wrong; the service that catches it adds the remedy
         └── UnreadableStateError     state that must not be discarded cannot be read; a service waits until it can
 
 A bad message never stops a process. A receiver catches `RemoteProtocolError`, counts its `reason` and continues. Every
@@ -156,13 +156,13 @@ class HeldBack(StrEnum):
     CRASHES = "model_crashes"
     """The file crashes or hangs the runtime on random inputs."""
     NOT_FINITE = "model_not_finite"
-    """Its weights or its output are not finite."""
+    """The model's weights or outputs are not finite."""
     WORSE = "model_worse"
-    """It is much worse on this device's examples than the version in use."""
+    """The version is much worse on this device's examples than the version in use."""
     NOT_WRITTEN_BACK = "model_not_written_back"
-    """Its weights do not fit the original file, which applications run."""
+    """The weights do not fit the original file, which applications run."""
     NOT_STORED = "model_not_stored"
-    """It could not be written into the directory for applications."""
+    """The release could not be written into the directory for applications."""
 
 
 class DataError(ConfigError):
@@ -225,10 +225,10 @@ class RemoteProtocolError(FleetFedError):
 
 
 class TooOldError(RemoteProtocolError):
-    """A message or file from a newer version has a field or value that this version must understand, and does not.
+    """A message or file from a newer version has a required field or value that this version does not know.
 
     Attributes:
-        unknown: its name, such as ``Plan.purpose.kind``, in at most 100 printable characters.
+        unknown: the name of that field or value, such as ``Plan.purpose.kind``, in at most 100 printable characters.
     """
 
     def __init__(self, unknown: str) -> None:

@@ -91,7 +91,7 @@ class Machine(ABC, Generic[S, E, A]):
 
     @property
     def recent_events(self) -> tuple[str, ...]:
-        """The last events handled, oldest first, each with the time and the states around it."""
+        """The last events handled, oldest first, each with its time and the states before and after it."""
         return tuple(self._recent_events)
 
     def handle(self, event: E, now: Milliseconds) -> list[A]:

@@ -19,7 +19,8 @@ from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import EvaluatePurpose, Mode, Plan, TrainPurpose
 
 _MIN_CLIP_FRACTION: Final = 0.5
-"""A slot that sums several values has no long tail, so it needs only this fraction of its tensor's clip."""
+"""A slot that sums several values has no long tail, so its clip can be reduced, but not below this fraction of its
+tensor's clip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +32,7 @@ class Scheme:
         grid: the quantization grid of the coordinates that are sent.
         sketches: the sketch of each tensor, or empty if every value is sent.
         gains: the factor by which each tensor's sketch is multiplied before it is quantized.
-        counts: the number of coordinates after those of the delta, which hold the counts of a DP round.
+        counts: the number of extra coordinates that follow the delta and hold the counts of a DP round.
     """
 
     ring: Ring
@@ -79,7 +80,7 @@ def derive_ring(plan: Plan, sizes: tuple[int, ...] = ()) -> Ring:
 
 
 def widths(plan: Plan) -> tuple[int, int]:
-    """Return the bits per value and per lane. A round without values uses those that allow the largest cohort."""
+    """Return the bits per value and per lane. Without training, the widths allow the largest cohort."""
     return (plan.train.quantization.bits, plan.train.quantization.lane_bits) if plan.trains else (2, WORD_BITS)
 
 
@@ -94,7 +95,7 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
 
     Args:
         plan: the signed plan.
-        sizes: coordinates of each tensor of the model.
+        sizes: the number of values in each tensor of the model.
 
     Raises:
         RemoteProtocolError: `WRONG_SHAPE`: plan and model do not fit each other, or the lanes could overflow.

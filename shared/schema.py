@@ -30,7 +30,7 @@ T = TypeVar("T")
 Decoder = Callable[[Any], Any]
 """Checks a plain value and converts it to the annotated type; raises `SchemaError`."""
 OTHER_KEYS_METADATA: Final = {"other_keys": True}
-"""The metadata of a dataclass field that collects the entries for which there is no other field."""
+"""The metadata of a dataclass field that collects the entries that match no other field."""
 INTERNAL_METADATA: Final = {"internal": True}
 """Marks a field that no table may set. Only tests override its default."""
 MUST_UNDERSTAND_KEY: Final = "must_understand"
@@ -93,7 +93,7 @@ def build(cls: type[T], table: Any, *, directory: Path | None = None) -> T:
         table: one entry for each field; those with a default may be missing.
         directory: the directory of the settings file that the table is from: relative paths are resolved from there,
             and unknown keys are rejected. None for a message, whose sender may be newer and send more fields.
-            Only those under `MUST_UNDERSTAND_KEY` are rejected then.
+            Unknown keys are then rejected only if `MUST_UNDERSTAND_KEY` lists them.
 
     Raises:
         SchemaError: a value does not fit.
@@ -177,7 +177,7 @@ def tag_of(hint: Any) -> tuple[str, str] | None:
 
 
 def _tagged_decoder(kinds: list[Any], directory: Path | None) -> Decoder:
-    """Decode a table as the dataclass that its tag names. A table without the tag is of the first kind."""
+    """Decode a table as the dataclass that its tag names. Without a tag, the first of ``kinds`` is used."""
     by_tag = {tag: _decoder(kind, directory) for kind in kinds if (tag := tag_of(kind))}
     name, default_tag = next(iter(by_tag))
     decode_tag = _literal_decoder(tuple(value for _, value in by_tag))

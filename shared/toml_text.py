@@ -31,7 +31,7 @@ def edit(text: str, table: Mapping[str, Any]) -> str:
             result = tomlkit.dumps(document)
             if tomllib.loads(result) == table:
                 return result
-    # The settings matter more than their layout.
+    # Editing in place failed. Give up the layout, and write the comments followed by the table.
     comments = [line + "\n" for line in text.split("\n") if line.lstrip().startswith("#")]
     return "".join(comments) + dumps(table)
 

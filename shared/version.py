@@ -10,7 +10,7 @@ from typing import Final
 VERSION = "0.4.0"
 
 FORMAT_VERSION: Final = 4
-"""Covers messages, trust metadata and state directories. Processes interoperate if theirs are equal.
+"""Covers messages, trust metadata and state directories. Processes with the same format version interoperate.
 
 ``tests/vectors/formats.txt`` lists what it stands for. Additions keep this number, and other changes raise it.
 """

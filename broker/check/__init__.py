@@ -11,8 +11,8 @@
 
 Rules that make a check safe on a live fleet:
 
-- It uses one connection at a time, because the fleet's brokers allow no second one for an identity.
-- It retains messages only on scratch topics, the chunks of an object that does not exist, and clears them.
+- It uses one connection at a time, because the fleet's brokers allow only one connection per identity.
+- It retains messages only on scratch topics (the chunk topics of a nonexistent object), and clears them afterward.
 - On a real topic it publishes only what the receiver ignores.
 - A check passes only on evidence. Without evidence it is "not tested".
 """

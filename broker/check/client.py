@@ -18,7 +18,7 @@ from fleetfed.shared.mqtt.quota import reconnect_pause, remedy
 from fleetfed.shared.mqtt.reasons import ReasonCode
 
 _RATE_WINDOW_SECONDS: Final = 1.5
-"""After this long, a broker's rate limit has forgotten earlier requests."""
+"""After this long, earlier requests no longer count toward a broker's rate limit."""
 _WITHHELD_TIMEOUT_FRACTION: Final = 0.2
 """A message that should not arrive counts as withheld after this fraction of the timeout."""
 
@@ -39,7 +39,7 @@ class Rejection:
 
     @property
     def is_denial(self) -> bool:
-        """Whether this is how brokers deny access. Those without reason codes return 0x80, or close the connection."""
+        """Whether this means "access denied". Brokers without reason codes return 0x80 or close the connection."""
         return self.code in (ReasonCode.NOT_AUTHORIZED, ReasonCode.UNSPECIFIED) or (self.closed and self.code is None)
 
 
@@ -53,10 +53,10 @@ class Client:
     Attributes:
         version5: whether to use MQTT 5.
         received: the payloads that the current connection received, by topic.
-        copies: the topics among them whose message the broker had retained.
+        copies: the topics in ``received`` whose message arrived with the retain flag.
         retained: topics on which a retained message may have been left.
         session_present: whether the current connection resumed a session.
-        throttled: the last rejection that a pause resolved.
+        throttled: the last rate-limit rejection after which a retry succeeded.
     """
 
     def __init__(self, config: ConnectionConfig, *, timeout: float) -> None:
@@ -72,7 +72,7 @@ class Client:
         self._connection: BrokerConnection
 
     def fix(self, code: int | None, otherwise: str) -> str:
-        """Return the fix for a rejection whose reason code names one, or else ``otherwise``."""
+        """Return the remedy for a reason code, or ``otherwise`` if the code has no known remedy."""
         if code == ReasonCode.QOS_NOT_SUPPORTED:
             return "Allow QoS 1 (Mosquitto: max_qos)"
         return remedy(self.config, code) if code in QUOTA_CODES else otherwise
@@ -82,9 +82,9 @@ class Client:
         """Connect; by default with a new session that ends with the connection.
 
         Args:
-            resume: whether to ask for the last session.
+            resume: whether to ask the broker to resume the previous session.
             keep: whether the broker should keep the session.
-            will: topic of a retained will. The connection then ends without a DISCONNECT.
+            will: the topic of a retained will. If set, the connection ends without a DISCONNECT, to trigger the will.
 
         Raises:
             ConnectError: there is no connection, or another process took it over.
@@ -123,11 +123,11 @@ class Client:
 
     async def subscribe(self, *filters: str) -> Rejection | None:
         """Subscribe; return None if the broker granted all filters."""
-        # NATS takes about a second for each filter. A retry would hide a failure that the check should report.
+        # The timeout is per filter, because NATS takes about a second for each. A retry would hide a failure.
         return await self._request(lambda: self._connection.subscribe(filters, attempts=1), answers=len(filters))
 
     async def wait(self, condition: Callable[[], object], *, expected: bool = True) -> bool:
-        """Return whether messages arrive that make ``condition`` true; the wait is shorter unless ``expected``."""
+        """Wait for messages until ``condition`` holds; return whether it does. Wait less if ``expected`` is False."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._timeout * (1 if expected else _WITHHELD_TIMEOUT_FRACTION)):
                 while not condition():
@@ -136,7 +136,7 @@ class Client:
         return bool(condition())
 
     async def _request(self, request: Callable[[], Awaitable[None]], *, answers: int = 1) -> Rejection | None:
-        """Make a request, and retry once if a rate limit may have caused its failure, so that no feature is blamed."""
+        """Make a request. Retry once after a rate limit, so that throttling is not reported as a missing feature."""
         rejection = await self._attempt(request(), answers * self._timeout)
         if rejection is None or rejection.closed or rejection.code not in QUOTA_CODES.keys() - {PACKET_TOO_LARGE_CODE}:
             return rejection

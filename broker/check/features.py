@@ -37,14 +37,14 @@ class FeatureChecks:
         self._client = client
         self._target = target
         self.no_echo: Rejection | None = None
-        self._retains = False
+        self._broker_retains = False
 
     async def find_echo(self) -> None:
-        """Find out whether this identity can watch its own messages."""
+        """Find out whether this identity receives its own messages, and set `no_echo`."""
         self.no_echo = await self._echo(_ECHO_TOPIC_INDEX, 16)
 
     async def _echo(self, index: int, size: int, *, retain: bool = False) -> Rejection | None:
-        """Publish on a scratch topic and receive the message. A retained one is received by subscribing later."""
+        """Publish on a scratch topic and receive the message. With ``retain``, subscribe after publishing."""
         client = self._client
         topic = self._target.scratch(index)
         payload = secrets.token_bytes(size)
@@ -70,20 +70,20 @@ class FeatureChecks:
         client = self._client
         if self.no_echo is None:
             rejection = await self._echo(_RETAINED_TOPIC_INDEX, 16, retain=True)
-            self._retains = rejection is None
+            self._broker_retains = rejection is None
             return self._to_finding(check, rejection, "delivered to a later subscriber", _RETAIN_REMEDY)
         async with client.connected():
-            # This clears an empty topic. A broker without retained messages reports that before it denies access.
+            # Clearing an empty topic is harmless. A broker reports "retain not supported" before it checks access.
             rejection = await client.publish(self._target.scratch(_RETAINED_TOPIC_INDEX), b"", retain=True)
         if rejection is not None and rejection.code == ReasonCode.RETAIN_NOT_SUPPORTED:
             return self._to_finding(check, rejection, "", _RETAIN_REMEDY)
         node = self._target.site.broadcast(Broadcast.NODE)
-        self._retains = await self._gets_copy(node, node)
-        if self._retains:
+        self._broker_retains = await self._receives_retained(node, node)
+        if self._broker_retains:
             return Finding(check, Result.PASSED, f"received the retained {node}")
         return Finding(check, Result.NOT_TESTED, f"nothing arrived on {node}, and {_NO_ECHO_MESSAGE}")
 
-    async def _gets_copy(self, topic_filter: str, topic: str) -> bool:
+    async def _receives_retained(self, topic_filter: str, topic: str) -> bool:
         client = self._client
         async with client.connected():
             return not await client.subscribe(topic_filter) and await client.wait(lambda: topic in client.copies)
@@ -92,15 +92,15 @@ class FeatureChecks:
         """Check that a subscription with a wildcard gets retained messages too."""
         check = "retained through wildcards"
         target = self._target
-        if not self._retains:
+        if not self._broker_retains:
             return Finding(check, Result.NOT_TESTED, "no retained message was seen")
         topic = target.site.broadcast(Broadcast.NODE) if self.no_echo else target.scratch(_RETAINED_TOPIC_INDEX)
-        if await self._gets_copy(f"{topic.rpartition('/')[0]}/+", topic):
+        if await self._receives_retained(f"{topic.rpartition('/')[0]}/+", topic):
             return Finding(check, Result.PASSED, "delivered")
         return Finding(check, Result.MISSING, "not delivered; members repeat their presence when their node connects")
 
     async def message_size(self) -> Finding:
-        """Check that the largest message of this member's chunk size passes."""
+        """Check that the broker accepts this member's largest message: one full chunk with its frame."""
         check = "message size"
         client = self._client
         size = self._client.config.chunk + FRAME_BYTES
@@ -127,7 +127,7 @@ class FeatureChecks:
         """Check that a chunk of a model is retained."""
         check = "retained size"
         size = self._client.config.chunk
-        if self.no_echo or not self._retains:
+        if self.no_echo or not self._broker_retains:
             return Finding(
                 check, Result.NOT_TESTED, _NO_ECHO_MESSAGE if self.no_echo else "no retained message was seen"
             )
@@ -140,7 +140,7 @@ class FeatureChecks:
         check = "wills"
         client = self._client
         topic = self._target.scratch(_WILL_TOPIC_INDEX)
-        if self.no_echo or not self._retains:
+        if self.no_echo or not self._broker_retains:
             return Finding(
                 check,
                 Result.NOT_TESTED,
@@ -163,7 +163,7 @@ class FeatureChecks:
     async def sessions(self) -> Finding:
         """Check that a session outlives its connection."""
         client = self._client
-        # MQTT 3.1.1 keeps no session that began clean.
+        # Connect with `resume`, because MQTT 3.1.1 discards a session that began with a clean start.
         async with client.connected(resume=True, keep=True):
             await client.subscribe(self._target.scratch(_ECHO_TOPIC_INDEX))
         async with client.connected(resume=True):
@@ -172,7 +172,7 @@ class FeatureChecks:
         return self._to_finding("persistent sessions", rejection, "the session was resumed", fix)
 
     async def rates(self) -> Finding:
-        """Report whether the other checks have exceeded a rate."""
+        """Report whether the other checks have hit a rate limit."""
         if self._client.throttled is None:
             return Finding(
                 "rates", Result.NOT_TESTED, "no quota was exceeded, but this check sends less traffic than a fleet"

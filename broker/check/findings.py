@@ -12,16 +12,16 @@ class Result(StrEnum):
     PASSED = "passed"
     FAILED = "failed"
     MISSING = "missing"
-    """The broker lacks a feature that a fleet works without."""
+    """The broker lacks an optional feature."""
     NOT_TESTED = "not tested"
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One row.
+    """One row of the result table.
 
     Attributes:
-        check: its name.
+        check: the name of the check.
         result: see `Result`.
         found: the evidence, or why there is none.
         fix: the setting that fixes a failure.

@@ -68,7 +68,7 @@ async def _choose_version(client: Client) -> None:
         async with client.connected():
             return
     except ConnectError as error:
-        # An old broker reports that it lacks MQTT 5, or closes the connection.
+        # A broker without MQTT 5 reports that, or just closes the connection. In both cases, retry with 3.1.1.
         if not error.closed and error.code != ReasonCode.UNSUPPORTED_PROTOCOL_VERSION:
             raise
     client.version5 = False

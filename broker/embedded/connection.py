@@ -76,7 +76,7 @@ class Connection:
         name = dict(pair for part in certificate["subject"] for pair in part).get("commonName")
         if not name:
             raise PacketError("its certificate has no common name; issue a new one")
-        # A client that could choose its id could take over another's session.
+        # Use the certificate's name as the client id. Otherwise a client could take over another client's session.
         return replace(client, client_id=name, username=name)
 
     async def _read_packet(self) -> tuple[int, int, bytes]:

@@ -49,7 +49,7 @@ class Connect:
         version5: Whether the client speaks MQTT 5 instead of 3.1.1.
         clean_start: Whether an existing session is discarded.
         persistent: Whether the session outlives the connection.
-        keepalive: The client's longest silence, in seconds. 0 means no limit.
+        keepalive: The maximum time between two packets from the client, in seconds. 0 means no limit.
         receive_maximum: The maximum number of unacknowledged messages that the client accepts.
         max_packet: The size of the largest packet that the client accepts, in bytes.
     """
@@ -158,12 +158,12 @@ def _connect_properties(data: bytes) -> Properties:
 
 
 def forwarded_properties(data: bytes) -> bytes:
-    """Return the response topic and the correlation data among the properties of a PUBLISH packet, encoded."""
+    """Return a PUBLISH packet's encoded properties, keeping only the response topic and the correlation data."""
     return b"".join(bytes([name]) + len(value).to_bytes(2) + value for name, value in request_properties(data).items())
 
 
 def encode(kind: int, body: bytes = b"", flags: int = 0) -> bytes:
-    """Return a packet of one of paho's `PacketTypes`."""
+    """Encode a packet. ``kind`` is one of paho's `PacketTypes`."""
     return bytes([kind << 4 | flags]) + _prefix_with_length(body)
 
 

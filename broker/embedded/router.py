@@ -1,4 +1,4 @@
-"""Route messages between sessions, as far as the access list allows."""
+"""Route messages between sessions, and enforce the access list."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Router:
         self._retained: dict[str, Message] = {}
 
     def connect(self, client: Connect, transport: WriteTransport) -> Session:
-        """Accept a client, and return its new or resumed session. An earlier connection with its id is closed."""
+        """Accept a client, and return its new or resumed session. An earlier connection with the same id is closed."""
         if earlier := self._sessions.get(client.client_id):
             self.disconnect(earlier, reason=ReasonCode.SESSION_TAKEN_OVER)
         resumed = not client.clean_start and client.client_id in self._sessions

@@ -55,7 +55,7 @@ class EmbeddedBroker:
             raise ConfigError(f"cannot listen on {host}:{self.port}: {error.strerror}") from error
         listener.setblocking(False)
         self._listener, self.port = listener, listener.getsockname()[1]
-        # `asyncio.start_server` can neither replace its TLS context nor report a failed handshake.
+        # Accept manually: `asyncio.start_server` can neither replace its TLS context nor report a failed handshake.
         asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
     async def stop(self) -> None:
@@ -64,14 +64,14 @@ class EmbeddedBroker:
             asyncio.get_running_loop().remove_reader(self._listener)
             self._listener.close()
             self._listener = None
-        # A task that is canceled before its first step would not close its socket.
+        # Let new tasks start first: a task that is canceled before it starts would not close its socket.
         await asyncio.sleep(0)
         for task in self._clients:
             task.cancel()
         await asyncio.gather(*self._clients, return_exceptions=True)
 
     def reload(self) -> None:
-        """Read the access list, which applies at once, and the TLS files, which apply to new connections.
+        """Reload the access list and the TLS files. The list applies at once, the TLS files to new connections.
 
         Raises:
             ConfigError: A file is invalid. In that case, nothing has changed.

@@ -97,7 +97,7 @@ def init(
     """Create a fleet, on this machine or on two servers.
 
     The hub runs the MQTT broker, the enrollment service and the first site's gateway. The coordinator runs the rounds.
-    Whoever controls both can read single updates.
+    Whoever controls both can read individual updates.
 
     With --here, both become services on this machine. That needs sudo, and is safe to repeat after a failure.
     Otherwise, the command prints what to run on each server.

@@ -38,8 +38,8 @@ class LocalSetup:
     """One run of `fleetfed init --here`.
 
     Attributes:
-        data, settings: The options of `fleetfed join`. With either, this machine is also a device.
-        services: With ``as_json``, what `fleetfed join` has reported.
+        data, settings: The values of ``--data`` and ``--settings``. If either is set, this machine is also a device.
+        services: The service entries from the JSON output of `fleetfed join`; empty unless ``as_json`` is set.
     """
 
     fleet: NewFleet
@@ -58,7 +58,7 @@ class LocalSetup:
         """Create the keys, and join.
 
         Raises:
-            ConfigError: The options do not fit this machine, or an earlier attempt.
+            ConfigError: The options cannot be used on this machine, or conflict with an earlier attempt.
             click.exceptions.Exit: `fleetfed join` failed, and has printed the reason.
         """
         self._check_settings()
@@ -77,11 +77,11 @@ class LocalSetup:
             self._join_device(keyring, has_joined="device" in joined)
 
     def _check_settings(self) -> None:
-        """Find a mistake in the device's settings now. The device joins only after the servers have started."""
+        """Validate the device's settings early. Otherwise a mistake would show only after the servers have started."""
         if self.settings is None:
             return
         declared = config.read(self.settings).get("device")
-        # The first join rejects a value that is not a table, before it starts anything.
+        # A value that is not a table needs no check here: the servers' join rejects it before starting anything.
         if isinstance(declared, dict):
             changes = parse_changes((), data=self.data).get("device", {})
             check_device_settings(systemd.local_service("device"), declared=declared, changes=changes)
@@ -100,12 +100,12 @@ class LocalSetup:
             )
         click.echo("Starting the hub and the coordinator.", err=True)
         self._join(invitation, "--one-host", *(f"--only={name}" for name in names))
-        # Up to this point, repeating the command would have needed these keys.
+        # Delete the keys only after the join has succeeded, because a retry would need them.
         with as_operator():
             invitations.delete_private_keys(keyring, servers)
 
     def _servers(self, keyring: Keyring) -> list[IssuedIdentity]:
-        """Return the servers that `init` has issued, in the order of starting."""
+        """Return the servers that `init` has issued, in the order in which they start."""
         members = {member.id: member for member in keyring.members}
         names = ("enroller", "broker", "coordinator", f"g-{self.fleet.site}")
         return [members[name] for name in names if name in members]
@@ -128,7 +128,7 @@ class LocalSetup:
         return invitation.to_text()
 
     def _join(self, invitation: str, *options: str) -> None:
-        # `join` forks into the services' accounts, so it must not share memory with the authority's key.
+        # Use a new process: `join` forks into the services' accounts, which must not inherit the authority's key.
         command = [sys.executable, "-P", "-m", "fleetfed.cli", "join", *options]
         if invitation:
             command.append("-")
@@ -144,7 +144,7 @@ class LocalSetup:
             self.services += json.loads(process.stdout)["services"]
         else:
             click.echo(process.stdout, nl=False)
-        # Both joins warn about the same fleet and machine.
+        # The servers' join and the device's join print the same warnings, so skip repeated lines.
         for line in process.stderr.splitlines():
             if line not in self._printed:
                 click.echo(line, err=True)

@@ -42,7 +42,7 @@ class NewFleet:
 
     @property
     def hub_ports(self) -> dict[str, int]:
-        """The TCP ports on which the hub listens, by their options."""
+        """The TCP ports on which the hub listens, keyed by option name."""
         other_broker, broker_port = self.broker
         if other_broker:
             return {"--port": self.port}

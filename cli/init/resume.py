@@ -25,9 +25,9 @@ def open_keys(fleet: NewFleet, inputs: dict[str, bytes], *, joined_authority: st
     """Return the fleet's key directory, with an ``operator.toml`` next to it.
 
     Args:
-        fleet: The command line.
+        fleet: The fleet as the command line describes it.
         inputs: The result of `read_inputs`.
-        joined_authority: The key, in hex, of the fleet that this machine has joined; empty for none.
+        joined_authority: The authority key, in hex, of the fleet that this machine has joined; empty for none.
 
     Raises:
         ConfigError: The machine or the directory has another fleet, or the hub would be unreachable.
@@ -62,7 +62,7 @@ def open_keys(fleet: NewFleet, inputs: dict[str, bytes], *, joined_authority: st
 
 
 def _create(fleet: NewFleet, keys: Path, inputs: dict[str, bytes]) -> Keyring:
-    """Create the key directory under another name, so that an interruption leaves no incomplete one."""
+    """Create the key directory under a temporary name first, so that an interruption leaves no incomplete one."""
     partial = keys.with_name(".keys.partial")
     if partial.exists():
         shutil.rmtree(partial)
@@ -73,7 +73,7 @@ def _create(fleet: NewFleet, keys: Path, inputs: dict[str, bytes]) -> Keyring:
 
 
 def _check_port(host: str, port: int, option: str) -> None:
-    """Check an address of the hub before it enters certificates and settings."""
+    """Check that the port is free and that ``host`` is this machine, before they go into certificates and settings."""
     has_ipv6 = socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
     try:

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 def sudo_user() -> pwd.struct_passwd | None:
     """Return the account that ran this command with sudo; None if root ran it."""
-    # A shell from `sudo -i` has sudo's variables too, but its next commands run as root.
+    # A shell from `sudo -i` also has sudo's variables. There, root must own the keys, as later commands run as root.
     is_this_command = "--here" in os.environ.get("SUDO_COMMAND", "").split()
     user_id = os.environ.get("SUDO_UID", "0")
     if os.getuid() or not is_this_command or user_id == "0":

@@ -1,1 +1,1 @@
-"""`fleetfed join`: make this machine a member. A device runs it too, so it uses none of the operator's libraries."""
+"""`fleetfed join`: make this machine a member. Devices run it too, so it must not need the operator's libraries."""

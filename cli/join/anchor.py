@@ -24,10 +24,10 @@ class Offer:
 
     @classmethod
     def of(cls, invitation: Invitation) -> Offer:
-        """Return the offer in the invitation of a server or an operator.
+        """Extract the offer from a server's or an operator's invitation.
 
         Raises:
-            ConfigError: Its members have no root, or different ones.
+            ConfigError: The invitation's members do not share exactly one root of trust metadata.
         """
         members = [service.files for service in invitation.services if service.service != "broker"]
         roots = {files["identity/trust/root.json"] for files in members}
@@ -38,12 +38,13 @@ class Offer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Anchor:
-    """The keys that a service has recorded.
+    """The trust anchor that a service recorded when it joined. Later invitations are checked against it.
 
     Attributes:
         authority: The authority's public key, in hex.
         roots: The known versions of the root metadata, oldest first.
-        former: The authorities that have been replaced. Old metadata still lists them, so they must be remembered.
+        former: The authorities that have been replaced. They are remembered so that old metadata, which still lists
+            them, cannot reinstate them.
     """
 
     authority: str
@@ -52,7 +53,7 @@ class Anchor:
 
     @classmethod
     def first(cls, offer: Offer) -> Anchor:
-        """Return the anchor of a machine that joins for the first time. It has to trust its signed invitation."""
+        """Return the anchor of a machine that joins for the first time. It can only trust its signed invitation."""
         roots = [offer.root]
         with suppress(RemoteProtocolError):
             chain = roots_of(offer.bundle)
@@ -62,21 +63,21 @@ class Anchor:
 
     @classmethod
     def pinned(cls, offer: Offer) -> Anchor:
-        """Return the first anchor of a device. Its bundle is from the hub, which could invent earlier roots."""
+        """Return a device's first anchor. It has only the pinned root, because the hub could forge earlier roots."""
         return cls(authority=offer.authority.hex(), roots=(offer.root.decode(errors="replace"),))
 
     def accept(self, offer: Offer) -> Anchor:
         """Return the anchor after accepting an offer.
 
-        The offer's root must be a known one, or follow from the latest. Its authority must be the recorded one, or
-        have every role in trust metadata that verifies under that root.
+        The offer's root must be a known root, or a verified successor of the latest known root. The offer's authority
+        must be the recorded authority, or one to which the verified trust metadata grants every role.
 
         Raises:
-            ConfigError: The offer is from somebody else.
+            ConfigError: The offer's root or authority is not trusted.
         """
         roots = list(self.roots)
         successors = []
-        # An older invitation has metadata that the latest root no longer verifies. It then proves nothing new.
+        # The latest root may no longer verify an older invitation's metadata. Such metadata is ignored.
         with suppress(RemoteProtocolError):
             trusted = TrustSet(roots[-1].encode())
             trusted.load(offer.bundle)

@@ -1,7 +1,8 @@
-"""Start the services that have joined, from this release.
+"""Start the services that have joined, using this FleetFed release.
 
-Their units last for one boot. ``fleetfed.service`` writes them again, from the release that last passed its trial. A
-power cut therefore ends an upgrade's trial, and the root file system may be read-only.
+The services' systemd units are runtime units, so the root file system may be read-only. At each boot,
+``fleetfed.service`` recreates them from the release that last passed its trial. A power cut during an upgrade's trial
+therefore returns the machine to the previous release.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def start_services(*, is_boot: bool) -> int:
     for name in SERVERS_AND_DEVICE:
         service = systemd.local_service(name)
         if is_boot and systemd.was_started(service):
-            # This is a retry for another service, and the owner may have stopped this one since.
+            # systemd is retrying because another service failed. Skip this one: the owner may have stopped it since.
             continue
         try:
             _start(service)
@@ -48,6 +49,6 @@ def _start(service: LocalService) -> None:
         systemd.prepare([service])
         is_relinked = systemd.hand_over(service)
     except (FleetFedError, OSError) as error:
-        # The partition may have become read-only. Only a service that runs can report that to the operator.
+        # The partition may have become read-only. Start the service anyway, so that it can report this.
         console.print_lines(f"warning: {service.name}: {error}", file=sys.stderr)
     systemd.start(service, settings, restart=is_relinked)

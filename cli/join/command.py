@@ -97,7 +97,7 @@ def _join(options: argparse.Namespace) -> int:
     if options.request:
         return report(options, {}, "Run `fleetfed enroller sign` on the hub, then join again with --response FILE.")
     if options.run:
-        # A container joins again at every start, and a trial would keep its device offline each time.
+        # Run a trial only after a change. A container joins at every start, and a trial keeps the device offline.
         changed_installations = [
             installation for installation, change in zip(installations, changes, strict=True) if change
         ]
@@ -118,7 +118,7 @@ def _join(options: argparse.Namespace) -> int:
 
 def _try_and_run(changed: list[Installation], services: Sequence[LocalService]) -> int:
     """Run the services in the foreground. A device starts even after a failed trial, to report to the operator."""
-    # As a container's first process, this one would ignore the signal.
+    # As PID 1 in a container, this process would ignore SIGTERM unless it installs a handler.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         outcomes = [_try_unstarted(installation) for installation in changed]
@@ -147,11 +147,11 @@ def _try_unstarted(installation: Installation) -> Outcome:
 
 
 def _take_invitation(options: argparse.Namespace) -> Invitation | None:
-    # An invitation is a secret, and a service passes its environment on to hooks and trainers.
+    # Remove the secret invitation from the environment, which services pass on to hooks and trainers.
     from_environment = os.environ.pop(INVITATION_VARIABLE, "")
     source = options.invitation or from_environment
     if source == str(first_boot.INVITATION_FILE) and options.dir is None and _service(options, "device").record():
-        # The first boot's unit repeats its command until the device is connected. It has already enrolled.
+        # The first-boot unit retries until the device connects. The device has already enrolled, so skip that step.
         first_boot.erase_invitation()
         options.tpm = False
         options.only = ["device"]
@@ -199,7 +199,7 @@ def _join_records(options: argparse.Namespace) -> dict[LocalService, JoinRecord]
 
 
 def _services(options: argparse.Namespace, invitation: Invitation | None) -> list[LocalService]:
-    """Return the services of the invitation, or else those that have joined."""
+    """Return the invitation's services. Without an invitation, return the services that have joined."""
     if invitation is None:
         names = [service.name for service in _join_records(options)]
     elif invitation.services:

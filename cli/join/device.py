@@ -38,10 +38,10 @@ class DeviceJoin:
 
     Args:
         service: The device.
-        settings: Its checked settings.
+        settings: The device's validated settings.
         invitation: The invitation.
         options: The command line.
-        anchors: What the services of this machine trust, the device's own first.
+        anchors: The trust anchors of this machine's services. The device's own anchor, if any, comes first.
     """
 
     def __init__(
@@ -98,13 +98,13 @@ class DeviceJoin:
         console.print_lines(line, file=sys.stderr)
 
     def _is_other_board(self, record: JoinRecord) -> bool:
-        # A name that was given with --hardware cannot be detected again.
+        # If the device enrolled with --hardware, that name cannot be compared with the detected one.
         if not self._options.hardware and EnrollmentConfig.load(self._settings.identity).hardware:
             return False
         return record.hardware != self._board
 
     def _enroll(self) -> bool:
-        """Return whether the identity is complete."""
+        """Enroll and return True. With ``--request``, only write the request file and return False."""
         options = self._options
         name = ""
         if self._settings.share_name:
@@ -128,7 +128,7 @@ class DeviceJoin:
         return True
 
     def _check_unrecorded_identity(self) -> None:
-        """Check an identity that has no record, because that was lost or an earlier attempt was interrupted."""
+        """Check an identity that has no record, because the record was lost or an earlier join was interrupted."""
         identity = Identity.load(self._settings.identity)
         if (
             trust_pin(identity.authority_key, identity.root, identity.bundle, identity.revocations)
@@ -161,7 +161,7 @@ class DeviceJoin:
 
 
 def restore_public_files(settings: DeviceConfig, record: JoinRecord) -> list[str]:
-    """Get a device's lost public files again, from its record and its hub; return their names.
+    """Restore a device's lost public files from its record and its hub; return their names.
 
     Raises:
         ConfigError, RemoteProtocolError: The hub rejects the device.
@@ -201,7 +201,7 @@ def _accept_file(device: InvitedDevice, path: Path) -> None:
 
 
 def _retry(attempt: Callable[[], None], seconds: float) -> None:
-    """Repeat a request while the hub is starting, or limits the rate of many boards behind one address."""
+    """Retry for up to ``seconds``. The hub may be starting, or rate-limiting many boards behind one address."""
     deadline = time.monotonic() + seconds
     reported = ""
     while True:

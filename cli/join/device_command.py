@@ -1,4 +1,4 @@
-"""Run `sudo fleetfed-device status` or `check` in the device's sandbox, because its files can name code."""
+"""Run `sudo fleetfed-device status` or `check` in the device's sandbox, because its settings can load code."""
 
 from __future__ import annotations
 

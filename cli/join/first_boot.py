@@ -29,7 +29,7 @@ def prepare(invitation: Invitation, settings: Table, *, tpm: bool) -> None:
 
 
 def start_if_prepared() -> None:
-    """Start the unit that joins, unless it has done its job."""
+    """Start the first-boot unit if this is a prepared image that has not finished joining."""
     if layout.FIRST_BOOT_FILE.exists():
         arguments = ["--tpm"] if _USE_TPM_FILE.exists() else []
         systemd.start_unit("fleetfed-join", render_first_boot(INVITATION_FILE, layout.FIRST_BOOT_FILE, arguments))

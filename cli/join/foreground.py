@@ -21,7 +21,7 @@ def run(services: Sequence[LocalService]) -> int:
         for command in commands:
             children.append(subprocess.Popen(command))
         while True:
-            # As a container's first process, this one also inherits orphans.
+            # As PID 1 in a container, this process also reaps orphans. Only the exit of a service ends the loop.
             pid, status = os.wait()
             if any(child.pid == pid for child in children):
                 return max(1, os.waitstatus_to_exitcode(status))

@@ -30,20 +30,20 @@ _PRELOADED_MODULES: Final = {
     "device": ("encodings.idna", "securesystemslib.signer", "tuf.api.serialization.json", "tomlkit"),
     "enroller": ("fleetfed.cloud_coordinator.authority.enrollment.enroller",),
 }
-"""Root imports these before it switches to a directory's owner, who may be unable to read a home directory."""
+"""Imported before switching to a directory's owner, who may be unable to read software in a home directory."""
 _OWNER_TIMEOUT_SECONDS: Final = 120.0
 
 
 class Installation:
-    """The checked changes to one service.
+    """The planned changes to one service. The constructor validates them, and `apply` writes them.
 
     Args:
         service: The service.
-        invitation: None to change only the settings of a service that has joined.
+        invitation: The invitation, or None to change only the settings of a service that has joined.
         options: The command line.
         joined: The records of all services on this machine.
-        declared: Settings that replace all but the invitation's. None keeps the current file.
-        changes: Settings that take precedence.
+        declared: The table from ``--settings``, applied on top of the invitation's. None keeps the current file.
+        changes: The settings from ``--set`` and ``--data``, which override all others.
 
     Attributes:
         table: The resulting settings.
@@ -140,7 +140,7 @@ class Installation:
         )
 
     def _has_identity(self, files: ServiceFiles | None) -> bool:
-        """Return whether the directory holds the invitation's identity, or any enrolled one if it is a device's."""
+        """Return whether the directory holds the invitation's identity, or for a device, any enrolled identity."""
         identity = self.service.directory / "identity"
 
         def matches_identity() -> bool:
@@ -183,14 +183,14 @@ class Installation:
         if self._options.standby is not None and service.name == "coordinator":
             record = replace(record, standby=self._options.standby)
         if self._record is None:
-            # Settings without a record would look like somebody else's.
+            # Save the record first. After a crash, settings without a record would look like a manual setup.
             service.save_record(record)
         if self._settings.current is None and self._record is not None:
             console.print_lines(f"warning: {service.settings_file} was missing. Check its settings.", file=sys.stderr)
         if self.table != self._settings.current:
             service.save_settings(self._settings.text_for(self.table))
         if self._record is not None and record != self._record:
-            # This comes last, because a repeated command applies only the settings that differ from the record's.
+            # Update the record last, because a retry applies only invited settings that differ from the record's.
             service.save_record(record)
         return bool(restored) or record != self._record or self.table != self._settings.current
 
@@ -215,7 +215,7 @@ class Installation:
         if self._is_new:
             create_state(self._config, now=unix_ms())
         elif not (self._config.state / "ca.key").exists():
-            # A new CA would lock out every device until it renews.
+            # Do not create a new CA: it would lock out every device until that device renews its certificate.
             raise ConfigError(
                 f"{self._config.state} has lost the hub's CA key. Restore that directory from a backup, or join with a "
                 "new invitation from `fleetfed invite hub`"

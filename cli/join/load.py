@@ -1,4 +1,4 @@
-"""The trial of a server, ``python -m fleetfed.cli.join.load SERVICE``. It imports the code but opens no state."""
+"""A server's trial run: ``python -m fleetfed.cli.join.load SERVICE`` imports its code but opens no state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tell whoever joins a fleet that its updates are not masked."""
+"""Warn the user who joins a fleet if its policy does not require secure aggregation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fleetfed.shared.trust.store import peek_policy
 
 def warn(services: Iterable[LocalService]) -> None:
     """Print a warning unless the latest policy of these services requires masks."""
-    # A directory's owner may be unable to read the software.
+    # Import this now, because `as_owner` switches to an account that may be unable to read the installed software.
     importlib.import_module("tuf.api.serialization.json")
     members = [service for service in services if service.name != "broker"]
     if not members:

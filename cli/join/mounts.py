@@ -1,4 +1,4 @@
-"""Find the paths that a service's sandbox must expose. Only root's settings and symlinks determine them."""
+"""Find the paths that a service's sandbox must expose. Nothing that the service controls may affect them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MAX_SYMLINKS: Final = 40
 
 
 def readable_paths(service: LocalService, settings: Table) -> list[Path]:
-    """Return the directories with software and data that the sandbox would hide.
+    """Return the software and data directories that the service needs but that the sandbox would hide.
 
     Raises:
         ConfigError: The service's account could not read one of them.
@@ -30,7 +30,7 @@ def readable_paths(service: LocalService, settings: Table) -> list[Path]:
         if target is not None and os.path.isdir(target):
             needed.add(path)
         else:
-            # A file that is mounted alone keeps its old content when it is replaced.
+            # Mount the parent, because a bind mount of a single file keeps the old content if the file is replaced.
             needed.add(path.parent)
 
     hidden = set()
@@ -52,7 +52,7 @@ def writable_paths(service: LocalService, settings: Table) -> list[Path]:
     """Return the directories other than its own that the service writes to.
 
     Raises:
-        ConfigError: One of them is not in a place for data.
+        ConfigError: The blob store is not under /srv, /mnt or /media, or the service could redirect its path.
     """
     store = settings.get("storage", {}).get("blobs", "").removeprefix("file://")
     if not store.startswith("/"):

@@ -10,7 +10,7 @@ from fleetfed.shared.system.jobs import Job
 
 
 class Check(StrEnum):
-    """A check. Releases compare their results by these names, so the names never change."""
+    """The name of a check. An upgrade compares two releases' results by these names, so they must never change."""
 
     PROCESS = "process"
     """The service runs, can read its state, and does not restart."""
@@ -18,16 +18,16 @@ class Check(StrEnum):
     HEALTH = "health"
     """The status of a connected service shows no problem, as for `fleetfed join --check`."""
     SENSOR_BROKER = "sensor_broker"
-    """A device can use its sensors' broker. An outage fails this under both releases, so it does not block an upgrade.
+    """A device can use its sensors' broker. An outage fails the old release too, so it does not block an upgrade.
     """
     NOTICE = "notice"
-    """No sensor is silent, and no model is held back. Only `fleetfed join --check` has this, as a warning."""
+    """No sensor is silent, and no model is held back. Only `fleetfed join --check` runs this, as a warning."""
     HUB = "hub"
     """A broker gets its lists from the hub. This is a warning like `NOTICE`, because a site survives a hub outage."""
     PERSISTENCE = "persistence"
     """The state is neither in memory nor on an overlay. This is a warning like `NOTICE`."""
     TRIAL = "trial"
-    """A device's trial neither crashes nor hangs. It has the following checks for each task."""
+    """A device's trial neither crashes nor hangs. The trial runs the checks below for each task."""
     RUNTIME = "runtime"
     DATA = "data"
     TRAINING = Job.TRAINING
@@ -45,7 +45,7 @@ DRY_RUN_JOBS: Final = {
     Check.SENSORS: "read sensors",
     Check.RESULTS: "publish results",
 }
-"""The jobs that a trial runs against a scripted fleet and scripted sensors, as messages name them."""
+"""The jobs that a trial runs against a scripted fleet and scripted sensors, with their wording in messages."""
 SELF_CONTAINED_CHECKS: Final = (Check.PROCESS, Check.TRIAL, Check.RUNTIME, Check.TRAINING, *DRY_RUN_JOBS)
 """Neither an outage nor missing data can make these checks fail."""
 
@@ -55,7 +55,7 @@ class Outcome:
     """What is known about one service.
 
     Attributes:
-        checks: The problem of each check that has run; empty if it passed. A check of a named task is called
+        checks: Maps each check that has run to its problem, or to "" if it passed. The key for a named task's check is
             ``TASK/CHECK``.
         note: Something that the person at the machine should know, but that no check shows.
     """
@@ -74,7 +74,7 @@ class Outcome:
     @property
     def failure(self) -> str:
         """Why `fleetfed join` fails. Problems that can resolve themselves, such as late data, are accepted."""
-        # A device rightly holds back a model that does not suit its data or its personal layers.
+        # `SERVING` may fail: a device should hold back a model that does not suit its data or personal layers.
         required = [check for check in SELF_CONTAINED_CHECKS if check is not Check.SERVING]
         return self.problem_of(Check.CONNECTION, *required)
 

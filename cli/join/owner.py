@@ -1,4 +1,4 @@
-"""Let root work in a service's directory without lending it root's permissions.
+"""Let root work in a service's directory safely, by dropping to the permissions of the directory's owner.
 
 A compromised service can fill its directory with symlinks, FIFOs and crafted files. So the work runs in a child process
 that has permanently become the directory's owner. Only a bounded amount of JSON comes back.
@@ -25,7 +25,7 @@ from fleetfed.shared.system.files import other_owner
 
 _MAX_RESULT_BYTES: Final = 4 << 20
 _MAX_MEMORY_BYTES: Final = 2_000_000_000
-"""The child is outside the service's memory limit, and a file may be a symlink to /dev/zero."""
+"""The child needs its own limit: the service's limit does not cover it, and a file may be a symlink to /dev/zero."""
 _ERROR_TYPES: Final[dict[str, type[FleetFedError]]] = {"config": ConfigError, "not_reached": NotReachedError}
 
 
@@ -38,7 +38,7 @@ def as_owner(directory: Path, work: Callable[[], Any], *, seconds: float = 20.0,
     owner = other_owner(directory)
     if owner is None:
         return work()
-    # The owner may be unable to read the software, if that is in somebody's home.
+    # Import this before the fork: the owner may be unable to read software that is installed in a home directory.
     importlib.import_module("encodings.utf_8_sig")
     reader, writer = os.pipe()
     child = os.fork()
@@ -83,7 +83,7 @@ def _run_child(owner: os.stat_result, work: Callable[[], Any], writer: int) -> N
 
 
 def _switch_user(owner: os.stat_result) -> None:
-    # The directory's group may still be root's, so the account's own takes precedence.
+    # The directory's group may still be root's, so prefer the account's primary group.
     try:
         account = pwd.getpwuid(owner.st_uid)
         group = account.pw_gid
@@ -91,18 +91,18 @@ def _switch_user(owner: os.stat_result) -> None:
     except KeyError:
         group = owner.st_gid or owner.st_uid
         groups = [group]
-    # A process can type into its controlling terminal, which is root's.
+    # Detach from root's terminal, because a process can inject keystrokes into its controlling terminal.
     os.setsid()
     with open(os.devnull) as devnull:
         os.dup2(devnull.fileno(), 0)
     os.setgroups(groups)
     os.setgid(group)
-    # For root, this also sets the real and the saved ID, so there is no way back.
+    # For root, this also sets the real and the saved ID, so the child cannot regain root.
     os.setuid(owner.st_uid)
 
 
 def _receive(reader: int, seconds: float) -> bytes:
-    """Return what the child writes, or empty bytes if it is too late or too long."""
+    """Return what the child writes, or empty bytes after a timeout or if the output is too long."""
     deadline = time.monotonic() + seconds
     data = b""
     while len(data) <= _MAX_RESULT_BYTES:
@@ -123,7 +123,7 @@ def read_text(path: Path) -> str | None:
     """Return a file's text, read with the permissions of its directory's owner; None if it is missing.
 
     Raises:
-        ConfigError: It is not UTF-8 text in a regular file.
+        ConfigError: The path is not a regular file, or the content is not UTF-8.
     """
 
     def read() -> str | None:

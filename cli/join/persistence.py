@@ -1,4 +1,4 @@
-"""Detect a directory that a reboot erases, with the identity or the privacy ledger in it."""
+"""Detect whether a reboot would erase a directory, and with it a service's identity or privacy ledger."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def reboot_warning(directory: Path) -> str:
 
 
 def _file_system_type(directory: Path) -> str:
-    """Return the type as the kernel names it; empty if the directory or the mount table is missing."""
+    """Return the file system type, such as ``tmpfs``; empty if the directory or the mount table is missing."""
     try:
         device = directory.stat().st_dev
         mounts = _MOUNT_TABLE.read_bytes().split(b"\n")

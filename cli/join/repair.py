@@ -1,6 +1,6 @@
 """Find the missing and corrupt files of a service, and restore them from its invitation.
 
-A file that differs from the invitation's but is valid may be newer, so it stays.
+A valid file is kept even if it differs from the invitation's copy, because it may be newer.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def restore(directory: Path, files: Mapping[str, bytes]) -> list[str]:
     """Write those of an invitation's files that are missing or corrupt; return their names.
 
     Raises:
-        ConfigError: That could undo a revocation.
+        ConfigError: Restoring one of the authority's files could undo a later revocation.
     """
     different = [name for name, data in files.items() if not _has_content(directory / name, data)]
     corrupt = corrupt_files(directory, different)
@@ -54,7 +54,7 @@ def restore(directory: Path, files: Mapping[str, bytes]) -> list[str]:
 
 
 def without_stale_authority_files(directory: Path, files: Mapping[str, bytes]) -> Mapping[str, bytes]:
-    """Return a new invitation's files, without the authority's if this hub already has a newer revocation list."""
+    """Return a new invitation's files. If this hub has a newer revocation list, omit existing ``authority/`` files."""
     stored = directory / _REVOCATIONS_FILE
     if "identity/fleet.toml" not in files or not stored.is_file():
         return files
@@ -72,9 +72,9 @@ def _has_content(path: Path, data: bytes) -> bool:
 
 
 def _was_altered(path: Path, original: bytes) -> bool:
-    """Return whether a file that looks valid cannot be a newer version of ``original``."""
+    """Return whether a file that looks valid is a different key, or a truncated copy of ``original``."""
     if path.suffix == ".key":
-        # A key can get a passphrase, but it is replaced only together with the identity.
+        # Compare only the public key. Adding a passphrase changes the file, but never the key itself.
         return SigningKey.from_seed(original).public.hex().encode() not in path.read_bytes()
     return original.startswith(path.read_bytes())
 
@@ -89,7 +89,7 @@ def _is_intact(path: Path) -> bool:
 
 
 def _is_valid(path: Path, data: bytes) -> bool:
-    """Return whether a file has its format, or raise its parser's error."""
+    """Return whether a file has the format that its name implies. Parser errors propagate."""
     if path.name == "fleet.toml":
         table = tomllib.loads(data.decode("utf-8-sig"))
         return "id" in table and bool(bytes.fromhex(table["authority"]))

@@ -13,7 +13,7 @@ ServiceOutcomes = dict[LocalService, Outcome]
 
 
 def report(options: argparse.Namespace, outcomes: ServiceOutcomes, note: str = "", *, changed: bool = True) -> int:
-    """Print the outcomes; return the exit code. Only the text has the ``note``, and only JSON has ``changed``."""
+    """Print the outcomes; return the exit code. ``note`` appears only in text, and ``changed`` only in JSON."""
     rows = []
     lines = []
     warnings = []

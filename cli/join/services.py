@@ -34,7 +34,7 @@ class _ServiceKind:
 
 
 UNASSIGNED_HOST: Final = "broker.invalid"
-"""In a device's checked settings, this takes the place of the host that the hub assigns."""
+"""A placeholder in a device's validated settings for the broker host that the hub will assign."""
 _COORDINATOR_LIBRARIES: Final = ("aiohttp", "click", "cryptography", "sqlalchemy")
 SERVICE_KINDS: Final = {
     "enroller": _ServiceKind(
@@ -77,7 +77,8 @@ class JoinRecord:
     """``joined.json``: what a later `fleetfed join` needs to know without the invitation.
 
     Attributes:
-        fleet, ca: As in the invitation. The pin is in hex.
+        fleet: The fleet's id.
+        ca: The invitation's pin (hash) of the fleet's CA, in hex.
         anchor: The authority and the roots that a later invitation must come from.
         id, site, serial, settings: As in `ServiceFiles`.
         hardware: The board on which a device enrolled.
@@ -121,8 +122,8 @@ class LocalService:
     Attributes:
         name: A key of `SERVICE_KINDS`.
         directory: The absolute directory that the service owns. It need not exist yet.
-        control: Under systemd, root's directory for the service's settings and record. Root renders the unit from
-            them, so the service must be unable to replace them. None if they are in ``directory``.
+        control: Under systemd, the root-owned directory with the service's settings and record. Root renders the unit
+            from these files, so the service must be unable to replace them. None if they are in ``directory``.
     """
 
     name: str
@@ -131,7 +132,7 @@ class LocalService:
 
     @property
     def account(self) -> str:
-        """The name of its account, its group and its unit under systemd."""
+        """The name of the service's account, group and systemd unit."""
         return f"fleetfed-{self.name}"
 
     @property
@@ -150,7 +151,7 @@ class LocalService:
         return f"{self.directory} and {self.control}" if self.control else str(self.directory)
 
     def record(self) -> JoinRecord | None:
-        """Return how the service joined; None if it has not.
+        """Return the service's join record; None if the service has not joined.
 
         Raises:
             StorageError: The record is corrupt.
@@ -218,7 +219,7 @@ class LocalService:
         def search_disks() -> str:
             return next(filter(None, map(find_disk_problem, self._state_directories().values())), "")
 
-        # A device with sensors keeps running even if it cannot write its status to the disk.
+        # Check the disk directly, because a device with sensors keeps running even if it cannot write its status.
         disk_problem = self._search_as_owner(search_disks) if self.name == "device" else ""
         return disk_problem or self._find_in_statuses(find_problem)
 
@@ -261,7 +262,7 @@ class LocalService:
         return self._search_as_owner(search)
 
     def _find_in_statuses(self, find: Callable[[dict[str, Any]], str]) -> str:
-        """Return the first text that ``find`` returns for the status of a task. A missing status is empty."""
+        """Apply ``find`` to each task's status (``{}`` if it is missing), and return the first non-empty result."""
 
         def search() -> str:
             for task, state in self._state_directories().items():
@@ -276,7 +277,7 @@ class LocalService:
 
     def _search_as_owner(self, search: Callable[[], str]) -> str:
         if self.name == "device":
-            # The owner may be unable to read the software.
+            # Import the schema now, because the directory's owner may be unable to read the installed software.
             self.schema()
         return str(as_owner(self.directory, search))
 

@@ -26,7 +26,7 @@ def parse_changes(assignments: Iterable[str], *, data: Path | None) -> Table:
     """Return a table for each service that the options ``--set`` and ``--data`` change.
 
     Raises:
-        ConfigError: An option has another form.
+        ConfigError: An option is not of the form ``SERVICE.SETTING=VALUE``.
     """
     changes: Table = {}
     for text in assignments:
@@ -69,10 +69,10 @@ class SettingsFile:
         """Return the settings that the service will have.
 
         Args:
-            invited: The settings in its latest invitation.
-            earlier: The settings in the invitation that the file began with.
-            declared: Settings that replace all but the invitation's. None keeps the file's.
-            changes: Settings that take precedence.
+            invited: The settings in the service's latest invitation.
+            earlier: The settings in the invitation from which the current file was made.
+            declared: The table from ``--settings``, applied on top of ``invited``. None keeps the current file.
+            changes: The settings from ``--set`` and ``--data``, which override all others.
         """
         if declared is not None or not self.current:
             base = self._merge(invited, declared or {})
@@ -82,7 +82,7 @@ class SettingsFile:
         return self._merge(base, changes, warn=True)
 
     def text_for(self, table: Table) -> bytes:
-        """Return the file's new content, with the comments that it has now."""
+        """Return the file's new content, preserving its comments."""
         if self._text is None:
             return (_FILE_HEADER_COMMENT + toml_text.dumps(table)).encode()
         return toml_text.edit(self._text, table).encode()

@@ -13,7 +13,7 @@ from fleetfed.shared.errors import FleetFedError
 
 
 def prepare_host(options: argparse.Namespace, installations: list[Installation], *, is_invited: bool) -> None:
-    """Do everything that this machine may be unable to do, before an invitation is used up."""
+    """Run the setup steps that can fail on this machine first, so that a failure does not use up the invitation."""
     for installation in installations:
         render_unit(installation.service, installation.table)
     if is_invited:
@@ -57,7 +57,7 @@ def start(
 
 
 def rejoin(options: argparse.Namespace, installations: list[Installation]) -> int:
-    """Apply settings or this release to the services that have joined. A corrupt one does not block the others."""
+    """Apply settings or this release to the services that have joined. A corrupt service does not block the others."""
     intact = []
     changes = []
     broken: ServiceOutcomes = {}
@@ -79,7 +79,7 @@ def rejoin(options: argparse.Namespace, installations: list[Installation]) -> in
 def _upgrade(
     options: argparse.Namespace, installations: list[Installation], changes: list[bool], broken: ServiceOutcomes
 ) -> int:
-    """Switch the services to this release. A problem that the old one also has is reported, but is not a failure."""
+    """Switch the services to this release. A problem that the old release also has is only reported."""
     only = [f"--only={name}" for name in options.only or ()]
 
     def try_new() -> upgrade.Outcomes:

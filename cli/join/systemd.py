@@ -31,13 +31,13 @@ from fleetfed.shared.system import console, health, layout
 from fleetfed.shared.system.files import other_owner, write_atomic
 
 _RUNTIME_UNIT_DIRECTORY: Final = Path("/run/systemd/system")
-"""Units last for one boot; `boot` explains why."""
+"""Units here are erased by a reboot. The `boot` module explains why that is intended."""
 _STARTED_MARKER_DIRECTORY: Final = Path("/run/fleetfed-started")
 _PERMANENT_UNIT_DIRECTORY: Final = Path("/etc/systemd/system")
 _SETTLE_SECONDS: Final = 10.0
 """A connected service may wait this long for the fleet's retained messages."""
 _MIN_CONNECTED_SECONDS: Final = 3.0
-"""A broker accepts a member that is missing from its access list, but only until that member publishes."""
+"""A connection must last this long: a broker accepts an unlisted member, but disconnects it once it publishes."""
 _WRITE_TEST_BYTES: Final = 1 << 18
 
 
@@ -64,7 +64,7 @@ def require_root(*, booted: bool = True) -> None:
 
 
 def install_mosquitto() -> None:
-    """Install the distribution's package, if the machine has apt."""
+    """Install the distribution's Mosquitto package, if the machine has apt."""
     if shutil.which("apt-get"):
         _run("apt-get", "update")
         _run("apt-get", "-o", "DPkg::Lock::Timeout=120", "install", "--yes", "--no-install-recommends", "mosquitto")
@@ -76,7 +76,7 @@ def prepare(services: Sequence[LocalService]) -> None:
     """Create the accounts and root's directories. If this fails, the invitation has not been used yet.
 
     Raises:
-        ConfigError: A unit in ``/etc`` would hide the service's.
+        ConfigError: A unit in ``/etc`` would override the service's runtime unit.
         CommandFailedError: A system command failed.
     """
     for directory in (layout.STATE_DIRECTORY, layout.CONFIG_DIRECTORY):
@@ -96,7 +96,7 @@ def prepare(services: Sequence[LocalService]) -> None:
 
 
 def require_writable() -> None:
-    """Raise `ConfigError` unless the machine can keep an identity."""
+    """Raise `ConfigError` unless the state directory is writable and has room for an identity."""
     try:
         layout.STATE_DIRECTORY.mkdir(exist_ok=True)
         with tempfile.TemporaryFile(dir=layout.STATE_DIRECTORY, buffering=0) as file:
@@ -119,7 +119,7 @@ def require_persistent() -> None:
 
 
 def warn_unless_memory_is_limited(cgroups: Path = Path("/sys/fs/cgroup")) -> None:
-    """Warn if the kernel has no memory cgroup, in either version. systemd then ignores ``MemoryMax`` silently."""
+    """Warn if the kernel has no memory cgroup (v1 or v2). systemd then ignores ``MemoryMax`` silently."""
     controllers = cgroups / "cgroup.controllers"
     if controllers.exists():
         is_limited = "memory" in controllers.read_text().split()
@@ -135,7 +135,7 @@ def warn_unless_memory_is_limited(cgroups: Path = Path("/sys/fs/cgroup")) -> Non
 
 
 def enable_boot(*, replace: bool) -> None:
-    """Make a release from pip start the services at boot, unless another does and ``replace`` is false."""
+    """Install the boot unit for a pip installation. An existing boot unit is overwritten only with ``replace``."""
     path = _PERMANENT_UNIT_DIRECTORY / "fleetfed.service"
     if layout.is_packaged() or (path.exists() and not replace):
         return
@@ -154,19 +154,19 @@ def was_started(service: LocalService) -> bool:
 
 
 def is_masked(service: LocalService) -> bool:
-    """Return whether the owner keeps the service off, for example to run it on a timer."""
+    """Return whether the owner has masked the service's unit, for example to run it on a timer."""
     return (_PERMANENT_UNIT_DIRECTORY / f"{service.account}.service").is_char_device()
 
 
 def hand_over(service: LocalService) -> bool:
-    """Give the account its directory, and let it read its settings. Return whether their link changed.
+    """Give the service's account its directory and read access to its settings; return whether the symlink changed.
 
     Raises:
         CommandFailedError: A system command failed.
     """
     name = service.account
     directory = service.directory
-    # A service cannot give its directory back to root, so it has never had access to one that root owns.
+    # A recursive chown is safe only while root owns the directory: the service has then never had access to it.
     if not directory.lstat().st_uid:
         _run("chown", "-R", "-h", "-P", f"{name}:", str(directory))
     service.settings_file.parent.chmod(0o755)
@@ -176,7 +176,7 @@ def hand_over(service: LocalService) -> bool:
 
 
 def _link_settings(service: LocalService) -> bool:
-    """Link the settings into the service's directory, where their relative paths start; return whether that is new."""
+    """Symlink the settings into the service's directory, the base of relative paths; return whether the link is new."""
     link = service.config_file
     if link.is_symlink() and link.readlink() == service.settings_file:
         return False
@@ -189,7 +189,7 @@ def _link_settings(service: LocalService) -> bool:
 
 
 def start(service: LocalService, settings: Table, *, restart: bool = False) -> bool:
-    """Write the unit and start the service. Restart it if it has changed, or on request; return whether it has.
+    """Write the unit and start the service. Restart it and return True if the unit changed or ``restart`` is set.
 
     Raises:
         CommandFailedError: A system command failed.
@@ -199,7 +199,7 @@ def start(service: LocalService, settings: Table, *, restart: bool = False) -> b
     if service.name == "device":
         _link_releases(service.directory / settings["state"])
     if service.name == "broker":
-        # A boot does this too, because an upgrade of the distribution may have brought the profile.
+        # This runs at every boot, because a distribution upgrade may have installed the AppArmor profile.
         _allow_in_apparmor(service.directory)
     # With this digest, the unit differs whenever the service must restart, even after a manual edit of its settings.
     state = json.dumps([repr(record), settings], sort_keys=True, default=str)
@@ -220,7 +220,7 @@ def start_unit(name: str, text: str) -> None:
     path = _RUNTIME_UNIT_DIRECTORY / f"{name}.service"
     if not _has_content(path, text.encode()):
         write_atomic(path, text.encode())
-    # The owner may also have changed a drop-in.
+    # Reload even if the unit is unchanged, because the owner may have changed a drop-in.
     _run("systemctl", "daemon-reload")
     _run("systemctl", "start", "--no-block", name)
 
@@ -230,13 +230,13 @@ def _has_content(path: Path, data: bytes) -> bool:
 
 
 def _allow_in_apparmor(directory: Path) -> None:
-    # The device's image has `join`, but not the broker's code.
+    # Imported late, because the device's container image has `join` but not the broker's code.
     from fleetfed.broker import apparmor
 
     try:
         apparmor.allow(directory)
     except (ConfigError, OSError) as error:
-        # The kernel may not enforce the profile. If it does, the broker's check fails.
+        # Only warn, because the kernel may not enforce the profile. If it does, the broker's check fails later.
         message = f"warning: cannot update Mosquitto's AppArmor profile: {error}. {apparmor.advice(directory)}."
         console.print_lines(message, file=sys.stderr)
 
@@ -261,10 +261,10 @@ def wait(service: LocalService, seconds: float) -> Outcome:
             return Outcome({Check.PROCESS: _describe_exit(name, "it exited")})
         problem = service.problem(int(unit["MainPID"]))
         if health.WAITING_MESSAGE in status_text and service.name == "device" and health.WAITING_MESSAGE not in problem:
-            # The device cannot write its status file.
+            # The device could not write its status file, so use the text that it sent to systemd.
             problem = console.printable(status_text)
         if health.WAITING_MESSAGE in problem:
-            # The service tells systemd that it is ready, but it is as useless as one that has exited.
+            # A waiting service tells systemd that it is ready but does no work, so report it like one that exited.
             return Outcome({Check.PROCESS: problem})
         # A service tells systemd that it is ready once it is connected.
         is_connected = unit["ActiveState"] == "active" and status_text != "not connected"
@@ -301,7 +301,7 @@ def soak(services: Sequence[LocalService], seconds: float) -> dict[LocalService,
 
 
 def unit_text(service: LocalService, settings: Table) -> str:
-    """Return the unit that this release gives a service, followed by its drop-ins. Only root can write those."""
+    """Return the unit that this release gives a service, followed by its drop-ins. Only root can write drop-ins."""
     record = service.record()
     parts = [render_unit(service, settings, tpm=bool(record and record.tpm))]
     drop_ins = _unit_properties(service.account, "DropInPaths").get("DropInPaths", "")
@@ -318,7 +318,7 @@ def run_once(name: str, text: str) -> tuple[int, str]:
         CommandFailedError: A system command failed.
     """
     path = _RUNTIME_UNIT_DIRECTORY / f"{name}.service"
-    # A drop-in may hold secrets.
+    # Only root may read this unit, because it includes the drop-ins, which may hold secrets.
     write_atomic(path, text.encode(), mode=0o600)
     try:
         _run("systemctl", "start", path.name)

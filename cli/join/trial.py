@@ -40,7 +40,7 @@ class Completed:
 def in_sandbox(service: LocalService, settings: Table) -> Outcome:
     """Run the trial in a copy of the service's unit, with the owner's additions to that unit.
 
-    A device tries each job. A server only loads its program, because opening its state could migrate that.
+    A device tries each job. A server only loads its program, because opening its state could trigger a migration.
 
     Raises:
         CommandFailedError: A system command failed.
@@ -76,7 +76,7 @@ def run_in_sandbox(
 
 
 def _open_pipe(path: Path) -> FileIO:
-    # Unlike a file, a pipe has a limited capacity. When it is full, its writer blocks until the timeout.
+    # A pipe bounds the untrusted output, whereas a file could fill /run. A full pipe blocks until the timeout.
     os.mkfifo(path, 0o600)
     return FileIO(os.open(path, os.O_RDWR | os.O_NONBLOCK))
 
@@ -98,7 +98,7 @@ def without_systemd(device: LocalService) -> Outcome:
 
 
 def _run(device: LocalService, environment: dict[str, str]) -> Outcome:
-    # Checking the directory's owner earlier is not enough, because that owner could briefly move the directory away.
+    # Check the user here. The directory's owner could fool `as_owner` by briefly moving the directory away.
     if not os.geteuid():
         return Outcome(
             note="no trial step was run, because the device would run as root. Give "
@@ -126,7 +126,7 @@ def _command(device: LocalService) -> list[str]:
 
 
 def _parse(output: bytes, ending: str) -> Outcome:
-    """Return the outcome that a trial has printed. Without one, the trial has failed as ``ending`` describes."""
+    """Parse the outcome that a trial printed. If there is none, report a failure with ``ending`` as the reason."""
     checks: dict[str, str] = {}
     note = ""
     try:

@@ -65,14 +65,14 @@ SystemCallFilter=~@privileged @resources
 SystemCallErrorNumber=EPERM
 {own}
 """
-"""It must not have ``ProcSubset=pid``: XNNPACK needs /proc/cpuinfo, and the process metrics need /proc/stat."""
+"""Do not add ``ProcSubset=pid``: XNNPACK needs /proc/cpuinfo, and the process metrics need /proc/stat."""
 _SERVICE_DIRECTIVES: Final = {
     "enroller": ("MemoryMax=512M",),
     "broker": ("MemoryMax=1G", "LimitNOFILE=65536"),
-    # Its workers lower their own priority.
+    # The coordinator's workers need `setpriority` to lower their own priority.
     "coordinator": ("MemoryMax=2G", "SystemCallFilter=setpriority"),
     "gateway": ("MemoryMax=1G",),
-    # The device's other processes take priority. If the OOM killer ends training, that costs only one round.
+    # Other programs on the device take priority. If the OOM killer ends training, that costs only one round.
     "device": ("MemoryMax=768M", "CPUWeight=50", "OOMScoreAdjust=500", "OOMPolicy=continue"),
 }
 _TPM_DIRECTIVES: Final = ("DevicePolicy=closed", "DeviceAllow=/dev/tpmrm0 rw", "SupplementaryGroups=tss")
@@ -100,7 +100,7 @@ StandardOutput=file:{output}
 StandardError=journal
 SyslogIdentifier=fleetfed-trial
 """
-"""Is appended to a service's unit. It replaces the command, and keeps the sandbox and the environment."""
+"""This is appended to a service's unit. It replaces the command, and keeps the sandbox and the environment."""
 
 _FIRST_BOOT_TEMPLATE: Final = """\
 # Written by `fleetfed join --first-boot`.
@@ -177,14 +177,14 @@ def render_first_boot(invitation: Path, settings: Path, arguments: Iterable[str]
 
 
 def boot_program() -> list[str]:
-    """Return the `fleetfed` that a unit runs later. For the packages, it follows their upgrades."""
+    """Return the `fleetfed` command for units that run at boot. With Debian packages, it follows upgrades."""
     if layout.is_packaged():
         return [str(layout.CURRENT_RELEASE_LINK / "bin/fleetfed")]
     return [sys.executable, "-P", "-m", "fleetfed.cli"]
 
 
 def render_boot(program: Iterable[str]) -> str:
-    """Return the only permanent unit, which lets ``program``, a `fleetfed`, write and start the others."""
+    """Return the only permanent unit. It runs the `fleetfed` command ``program`` to write and start the other units."""
     return _BOOT_TEMPLATE.format(
         state=layout.STATE_DIRECTORY, config=layout.CONFIG_DIRECTORY, command=_command(program)
     )

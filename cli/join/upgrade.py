@@ -1,6 +1,6 @@
 """Keep a new release unless it fails a check that the old one passes.
 
-A release's `fleetfed join` points the units at that release, and checks them. So running the old one is the rollback.
+A release's `fleetfed join` points the units at that release and checks them. A rollback runs the old `join`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from fleetfed.shared.system import console
 Outcomes = dict[str, Outcome]
 """The outcome of each service, by its name."""
 _Problems = dict[tuple[str, str], str]
-"""The problem of each check, by its service and its name."""
+"""Maps (service, check name) to the check's problem, or to "" if it passed."""
 
 
 def upgrade(
@@ -29,7 +29,7 @@ def upgrade(
     Args:
         try_new: Runs the new release's trials, while the services still run from the old one.
         start_new: Runs the services from the new release, and checks them.
-        start_old: The same for the old release. Its argument specifies whether to wait as long as ``start_new`` does.
+        start_old: Runs the services from the old release, and checks them. With True, it waits as ``start_new`` does.
 
     Raises:
         CommandFailedError: The new release is worse. The services run from the old one again.
@@ -37,7 +37,7 @@ def upgrade(
     before = _problems(start_old(False))
     regressions = {}
     for key, problem in _failed(try_new(), before).items():
-        # A dry run needs nothing from outside, so only the same failure of the old release excuses one.
+        # A dry run cannot fail from an outage, so its failure is a regression unless the old release fails it too.
         is_unexcused = _check_of(key) in DRY_RUN_JOBS and key not in before
         if is_unexcused or (_is_self_contained(key) and before.get(key) == ""):
             regressions[key] = problem
@@ -68,7 +68,7 @@ def _compare(
     if all(_is_excused(key, before) for key in failed):
         return outcomes, {}
 
-    # An outage may have begun since the first check.
+    # Check the old release again, because an outage may have begun since its first check.
     after = _problems(start_old(True)) or before
     required = _required_checks(before, after, failed)
     regressions = {key: problem for key, problem in failed.items() if key in required}
@@ -86,19 +86,19 @@ def _compare(
 def _is_excused(key: tuple[str, str], before: _Problems) -> bool:
     """Return whether the new release may fail a check, because the old one failed it too."""
     _, check = key
-    # A machine without a connection cannot be reached, so an earlier outage does not excuse this check.
+    # A failed connection is never excused, because a machine that stays offline cannot be repaired remotely.
     return check != Check.CONNECTION and bool(before.get(key))
 
 
 def _required_checks(before: _Problems, after: _Problems, failed: _Problems) -> set[tuple[str, str]]:
     """Return the checks that the new release must pass, from the old one's results before and after the switch."""
     required = {key for key, problem in after.items() if not problem}
-    # The new release may have damaged something that the old one needs too.
+    # Also require what passed before the switch: the new release may have broken something that both releases need.
     for key, problem in before.items():
         if not problem and _is_self_contained(key):
             required.add(key)
     if not after:
-        # Nothing shows that the old release is as bad.
+        # The old release reported nothing, so it cannot excuse any failure.
         required.update(key for key in failed if _is_self_contained(key))
     return required
 
@@ -139,7 +139,7 @@ def _is_self_contained(key: tuple[str, str]) -> bool:
 
 
 def run_join(program: Path, arguments: Sequence[str]) -> Outcomes:
-    """Run another release's `fleetfed join`, and return its outcomes. One that is too broken to report has none."""
+    """Run another release's `fleetfed join`, and return its outcomes. They are empty if it prints no report."""
     command = [str(program), "join", "--json", *arguments]
     try:
         process = subprocess.run(

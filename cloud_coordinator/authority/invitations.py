@@ -102,7 +102,7 @@ def make_invitation(
         directory = keyring.identity_directory(member.id)
         paths = (path for path in directory.rglob("[!.]*") if path.is_file())
         files = {f"identity/{path.relative_to(directory)}": path.read_bytes() for path in paths}
-        # A broker's file lists the CAs of its clients, but only this one may certify the hub.
+        # Use only the infrastructure CA to verify the hub. A broker's own ca.pem also lists its clients' CAs.
         files["identity/tls/ca.pem"] = ca
         settings = member_settings(member, network, members)
         if member.role is MemberRole.ENROLLER:
@@ -127,7 +127,7 @@ def make_invitation(
 
 
 def has_private_keys(keyring: Keyring, members: Sequence[IssuedIdentity]) -> bool:
-    """Return whether `delete_private_keys` has not begun for these members."""
+    """Return whether the key directory still has the signing keys of all these members."""
     return all((keyring.identity_directory(member.id) / KEY_FILE).exists() for member in members)
 
 
@@ -139,7 +139,7 @@ def delete_private_keys(keyring: Keyring, members: Sequence[IssuedIdentity]) -> 
 
 
 def member_settings(member: IssuedIdentity, network: Network, machine: Sequence[IssuedIdentity] = ()) -> dict[str, Any]:
-    """Return the configuration with which a member connects. The members in ``machine`` are on its host."""
+    """Return the configuration with which a member connects. ``machine`` lists the members on the same host."""
 
     def broker(site: str) -> dict[str, Any]:
         entry = network.brokers[network.broker_site(site)]

@@ -19,7 +19,7 @@ _POLL_INTERVAL_SECONDS: Final = 0.5
 
 
 class CatchUpOverrides(NamedTuple):
-    """What an operator knows about a task.
+    """The values that an operator passes to `fleetfed coordinator catch-up` for one task.
 
     Attributes:
         version, last: The fleet's latest version and last round, or None if unknown.
@@ -57,27 +57,28 @@ class CatchUpOnce(Runtime):
             raise ConfigError(f"the fleet has no task {min(unknown)}. Add a [tasks.NAME] table to coordinator.toml.")
         self._overrides = overrides
         self._wait_seconds = wait
-        self._version, self._last, self._model = overrides.get(task, CatchUpOverrides())
+        self._version, self._last_round, self._model = overrides.get(task, CatchUpOverrides())
 
     def make_task(self, name: str) -> Self:
-        """Return the catch-up of a named task."""
+        """Return the `CatchUpOnce` runtime for a named task."""
         return type(self)(
             self.config.for_task(name), name, self._shared, overrides=self._overrides, wait=self._wait_seconds
         )
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
-        """Apply the operator's values, and return the tasks of a coordinator that stops automatically."""
+        """Apply the operator's values, and return the coroutines to run, including one that ends the run."""
         coordinator = self.coordinator
         source = self._source() if self._version else None
         tasks = await super().start()
-        if self._last and self._last > coordinator.machine.last_round:
-            self.catch_up.report.append(await coordinator.adoption.skip_rounds(self._last))
+        if self._last_round and self._last_round > coordinator.machine.last_round:
+            self.catch_up.report.append(await coordinator.adoption.skip_rounds(self._last_round))
         if self._version and source:
             coordinator.versions.check_card(publishable_card(source.encoded_card).ref, source.card.name)
             version = self._version
             latest = coordinator.versions.latest
             if self._model is None and latest is not None and coordinator.context.verifier.policy.largest_step:
-                # Devices allow one step for each version number, and must undo every version that was lost.
+                # Devices limit the model's change per version. Skip version numbers, so that they accept the change
+                # that undoes all lost versions.
                 version += min(max(version - latest.version - 1, 0), MAX_STEPS)
             await coordinator.adoption.pause()
             self.catch_up.report.append(await coordinator.adoption.adopt(source, version=version))
@@ -96,7 +97,7 @@ class CatchUpOnce(Runtime):
     async def _stop_when_done(self) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._wait_seconds):
-                # A gateway's messages arrive one at a time, so one quiet moment is not enough.
+                # A gateway's messages arrive one at a time, so wait for two quiet polls in a row.
                 quiet_polls = 0
                 while quiet_polls < 2:
                     await asyncio.sleep(_POLL_INTERVAL_SECONDS)

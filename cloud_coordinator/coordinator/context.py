@@ -21,10 +21,10 @@ class Context:
     Attributes:
         task: The task's name, which is empty for the default task.
         outbox: Runs transactions, and sends their packets afterwards.
-        rejected: The rejected messages, by reason.
+        rejected: The counts of rejected messages, by reason.
         clock: Returns unix milliseconds.
         randomness: Returns the given number of random bytes.
-        wake: Call it when a deadline may have moved.
+        wake: Makes the coordinator recompute its timer. Call it when a deadline may have moved.
     """
 
     config: CoordinatorConfig

@@ -66,7 +66,7 @@ class CoordinatorCounters:
             self.aborts[of_abort(record.reason, step=record.report["step_failed"])] += 1
 
     def modes(self) -> Counter[Failure]:
-        """Return the failures by mode, without those that a gateway or device counts itself."""
+        """Return the number of failures of each kind, except those that gateways or devices count themselves."""
         modes: Counter[Failure] = Counter({Failure.DROPOUT: self.dropouts})
         for counts in (self.aborts, self.declined):
             for (_, mode), count in counts.items():

@@ -139,7 +139,8 @@ class Runtime(Service):
 
     Args:
         config: The configuration.
-        task, shared: The named task to run, and what it shares with the others.
+        task: The name of the task to run, or empty for the default task.
+        shared: The objects that all tasks share, or None to create them.
         identity: The coordinator's identity, if it is loaded already. A restart then asks for no passphrase.
 
     Attributes:
@@ -173,7 +174,7 @@ class Runtime(Service):
         blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
         database = database_file(config.database_url)
         if database and database.exists() and not database.stat().st_size and any((config.state / "blobs").iterdir()):
-            # SQLite treats an empty file as a new database.
+            # SQLite would treat an empty file as a new database, although stored objects show that it had data.
             raise CorruptStateError("the file is empty", database)
         # The default task starts first, and its backup includes the others.
         back_up = None if task else partial(back_up_before_migration, config, identity, now=self._clock())
@@ -229,8 +230,8 @@ class Runtime(Service):
         return type(self)(self.config.for_task(name), name, self._shared)
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
-        """Continue from the database, and return the tasks of a running coordinator."""
-        # This import takes seconds, so it happens before messages can arrive.
+        """Continue from the database, and return the coroutines that run the coordinator."""
+        # Importing the DP accounting library takes seconds, so do it before messages can arrive.
         run = self.coordinator.machine.run.config
         await self.coordinator.privacy.prepare(run, self.config.rounds)
         self.coordinator.start()
@@ -250,7 +251,7 @@ class Runtime(Service):
         """Finish a step in progress, so that a restart need not repeat it, and notify the fleet."""
         self._receiver.stop()
         await self.coordinator.background.idle()
-        # A database that has failed must not prevent the goodbye.
+        # A database that has failed must not prevent the final presence from being sent.
         with contextlib.suppress(StorageError):
             task = self.coordinator.context.task
             shared = self._shared.state
@@ -305,7 +306,7 @@ class Runtime(Service):
             await asyncio.sleep(_JSON_STATUS_INTERVAL_SECONDS)
 
     def _publish_json(self) -> None:
-        # Otherwise `_send` would drop the packets.
+        # Until both conditions hold, `_send` would drop the packets.
         if self._session.connected and self.catch_up.has_read:
             self._json_feed.publish()
 
@@ -318,7 +319,7 @@ class Runtime(Service):
                 _CLOCK_CHECK_INTERVAL_SECONDS,
                 _CLOCK_CHECK_INTERVAL_SECONDS if deadline is None else max(0, deadline - self._clock()) / 1000,
             )
-            # This is not wait_for, which in Python 3.11 loses a cancellation that coincides with the event.
+            # Do not use wait_for: in Python 3.11, it loses a cancellation that coincides with the event.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_seconds):
                     await self._changed.wait()
@@ -356,7 +357,7 @@ class Runtime(Service):
         self.coordinator.shared.write_audit()
 
     async def _watch_steps(self) -> None:
-        """Fail with the error of a step or a message that failed in its own task."""
+        """Re-raise the first exception from a background task."""
         assert self.coordinator.background.failed is not None
         await self.coordinator.background.failed
 
@@ -455,7 +456,7 @@ def run_coordinator(
     Raises:
         ConfigError, StorageError: As `run_program`.
     """
-    # A full garbage collection stops the event loop. It need not visit the imported modules.
+    # A full garbage collection blocks the event loop. Freezing the imported modules makes it shorter.
     gc.freeze()
     with explain_corrupt_state(config):
         run_program(config.state, make, replaceable=None, make_waiting=make_waiting)

@@ -34,9 +34,9 @@ class RunningTask:
     """A task, as commands for the whole fleet see it.
 
     Attributes:
-        name: Its name, which is empty for the default task.
-        refresh: Applies the current policy, revocations and quarantine to it.
-        announce: Schedules its status, which contains the audit log's anchor.
+        name: The task's name, which is empty for the default task.
+        refresh: Applies the current policy, revocations and quarantine to the task.
+        announce: Schedules the publication of the task's status, which contains the audit log's anchor.
     """
 
     name: str
@@ -88,7 +88,7 @@ class SharedState:
         self.quarantine = FleetQuarantine(store)
         if (revocations := store.document(REVOCATIONS_DOCUMENT)) is not None:
             self._restore_revocations(revocations)
-        # A restore replaces the database, but leaves this file.
+        # A restore replaces the database but leaves this copy, so later revocations are not lost.
         self._list_copy = config.state / "revoked.bin"
         self._adopt_newer_revocations()
 
@@ -109,7 +109,7 @@ class SharedState:
             self.verifier.restore_or_wait(message, now=self._clock())
             _log.error("%s", self.revocation_problem)
         except RemoteProtocolError as error:
-            # This reports a corrupt message, or one of another format, with its own remedy.
+            # This call raises a more specific error if the message is corrupt or has another format version.
             decode_stored_message(message, Revocations)
             raise CorruptStateError(
                 f"the stored revocation list is not the authority's ({error}). Restore the database from a backup"

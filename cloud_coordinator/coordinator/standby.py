@@ -1,4 +1,4 @@
-"""Wait until no other coordinator uses the PostgreSQL database. Its lock decides, so there is no election.
+"""Wait until no other coordinator uses the PostgreSQL database. A database lock replaces leader election.
 
 A standby holds a second lock, `_NEXT_IN_LINE_LOCK_ID`, from the time it is next in line until it exits. So only one
 standby at a time tries to take over. A standby that is not ready gives up that lock.
@@ -41,7 +41,7 @@ _FREE_POLLS_BEFORE_TAKEOVER: Final = 4
 """Consecutive checks that must find the lock free. Meanwhile, a coordinator that lost its lock notices and exits."""
 _PROBE_RETRY_SECONDS: Final = 2.0
 _PROBE_INTERVAL_SECONDS: Final = 10.0
-"""A readiness check that takes longer than this counts as failed until it ends."""
+"""A readiness check that takes longer than this counts as failed while it is still running."""
 
 
 class Standby(Service):
@@ -119,7 +119,7 @@ class Standby(Service):
         super().stop()
 
     async def say_goodbye(self) -> None:
-        """Do nothing, because the fleet does not know a standby."""
+        """Do nothing, because a standby never announces itself to the fleet."""
 
     async def close(self) -> None:
         """Do nothing, because the database connection outlives the wait."""
@@ -157,8 +157,8 @@ def stand_by(config: CoordinatorConfig, take_over: Callable[[], None]) -> None:
             "storage.blobs to an object store. See docs/how-to/standby.md"
         )
     try:
-        # The pool keeps its one connection, and so `_NEXT_IN_LINE_LOCK_ID`, between the checks. It reconnects after a
-        # failure.
+        # The pool keeps its single connection open between checks, which keeps `_NEXT_IN_LINE_LOCK_ID` held. It
+        # reconnects after a failure.
         engine = sa.create_engine(config.database_url, pool_size=1, connect_args=readiness.DATABASE_TIMEOUTS)
     except (SQLAlchemyError, ModuleNotFoundError) as error:
         raise ConfigError(f"storage.database: {error}. Check the URL, and {how_to_install('postgres')}") from error

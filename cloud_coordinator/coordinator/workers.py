@@ -37,7 +37,7 @@ _MAX_DEFAULT_PROCESSES: Final = 8
 _MAX_CONCURRENT_CLUSTER_TASKS: Final = 32
 """Each submitted task takes a thread, and a service may be limited to 64 threads."""
 _MAX_EXECUTOR_STARTS_PER_ROUND: Final = 3
-"""After this many executors have failed, the coordinator computes the rest of the round itself."""
+"""After this many executors have failed, the coordinator computes the round's remaining tasks itself."""
 _BASE_TASK_TIMEOUT_SECONDS: Final = 30.0
 """A task counts as lost after this time plus ten times the round's estimated work."""
 _RESULT_GAP_SECONDS: Final = 0.005
@@ -100,11 +100,11 @@ class Workers:
         """Return the result of a task.
 
         Args:
-            task: A pure function that can be pickled, like its result.
-            seconds: An estimate of its processor time.
+            task: A pure function. Both the function and its result must be picklable.
+            seconds: An estimate of the task's CPU time, in seconds.
 
         Raises:
-            RemoteProtocolError: The task's own, or `LATE` if the round has ended.
+            RemoteProtocolError: The task raised it, or the round has ended (`LATE`).
         """
         self._check_open()
         self._estimated_seconds += seconds
@@ -112,7 +112,7 @@ class Workers:
         if self._config.dask or self._estimated_seconds >= _MIN_WORK_FOR_PROCESSES_SECONDS:
             outcome = await asyncio.get_running_loop().run_in_executor(self._waiters, self._delegate, task)
         if outcome is None:
-            # More threads would only compete with the event loop for the interpreter's lock.
+            # Run one task at a time, because more threads would only compete with the event loop for the GIL.
             async with self._thread_lock:
                 self._check_open()
                 outcome = await asyncio.to_thread(task), 0.0
@@ -160,7 +160,7 @@ class Workers:
         return None
 
     def _start(self) -> Executor | None:
-        """Return the executor, which is started if necessary; None if there will be no other in this round."""
+        """Return the executor, starting it if necessary; None if the round is over or too many have failed."""
         with self._lock:
             if self._executor is None and not self._closed and self._attempts < _MAX_EXECUTOR_STARTS_PER_ROUND:
                 self._attempts += 1
@@ -202,7 +202,7 @@ def _process_pool(count: int) -> Iterator[Executor]:
 
 
 def _init_worker() -> None:
-    """Leave the processor and Ctrl-C to the coordinator, and exit if it is killed."""
+    """Lower the worker's CPU priority, ignore Ctrl-C, and exit when the coordinator dies."""
     # Tasks use no linear algebra, and numpy would start a thread per core when they import it.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     priority.lower(10)

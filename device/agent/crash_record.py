@@ -1,7 +1,8 @@
-"""Notice that the device keeps crashing. Each new process would otherwise report that it is ready.
+"""Detect a crash loop. Otherwise each restarted process would report that the device is ready.
 
-A run is recorded as a crash when it begins, and a clean stop deletes the record. So a signal counts too. The record is
-void after a boot or a change of release, so a power cut does not count, and a rollback inherits nothing.
+A run is recorded as a crash when it begins, and a clean stop deletes the record. So being killed by a signal also
+counts as a crash. The record is ignored after a reboot or a change of FleetFed version. A power cut therefore does not
+count, and a rolled-back version does not inherit earlier crashes.
 """
 
 from __future__ import annotations
@@ -23,25 +24,26 @@ from fleetfed.shared.version import VERSION
 _log = logging.getLogger(__name__)
 
 STABLE_UPTIME_MS: Final = 60_000
-"""A new process is ready again after this time, unless it is training. Rounds may not open without it.
+"""After a crash loop, a process reports ready again after this uptime, unless it is training. It cannot wait for a
+successful round, because rounds may not open without this device.
 
 Each further error in a row makes this four times as long, up to `CRASH_RESET_UPTIME_MS`.
 """
 CRASH_RESET_UPTIME_MS: Final = 3_600_000
 """After this time, earlier crashes no longer count toward a crash loop."""
-_CRASH_LOOP_ERRORS: Final = 2
-_CRASH_LOOP_KILLS: Final = 3
-"""A loop needs more crashes in a row if the last one was a signal, because a person may have sent it."""
+_MIN_ERRORS_FOR_CRASH_LOOP: Final = 2
+_MIN_KILLS_FOR_CRASH_LOOP: Final = 3
+"""A crash loop needs more consecutive crashes if a signal caused the last one, because a person may have sent it."""
 _MAX_CAUSE_CHARACTERS: Final = 300
 _BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class CrashRecord:
-    """A context around one run of a device, which holds the lock on its state directory.
+    """A context manager around one run of a device. The caller holds the lock on the state directory.
 
     Args:
         state: The device's state directory.
-        tasks: The names of its tasks.
+        tasks: The names of the device's tasks.
         steady: A monotonic clock, in milliseconds.
 
     Attributes:
@@ -59,10 +61,10 @@ class CrashRecord:
         with suppress(OSError):
             self._origin += f" {_BOOT_ID_FILE.read_text().strip()}"
         self._count, cause = self._read()
-        further_errors = self._count - _CRASH_LOOP_ERRORS if cause else 0
+        further_errors = self._count - _MIN_ERRORS_FOR_CRASH_LOOP if cause else 0
         self._stable_uptime_ms = min(STABLE_UPTIME_MS * 4 ** max(further_errors, 0), CRASH_RESET_UPTIME_MS)
         self.problem = ""
-        if self._count >= (_CRASH_LOOP_ERRORS if cause else _CRASH_LOOP_KILLS):
+        if self._count >= (_MIN_ERRORS_FOR_CRASH_LOOP if cause else _MIN_KILLS_FOR_CRASH_LOOP):
             cause = cause or "it was killed, for example for lack of memory"
             self.problem = f"the device has crashed {self._count} times in a row: {cause}. See its log"
 
@@ -71,7 +73,7 @@ class CrashRecord:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        # An outage, an unreadable file and a failed disk have their own reports, which end with the repair.
+        # An outage, an unreadable file and a failed disk are reported elsewhere, so they do not count as crashes.
         is_reported = isinstance(error, NotReadyError | UnreadableStateError)
         if error is None or is_reported or disk_remedy(error, self._path.parent):
             with suppress(OSError):
@@ -94,7 +96,7 @@ class CrashRecord:
                 self._write()
 
     def _read(self) -> tuple[int, str]:
-        # The file is not synced, so a power cut may leave anything.
+        # The file is written without fsync, so it may be corrupt after a power cut.
         with suppress(OSError, ValueError, KeyError, TypeError):
             record = json.loads(self._path.read_bytes())
             if record["origin"] == self._origin:

@@ -1,4 +1,4 @@
-"""Track how much a running task may disclose outside the masks."""
+"""Track how much a running task may disclose in message fields that are not masked."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ class DisclosureLimit:
     """Derives the limit from the policies, the privacy spending and the owner's pause.
 
     Attributes:
-        spending: This task's privacy spending. The executor sets it, because accepting a DP plan changes it before the
-            ledger does.
+        spending: This task's privacy spending. The executor sets it, because accepting a DP plan changes the spending
+            before the ledger is written.
     """
 
     def __init__(self, identity: Identity, store: DeviceStore, trust: DeviceTrust, readiness: ReadinessTracker) -> None:

@@ -37,14 +37,14 @@ class InstructionExecutor:
         config: The device's configuration.
         identity: The device's identity.
         store: The open state directory.
-        trust: Has the policy and the fleet's time.
-        disclosure: Limits what answers reveal outside the masks.
+        trust: Provides the policy and the fleet's time.
+        disclosure: Limits what the unmasked fields of answers reveal.
         worker: Runs the training.
         answers: Signs, stores and sends answers.
         announcer: Publishes the presence.
         recorder: Records outcomes.
         readiness: Tracks the ``[ready]`` conditions and the owner's pause.
-        on_declined: Queues the result of a training that may not start.
+        on_declined: Queues the decline for a training that is not allowed to start.
 
     Attributes:
         machine: The state machine; `restart` replaces it.
@@ -99,7 +99,7 @@ class InstructionExecutor:
             self.settle_examples()
 
     def settle_examples(self) -> None:
-        """Rest or become ready at once, if the outcomes of updates have changed which examples are new."""
+        """Update the readiness at once, because an update's outcome can change which examples count as new."""
         if (readiness := self._readiness.settle((*self._store.outcomes(), *self.machine.answers))) is not None:
             self.on_readiness(readiness)
 
@@ -123,7 +123,7 @@ class InstructionExecutor:
         else:
             log_fields = {"reason": str(result.reason), "round": result.plan.plan.round}
             _log.warning("the device sends no update: %s: %s", result.reason, result.detail, extra=log_fields)
-        # Two tasks must not both spend the rest of the budget.
+        # Hold the lock, so that two tasks cannot both spend the remaining privacy budget.
         with self._store.ledger.lock:
             self.handle(result)
 
@@ -216,7 +216,7 @@ class InstructionExecutor:
             self._on_declined(events.TrainingDeclined(instruction.plan, DeclineReason.NO_MODEL, str(error)))
             return
         self._recorder.on_training_started(plan)
-        # Examples stay new until they are trained on.
+        # An evaluation does not use up the examples that `ready.new_examples` counts.
         if plan.trains:
             self._readiness.on_training_started(plan.round)
         kind: type[TrainingJob | EvaluationJob] = TrainingJob if plan.trains else EvaluationJob

@@ -37,9 +37,9 @@ class Reporter:
         sender: Publishes telemetry.
         store, session, trust, executor, worker, readiness: The parts to report on.
         disclosure: Limits what telemetry reveals.
-        process: The training process; None if the trainer has none.
+        process: The training process; None if the trainer does not run in a child process.
         sensors: The sensor process; None if the task has none.
-        crashes: The record of the device's own crashes, which this class keeps current; None for none.
+        crashes: The record of the device's own crashes, which this class keeps current, or None.
 
     Attributes:
         stopped: Whether the device has shut down.

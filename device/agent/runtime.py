@@ -1,8 +1,8 @@
 """The device's runtime: connects its components, and dispatches their events from a single queue.
 
 The session's thread queues messages from the broker, the training thread queues its results, and `request_stop` wakes
-the loop. The queue needs no bound, because each message waits until the previous one is handled. Timers are timeouts of
-the wait for the next item. Only the loop uses the store, the state machine and the session.
+the loop. The queue needs no bound, because each message waits until the previous one is handled. Timers are implemented
+as a timeout on reading the queue. Only the loop uses the store, the state machine and the session.
 """
 
 from __future__ import annotations
@@ -106,8 +106,8 @@ class DeviceRuntime:
         clock: The wall clock, in unix milliseconds.
         steady: A monotonic clock, in milliseconds.
         shared: What this task shares with the device's other tasks; None if it is the only one.
-        sensors: The task's sensor process, which the caller starts and closes; None for none.
-        open_session: Replaces `DeviceSession`. A trial passes one without a network.
+        sensors: The task's sensor process, which the caller starts and closes; None without sensors.
+        open_session: Replaces `DeviceSession`. A dry run passes a session that uses no network.
 
     Raises:
         ConfigError: the TLS files do not work.
@@ -240,7 +240,7 @@ class DeviceRuntime:
         topics = self._topics
         state_topic = topics.up(MemberKind.DEVICE, self._id, Verb.STATE)
         return open_session(
-            # A kept session would queue the bulletin and patch of every round that the device misses.
+            # A persistent MQTT session would queue the bulletin and patch of every round that the device misses.
             config.broker.connection(client_id=self._id, identity=config.identity, session_expiry=0),
             events=self._queue,
             task=self._store.task,
@@ -266,7 +266,7 @@ class DeviceRuntime:
             StorageError: durable state is corrupt.
             OSError: durable state cannot be written.
         """
-        # After most errors there is no last message, and the broker publishes the will: the device is lost.
+        # After most errors no goodbye is sent, so the broker publishes the will, which marks the device as lost.
         goodbye = None
         try:
             self._start()
@@ -300,7 +300,7 @@ class DeviceRuntime:
     def _start(self) -> None:
         self._trust.load_revocations()
         self._executor.check_consent()
-        # Applications have their model even if the device cannot connect.
+        # Report the release on disk, because applications use it even if the device cannot connect.
         if not self._status.release.held_back and (released := self._releases.directory.current()):
             self._status.release = ReleaseState(released.version)
         self._on_release_state(self._status.release)
@@ -352,7 +352,7 @@ class DeviceRuntime:
                 self._status.mark_changed()
                 self._announcer.report_problem(problem)
                 if not problem and self._releases.wants_retry:
-                    # The same cause may have held back a release.
+                    # The data problem that has just ended may also have held back a release.
                     self._update_applications()
             case RoundLost():
                 self._executor.on_round_lost(item)
@@ -376,7 +376,7 @@ class DeviceRuntime:
         self._report_unknown_release()
         self._announce_readiness()
         self._announcer.announce_changes()
-        # An update that cannot be sent, since there is no connection, holds up nothing else.
+        # Idle work normally waits until the update is sent, but not while there is no connection.
         if not self._sender.online or self._executor.machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):
             self._worker.resume_idle_work()
 
@@ -438,7 +438,7 @@ class DeviceRuntime:
             self._executor.handle(TimerFired())
             if (retry := self._applications.next_deadline()) is not None and retry <= now:
                 self._update_applications()
-            # If this resent an update, its gateway is offline, perhaps for long. Nothing else waits for the receipt.
+            # A resend means that the gateway is offline, perhaps for a long time, so idle work stops waiting.
             self._worker.resume_idle_work()
 
     def _on_connected(self) -> None:
@@ -483,7 +483,7 @@ class DeviceRuntime:
         self._answers.sign_as(replace(identity, task=self._store.task))
         for holder in (self._presence, self._receiver, self._clock):
             holder.certificate = identity.certificate
-        # The presence has the certificate's expiry date.
+        # Publish the presence again, because it contains the certificate's expiry date.
         self._announcer.announce()
 
     def _on_received(self, topic: str, payload: bytes, *, retained: bool) -> None:
@@ -558,7 +558,7 @@ class DeviceRuntime:
             self._receiver.unknown.record(CARD_SOURCE, event.too_old)
 
     def _use_latest_model(self) -> None:
-        """Check whether the data fits the latest model, and whether there is another one for applications."""
+        """Check whether the data fits the latest model, and whether applications should get another version."""
         models = self._store.models
         self._worker.latest = (self._store.card(models[0]), self._store.model_path(models[0])) if models else None
         if self._sensors is not None:
@@ -584,10 +584,10 @@ class DeviceRuntime:
 
     def _on_release_state(self, release: ReleaseState) -> None:
         """Report which version applications use, and why it is not the latest."""
-        # A calibration alone must cause no message: its time would show when a label or a machine was added.
+        # A new calibration must not trigger a message: the timing would show when a label or a machine was added.
         before = self._status.release
         has_changed = (release.version, release.held_back) != (before.version, before.held_back)
-        # Even a redacted report would show by its time whether the device has held a release back.
+        # The timing of even a redacted report would show whether the device has held a release back.
         if has_changed and self._disclosure.allowed is Disclosure.CONTENT:
             self._telemetry.report_soon()
         self._status.release = release
@@ -600,7 +600,7 @@ class DeviceRuntime:
             self._status.mark_changed()
 
     def _report_reading(self) -> None:
-        """Tell operators which examples are left out, and the gateway that the training time starts late."""
+        """Report which examples were skipped, and whether loading the data delays the start of training."""
         if (process := self._process) is not None:
             is_late = process.reads_long and self._executor.machine.state is DeviceState.TRAINING
             unusable, is_full = (0, False) if self._readiness.paused else process.left_out
@@ -608,7 +608,7 @@ class DeviceRuntime:
             self._announcer.report_reading(unusable, is_full=is_full, is_late=is_late)
 
     def _announce_readiness(self) -> None:
-        """Announce a crash loop, a rest, or their end. A busy device sends its update before it rests."""
+        """Announce the start or end of a crash loop or of resting. A busy device sends its update before it rests."""
         self._announcer.report_crash_loop(self._reporter.check_crash_loops())
         condition = str(self._readiness.current.missing or "")
         self._worker.rest(bool(condition))

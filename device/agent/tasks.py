@@ -18,7 +18,7 @@ class SharedByTasks:
     Args:
         config: The device's configuration.
         device: The device's id.
-        crashes: The record of this run; None to keep none.
+        crashes: The crash record of this run; None to record no crashes.
 
     Attributes:
         session_thread: Keeps the connection.
@@ -62,7 +62,7 @@ class SharedByTasks:
                 self.renewal.stop()
 
     def _now(self) -> Milliseconds:
-        # Renewing early is harmless, and renewing late is not.
+        # Use the clock that is furthest ahead, because renewing early is harmless and renewing late is not.
         return max(clock() for clock in self._clocks)
 
     def _notify(self, renewed: CertificateRenewed) -> None:

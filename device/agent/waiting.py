@@ -17,7 +17,7 @@ from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 def wait_until_changed(
     error: UnreadableStateError, config: DeviceConfig, identity: Identity, stopping: threading.Event
 ) -> None:
-    """Report the error until it is worth another try, or until ``stopping`` is set."""
+    """Keep reporting the error until a retry may succeed, or until ``stopping`` is set."""
     certificate = identity.certificate
     uplink = Uplink(
         config.broker.connection(client_id=certificate.id, identity=config.identity, session_expiry=0),

@@ -1,4 +1,4 @@
-"""Run a real `DeviceRuntime` in a temporary directory, and play its gateway and its coordinator."""
+"""Run a real `DeviceRuntime` in a temporary directory, and simulate its gateway and its coordinator."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Subject:
 
 @contextmanager
 def scripted_fleet(subject: Subject, trainer: AnyTrainer, /, **settings: Any) -> Iterator[ScriptedFleet]:
-    """Provide a fleet whose device runs. Of the real settings, it has only ``[run]`` and those that are given.
+    """Provide a fleet with one running device, configured by the real ``[run]`` table and ``settings`` only.
 
     Raises:
         JobFailedError: The device has reported a failure.
@@ -192,6 +192,6 @@ class ScriptedFleet:
     def _run(self) -> None:
         try:
             self._runtime.run()
-        # A broken release may raise anything.
+        # A broken FleetFed release may raise any exception.
         except (Exception, SystemExit) as error:  # noqa: BLE001
             self.watch.fail(describe_error(error))

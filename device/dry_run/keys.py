@@ -24,11 +24,12 @@ class ThrowawayKeys:
 
     Args:
         task: The task's name; empty for the default task.
-        now: Unix milliseconds. Everything is valid for a day before and after that.
+        now: Unix milliseconds. All certificates and metadata are valid from a day before until a day after this time.
 
     Attributes:
         device: The device's identity, with current trust metadata.
-        coordinator, gateway: Sign as these members.
+        coordinator: Signs the coordinator's messages.
+        gateway: Signs the gateway's messages.
     """
 
     def __init__(self, task: str, now: Milliseconds) -> None:

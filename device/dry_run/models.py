@@ -1,4 +1,4 @@
-"""Try how a model reaches the device, and then its applications."""
+"""Test the delivery of a model to the device, and its release to applications."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _PATCH_SCALE: Final = 1e-4
 _MAX_VALUES_PER_TENSOR: Final = 1024
 """A larger tensor is patched with a sketch."""
 _RELEASE_TIMEOUT_SECONDS: Final = 300.0
-"""A release runs the real model on up to a hundred examples."""
+"""The timeout is long, because the check of a release runs the real model on up to a hundred examples."""
 _ACCEPT_ALL_TOLERANCE: Final = 100.0
 """Every version must pass, because a custom trainer may score the same file differently each time."""
 
@@ -38,7 +38,7 @@ def try_patching(subject: Subject) -> None:
     """Let the device download its model, apply a round's patch, and apply a file patch.
 
     Raises:
-        FleetFedError: A version is missing or wrong. A broken release may also raise anything else.
+        FleetFedError: A version is missing or wrong. A broken FleetFed release may also raise anything else.
     """
     card = subject.card
     tensors = []
@@ -76,10 +76,10 @@ def try_serving(subject: Subject, trainer: AnyTrainer) -> None:
     """Let the device check and release two versions, and use each as an application would. This closes the trainer.
 
     Raises:
-        FleetFedError: A release is missing or does not run. A broken release may also raise anything else.
+        FleetFedError: A release is missing or does not run. Broken code may raise any other error.
     """
     config = subject.config
-    # The owner's command could restart an application, so one that does nothing takes its place.
+    # The owner's command could restart an application, so it is replaced by a command that does nothing.
     command = shlex.join([sys.executable, "-S", "-c", "pass"]) if config.release.on_model else ""
     # There is no group, because no other account may enter the temporary directory.
     release = ReleaseConfig(on_model=command, tolerance=_ACCEPT_ALL_TOLERANCE)
@@ -88,7 +88,7 @@ def try_serving(subject: Subject, trainer: AnyTrainer) -> None:
         directory = fleet.store.directory / "release"
         application = CurrentModel(directory)
         manifest = fleet.install_first(subject)
-        # A second release takes another path, because it is compared with the first.
+        # A second release takes a different code path, because it is compared with the first.
         for _ in range(2):
             manifest = _release(fleet, manifest)
             if _can_load(subject.card):
@@ -99,7 +99,7 @@ def try_serving(subject: Subject, trainer: AnyTrainer) -> None:
 
 
 def _can_load(card: ModelCard) -> bool:
-    """Return whether `CurrentModel` applies. A device with another trainer may lack the TFLite runtime."""
+    """Return whether `CurrentModel` can load this model. A device with another trainer may lack the TFLite runtime."""
     if not card.signatures:
         return card.suffix != ".tflite"
     try:
@@ -113,7 +113,7 @@ def _use(application: CurrentModel, card: ModelCard, version: int) -> None:
     application.latest()
     if application.version != version:
         raise JobFailedError(f"applications do not get the latest release. {application.problem}")
-    # Loading has run the graph. Models for readings accept only a calibrated machine's values.
+    # Loading has already run the graph once. Sensor models skip `predict`: they need a calibrated machine's values.
     if card.signatures and card.series is None and not card.scales_on_device:
         application.predict(
             {model_input.name: np.zeros(model_input.shape, model_input.dtype) for model_input in card.inputs}

@@ -1,4 +1,4 @@
-"""The other end of one sensor process's MQTT 5 connection. A device has no broker, and must not use its owner's."""
+"""A minimal MQTT 5 server for one sensor process. A device has no broker, and a dry run must not use the owner's."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class ScriptedPlant:
             self._listener.shutdown(socket.SHUT_RDWR)
 
     def _serve(self) -> None:
-        # The script notices a connection that ends early, because it waits for the client's messages.
+        # Errors can be ignored here: if the connection ends early, the script's wait for messages fails.
         with suppress(OSError, EOFError):
             client, _ = self._listener.accept()
             with client, client.makefile("rb") as stream:
@@ -89,7 +89,7 @@ def _packet(kind: int, body: bytes, *, flags: int = 0) -> bytes:
 
 
 def _read_packet(stream: IO[bytes]) -> tuple[int, bytes]:
-    """Return the type and the body of the next packet. Raise `EOFError` at the end, and for one that is too large."""
+    """Return the type and the body of the next packet. Raise `EOFError` at end of stream or if it is too large."""
     kind = _read(stream, 1)[0] >> 4
     size = 0
     for shift in (0, 7, 14):

@@ -1,4 +1,4 @@
-"""Try a round in each mode. The device's policy does not matter, because it can change without an upgrade."""
+"""Test a round in each mode, even those that the device's policy forbids: it can change without an upgrade."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from fleetfed.shared.wire.results import Results, RoundResult, short_id
 _ROUND_DURATION_MS: Final = 3_600_000
 _SKETCH_SLOTS: Final = 64
 _MIN_COSINE_SIMILARITY: Final = 0.8
-"""Between a delta and its update. Rounding leaves a similarity above 0.95."""
+"""The required similarity between a delta and its quantized update. Rounding alone keeps it above 0.95."""
 _MIN_VALUES_FOR_NOISE_CHECK: Final = 16
 """With at least this many values, the noise is certain to have a larger norm than the update."""
 
@@ -45,7 +45,7 @@ def synthetic_delta(card: ModelCard) -> Floats:
 
 
 class SyntheticTrainer:
-    """A trainer that needs no data. So a dry run also works without any, and its updates reveal none."""
+    """A trainer that needs no data. A dry run thus works on a device without examples, and reveals none."""
 
     def prepare(self, card: ModelCard) -> str:
         """Describe the data, as `Trainer.prepare` specifies."""
@@ -72,7 +72,7 @@ def try_masking(subject: Subject) -> None:
     """Let the device answer plans, and open each update as gateway and coordinator would together.
 
     Raises:
-        FleetFedError: An update is missing or wrong. A broken release may also raise anything else.
+        FleetFedError: An update is missing or wrong. A broken FleetFed release may also raise anything else.
     """
     card = subject.card
     coordinator = SealSecret.from_bytes(os.urandom(32))

@@ -40,10 +40,10 @@ _ROWS_PER_MESSAGE: Final = 20
 class SensorDryRun:
     """Runs the sensor process twice: `try_reading`, and then `try_results`.
 
-    Both raise `FleetFedError` if the process fails. A broken release may also raise anything else.
+    Both raise `FleetFedError` if the process fails. A broken FleetFed release may also raise anything else.
 
     Args:
-        real_sensors: The real settings. Only whether their topics name several machines is used.
+        real_sensors: The device's real sensor settings. Only `SensorConfig.has_wildcard` is used.
         card: The latest model's card; None without one.
         directory: An empty directory for the state.
     """
@@ -72,7 +72,7 @@ class SensorDryRun:
         self._setup = Setup.for_task(self._config.data, directory, device=TRIAL_NAME, task="")
 
     def try_reading(self) -> None:
-        """Send readings and a label, and find them in the store."""
+        """Send readings and a label, and check that they are stored."""
         with self._running(list(self._messages())) as (plant, watch):
             watch.wait(lambda: not plant.unconfirmed, "take the readings from their topics")
         stored = read_recording(self._setup.store, self._machine, self._series.units)
@@ -96,7 +96,7 @@ class SensorDryRun:
         result = json.loads(payload)
         if result["state"] != expected:
             raise JobFailedError(f"the state of a result is {result['state']}, expected {expected}")
-        # Any other detector may find the synthetic normal readings as anomalous as the fault.
+        # Without scaling on the device, the synthetic normal readings may score as high as the fault.
         if card is not None and card.is_detector and card.scales_on_device and not result.get("alarm"):
             raise JobFailedError("readings far outside the machine's normal range raised no alarm")
 

@@ -12,7 +12,7 @@ from fleetfed.shared.errors import FleetFedError
 _T = TypeVar("_T")
 
 _STEP_TIMEOUT_SECONDS: Final = 120.0
-"""Only a fault that raises no error takes this long to show."""
+"""A step runs into this timeout only if it fails without raising or logging an error."""
 _POLL_SECONDS: Final = 0.01
 _DEVICE_LOG: Final = logging.getLogger("fleetfed.device")
 
@@ -29,7 +29,7 @@ def describe_error(error: BaseException) -> str:
 
 
 class Watch(logging.Handler):
-    """A context that collects failures. A device survives most of them, and only logs them."""
+    """A context manager that collects failures from the log, because a device logs most of them without raising."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -48,7 +48,7 @@ class Watch(logging.Handler):
             self._raise_first()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Count an exception, a rejection, a decline, or any complaint about a release."""
+        """Record a logged exception, rejection or decline, or any warning about a release, as a failure."""
         error = record.exc_info[1] if record.exc_info else None
         if error is not None:
             self.fail(describe_error(error))

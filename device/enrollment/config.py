@@ -22,7 +22,7 @@ class EnrollmentConfig:
     Attributes:
         url: URL of the enrollment service; empty if requests and answers are carried as files.
         hardware: name of the hardware; empty for the result of `hardware_name`.
-        name: the name that the device enrolled with, from which a new hub learns it; empty if it was withheld.
+        name: the name that the device enrolled with; empty if it was withheld. Renewals send it to a new hub.
     """
 
     url: str = ""

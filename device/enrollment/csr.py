@@ -48,7 +48,7 @@ def request(seed: bytes, name: str) -> bytes:
 
     Args:
         seed: 32 bytes.
-        name: the common name to ask for; the authority decides on it.
+        name: the common name to ask for; the authority may choose another.
     """
     key = SigningKey(seed)
     public = _der_element(

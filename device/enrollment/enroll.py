@@ -1,7 +1,7 @@
 """Make requests to enroll a device or to renew its certificate, send them, and store the answers.
 
 The device makes its keys itself, and the private ones never leave it. A request is on disk before it is sent, so a
-device that loses power or the answer sends the same bytes again and gets the same answer.
+device that loses power, or never gets the answer, sends the same bytes again and gets the same answer.
 
 ::
 
@@ -12,8 +12,8 @@ device that loses power or the answer sends the same bytes again and gets the sa
 
 The invitation's private key is used once, in memory, and is never written here.
 
-A renewal replaces each file in one step, and a power cut leaves a usable identity. Messages that were signed before
-carry the old certificate and stay valid until it expires.
+A renewal replaces each file in one step, and a power cut leaves a usable identity. Messages that were signed before the
+renewal carry the old certificate and stay valid until it expires.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def first_request(
         token: the invitation's token.
         config: stored in the directory, for renewals.
         now: unix milliseconds.
-        seal: whether to seal the signing key to the TPM. A token for a TPM implies it.
+        seal: whether to seal the signing key to the TPM. A token that is encrypted for a TPM always seals it.
 
     Raises:
         ConfigError: the directory holds an identity already, the token is malformed, or the TPM fails.
@@ -84,7 +84,7 @@ def first_request(
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     pending = _read_pending(directory)
     if pending is None or pending.invitation != invitation.public:
-        # The hub may have kept an earlier request. It would then hold two admissions of one key, for two sites.
+        # Use new keys: a hub that kept an earlier request would otherwise hold two admissions of one key.
         for name in (PENDING_REQUEST_FILE, KEY_FILE, f"{TLS_DIRECTORY}/key.pem"):
             (directory / name).unlink(missing_ok=True)
     if seal or tpm.TOKEN_SEPARATOR in token:
@@ -183,7 +183,8 @@ def _load_or_create_keys(directory: Path) -> tuple[SigningKey, bytes]:
     if not tls_path.exists():
         write_atomic(tls_path, csr.private_pem(os.urandom(32)), mode=0o600)
     key = SigningKey.load(path)
-    # The device's service can plant this file, and `sudo fleetfed join` runs outside the service's sandbox.
+    # The device's service can write this file. A library named in it would be loaded by `sudo fleetfed join`, outside
+    # the service's sandbox.
     if key.needs_library:
         raise ConfigError(f"{path} names a PKCS#11 library, but a device generates its own key. Delete {directory}")
     try:
@@ -212,7 +213,7 @@ def send(
         timeout: seconds for each network operation.
 
     Raises:
-        ConfigError: the URL or the file is wrong, or the proxy makes no connection.
+        ConfigError: the URL or the file is wrong, or the proxy cannot connect.
         RemoteProtocolError: the service rejects the request.
         NotReachedError: the service did not answer.
     """
@@ -270,7 +271,7 @@ def accept_answer(directory: Path, data: bytes, invitation: Invitation | None = 
             raise RemoteProtocolError(
                 RejectReason.BAD_CERTIFICATE, "the response is from a different authority or for a different device"
             )
-        # A stolen hub must not change these, because its successor could not undo that.
+        # Keep these values: a compromised hub must not change them, because the next hub could not undo the change.
         spent = before.spent
         root = before.root
         bundle = before.bundle

@@ -21,7 +21,7 @@ from fleetfed.shared.wire.enrollment import Purpose
 
 
 class InvitedDevice:
-    """One enrollment. Every step can be repeated after a crash, and then uses the invitation only once.
+    """One enrollment. Every step can be repeated after a crash without using the invitation a second time.
 
     Args:
         identity: The identity directory. An existing one is replaced.
@@ -29,7 +29,7 @@ class InvitedDevice:
         hardware: The name of the board; empty to detect it.
         name: The name that operators see; empty to withhold it.
         seal: Whether to seal the signing key to the TPM.
-        check: Gets the directory of the complete identity, and raises `ConfigError` if it must not be used.
+        check: Called with the completed identity's directory. It raises `ConfigError` to reject that identity.
     """
 
     def __init__(

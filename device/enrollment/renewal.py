@@ -1,10 +1,11 @@
 """Renew the device's certificates in a separate thread, after half of their lifetime.
 
-Rounds do not wait for it. After a failure the thread logs a warning and tries again, with growing pauses of up to six
-hours; half of the certificate's lifetime is left for that.
+Rounds do not wait for a renewal. After a failure the thread logs a warning and tries again, with growing pauses of up
+to six hours; half of the certificate's lifetime remains for these retries.
 
-A device whose certificate may be invalid asks earlier. The service then decides by its own clock.
-Every device also asks once a day, because the gateway that would report a move may be gone.
+A device whose certificate may be invalid asks the enrollment service earlier. The service then uses its own clock to
+decide whether a renewal is due. Every device also asks once a day, to learn of a move to another site even if its old
+gateway is gone.
 """
 
 from __future__ import annotations
@@ -48,20 +49,20 @@ class CertificateRenewed:
 
 
 def renewal_time(certificate: Certificate) -> Milliseconds:
-    """Return when to renew a certificate, in unix milliseconds: at half of its lifetime, plus a delay by device id."""
+    """Return when to renew, in unix milliseconds: at half of the certificate's lifetime, plus per-device jitter."""
     lifetime = certificate.not_after - certificate.not_before
-    share = int.from_bytes(hashlib.blake2b(certificate.id.encode(), digest_size=4).digest()) / 2**32
-    return certificate.not_before + lifetime // 2 + int(lifetime * _JITTER_LIFETIME_FRACTION * share)
+    jitter = int.from_bytes(hashlib.blake2b(certificate.id.encode(), digest_size=4).digest()) / 2**32
+    return certificate.not_before + lifetime // 2 + int(lifetime * _JITTER_LIFETIME_FRACTION * jitter)
 
 
 class Renewal:
-    """Renews one identity in a thread; there is none if the identity names no enrollment service.
+    """Renews one identity in a thread. No thread starts if the identity names no enrollment service.
 
     Args:
         directory: the identity directory.
         clock: unix milliseconds.
         on_renewed: called in that thread with the new identity.
-        rng: spreads retries.
+        rng: adds jitter to the retries.
         via, ask: as for `enroll.renew`.
     """
 
@@ -81,7 +82,7 @@ class Renewal:
         self._rng = rng or random.Random()  # noqa: S311 - it spreads load, nothing secret
         self._via = via
         self._ask = ask
-        self._check_in = _CHECK_IN_INTERVAL_SECONDS * self._rng.uniform(0.5, 1.0)
+        self._check_in_interval_seconds = _CHECK_IN_INTERVAL_SECONDS * self._rng.uniform(0.5, 1.0)
         self._failures = 0
         self._stopped = threading.Event()
         self._check_requested = threading.Event()
@@ -117,8 +118,10 @@ class Renewal:
             before = Identity.load(self._directory)
             certificate = before.certificate
             now = self._clock()
-            # The file's time is that of the last answer, and survives a power cut.
-            is_recent = abs(time.time() - (self._directory / CONFIG_FILE).stat().st_mtime) < self._check_in
+            # The file's modification time records when the service last answered, and survives a power cut.
+            is_recent = (
+                abs(time.time() - (self._directory / CONFIG_FILE).stat().st_mtime) < self._check_in_interval_seconds
+            )
             if now < renewal_time(certificate) and is_recent and not self._check_requested.is_set():
                 return min(_CLOCK_CHECK_INTERVAL_SECONDS, max(1.0, (renewal_time(certificate) - now) / 1000))
             identity = enroll.renew(self._directory, now=now, via=self._via, ask=self._ask)

@@ -51,6 +51,15 @@ class TrainingFunction:
 
     Raises:
         ConfigError: a setting is wrong.
+
+    Examples:
+        This is the ``main.py`` of a Google Cloud Function with the entry point ``train``.
+
+        >>> import os
+        >>> from fleetfed.device import TrainingFunction
+        >>> function = TrainingFunction({"path": "data/{device}.npz"}, secret=os.environ["FLEETFED_SECRET"])
+        >>> def train(request):
+        ...     return function.flask(request)
     """
 
     def __init__(self, data: Mapping[str, Any], *, secret: str, trainer: str = "") -> None:
@@ -93,7 +102,7 @@ class TrainingFunction:
         try:
             call = codec.decode(Call, body, limit=_MAX_CALL_BYTES)
             card = ModelCard.decode(call.card)
-            # The id becomes a part of a path.
+            # Validate the id, because it is inserted into a file path.
             check_id(call.device)
         except (RemoteProtocolError, LocalProtocolError) as error:
             return (

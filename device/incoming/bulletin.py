@@ -1,4 +1,4 @@
-"""Restore the signed messages of a round from the gateway's bulletins, and fetch those that a gap makes unreadable."""
+"""Restore a round's signed messages from the gateway's bulletins, and fetch those lost by missing a bulletin."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 MAX_FETCHED_TOPICS: Final = 3
 """A device's other subscriptions and a download leave this many of `limits.MAX_SUBSCRIPTIONS` free."""
 RESUBSCRIBE_AFTER_MS: Final = 60_000
-"""A bulletin renews a subscription that delivered nothing for this long. The broker may have rejected it."""
+"""A subscription that has delivered nothing for this long is repeated, because the broker may have rejected it."""
 
 
 class Subscriber(Protocol):
@@ -25,7 +25,8 @@ class BulletinReader:
     """Turns bulletins into the messages that they name, as if each had arrived on its own topic.
 
     If a message cannot be restored, the device subscribes to its topic. It unsubscribes once the topic has delivered a
-    message, and the device has what the latest bulletin names. So a late copy of an old bulletin cannot end a fetch.
+    message and the device has the message that the latest bulletin lists for that topic. So a late copy of an old
+    bulletin cannot end a fetch.
 
     Args:
         session: subscribes to the topics.
@@ -54,7 +55,7 @@ class BulletinReader:
         return bool(self._subscribed)
 
     def deliver_again(self) -> None:
-        """Return all messages of the next bulletin, even the unchanged ones."""
+        """Make `receive` return all messages of the next bulletin, even the unchanged ones."""
         self._delivered.clear()
 
     def receive(self, topic: str, payload: bytes, now: Milliseconds) -> list[tuple[str, bytes]]:

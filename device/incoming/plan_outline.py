@@ -1,4 +1,4 @@
-"""Read enough of a plan that this version does not understand to decline it."""
+"""Read the basic fields of a plan that this FleetFed version does not understand, so that it can be declined."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fleetfed.shared.wire.messages import Plan
 
 
 def read_outline(message: bytes) -> Plan:
-    """Return a plan with the round, the times and the selection of a verified one. It must never be executed.
+    """Return a stub with a verified plan's round, times and selection. The stub must never be executed.
 
     Raises:
         RemoteProtocolError: These fields are invalid.

@@ -55,7 +55,7 @@ class DeviceReceiver:
     Args:
         verifier: trusts the fleet's authority.
         certificate: this device's certificate.
-        on_revocations: makes a new revocation list durable, as it was signed.
+        on_revocations: stores the signed bytes of a new revocation list.
         on_revoked: stores the gateway's signed receipt that this device is revoked.
         on_trust_bundle: checks and stores a bundle of trust metadata.
         own_policy: the limits of the device's owner, which apply in addition to the fleet's policy.
@@ -102,7 +102,7 @@ class DeviceReceiver:
             payload: the received bytes.
             now: unix milliseconds.
             retained: whether it is a copy that the broker retained.
-            answers: the device's latest answers, from which it restores their receipts.
+            answers: the device's latest answers, which are needed to decode their compacted receipts.
 
         Raises:
             RemoteProtocolError: the message is rejected.
@@ -132,7 +132,7 @@ class DeviceReceiver:
                 verdict = event.verdict
                 if verdict.undecided:
                     self._waiting.keep(topic, payload)
-                # The owner's policy may forbid every plan. That must not cost a download in each round.
+                # Refetch trust metadata only if it could help: the owner's policy may forbid the plan of every round.
                 if verdict.undecided or verdict.reason is RejectReason.STALE_TRUST:
                     self._waiting.rejected(topic, payload, verdict.reason)
             return event
@@ -163,7 +163,7 @@ class DeviceReceiver:
 
     @property
     def must_ask_if_revoked(self) -> bool:
-        """Whether the gateway's receipt no longer applies. The gateway repeats it after a presence."""
+        """Whether the stored revocation receipt is outdated. A new presence makes the gateway send it again."""
         notice = self._notice
         return notice is not None and notice.serial == self.certificate.serial and not self.is_revoked
 
@@ -189,7 +189,7 @@ class DeviceReceiver:
         self._notice = _RevocationNotice(serial, version, signer.serial)
 
     def take_ready(self) -> list[tuple[str, bytes]]:
-        """Return topic and payload of broadcasts to check again, since trust metadata or revocations arrived."""
+        """Return the topics and payloads of broadcasts to check again after new trust metadata or revocations."""
         return self._waiting.ready()
 
     def take_missing(self) -> list[Broadcast]:
@@ -217,7 +217,7 @@ class DeviceReceiver:
                 parse_header(payload).fields.kind is not MessageKind.RESULTS
             ):
                 receipt, header, signer = verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=now)
-                self._check_node(signer, header, "a receipt")
+                self._check_signed_by_gateway(signer, header, "a receipt")
                 if receipt.message_id == NO_MESSAGE_ID and receipt.reason is RejectReason.REVOKED:
                     self._receive_revoked(receipt, signer, payload)
                     return None
@@ -227,7 +227,7 @@ class DeviceReceiver:
                 | MemberTopic(member=self.certificate.id, verb=Verb.RECEIPT)
             ):
                 results, header, signer = verifier.open(payload, Results, kind=MessageKind.RESULTS, now=now)
-                self._check_node(signer, header, "results")
+                self._check_signed_by_gateway(signer, header, "results")
                 return ResultsArrived(results)
             case BroadcastTopic(what=Broadcast.NODE):
                 self.node = read_presence(payload)
@@ -237,7 +237,7 @@ class DeviceReceiver:
                     self._on_revocations(payload)
                     self._waiting.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.TRUST):
-                # A bundle that is rejected, or holds nothing new, also ends the wait of plans for one.
+                # Plans stop waiting for a bundle even if this one is rejected or holds nothing new.
                 self._trust_received = True
                 self._waiting.prerequisite_arrived()
                 with self.unknown.reading(Broadcast.TRUST):
@@ -262,7 +262,7 @@ class DeviceReceiver:
             plan, _, _ = self._verifier.open(payload, Plan, kind=MessageKind.PLAN, now=now)
             self.unknown.in_plan = ""
         except TooOldError as error:
-            # A body is decoded only after its signature was verified.
+            # The outline can be trusted, because this error is raised only after the signature was verified.
             plan = read_outline(payload)
             verdict = PlanVerdict(reason=error.reason, detail=error.detail)
             self.unknown.in_plan = error.unknown
@@ -271,7 +271,7 @@ class DeviceReceiver:
                 RejectReason.MALFORMED, f"the plan for round {plan.round} must satisfy `opened <= deadline <= expires`"
             )
         if fraction is not None:
-            # A device may always decline, so the gateway's invitation needs no limit then.
+            # A plan with a verdict will be declined, which is always safe, so the site's fraction is not capped.
             limit = 1.0 if verdict else site_limit(plan, header.hash, self.certificate.site)
             plan = with_site_fraction(plan, min(fraction, limit))
         signed = SignedPlan(plan, header.hash, header.fields.sender)
@@ -279,7 +279,7 @@ class DeviceReceiver:
 
     def _receive_cosign(self, payload: bytes, now: Milliseconds) -> CosignArrived:
         cosign, header, signer = self._verifier.open(payload, Cosign, kind=MessageKind.COSIGN, now=now)
-        self._check_node(signer, header, "a cosignature")
+        self._check_signed_by_gateway(signer, header, "a cosignature")
         # Imported late, so that a device in plain rounds does not hold it in memory.
         from fleetfed.device.modes.secure import check_key
         from fleetfed.shared.secure.box import Recipient
@@ -321,13 +321,13 @@ class DeviceReceiver:
             undecided = (
                 error.reason in RETRYABLE_REASONS or isinstance(error, TooOldError)
             ) and not self._trust_received
-            # Brokers deliver topics in any order, so the list that the timestamp names may follow the plan.
+            # Brokers deliver topics in any order, so the required revocation list may arrive after the plan.
             if error.reason is RejectReason.STALE_TRUST and self._verifier.lacks_list:
                 undecided = True
             return PlanVerdict(reason=error.reason, detail=error.detail, floor=floor, undecided=undecided)
 
-    def _check_node(self, certificate: Certificate, header: SignedHeader, description: str) -> None:
-        """Reject a message that only the gateway of the device's own site may send, or remember its certificate.
+    def _check_signed_by_gateway(self, certificate: Certificate, header: SignedHeader, description: str) -> None:
+        """Check that the signer is a gateway of the device's own site, and remember its certificate.
 
         Raises:
             RemoteProtocolError: `WRONG_ROLE` or `WRONG_SITE`.

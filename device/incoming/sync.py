@@ -2,15 +2,15 @@
 
 Rules:
 
-1. A manifest below the floor is rejected; the floor is durable before anything else is done for a manifest.
+1. A manifest below the version floor is rejected. The new floor is stored before a manifest's download begins.
 2. The device fetches as few bytes as possible: none if it holds the file already, else the chain of patches from a held
-   version, or the full file and the patches after it. The card comes first where it is missing.
+   version, or the full file and the patches after it. A missing card is fetched first.
 3. An object that cannot be used is counted with its reason. After a bad patch the device fetches the full file; after a
-   bad full file or card it waits and tries again. If the policy forbids the step, it waits and tries again with the
-   objects on disk. The model that it holds stays in use all the while.
+   bad full file or card it waits and tries again. If the policy forbids the change of weights, it waits and tries again
+   with the objects on disk. The current model stays in use in the meantime.
 
 A download that was interrupted continues with the chunks on disk. While no version is being fetched, the device fetches
-the file of a release that it does not have (`fetch_release`), for as long as that is wanted (`cancel_release`).
+the file of a release that it does not have (`fetch_release`), until `cancel_release` is called.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class ChunkArrived:
 class ModelSync:
     """Fetches and installs the version of the latest manifest.
 
-    Methods return an event for the device's machine when a version was installed, or cannot be for now.
+    Methods return an event for the state machine when a version was installed or is currently unavailable.
 
     Args:
         store: holds models, cards and the chunks of a download.
@@ -266,7 +266,7 @@ class ModelSync:
     def fetch_release(self, release: Release, now: Milliseconds) -> ModelInstalled | None:
         """Fetch the file of a release; return an event once it is on disk.
 
-        While a version is being fetched this does nothing: that may be the release itself.
+        This does nothing while the latest version is being fetched, because that version may be the release.
         """
         if self._manifest is not None:
             return None
@@ -274,13 +274,13 @@ class ModelSync:
         return self._continue_release(release, now) if self._download is None else None
 
     def cancel_release(self, *, unless: Release | None = None) -> None:
-        """Stop fetching a release and delete its chunks, unless it has the file and card of the given one."""
+        """Stop fetching a release and delete its chunks, except if ``unless`` has the same file and card."""
         release = self._release
         if release is None or (unless is not None and (unless.file, unless.card) == (release.file, release.card)):
             return
         self._release = None
         self.unknown_in_release = ""
-        # Otherwise the download is that of a version, whose installation deletes the chunks.
+        # With a manifest, the running download is for the latest version, and its installation deletes the chunks.
         if self._manifest is None:
             self._end_fetching()
             self._collect()
@@ -314,7 +314,7 @@ class ModelSync:
         return None if self._release is None else self._continue_release(self._release, now)
 
     def _ensure_downloaded(self, ref: BlobRef, now: Milliseconds) -> bool:
-        """Return whether an object is on disk as a whole; fetch its missing chunks if it is not."""
+        """Return whether an object is completely on disk; fetch its missing chunks if it is not."""
         # A newer manifest often needs the same file. Starting again would request the chunks that are on their way.
         if self._download is not None and self._download.ref == ref:
             return False

@@ -40,7 +40,7 @@ class DeviceTrust:
 
     Attributes:
         verifier: Checks signatures, and has the current policy.
-        clock: The fleet's time, which is never earlier than the trust metadata.
+        clock: The fleet's time, which is never earlier than the issue time of the trust metadata.
         receiver: Verifies messages from the broker.
         issuer: The key of the enrollment service that certified this device, if any.
     """
@@ -70,7 +70,7 @@ class DeviceTrust:
             on_trust_bundle=self._on_trust_bundle,
             own_policy=own_policy,
         )
-        # An earlier process may have crashed right after it stored new metadata.
+        # An earlier process may have stored new metadata and crashed before it discarded the untrusted state.
         self._discard_untrusted()
 
     @property

@@ -18,9 +18,9 @@ _log = logging.getLogger(__name__)
 _DISK_PROBLEM_LABEL: Final = "disk_unwritable"
 """Label in the last presence of a device that stopped because its disk is full or broken."""
 _UPDATES_TO_FORGET_FAILURE: Final = 10
-"""After this many, the presence no longer names the last failure of the training process."""
+"""After this many successful updates, the presence no longer names the last failure of the training process."""
 _TIMING_NOISE_MS: Final = 1000
-"""A training's duration varies this much on a busy device, which is not worth a presence in every round."""
+"""Training time varies by this much on a busy device, so a smaller change does not trigger a new presence."""
 _STATE_BY_STOP_AS: Final = {StopAs.SLEEPING: MemberState.SLEEPING, StopAs.DISCONNECTED: MemberState.DISCONNECTED}
 
 
@@ -48,7 +48,7 @@ class Announcer:
             self._sender.send(Verb.STATE, self._presence.ready(), retain=True)
 
     def announce_changes(self) -> None:
-        """Publish the presence if its readable part changed. Publishing after a redacted change would reveal it."""
+        """Publish the presence if its redacted form changed. Publishing for a hidden change would reveal it."""
         if self._sender.online and self._presence.content() != self._announced:
             self.announce()
 
@@ -89,14 +89,14 @@ class Announcer:
             self.report_failure("", 0)
 
     def report_speed(self, work_time: Milliseconds) -> None:
-        """Announce the milliseconds that training takes, if they changed by more than a quarter and a second."""
+        """Announce the training time if it has changed by more than 25% and by more than one second."""
         before = self._presence.work_time
         if abs(work_time - before) > (max(before / 4, _TIMING_NOISE_MS) if before and work_time else 0):
             self._presence.work_time = work_time
             self.announce_changes()
 
     def report_reading(self, unusable: int, *, is_full: bool, is_late: bool) -> None:
-        """Record for `announce_changes` what the last reading left out, and whether one delays the training."""
+        """Record for `announce_changes` what the last data load skipped, and whether loading delays the training."""
         presence = self._presence
         presence.skipped = "unusable_examples" if unusable else "oldest_examples" if is_full else ""
         presence.unusable = unusable

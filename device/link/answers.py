@@ -83,7 +83,7 @@ class Answers:
         self._uploader.abandon(message_id)
 
     def ask_for_receipt(self, answer: Answer) -> None:
-        """Ask the gateway whether it has accepted an update, if that is still stored."""
+        """Ask the gateway whether it has accepted an update. Do nothing if the update is no longer on disk."""
         if self._store.has_message(answer):
             pending = answer.outcome is AnswerOutcome.PENDING
             self._uploader.ask(answer.message_id, self._store.message(answer), pending=pending)

@@ -12,8 +12,8 @@ from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 class Sender:
     """Publishes messages, and subscribes to chunks of the model's files.
 
-    Nothing here is durable or repeated. A disconnect discards everything that is unacknowledged, and the machine asks
-    for what still matters.
+    Nothing here is durable or repeated. A disconnect discards everything that is unacknowledged, and the state machine
+    resends what is still needed.
 
     Args:
         session: the MQTT session, which the caller starts.
@@ -22,7 +22,7 @@ class Sender:
 
     Attributes:
         online: whether there is a connection.
-        rejected: messages that the broker rejected since the start.
+        rejected: the number of messages that the broker has rejected since the start.
     """
 
     def __init__(self, session: DeviceSession, topics: SiteTopics, device: str) -> None:
@@ -44,7 +44,7 @@ class Sender:
         self._session.probe(sent)
 
     def subscribe_chunk(self, digest: bytes, index: int) -> None:
-        """Subscribe to a chunk of an object, even if there is a subscription: the broker then sends it again."""
+        """Subscribe to a chunk of an object, even if already subscribed: the broker then sends the chunk again."""
         self._session.subscribe(self._topics.blob(digest, index))
 
     def unsubscribe_chunk(self, digest: bytes, index: int) -> None:

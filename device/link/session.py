@@ -5,8 +5,9 @@ Rules:
 - Everything that happens arrives as an event in the caller's queue, in order.
 - The broker hands over one message at a time: the next one comes after `DeviceSession.ack` of the last, which also
   confirms it to the broker.
-- `ConnectionLost` ends every token that is not done, and a message published before the next `ConnectionOpened` is lost
-  as well. Keep what matters and publish it again after `ConnectionOpened`; receivers deduplicate.
+- After `ConnectionLost`, no `PublishDone` follows for pending tokens. A message published before the next
+  `ConnectionOpened` is lost as well. Keep important messages and publish them again after `ConnectionOpened`; receivers
+  deduplicate.
 
 Example::
 
@@ -72,7 +73,7 @@ class PublishDone:
 
 @dataclass(frozen=True, slots=True)
 class LinkProbed:
-    """Everything has arrived that was on the link when `DeviceSession.probe` was called with ``sent``."""
+    """All data that was in transit at the `DeviceSession.probe` call with this ``sent`` time has arrived."""
 
     sent: Milliseconds
 
@@ -82,7 +83,7 @@ class ReceivedMessage:
     """A message from the broker; call `DeviceSession.ack` once it is handled.
 
     Attributes:
-        retained: whether it is a copy that the broker retained, and not just published.
+        retained: whether the broker delivered its retained copy instead of a live message.
     """
 
     topic: str
@@ -143,10 +144,10 @@ class DeviceSession:
     Args:
         config: the broker's address, the client's id and its credentials.
         events: an unbounded queue that receives all events.
-        will: message that the broker publishes if the connection is lost; `close` publishes another one on its topic.
+        will: the message that the broker publishes if the connection is lost. `close` uses the same topic.
         subscriptions: filters, subscribed at QoS 1 on every connect.
         task: the task's name; empty for the default task.
-        thread: the thread that this task shares with others; None for one of its own.
+        thread: the thread that this task shares with others; None to create a new thread.
 
     Raises:
         ConfigError: the TLS files cannot be loaded.
@@ -188,7 +189,7 @@ class DeviceSession:
         self._thread.start()
 
     def publish(self, topic: str, payload: bytes, *, qos: int = 1, retain: bool = False) -> int:
-        """Publish a message and return its token, which a `PublishDone` or a `ConnectionLost` ends.
+        """Publish a message and return its token. A `PublishDone` with that token, or a `ConnectionLost`, follows.
 
         Raises:
             LocalProtocolError: the topic is not valid for publishing.
@@ -218,8 +219,8 @@ class DeviceSession:
         """Publish the last message on the will's topic. The last task also disconnects and ends the thread.
 
         Args:
-            last_message: None, after an error, lets the broker publish the will.
-            timeout: seconds until the broker must have acknowledged the last message; else it publishes the will.
+            last_message: the payload to publish. Pass None after an error, so that the broker publishes the will.
+            timeout: seconds to wait for the acknowledgment of the last message. Without one, the will is published.
         """
         if self._thread.is_alive and last_message is not None:
             with contextlib.suppress(TimeoutError, SessionLostError, PublishRejectedError):

@@ -14,7 +14,7 @@ from fleetfed.shared.wire.progress import FIRST_REPORT_DELAY_MS, Progress
 from fleetfed.shared.wire.topics import Verb
 
 _MAX_CHUNKS_IN_FLIGHT: Final = 2
-"""Chunks that the session has cannot be recalled, and other messages wait behind them."""
+"""The window is small, because chunks passed to the session cannot be withdrawn and delay other messages."""
 
 
 class Uploader:
@@ -58,7 +58,7 @@ class Uploader:
         self._waiting_chunks = deque(split(message_id, message, chunk=self._chunk_bytes)[start // self._chunk_bytes :])
         self._progress = Progress(len(message), done=min(start, len(message)), now=self._clock())
         if self._may_be_slow and len(message) > limits.MAX_SHORT_MESSAGE_BYTES:
-            # A later report would wait behind the chunks.
+            # Report progress now, because a later report would be queued behind the chunks.
             self._on_progress(self._progress)
         self._fill_window()
 
@@ -66,8 +66,10 @@ class Uploader:
         """Ask the gateway for the status of an update.
 
         Args:
-            message_id, message: the update.
-            pending: whether its round is open. The inquiry then follows its last chunk, and `resume` takes the answer.
+            message_id: the update's id.
+            message: the signed update.
+            pending: whether the update's round is open. If so, the inquiry is queued behind the last chunk, and
+                `resume` handles the reply.
         """
         if not pending:
             self._sender.send(Verb.UPDATE, inquiry(message))
@@ -78,7 +80,7 @@ class Uploader:
             self._fill_window()
 
     def resume(self, message_id: bytes, message: bytes, *, start: int) -> None:
-        """Send the part of an update that the gateway lacks. Of several answers to inquiries only the first counts."""
+        """Send the part of an update that the gateway lacks. Only the first reply to an inquiry has an effect."""
         if self._asked:
             self.send_update(message_id, message, start=start)
 

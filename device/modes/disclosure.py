@@ -1,8 +1,8 @@
-"""Define which data a device may disclose outside the masks, field by field for every message.
+"""Define, for every unmasked field of every message, what it discloses about the device's examples.
 
 Examples reach the fleet through the body of an update, which is masked and charged to the privacy ledger. Any other
-field that depends on them bypasses both. docs/reference/privacy.md explains the list, and a test fails for a field that
-it lacks.
+field that depends on the examples bypasses both protections. docs/reference/privacy.md explains the list, and a test
+fails if a field is missing from it.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ class Disclosure(IntEnum):
     PARTICIPATION = 0
     """Who the device is, when it is connected, whether it takes part, and if not, a fixed label for the reason."""
     AMOUNT = 1
-    """Roughly how many examples it has."""
+    """Roughly how many examples the device has."""
     CONTENT = 2
-    """Something about their values or labels."""
+    """Something about the examples' values or labels."""
 
 
 def allowed_disclosure(policy: Policy, spending: PrivacySpending) -> Disclosure:

@@ -30,7 +30,8 @@ class QuantizedUpdate:
     """An update as integers on the plan's grid.
 
     Attributes:
-        values, meta: the integers and meta words that `aggregate.lanes` packs.
+        values: the quantized values, which `aggregate.lanes` packs.
+        meta: the meta words, which hold the device's reports.
         limit: the largest absolute value.
         weight: weight of the update in the mean.
         clipped: fraction of the delta's elements beyond their clip. Under differential privacy, 1 if the whole delta

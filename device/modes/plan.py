@@ -44,7 +44,7 @@ class DeviceMode:
     def needs_cohort(self, *, has_floor: bool) -> bool:
         """Return whether only the cohort reliably hides an update from the coordinator.
 
-        Then no update may be all zeros.
+        If so, no update may be all zeros, because it would count toward the cohort without hiding the others.
 
         Args:
             has_floor: whether the policy has a privacy floor. Without one, a plan's noise may be negligible.
@@ -55,7 +55,8 @@ class DeviceMode:
         """Return whether the device must send an update even if its training diverged or changed nothing.
 
         A model can fail on certain examples only, so a decline would reveal them outside the privacy accounting. In a
-        secure round without a floor, the cohort is the only guarantee, and takes precedence.
+        secure round without a privacy floor, the device declines anyway: the cohort is then the only guarantee, and an
+        empty update would weaken it.
         """
         return self.privacy.has_noise and (has_floor or not self.secrecy.is_masked)
 

@@ -3,18 +3,18 @@
 The guarantee holds for a maximum number of participations, with a minimum number of rounds between them. Only the
 device can enforce these limits. Rules (docs/reference/protocol.md, "Privacy ledger"):
 
-1. A participation is debited, and durable, before its update is on disk or sent. After a crash an update may be debited
+1. A participation is durably debited before its update is stored or sent. After a crash an update may be debited
    and never sent; no update is sent that was not debited.
-2. A plan is debited once: after a crash the device may make its update again.
+2. A plan is debited only once, so that the device can compute its update again after a crash.
 3. Only plans with differential privacy are debited. No plan, policy or restart ever lowers the spending.
 4. If the policy has a floor, the cost of all participations in all tasks stays within its epsilon and delta,
    whatever the plans allow.
-5. Rounds of a coordinator that the owners removed no longer count for the separation, though they stay participations.
+5. Rounds of a coordinator that the owners removed still count as participations, but not for the minimum separation.
    Otherwise a stolen key could keep devices out of DP rounds forever.
 6. A ledger that is corrupt, missing or older than the device's record stops the device. The device never creates a new
    ledger automatically.
 
-This module applies them to a plan; `fleetfed.device.storage.ledger` remembers the spending.
+This module applies these rules to a plan; `fleetfed.device.storage.ledger` remembers the spending.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class DifferentialPrivacy(PrivacyRules):
 
     def check(self) -> None:
         """Reject a plan whose settings cannot give the differential privacy that it promises."""
-        # This must precede the scoring, whose failure would be revealed without noise.
+        # Reject this before any scoring, because a failure to score would be revealed without noise.
         if self._plan.compare is not None:
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "a DP round cannot compare its model with the release")
         try:

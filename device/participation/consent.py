@@ -28,7 +28,7 @@ class _Decision:
 
     Attributes:
         consented: When the owner last resumed the device; 0 for never.
-        paused: Whether the owner has paused it since.
+        paused: Whether the owner has paused the device since then.
         until: When that pause ends; 0 for never.
     """
 
@@ -38,7 +38,7 @@ class _Decision:
 
 
 def pause(path: Path, *, until: Milliseconds = 0) -> None:
-    """Pause the device until a Unix time, or with 0 until `resume`. The end of a pause does not count as consent.
+    """Pause the device until a Unix time, or indefinitely if ``until`` is 0. An expired pause is not consent.
 
     Raises:
         OSError: The file cannot be written.

@@ -121,7 +121,7 @@ class Hardware:
         return min(max((busy - this_process) / total, 0.0), 1.0) if total > 0 else 0.0
 
     def _processor_time(self) -> tuple[float, float, float]:
-        """Return the processors' busy time, their total time, and the time spent on this process, in seconds."""
+        """Return the busy time and the total time of all CPUs, and this process's CPU time, in seconds."""
         cpu_fields = (self._proc / "stat").read_text().partition("\n")[0].split()
         # proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal; guests are in user and nice.
         times = [int(field) / os.sysconf("SC_CLK_TCK") for field in cpu_fields[1:9]]
@@ -277,7 +277,7 @@ class Conditions:
         self._check_known_examples()
 
     def _count_new_examples(self) -> None:
-        """Count the new examples by content, because a window of the latest examples has a constant length."""
+        """Count new examples by fingerprint, because a source that keeps only the latest examples does not grow."""
         with self._count_lock:
             self._new_count = count_new(self._examples, self._used)
 
@@ -315,7 +315,7 @@ class Conditions:
             self._records.offer(*self._trained)
 
     def settle(self, answers: Iterable[Answer]) -> Readiness | None:
-        """Apply the outcomes of all known answers; return whether enough examples are new, if they were counted yet."""
+        """Apply the outcomes of all answers. Return whether enough examples are new; None before the first count."""
         if self._config.new_examples:
             self._used = self._records.settle(answers)
         if self._stamp is None:
@@ -328,7 +328,7 @@ class ReadinessWatcher:
     """Checks the conditions in a separate thread.
 
     Args:
-        check: checks them.
+        check: checks all conditions once.
         on_change: called in the thread when the device becomes ready or stops being so.
     """
 
@@ -423,11 +423,11 @@ class ReadinessTracker:
         self._conditions.on_update_made(round_)
 
     def settle(self, answers: Iterable[Answer]) -> Readiness | None:
-        """Apply the outcomes of all known answers; return the readiness if that changes it."""
+        """Apply the outcomes of all known answers; return the new readiness if it has changed, else None."""
         readiness = self._conditions.settle(answers)
         # The examples are checked last, so all other conditions hold in both of these states.
         if readiness is None or {readiness.missing, self.conditions.missing} != {None, Condition.FEW_NEW_EXAMPLES}:
             return None
-        # The next plan may arrive long before the next check.
+        # Apply the change at once, because the next plan may arrive long before the next check.
         self._watcher.assume(readiness)
         return readiness

@@ -31,7 +31,8 @@ class UsedExamples:
     def settle(self, answers: Iterable[Answer]) -> Fingerprints:
         """Apply the results of all known answers; return the examples that are not new.
 
-        These include the examples of an accepted update whose result is pending. Otherwise they would start a round.
+        These include the examples of an accepted update whose result is pending. Otherwise the device would train on
+        them again.
         """
         by_round = {answer.round: answer for answer in answers}
         counted_round = max(
@@ -53,5 +54,5 @@ class UsedExamples:
         return np.frombuffer(data, dtype=np.uint32, count=len(data) // 4)
 
     def _has_examples(self, round_: int) -> bool:
-        """Return whether a round has examples here. An evaluation round has none."""
+        """Return whether fingerprints are stored for a round. An evaluation round has none."""
         return self._counted_path.with_suffix(f".{round_:016d}").exists()

@@ -26,7 +26,7 @@ class ComputeStatistics:
             )
             raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, detail)
         words = encode_statistics(self.query, data.read(None, allow_missing=True)[0])
-        # Zeros for a feature would count toward the cohort, and expose the devices that have it.
+        # Decline if a feature has no values: zeros would count toward the cohort without hiding the other devices.
         if not words or (self.query.features and not decode_statistics(self.query, words, count=1).count.all()):
             detail = f"the statistics need {self.query.features} features, each with a value that is not missing"
             if self.query.targets:

@@ -56,7 +56,7 @@ class RoundRecorder:
         return self._status.work_time
 
     def usage(self) -> Usage:
-        """Return the resources used since the last accepted update, for the next one to report."""
+        """Return the resources used since the last accepted update, for the next update to report."""
         return self._status.usage.report(self._status.total_traffic(self._traffic()))
 
     def mark_changed(self) -> None:

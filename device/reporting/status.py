@@ -34,8 +34,8 @@ TOUCH_INTERVAL_SECONDS: Final = 60.0
 MAX_AGE_SECONDS: Final = 3 * TOUCH_INTERVAL_SECONDS
 """If the file has not changed for this long, the device counts as not running."""
 _NO_DELAYS: Final = Delays()
-_MAX_ROUNDS: Final = 50
-"""Each round takes 400 bytes, and every change rewrites the whole file, often on flash memory."""
+_MAX_LISTED_ROUNDS: Final = 50
+"""Few rounds are kept: each takes 400 bytes, and every change rewrites the whole file, often on flash memory."""
 _MAX_FILE_BYTES: Final = 4 << 20
 _encode_json: Final = json.JSONEncoder(separators=(",", ":")).encode
 _DEFAULT_PRIVACY_DELTA: Final = 1e-6
@@ -79,7 +79,7 @@ class StatusFile:
         path: the file. Rounds and counts of earlier runs are kept.
         device: the device's id.
         software: name and version.
-        answers: the last answers in durable state, which a crash may have kept out of the file.
+        answers: the latest stored answers. After a crash, the file may not list them yet.
 
     Attributes:
         release: the version that applications on this device use.
@@ -133,7 +133,7 @@ class StatusFile:
 
     @property
     def work_time(self) -> Milliseconds:
-        """How long the full work of the last plan takes on this device; 0 before the first plan."""
+        """How long this device needs for all planned steps of the last plan; 0 before the first plan."""
         return next((row["work_time"] for row in reversed(self._rounds.values()) if row.get("work_time")), 0)
 
     def record_outcome(self, round_: int, outcome: str, detail: str = "") -> None:
@@ -156,7 +156,7 @@ class StatusFile:
             self.record_result(answer)
 
     def record_result(self, answer: Answer) -> str:
-        """Record whether a version counts an accepted update; return that as text."""
+        """Record whether a version includes an accepted update, and return the result as text."""
         if answer.version:
             purpose = self._row(answer.round).get("purpose", "train")
             version = f"version {answer.version}"
@@ -195,7 +195,7 @@ class StatusFile:
 
         Args:
             now: unix milliseconds.
-            wire: bytes on the connections of this run.
+            wire: the bytes sent and received in this run.
             facts: the state of the process. ``not_ready_reason`` is a problem with the connection, with trust, or with
                 any process that keeps failing: the device counts as unhealthy. A problem with the data is in
                 ``not_ready`` only: such a device counts as healthy, so that it does not stop an upgrade. The
@@ -236,7 +236,7 @@ class StatusFile:
                 "loss": 0.0,
                 "outcome": "",
             }
-            if len(self._rounds) > _MAX_ROUNDS:
+            if len(self._rounds) > _MAX_LISTED_ROUNDS:
                 self._rounds.popitem(last=False)
         return row
 
@@ -246,13 +246,13 @@ class StatusFile:
             if self._path.stat().st_size > _MAX_FILE_BYTES:
                 raise ValueError("it is too large")
             status = json.loads(self._path.read_text())
-            self._rounds.update((int(row["round"]), dict(row)) for row in status["rounds"][-_MAX_ROUNDS:])
+            self._rounds.update((int(row["round"]), dict(row)) for row in status["rounds"][-_MAX_LISTED_ROUNDS:])
             for reason, count in status["rejected"].items():
                 self._rejected.add(str(reason), int(count))
             # Load the usage first: without it, traffic that was already reported would be reported again.
             self.usage = UsageMeter(status["usage"])
             self._earlier_traffic = ByteCount(int(status["wire"]["sent"]), int(status["wire"]["received"]))
-            # The next check of the release may come after a long training, and the coordinator may judge before that.
+            # Restore the holdback, because the coordinator may assess the release before the device checks it again.
             if status["release"]["held_back"]:
                 version, reason, detail = (status["release"][key] for key in ("version", "held_back", "detail"))
                 self.release = ReleaseState(int(version), str(HeldBack(reason)), str(detail))

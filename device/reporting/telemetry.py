@@ -112,7 +112,8 @@ class TelemetryReporter:
             released_version: the version that applications use.
             spending: privacy spending in the fleet.
             cpu_ms: CPU time used.
-            memory, peak: current and peak memory use, in bytes.
+            memory: current memory use, in bytes.
+            peak: peak memory use, in bytes.
         """
         self._last_report_at = now
         self._changed = False

@@ -47,7 +47,7 @@ class UsageMeter:
         return Usage(*(max(total - reported, 0) for total, reported in zip(self._offered, self._reported, strict=True)))
 
     def on_accepted(self, size: int) -> None:
-        """Note that the update with the last report was accepted; the coordinator adds its ``size`` itself."""
+        """Mark the last report as delivered. The update's ``size`` counts as reported: the coordinator adds it."""
         self._reported = self._offered._replace(sent=self._offered.sent + size)
 
     def state(self) -> dict[str, Any]:

@@ -26,7 +26,7 @@ class Cosignatures:
 
         Args:
             cosign: the verified cosignature.
-            current: number of the current round. Of all other rounds, only the latest cosignature is remembered.
+            current: number of the current round. Only this round and the round of ``cosign`` are remembered.
         """
         self._rounds = {round_: stored for round_, stored in self._rounds.items() if round_ in (current, cosign.round)}
         if cosign.round not in self._rounds:

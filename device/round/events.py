@@ -29,7 +29,7 @@ class PlanVerdict:
     """The result of checking a plan against the pinned trust metadata; the default allows the plan.
 
     Attributes:
-        reason: why the device must not make an update for the plan; None if it may.
+        reason: why the device must not make an update for the plan; None if the plan is allowed.
         detail: the rule that the plan breaks.
         floor: the policy's minimum differential privacy; None if it has none.
         undecided: whether trust metadata that allows the plan may still arrive.
@@ -113,7 +113,7 @@ class ModelUnavailable:
 
 @dataclass(frozen=True, slots=True)
 class ReleaseSettled:
-    """The release that this round's plan compares is on disk, or will not arrive."""
+    """The release that this round compares its model with is on disk, or will not arrive."""
 
     round: int
 
@@ -167,7 +167,7 @@ class RoundEnded:
 
 @dataclass(frozen=True, slots=True)
 class ResultsArrived:
-    """The verified results of the last rounds, from the site's gateway."""
+    """The verified results of recent rounds, from the site's gateway."""
 
     results: Results
 
@@ -207,7 +207,7 @@ class ReadinessChanged:
 
 @dataclass(frozen=True, slots=True)
 class PauseChanged:
-    """The owner paused or resumed the device. A device that needs consent is paused until it has it."""
+    """The owner paused or resumed the device. A device that needs consent is paused until the owner gives it."""
 
     paused: bool
 
@@ -302,14 +302,14 @@ class SendAnswer:
 
 @dataclass(frozen=True, slots=True)
 class AskForReceipt:
-    """Publish the header of an update without a receipt; the gateway replies with one, or with what it lacks."""
+    """Publish the header of an update that has no receipt. The gateway sends the receipt, or says where to resume."""
 
     answer: Answer
 
 
 @dataclass(frozen=True, slots=True)
 class AskForResult:
-    """Ask the gateway whether a version counts an accepted update, since the site's results are abridged."""
+    """Ask the gateway whether a version includes an accepted update, because the broadcast results omit that."""
 
     answer: Answer
 
@@ -341,7 +341,7 @@ class RecordRound:
     """Write the outcome of a round for this device to the status.
 
     Attributes:
-        round: its number.
+        round: the round's number.
         outcome: ``accepted``, ``rejected:REASON``, ``unanswered``, ``cancelled``, ``missed`` (the model or the
             gateway's cosignature did not arrive in time) or ``conflict`` (the gateway cosigned another plan).
         detail: a human-readable reason for the rejection.
@@ -354,7 +354,7 @@ class RecordRound:
 
 @dataclass(frozen=True, slots=True)
 class RecordResult:
-    """Write to the status whether a version counts an accepted update."""
+    """Write to the status file whether a version includes an accepted update."""
 
     answer: Answer
 

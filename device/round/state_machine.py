@@ -14,20 +14,20 @@ Rules (`docs/reference/protocol.md`, "Device"):
 
 1. One answer per plan, ever: an update or a decline. It is durable before it is sent. Until its receipt or its round's
    end, the device asks for the receipt after every connect, whenever the gateway announces itself, and with back-off.
-   It sends the same bytes again where the gateway lacks them.
+   It resends the same bytes if the gateway lacks them.
 2. A plan waits for its model, which may be the latest one or the one before it. A plan that newer trust metadata may
    allow waits for that metadata, until the link has been idle for `TRUST_WAIT_MS`. A plan that compares its model with
-   the release waits for that, too.
+   the release also waits for the release's file.
 3. A later plan, the end of the round, its close at the gateway, or the plan's deadline stops training; the device then
    does not answer the plan.
-4. A rejection is final, except for `RejectReason.OVERLOADED`, which asks the device to try later. Until the result of
-   an update is known, it is taken as counted if it has a receipt, and as not counted if it has none; the device asks
-   the gateway for a missing receipt even when the round is over.
+4. A rejection is final, except for `RejectReason.OVERLOADED`, which asks the device to try later. Until an update's
+   result is known, the device assumes that it was counted if and only if it has a receipt. The device asks the gateway
+   for a missing receipt even when the round is over.
 5. A plan is checked in this order: policy, selection, labels, privacy ledger, the gateway's cosignature (in secure
    rounds; the plan waits for it), model. Policy and ledger are checked again when training is done.
 6. A device rests while one of its ``[ready]`` conditions is not met. It then defers plans, and sends what it has
    trained so far. A device that its owner has paused also defers plans, but discards its work and sends no answer.
-7. No message from others stops the device: it counts a bad one with its reason and continues.
+7. No message from others stops the device: it counts a bad message by its reason and continues.
 """
 
 from __future__ import annotations
@@ -88,8 +88,8 @@ from fleetfed.shared.wire.results import KEPT_ROUNDS, Results, short_id
 from fleetfed.shared.wire.selection import is_selected
 
 TRUST_WAIT_MS: Final = 30_000
-"""How long a plan waits for trust metadata. The broker sends both on every connect, so this is long enough. A longer
-wait would hold up the round if the device then declines."""
+"""How long a plan waits for trust metadata. The broker sends the plan and the metadata on every connect, so this is
+long enough. A longer wait would hold up the round if the device then declines."""
 TOO_SLOW_MESSAGE: Final = "the round ended before the training finished"
 MAX_CLOCK_LAG_MS: Final = 300_000
 """How far this device's clock may lag behind the coordinator's. A plan that opens within this time counts as open.
@@ -217,8 +217,9 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 self._trust_deadline = now + TRUST_WAIT_MS
                 return []
             case NodeReady(retained):
-                # The retained copy arrives after each connect, when the device has just sent everything. A live message
-                # means that the gateway started: not every broker sends it the retained presence of devices.
+                # Ignore the retained copy: it arrives after each connect, when the device has just sent everything. A
+                # live message means that the gateway has started. The device then announces itself again, because not
+                # every broker sends retained presences to the gateway.
                 return (
                     []
                     if retained or not self._online
@@ -395,7 +396,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         return []
 
     def _training_time(self, plan: Plan, now: Milliseconds) -> Milliseconds:
-        """Return the time limit of a training that starts now, minus the time for its upload; 0 for no limit."""
+        """Return the time limit of a training that starts now, leaving time for the upload; 0 for no limit."""
         budget_ms = round(1000 * plan.seconds)
         if not budget_ms:
             return 0
@@ -457,7 +458,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     def _resend_answer(self, now: Milliseconds, *, first: bool = False) -> list[Instruction]:
         """Send the latest answer if it is new or short, and ask for all other missing receipts."""
         answer = self.answer
-        # Even the request for a receipt has the update's header, with its size and hash.
+        # A paused device sends nothing, because even a request for a receipt reveals the update's size and hash.
         if answer is None or not self._online or self._paused:
             return []
         requests: list[Instruction] = [
@@ -512,7 +513,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         return [*self._set_outcome(self.answer, AnswerOutcome.UNANSWERED, ""), *self._resend_answer(now)]
 
     def _set_outcome(self, answer: Answer, outcome: AnswerOutcome, reason: str, detail: str = "") -> list[Instruction]:
-        """Record the outcome of an answer, which makes the device free for the next plan."""
+        """Record the outcome of an answer, which frees the device for the next plan."""
         answer = dataclasses.replace(answer, outcome=outcome, reason=reason or answer.reason)
         instructions: list[Instruction] = [self._save_answer(answer)]
         if outcome is not AnswerOutcome.ACCEPTED:
@@ -562,7 +563,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self._results = results
         instructions = self._record_results()
         if results.about:
-            # An answer to this device may be older than the last broadcast.
+            # These results reply to this device's request and may be older than the last broadcast, so keep that.
             self._results = broadcast
             return instructions
         instructions += self._ask_for_results()
@@ -581,7 +582,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     def _record_results(self) -> list[Instruction]:
         """Record which accepted updates are counted, as far as that has become known.
 
-        The gateway publishes a round's results before the next plan, so they are nearly always known by then.
+        The gateway publishes a round's results before the next plan, so they are nearly always known before it.
         """
         instructions: list[Instruction] = []
         for answer in self.answers:
@@ -619,7 +620,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return plan.deadline
         if self._verdict.undecided:
             return min(self._trust_deadline, plan.deadline)
-        # The arrival of model or cosignature is a separate event.
+        # No timer is needed for a missing model or cosignature, because its arrival is a separate event.
         opens_at = plan.opened - MAX_CLOCK_LAG_MS
         complete = self._find_model(plan) is not None and self._gateway_key(self._plan, opens_at) is not None
         return opens_at if complete and not self._defers_plans and not self.awaits_release else plan.deadline

@@ -16,9 +16,9 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Series
 
 MAX_BURST_READINGS: Final = 100_000
-"""A channel may deliver this many periods of history at once."""
+"""The burst size of a channel's rate limit. It lets a sensor deliver this many periods of history at once."""
 _MIN_REFILL_PER_SECOND: Final = 0.01
-"""The allowance needs a minimum rate, because the reading of a long period is stored again with each write."""
+"""The rate limit's minimum refill rate. With a long period, the same period is charged again after every write."""
 _MAX_RESULT_DELAY_SECONDS: Final = 10.0
 
 Window = tuple[Series, int]
@@ -42,7 +42,7 @@ class Demand:
 
     @classmethod
     def from_windows(cls, name: str, windows: Iterable[Window]) -> Demand:
-        """Return the demand of the released model and of the one in training."""
+        """Return the combined demand of the released model and the model in training on the channel ``name``."""
         periods = []
         ranges = []
         spans = []

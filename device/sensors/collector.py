@@ -35,7 +35,7 @@ _MAX_STORED_LABELS_PER_MACHINE: Final = 10_000
 MAX_UNSAVED_RECORDS: Final = 20_000
 _FIRST_SAVE_INTERVAL_SECONDS: Final = 2.0
 _MAX_SAVE_INTERVAL_SECONDS: Final = 600.0
-"""The interval grows, so that a new device trains soon and an old one spares its flash memory."""
+"""The interval starts short, so that a new device can train soon. It grows to this limit to reduce flash wear."""
 _SAVE_INTERVAL_GROWTH_FACTOR: Final = 1.25
 _EXPIRY_INTERVAL_SECONDS: Final = 3600.0
 _SAVE_RETRY_SECONDS: Final = 60.0
@@ -46,10 +46,10 @@ class Machine:
     """One machine in memory.
 
     Attributes:
-        monitor: computes its results.
-        buffers: its readings, by channel.
-        days: its readings on earlier days, for a forecaster.
-        labels: how much of `MAX_LABELS_PER_MACHINE` it has used.
+        monitor: computes the machine's results.
+        buffers: the machine's readings, by channel.
+        days: the machine's readings on earlier days, for a forecaster.
+        labels: the number of labels that count toward `MAX_LABELS_PER_MACHINE`.
         unsaved: the labels and alarms that are not stored yet.
     """
 
@@ -76,12 +76,12 @@ class Collector:
 
     Attributes:
         machines: the machines by name.
-        skipped: the skipped input so far.
+        skipped: counts of skipped input, by channel and cause.
         classes: the classes of the released model, if any. The caller sets them.
         has_news: whether a new machine or a label was stored. The caller resets it.
         history: `ReadingStore.shortest_history`, at most an hour old.
         write_problem: why the last write failed, or an empty string.
-        erased: the serials of the latest machines that `forget` has erased.
+        erased: the serial numbers of the machines that `forget` has most recently erased.
 
     Raises:
         StorageError: the store is unreadable or corrupt. A failed write is only counted.
@@ -178,10 +178,10 @@ class Collector:
         machine.days.on_reading(reading.time)
 
     def _on_label(self, name: str, label: Stretch | None, now: float) -> None:
-        # The labels that are waiting are older, so this one must override them.
+        # Apply the labels from other tasks first: they are older, so this label must override them.
         self._take_relayed(now)
         if label is None:
-            # Another task may still have a machine that has expired in this one.
+            # Relay `forget` first, because another task may still have a machine that has expired in this task.
             self._relay_label(name, None)
             self._remove_machine(name)
         else:
@@ -217,7 +217,7 @@ class Collector:
             raise SkippedError(Cause.FLOOD)
         _log.info("machine %r: %.0f s are labeled %r", name, label.before - label.since, label.label)
         if self.classes and label.find_class(self.classes) is None:
-            # It is kept, because a detector or a later model can use it.
+            # The label is kept anyway, because a detector or a later model can use it.
             _log.warning(
                 "label %r is not one of the classes %r, so its stretch does not train", label.label, self.classes
             )
@@ -281,7 +281,7 @@ class Collector:
                 self._remove_machine(name)
         changes = {}
         for name, machine in self.machines.items():
-            # Without a release, no result trims the buffers.
+            # Trim the buffers here. Computing a result also does that, but there are no results before a release.
             machine.recent(now)
             machine.unsaved += machine.monitor.take_alarms()
             readings = {channel: buffer.take_unsaved() for channel, buffer in machine.buffers.items()}

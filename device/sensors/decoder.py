@@ -33,7 +33,7 @@ class Decoder:
 
     Attributes:
         demands: what the models need of each channel.
-        skipped: the skipped input so far.
+        skipped: counts of skipped input, by channel and cause.
         senders: who has supplied each channel.
     """
 
@@ -76,7 +76,7 @@ class Decoder:
 
     def _candidates(self, machine: str, name: str, documents: list[Any], now: float) -> Iterator[Reading]:
         """Yield the readings of the selected records. In a batch, only some records need to have the field."""
-        missing_field = unselected = 0
+        missing_field_count = unselected = 0
         for document in documents:
             try:
                 selected = selection.select(document, self._config.channels[name].where, machine)
@@ -86,18 +86,18 @@ class Decoder:
                     unselected += 1
             except SkippedError as error:
                 if error.cause is Cause.NO_FIELD:
-                    missing_field += 1
+                    missing_field_count += 1
                 else:
                     self.skipped[name, error.cause] += 1
-        if missing_field and missing_field + unselected == len(documents):
-            self.skipped[name, Cause.NO_FIELD] += missing_field
+        if missing_field_count and missing_field_count + unselected == len(documents):
+            self.skipped[name, Cause.NO_FIELD] += missing_field_count
 
     def _unselected_fields(self, name: str, document: Any, field: str) -> dict[str, str]:
         """Return the sender fields that ``where`` does not constrain. Raise `SkippedError` if the tag is ambiguous."""
         where = self._config.channels[name].where
         sender = selection.sender_of(document, field)
         unselected = {path: text for path, text in sender.items() if path not in where and path not in self._fields}
-        # A list of changed tags may hold only one, so its first message already needs a selector.
+        # A batch of changed tags may hold only one tag, so require a selector without waiting for a second tag.
         if isinstance(document, payloads.BatchRecord) and field.lower() in selection.VALUE_KEYS:
             selectors = {path.partition(".")[0] for path in where} - {"q"}
             if not document.own_keys.isdisjoint(unselected) and document.own_keys.isdisjoint(selectors):
@@ -108,7 +108,7 @@ class Decoder:
     def _decode_reading(self, machine: str, name: str, document: Any, now: float) -> Reading:
         source = self._config.channels[name]
         demand = self.demands[name]
-        # Without a `field`, the value is bare or has the channel's name.
+        # Without a `field`, the payload is a bare number, or an object with the channel's name as a key.
         field = source.field or (name if isinstance(document, dict) else "")
         sender = self._unselected_fields(name, document, field)
         if selection.has_bad_quality(document, field):
@@ -123,13 +123,13 @@ class Decoder:
             raise SkippedError(Cause.BAD_TIME)
         if not demand.low <= value <= demand.high:
             raise SkippedError(Cause.OUT_OF_RANGE)
-        # A message that is not stored must not make the real sender ambiguous.
+        # Record the sender last, so that a skipped message cannot make the real sender ambiguous.
         self.senders[name].record_sender(machine, sender, now)
         return Reading(machine, name, time, value)
 
 
 def decode_label(message: Message, now: float) -> Stretch | None:
-    """Return the stretch in a `SensorLabel`, or None if it asks to forget the machine.
+    """Return the labeled time range of a `SensorLabel`, or None if it asks to forget the machine.
 
     Raises:
         SkippedError: the message is invalid, or is a retained copy, which would override later corrections.
@@ -141,11 +141,11 @@ def decode_label(message: Message, now: float) -> Stretch | None:
         raise SkippedError(Cause.BAD_LABEL)
     if document == {"label": "forget"}:
         return None
-    # A misspelled end would otherwise label everything up to now.
+    # Reject unknown keys, because a misspelled `before` would label everything up to now.
     if not isinstance(document, dict) or document.keys() - {"before"} != {"label", "since"}:
         raise SkippedError(Cause.BAD_LABEL)
     label = payloads.label_of(document["label"])
-    # With times, `forget` would be kept as the name of a fault, and never expire.
+    # Reject `forget` with a time range: it would be stored as the name of a fault, and never expire.
     if not label or label.lower() == "forget":
         raise SkippedError(Cause.BAD_LABEL)
     since = payloads.time_of(document, "since")

@@ -1,4 +1,4 @@
-"""Look up a machine's readings at the same time on earlier days. A week of readings would not fit in memory."""
+"""Read a machine's readings at the same time on earlier days from the store. A week would not fit in memory."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class EarlierDays:
     def _load(self, row: int, series: Series, buffers: Mapping[str, Buffer]) -> None:
         lags = day_lags(series).ravel().tolist()
         size = min(_BLOCK_ROWS, min(lags) + 1)
-        # The blocks of different machines end in different periods.
+        # Stagger the blocks by machine, so that the machines do not all read the store in the same period.
         end = row + size - (row + zlib.crc32(self._machine.encode())) % size
         longest_gap = max(channel.max_gap for channel in series.channels)
         spans = [((row - 1 - lag) * series.period - longest_gap, (end - lag) * series.period) for lag in lags]

@@ -111,7 +111,7 @@ class SensorLink:
         def handle(message: Message) -> None:
             try:
                 self._on_message(message)
-            # The connection would mistake any error for an invalid packet.
+            # Save the error for `run` to raise, because the connection would mistake it for an invalid packet.
             except Exception as error:  # noqa: BLE001
                 self._error = error
                 connection.abort(str(error))

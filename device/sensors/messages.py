@@ -24,7 +24,7 @@ class ResultState(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SensorResult:
-    """The result for one machine and one period. Only a forecaster's and a classifier's fields are omitted.
+    """The result for one machine and one period. Only forecast and class fields may be absent.
 
     Attributes:
         time: The time of the window's last row, in ISO 8601.
@@ -33,7 +33,7 @@ class SensorResult:
         version: The released model version, or 0 for none.
         channels: The channels that are missing or stuck. A value outside its range counts as missing.
         score: A detector's score, as a multiple of the machine's threshold, or null. While a sensor is missing or
-            stuck, it covers the other channels.
+            stuck, it uses the other channels.
         alarm: Whether an alarm is open. It follows the score or a fault's label with an on-delay and an off-delay.
         channel: The channel that most likely causes the score, or null without a score.
         forecast: A forecaster's value for each channel.
@@ -73,13 +73,13 @@ class SensorLabel:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SensorStatus:
-    """The state of a device. Its will is this message with `online` set to false.
+    """The state of a device. Its MQTT will is this message with `online` false.
 
     Attributes:
         online: Whether the device publishes results. Otherwise, its retained results are stale.
         problem: Reports that the settings do not fit the model, that the latest release does not load, or that the
             device cannot store or erase readings.
-        skipped: The amount of skipped input since it started, by channel and cause.
+        skipped: Counts of skipped input since the device started, by channel and cause.
     """
 
     online: bool

@@ -1,8 +1,8 @@
 """Turn one machine's latest window into a result, and remember its alarms and its stuck sensors.
 
-Alarms have an on-delay and an off-delay, as in ISA-18.2. One begins after a third of a window of scores above 1, or at
-once for a very high score. It ends after a whole window of scores up to 1. A classifier that names faults has the same
-delays. Its alarm keeps a lasting fault out of the machine's statistics.
+Alarms have an on-delay and an off-delay, as in ISA-18.2. An alarm begins once the score has been above 1 for a third of
+a window, or at once for a very high score. It ends once the score has been at most 1 for a whole window. A fault
+classifier has the same delays. Its alarm keeps a lasting fault out of the machine's statistics.
 """
 
 from __future__ import annotations
@@ -54,8 +54,10 @@ class _State:
 
     Attributes:
         alarm: the open alarm, or None.
-        rows_above, rows_below: how many consecutive scores were above 1, or were not.
-        values, repeats: each channel's last value, and for how many rows it has lasted.
+        rows_above: the number of consecutive scores above 1.
+        rows_below: the number of consecutive scores of at most 1.
+        values: each channel's last value.
+        repeats: the number of rows for which each channel has had that value.
         stuck: the stuck channels.
     """
 
@@ -86,10 +88,11 @@ class Monitor:
     """The results of one machine.
 
     Args:
-        machine: its name.
-        state: the result of `encode` before a restart, or nothing.
-        alarm_since: the start of the stored stretch of an open alarm, or None. It replaces an unreadable state.
-        serial: its `Recording.serial`. The calibration of an erased machine with the same name does not apply.
+        machine: the machine's name.
+        state: the result of `encode` before a restart, or empty.
+        alarm_since: the start time of a stored open alarm, or None. It restores the alarm if ``state`` is unreadable.
+        serial: the machine's `Recording.serial`. It distinguishes the machine from an erased one with the same name,
+            whose calibration must not be used.
 
     Attributes:
         serial: as given.
@@ -117,13 +120,13 @@ class Monitor:
         return codec.encode(self._state)
 
     def take_alarms(self) -> list[Stretch]:
-        """Return the stretches that have changed since the last call. An open alarm's stretch has no end."""
+        """Return the alarms' time ranges that have changed since the last call. An open alarm's range has no end."""
         stretches = self._unsaved
         self._unsaved = {}
         return list(stretches.values())
 
     def on_label(self, label: Stretch) -> None:
-        """Apply a label. A normal one resets stuck channels, and dismisses an alarm if it reaches its later half.
+        """Apply a label. `normal` resets stuck channels, and dismisses an alarm if it ends after the alarm's midpoint.
 
         The next calibration can then end that alarm.
         """
@@ -140,8 +143,9 @@ class Monitor:
 
         Args:
             time: the row's Unix time.
-            window: the rows up to it, of shape (rows, channels).
-            series, model: the released model's series, and that model; None before the first release.
+            window: the rows up to and including that row, of shape (rows, channels).
+            series: the model's channels and period.
+            model: the released model; None before the first release.
             precomputed: the window's `LoadedModel.anomaly` or its outputs, if the caller has computed it in a batch.
         """
         entry = model.about.get("machines", {}).get(self._machine) if model else None
@@ -185,7 +189,7 @@ class Monitor:
             elif not math.isnan(value):
                 state.values[name], state.repeats[name] = value, 1
             repeats = state.repeats.get(name, 0)
-            # A channel has no limit once all its changing readings have expired.
+            # The limit is 0 once only constant readings are stored. A stuck channel then stays stuck until it changes.
             is_stuck = repeats >= limit if limit else name in state.stuck and repeats > 1
             if is_stuck:
                 stuck.append(name)
@@ -195,7 +199,7 @@ class Monitor:
     def _hide_stuck_rows(
         self, time: float, window: Array, series: Series, stuck: tuple[str, ...]
     ) -> tuple[Array, tuple[str, ...]]:
-        """Return the window with NaN for stuck values, and their channels, so that a repair raises no alarm."""
+        """Replace stuck values by NaN, so that a repair raises no alarm. Return the window and those channels."""
         self._stuck_at |= dict.fromkeys(stuck, time)
         for name, stuck_at in list(self._stuck_at.items()):
             rows_since = round((time - stuck_at) / series.period)
@@ -271,7 +275,7 @@ class Monitor:
             state.alarm = OpenAlarm(since=self._begin_alarm(first_row), time=time)
 
     def _begin_alarm(self, since: float) -> float:
-        """Open a stretch and return its start. It continues the last one if they overlap."""
+        """Record a new alarm and return its start time. If it overlaps the previous alarm, the two are merged."""
         if self._stretch is not None and self._stretch.since <= since <= self._stretch.before:
             since = self._stretch.since
         self._unsaved[since] = Stretch(since, OPEN_END_UNIX_SECONDS, ALARM_LABEL)

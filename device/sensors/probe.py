@@ -24,7 +24,7 @@ async def probe_broker(broker: SensorBroker, prefix: str, *, version5: bool) -> 
     The will and the message are empty, so the broker retains nothing, however the test ends.
 
     Raises:
-        ConfigError: the broker does not accept one of them.
+        ConfigError: the broker does not accept the will or the retained message.
     """
     name = f"check-{os.urandom(4).hex()}"
     topic = f"{prefix}/{name}"
@@ -47,7 +47,7 @@ async def probe_broker(broker: SensorBroker, prefix: str, *, version5: bool) -> 
         finally:
             await connection.close(graceful=True)
     except (ConnectError, PublishRejectedError, SessionLostError, TimeoutError) as error:
-        # An ACL may list the service's exact topics.
+        # This is not a failure: an ACL may allow only the service's exact topics, and not the test topic.
         if isinstance(error, ConnectError | PublishRejectedError) and error.code == ReasonCode.NOT_AUTHORIZED:
             return f"wills and retained messages are untested, because the broker's ACL forbids {topic}"
         problem = f"the sensors' broker at {config.host}:{config.port} {failure} at QoS 1 ({str(error) or 'no answer'})"

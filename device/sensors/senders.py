@@ -17,7 +17,7 @@ _MAX_SENDER_FIELDS: Final = 32
 @dataclass(slots=True)
 class _LatestSender:
     names: dict[int, int]
-    """The hashes of paths and values, so that long names take no memory."""
+    """Maps each identifying field's path to its value. Both are hashed, so that long names use little memory."""
     changed_at: float = -math.inf
     time: float = -math.inf
     value: float = 0.0

@@ -51,7 +51,7 @@ _MIN_STATUS_INTERVAL_SECONDS: Final = 10.0
 _HANG_TIMEOUT_SECONDS: Final = 300
 _MAX_PROBLEM_CHARS: Final = 500
 _SILENCE_REPORT_INTERVAL_SECONDS: Final = 60.0
-"""Each report of silent sensors rewrites the status file, often on flash memory."""
+"""Reports of silent sensors are rate-limited, because each one rewrites the status file, often on flash memory."""
 _PROCESS_NICE_INCREMENT: Final = 10
 
 
@@ -290,14 +290,14 @@ def main() -> int:
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    # Python cannot exit while a thread reads sys.stdin itself.
+    # Read from a duplicate descriptor, because Python cannot exit while a thread reads sys.stdin.
     pipe = os.fdopen(os.dup(0), "rb")
     setup: Setup = pickle.load(pipe)  # noqa: S301 - from the device
     setup.configure_logging()
     priority.offer_to_oom_killer(500)
 
     def keeps_running() -> bool:
-        # The device restarts this process if the model never returns.
+        # Exit if the model hangs. The device then restarts this process.
         faulthandler.dump_traceback_later(_HANG_TIMEOUT_SECONDS, exit=True)
         return not stop.is_set()
 
@@ -308,7 +308,7 @@ def main() -> int:
             service = SensorService(setup, store, lambda: os.write(1, b"\n"), _send_health)
             service.training = pickle.load(pipe)  # noqa: S301 - from the device
             threading.Thread(target=_read_training_windows, args=(pipe, service, stop), daemon=True).start()
-            # A flood then takes little of the CPU time that a training needs.
+            # Lower the priority, so that a flood of messages takes little CPU time away from training.
             priority.lower(_PROCESS_NICE_INCREMENT)
             asyncio.run(service.run(keeps_running))
     except (FleetFedError, OSError) as error:

@@ -32,7 +32,7 @@ class LabelRelay:
 
     Attributes:
         store: this task's store.
-        others: the stores of the other tasks that watch its machines.
+        others: the stores of the other tasks that watch the same machines.
         abandoned: the stores of the tasks that the device has left.
     """
 
@@ -61,12 +61,12 @@ class LabelRelay:
         waiting = _list_inbox(inbox)
         if len(waiting) >= max_labels:
             raise OSError(f"{max_labels} labels are already waiting for that task's sensor process")
-        # The number keeps the order, whatever the clock does. Two senders may choose the same one.
+        # A sequence number keeps the order even if the clock jumps. The process ID separates two concurrent senders.
         number = int(waiting[-1].name[:_SEQUENCE_DIGITS]) + 1 if waiting else 0
         write_atomic(inbox / f"{number:0{_SEQUENCE_DIGITS}}-{os.getpid()}.json", content, mode=0o600)
 
     def receive(self) -> Iterator[tuple[str, Stretch | None]]:
-        """Yield each new label with its machine, oldest first. A restart repeats the labels until `confirm`."""
+        """Yield each new label with its machine, oldest first. Until `confirm`, a restart yields them again."""
         for path in _list_inbox(_inbox(self.store)):
             if path in self._received:
                 continue

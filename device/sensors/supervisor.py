@@ -1,4 +1,4 @@
-"""Run the sensor process for a device, and restart it whenever it ends. The device's process sees no reading."""
+"""Run the sensor process for a device, and restart it whenever it ends. Readings never enter the main process."""
 
 from __future__ import annotations
 
@@ -47,12 +47,14 @@ class Setup:
 
     Attributes:
         sensors: the owner's settings.
-        topics, client_id: its topics and its name on the sensors' broker.
-        store, max_bytes: the file for readings, and its maximum size.
+        topics: the topics for results, labels and status.
+        client_id: the MQTT client ID on the sensors' broker.
+        store: the file for readings.
+        max_bytes: the maximum size of that file.
         release: the directory of the released model.
         configure_logging: makes the process log like the device.
         same_machines: the stores of the device's other tasks that watch the same machines.
-        same_readings: those among them that have the same broker and channels.
+        same_readings: the stores of the other tasks that have the same broker and channels.
         abandoned: the stores of the tasks that the device has left.
     """
 
@@ -126,8 +128,8 @@ class SensorProcess:
     """The process of one task.
 
     Args:
-        setup: its settings.
-        on_event: called in another thread.
+        setup: the settings of the process.
+        on_event: called in another thread with each event from the process.
 
     Attributes:
         health: the last report.
@@ -151,7 +153,7 @@ class SensorProcess:
 
     @property
     def fault(self) -> str:
-        """Why the process reads no sensors or publishes no results; empty if it works, or lacks only input."""
+        """Why the process reads no sensors or publishes no results; empty if it works, even without input."""
         return self._last_crash or self.health.fault
 
     @property

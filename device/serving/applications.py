@@ -19,10 +19,10 @@ class ReleaseChoice:
     """The version for applications.
 
     Attributes:
-        model: the version.
-        card: its card; None if its file must be fetched first.
-        path: its file.
-        release: the fleet's decision.
+        model: the chosen version.
+        card: the model card; None if the model file must be fetched first.
+        path: the model file.
+        release: the manifest's entry that releases this version.
     """
 
     model: HeldModel
@@ -41,7 +41,7 @@ def choose_release(
     labels: Mapping[str, str],
     reuse: bool = True,
 ) -> ReleaseChoice | None:
-    """Return the version for applications; None to leave the one that they use.
+    """Return the version for applications; None to keep the current one.
 
     Args:
         releases: the releases in the latest manifest.
@@ -58,7 +58,7 @@ def choose_release(
     path = store.model_path(model)
     current = directory.current()
     is_here = store.has_files(model)
-    # A replayed manifest names an older decision.
+    # Ignore a release that was decided before the one in use, because its manifest may be a replay.
     if (reuse or is_here) and directory.decided_at() > release.decided:
         return None
     for released in current.retained_versions() if reuse and current is not None else ():

@@ -1,7 +1,7 @@
 """Decide when a new calibration replaces the one in use. This module does no I/O.
 
-A calibration is the entries ``anomaly`` and ``machines`` of ``model.json``. Each release renews it. Between releases it
-changes about weekly, because applications see every change as a new release.
+A calibration consists of the entries ``anomaly`` and ``machines`` of ``model.json``. Each release renews it. Between
+releases it changes only about once a week, because applications see every change as a new release.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ ENTRY_KEYS: Final = ("anomaly", "machines")
 RENEWAL_SECONDS: Final = 7 * 86_400
 _RENEWAL_GROWTH_FACTOR: Final = 2
 _MIN_EXAMPLES_FOR_FINAL_THRESHOLD: Final = 100
-"""With this many held-out examples, the threshold for a source of examples is final for its version."""
+"""With this many held-out examples, a threshold is not recomputed until the next version. This does not apply to
+per-machine thresholds."""
 
 
 def is_ready(machine: Entry | None) -> bool:
@@ -28,7 +29,7 @@ def is_ready(machine: Entry | None) -> bool:
 
 
 def windows_to_renew(machine: Entry) -> int:
-    """Return the number of normal windows that renews a machine's calibration without a release or a label."""
+    """Return how many normal windows a machine needs to be calibrated again without a new release or label."""
     needs_windows = "anomaly" in machine or "statistics" in machine
     if machine.get("is_inherited") or (needs_windows and not is_ready(machine)):
         return MIN_NORMAL_WINDOWS
@@ -48,7 +49,7 @@ def is_provisional(about: Entry, margin: float) -> bool:
 def for_new_version(old: Entry, new: Entry) -> dict[str, Any]:
     """Return the calibration of a new version. A machine without enough normal readings keeps its old one.
 
-    Otherwise a labeled fault that has lasted longer than readings are kept would stop the scores.
+    Otherwise, scoring would stop once a labeled fault outlasts the retention period of the normal readings.
     """
     if "machines" not in new or "machines" not in old:
         return dict(new)

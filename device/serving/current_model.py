@@ -1,13 +1,5 @@
 """Use the fleet's released model in an application; no identity or configuration is needed.
 
-::
-
-    from fleetfed.device import CurrentModel
-
-    model = CurrentModel("/var/lib/fleetfed/release")
-    scores = model.predict(x)  # one example, or a batch
-    print(model.classify(x), model.version)
-
 The first `predict` after a release loads the new version.
 """
 
@@ -35,7 +27,7 @@ _log = logging.getLogger(__name__)
 DEFAULT_RELEASE_DIRECTORY: Final = Path("/var/lib/fleetfed/release")
 """The directory of releases in FleetFed's images and its Ansible role."""
 _MAX_LOAD_ATTEMPTS: Final = 5
-"""A release may replace the files while they are being opened."""
+"""Loading is retried, because a release may replace the files while they are being opened."""
 
 Stamp = tuple[int, int]
 
@@ -54,6 +46,18 @@ class CurrentModel:
 
     Raises:
         ConfigError: The released model cannot be read.
+
+    Examples:
+        The device's state directory is ``state`` here. A packaged device has ``/var/lib/fleetfed``.
+
+        >>> import numpy as np
+        >>> from fleetfed.device import CurrentModel
+        >>> model = CurrentModel("state/release")
+        >>> picture = np.zeros((8, 8, 1), np.float32)
+        >>> model.predict(picture).shape
+        (10,)
+        >>> model.classify(picture) in model.classes
+        True
     """
 
     def __init__(
@@ -76,7 +80,8 @@ class CurrentModel:
 
         Args:
             x: One example in the model's input shape, or a batch of shape (n, ...). Pass a picture as uint8, and
-                other values like the device's training data. For a model with several inputs, pass a dict by name.
+                other values like the device's training data. They are converted to the model's float32 or int32.
+                For a model with several inputs, pass a dict by name.
             machine: The machine's name, if the device serves several and standardizes their readings.
 
         Returns:
@@ -107,12 +112,13 @@ class CurrentModel:
         """Return an object detector's detections, the best first, or a list of them for a batch.
 
         Args:
-            picture: One picture or a batch, as for `predict`.
+            picture: One picture as uint8 of shape (height, width, channels), or a batch, as for `predict`.
             min_score: The minimum score of a detection. Defaults to the model's threshold.
 
         Returns:
-            A structured array with the fields ``label`` (an index into `classes`), ``score`` and ``box``. A box is its
-            center x, center y, width and height, as shares of the picture.
+            A structured array of shape (detections,) with the fields ``label`` (an int32 index into `classes`),
+            ``score`` (float32) and ``box`` (float32 of shape (4,)). A box is its center x, center y, width and height,
+            as fractions of the picture.
 
         Raises:
             ConfigError: `predict` failed, or the model is not an object detector.
@@ -121,7 +127,7 @@ class CurrentModel:
             return self._refresh().detect(picture, min_score)
 
     def latest(self) -> LoadedModel:
-        """Return the latest released version, which later releases do not change. It is not thread-safe.
+        """Return a snapshot of the latest release. Later releases do not change it, and it is not thread-safe.
 
         Raises:
             ConfigError: There is no model yet.
@@ -234,7 +240,7 @@ class CurrentModel:
         raise AssertionError
 
     def _open(self, path: Path, about: Mapping[str, Any]) -> Any:
-        """Return the function for inference after a first run, which allocates its memory and verifies it."""
+        """Return the inference function. Run it once first, to allocate its memory and to verify that it works."""
         run = self._open_written_back(path) if "trainable_sha256" in about else self._open_signature(path)
         run(**{spec["name"]: np.zeros((1, *spec["shape"]), spec["dtype"]) for spec in about["inputs"]})
         return run

@@ -73,7 +73,7 @@ class ReleasedVersion:
 
     @property
     def fleet_sha256(self) -> str:
-        """The SHA-256 of that file, in hex."""
+        """The SHA-256 of `fleet_model`, in hex."""
         untuned = self.about.get("fleet", self.about)
         return str(self.about.get("trainable_sha256") or untuned.get("sha256", ""))
 
@@ -114,7 +114,7 @@ class ReleaseDirectory:
 
     Args:
         directory: created if it is missing.
-        group: name or number of the group that may read it; empty for only this process's user.
+        group: name or number of the group that may read it; if empty, only this process's user may.
 
     Raises:
         ConfigError: there is no such group, or the device's user is not a member of it.
@@ -156,15 +156,15 @@ class ReleaseDirectory:
                     "%s has a corrupt file. The version will be downloaded again if it is needed",
                     released.card.with_suffix(".*"),
                 )
-                # Without its card a version counts as missing here, while applications keep an intact model file.
+                # Deleting the card marks the version as missing. An intact model file stays for applications.
                 for path in (*corrupt, released.card):
                     path.unlink(missing_ok=True)
 
     def put(self, model: Path, card: bytes, about: Mapping[str, Any], *, derived: bytes = b"") -> ReleasedVersion:
-        """Release a version, or the one in use with other personal layers.
+        """Release a new version, or release the current version again with different personal layers.
 
         Args:
-            model: its file, which is durable and never changes; it is linked, or copied to another file system.
+            model: the model file, which must be durable and never change. It is hard-linked if possible, else copied.
             card: the encoded model card.
             about: the content of ``model.json``, which includes ``version`` and the file's ``suffix``.
             derived: content of a file for applications to use in place of ``model``; empty for none.
@@ -187,7 +187,7 @@ class ReleaseDirectory:
         disk.write(staging / "model.json", about_json)
         disk.write(staging / f"model{_CHECKSUM_SUFFIX}", _checksum(card, about_json))
         if previous is not None:
-            # A version is kept once, so that a canary release that is rolled back displaces no rollback target.
+            # Keep each version only once, so that rolling back a canary does not push out an older rollback target.
             staged_key = staged.version, staged.fleet_sha256
             others = (
                 released
@@ -218,7 +218,7 @@ class ReleaseDirectory:
         return ReleasedVersion(directory.resolve(), about)
 
     def _remove_old_versions(self, directory: Path, previous: ReleasedVersion | None) -> None:
-        """Remove older versions, and links to files of a suffix that is gone."""
+        """Remove older versions, and dangling links to files that the new version does not have."""
         kept_names = {directory.name, previous.directory.name if previous else ""}
         for path in self._versions.iterdir():
             if path.name.isdecimal() and path.name not in kept_names:
@@ -235,7 +235,7 @@ class ReleaseDirectory:
             if status.st_gid != self._group:
                 os.chown(path, -1, self._group)
             mode = 0o750 if stat.S_ISDIR(status.st_mode) else 0o640
-            # A change of the mode would wake applications that watch the directory.
+            # Skip a needless chmod, because it would wake applications that watch the directory.
             if stat.S_IMODE(status.st_mode) != mode:
                 path.chmod(mode)
 
@@ -309,7 +309,7 @@ def _group_id(group: str) -> int:
 
 def _allow_traversal(state: Path, group: int, name: str, *, keep: Path) -> None:
     """Let the group enter the state directory without reading it; log the parent directories that it cannot enter."""
-    # The device's own state directory is above that of a named task. Another group may use it already.
+    # For a named task, also open the device's top-level state directory, unless another group already has access.
     if state.parent.name == "tasks" and not (top := state.parents[1]).stat().st_mode & 0o011:
         _allow_traversal(top, group, name, keep=state.parent)
     if not _can_traverse(state, group):

@@ -1,13 +1,6 @@
 """Collect training examples in an application; no identity or configuration is needed.
 
-::
-
-    from fleetfed.device import Examples
-
-    examples = Examples("/var/lib/vision/examples", keep=5000, keep_days=30)
-    examples.add(x, label="fall")
-
-A device trains on them if ``data.path`` is that directory.
+A device trains on them if ``data.path`` is the store's directory.
 """
 
 from __future__ import annotations
@@ -37,7 +30,7 @@ from fleetfed.shared.system.files import DISK
 Arrays = ArrayLike | Mapping[str, ArrayLike]
 _DATED_ROWS = DatedRows(table="examples", time="time", correction="time")
 _MIN_CLOCK_WRITE_INTERVAL_SECONDS = 60.0
-"""Unless the clock jumps, it is written at most this often, so that counting does not wear out flash memory."""
+"""The time is saved at most this often unless it jumps, so that calls of `counts` do not wear out flash memory."""
 _NO_CLASS_MESSAGE = "because some examples have no class name, class index or one-hot vector as their label"
 
 
@@ -60,6 +53,14 @@ class Examples:
     Raises:
         ConfigError: A limit is negative, or is not a number.
         StorageError: The store cannot be written, or is corrupt. All methods raise this.
+
+    Examples:
+        >>> import numpy as np
+        >>> from fleetfed.device import Examples
+        >>> examples = Examples("examples", keep=5000, keep_days=30)
+        >>> examples.add(np.zeros((128, 3), np.float32), label="fall")
+        >>> examples.counts()
+        {'fall': 1}
     """
 
     def __init__(
@@ -92,11 +93,13 @@ class Examples:
         their dtype. Other numbers are stored as float32.
 
         Args:
-            x: The input, without a batch axis. For a model with several inputs, pass a mapping keyed by input name.
-            label: A class name, a class index or an array of targets. For a model with several outputs, pass a mapping
-                keyed by output name. Omit it for an autoencoder.
+            x: The input, in the model's input shape without a batch axis, and of any numeric dtype. For a model with
+                several inputs, pass a mapping keyed by input name.
+            label: A class name, a class index or a numeric array in the shape of one target. For a model with several
+                outputs, pass a mapping keyed by output name. Omit it for an autoencoder.
             boxes: For an object detector, in place of ``label``: ``(class, center_x, center_y, width, height)`` for
-                each object, in shares of the picture. A class is a name or an index. ``[]`` marks a false alarm.
+                each object, as fractions of the picture. A class is a name or an index. ``[]`` marks a false alarm.
+                A float array of shape (k, 5) also works.
             weight: The example's sample weight. Pass it for all examples or for none.
 
         Raises:
@@ -118,6 +121,7 @@ class Examples:
 
         Args:
             x, labels, boxes, weights: The same as for `add`, with a leading axis of length n, which may be 0.
+                So ``x`` is numeric with shape (n, ...), and ``weights`` are floats of shape (n,).
 
         Raises:
             ConfigError: The lengths differ, or `add` would reject an example.
@@ -220,7 +224,7 @@ class Examples:
 
 
 def _expire(connection: sqlite3.Connection, now: float) -> None:
-    """Follow the clock, and delete expired examples. Call it before examples with the time ``now`` are inserted."""
+    """Save the time, and delete expired examples. Call this before examples with the time ``now`` are inserted."""
     keep_seconds = store.keep_seconds(connection)
     if not keep_seconds:
         return

@@ -74,8 +74,8 @@ class ModelCommand:
         read_fd, write_fd = os.pipe()
         try:
             try:
-                # `subprocess` cannot unblock signals: the command would inherit those that this process blocks, and
-                # could not be stopped with them.
+                # `subprocess` cannot reset the signal mask. The command would inherit this process's blocked signals,
+                # so SIGTERM and SIGINT could not stop it.
                 child = os.posix_spawnp(
                     self._argv[0],
                     self._argv,
@@ -104,8 +104,8 @@ class ModelCommand:
         pipe_is_open = True
         while True:
             ended, status = os.waitpid(child, os.WNOHANG)
-            # Once the process has ended, all its output is in the pipe and is read without waiting. It may also close
-            # its output earlier.
+            # Once the process has ended, all its output is in the pipe and is read without waiting. The process may
+            # also close the pipe before it ends.
             while select.select([read_fd] if pipe_is_open else [], [], [], 0 if ended else _POLL_INTERVAL_SECONDS)[0]:
                 part = os.read(read_fd, 1 << 16)
                 pipe_is_open = bool(part)

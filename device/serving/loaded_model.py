@@ -23,9 +23,17 @@ class LoadedModel:
     """One version in memory. `CurrentModel` documents the methods.
 
     Attributes:
-        path: its file.
-        about: the content of its ``model.json``.
-        run: its function for inference; None if neither a TFLite runtime nor a module runs it.
+        path: the model file.
+        about: the content of ``model.json``.
+        run: the inference function; None if the file is not a TFLite model and no PyTorch module was given.
+
+    Examples:
+        >>> import numpy as np
+        >>> from fleetfed.device import CurrentModel
+        >>> loaded = CurrentModel("state/release").latest()
+        >>> scores = loaded.predict(np.zeros((5, 8, 8, 1), np.float32))
+        >>> scores.shape, loaded.about["name"]
+        ((5, 10), 'digits')
     """
 
     path: Path
@@ -33,7 +41,7 @@ class LoadedModel:
     run: Any
 
     def predict(self, x: ArrayLike | Mapping[str, ArrayLike], machine: str = "") -> Any:
-        """Return the outputs, in the data's units."""
+        """Return the outputs, in the data's units. Shapes and dtypes are as in `CurrentModel.predict`."""
         arrays, is_single = self._inputs(x)
         self._check_values(arrays)
         if self._scales_on_device:
@@ -50,7 +58,7 @@ class LoadedModel:
         return outputs if len(outputs) > 1 else outputs["scores"]
 
     def anomaly(self, x: ArrayLike, threshold: float | None = None, machine: str = "") -> Anomaly:
-        """Return the reconstruction error and the threshold."""
+        """Return the reconstruction error and the threshold. ``x`` is as in `CurrentModel.predict`."""
         arrays, is_single = self._inputs(x)
         if "anomaly" not in self.about:
             raise ConfigError(f"anomaly() needs an autoencoder, but {self.about['name']} is not one. Use predict()")
@@ -64,7 +72,10 @@ class LoadedModel:
         return Anomaly(float(anomaly.error[0]), threshold, int(anomaly.channel[0])) if is_single else anomaly
 
     def detect(self, picture: ArrayLike, min_score: float | None) -> Any:
-        """Return the detections in one picture, or a list of them for a batch."""
+        """Return the detections in one picture, or a list of them for a batch.
+
+        Shapes and dtypes are as in `CurrentModel.detect`.
+        """
         if "objects" not in self.about:
             raise ConfigError(f"detect() needs an object detector, but {self.about['name']} is not one. Use predict()")
         objects = Objects(**self.about["objects"])
@@ -76,7 +87,11 @@ class LoadedModel:
         return [detections.detect(output, objects, min_score) for output in outputs]
 
     def name_classes(self, outputs: Any) -> Any:
-        """Return the name of the class for the outputs of one example, or a list of names for a batch."""
+        """Return the name of the class for the outputs of one example, or a list of names for a batch.
+
+        Args:
+            outputs: The result of `predict`: float32 of shape (classes,) or (n, classes), or a dict of such arrays.
+        """
         about = self.about
         if "objects" in about:
             raise ConfigError(f"classify() needs a classifier, but {about['name']} is an object detector. Use detect()")
@@ -86,11 +101,11 @@ class LoadedModel:
         if np.isnan(scores).any():
             raise ConfigError("the model's scores are NaN for this input. Check that its values are in range")
         if scores.shape[-1] > 1:
-            numbers = scores.argmax(axis=-1)
+            class_indices = scores.argmax(axis=-1)
         else:
             # A single score belongs to the second of two classes.
-            numbers = (scores[..., 0] > (0.5 if about["probabilities"] else 0.0)).astype(np.intp)
-        return np.array(self.classes)[numbers].tolist()
+            class_indices = (scores[..., 0] > (0.5 if about["probabilities"] else 0.0)).astype(np.intp)
+        return np.array(self.classes)[class_indices].tolist()
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -99,7 +114,7 @@ class LoadedModel:
 
     @property
     def names_faults(self) -> bool:
-        """Whether this is a classifier that sees each machine relative to its normal readings."""
+        """Whether this is a fault classifier, whose input is standardized by each machine's normal readings."""
         return "anomaly" not in self.about and self._scales_on_device
 
     @property

@@ -1,9 +1,9 @@
 """Release model versions to applications on this device, after a check.
 
-The check runs in the training process between trainings, so that there is one interpreter at a time. A round
-that starts interrupts it, and after a training it waits until the update is sent. A device has few examples, and the
-quality of single versions varies. So a version is held back only if it is much worse than the one in use on the same
-examples, and by more than chance explains. Without examples, it must load and return finite numbers.
+The check runs in the training process between trainings, so that there is one interpreter at a time. A new round
+interrupts the check, which resumes only after the update is sent. A device has few examples, and the quality of single
+versions varies. So a version is held back only if it is much worse than the one in use on the same examples, and by
+more than chance explains. Without examples, it must load and return finite numbers.
 
 For an imported model, applications get the original file with the version's weights, and the check scores that file.
 """
@@ -50,7 +50,8 @@ _log = logging.getLogger(__name__)
 
 
 _MIN_STANDARD_ERRORS: Final = 3.0
-"""A version must be worse by this much to be held back. About one good version in a thousand is held back by chance."""
+"""A version must be worse by this many standard errors to be held back. About one good version in a thousand is held
+back by chance."""
 _TRANSIENT_HOLDBACKS: Final = (HeldBack.UNUSABLE, HeldBack.CRASHES, HeldBack.NOT_STORED)
 """Holdbacks that a broken runtime, a full disk or a missing permission can cause."""
 _CALIBRATE_OR_TUNE_ERRORS: Final = (
@@ -93,7 +94,7 @@ class Releases:
         directory: the directory for applications.
         trainer: measures versions if it is a `MeasuringTrainer`.
         on_state: called in the worker's thread with the result of a check.
-        personal: the ``[personal]`` table; None for none.
+        personal: the ``[personal]`` table, or None.
         probes: finds files that crash the runtime; None to skip that check.
         scales_data: whether ``data.scale`` or ``data.processing`` replaces the model's rule for pictures.
 
@@ -134,7 +135,7 @@ class Releases:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the last call of `release` succeeded, and left nothing that a repetition would try again."""
+        """Whether the last call of `release` succeeded and left nothing to retry."""
         return self._settled
 
     @property
@@ -159,7 +160,9 @@ class Releases:
         """Check a version, release it, and tune its personal layers; return False if that was interrupted.
 
         Args:
-            model, card, path: the version, its card and its file.
+            model: the version to release.
+            card: its model card.
+            path: its model file.
             interrupted: returns whether to stop.
             decision: the fleet's release of this version.
         """
@@ -170,7 +173,7 @@ class Releases:
         is_new = current is None or (version, current.fleet_sha256) != (model.version, model.sha256.hex())
         if current is None or is_new:
             try:
-                # The fleet rolls back to an older version because the one in use is not good, whatever it scores here.
+                # A rollback skips the comparison: the fleet has rejected the version in use, however it scores here.
                 is_rollback = decision.rolls_back(version)
                 check_file(path, card)
                 written_back = self._write_back(card, path)
@@ -264,7 +267,7 @@ class Releases:
     def _personalize(
         self, current: ReleasedVersion, card: ModelCard, interrupted: Callable[[], bool]
     ) -> tuple[ReleasedVersion, str]:
-        """Tune a release once for these settings; return what applications use then, and the result as text."""
+        """Tune a release, unless already done with these settings. Return the resulting release and a summary."""
         config = self._personal
         with suppress(FileNotFoundError):
             tuned_config, _, result = (
@@ -292,13 +295,13 @@ class Releases:
             f"the fleet's model {tuned.before.score:.4g} ({tuned.before.loss:.3g})"
         )
         _log.info("personal layers of version %d: %s", current.version, result)
-        # Without this file they are tuned again after the next start.
+        # A failed write is harmless: the layers are then tuned again after the next start.
         with suppress(OSError):
             (current.directory / _TUNING_RECORD_FILE).write_text(f"{config!r}\n{result}")
         return current, result
 
     def _put_untuned(self, current: ReleasedVersion, card: ModelCard, about: Mapping[str, Any]) -> ReleasedVersion:
-        """Release the version in use again, with another description and without personal layers."""
+        """Release the version in use again, with a new ``model.json`` and without personal layers."""
         written_back = b""
         if card.origin is not None:
             is_tuned = "fleet" in current.about
@@ -307,16 +310,16 @@ class Releases:
         return self.directory.put(current.fleet_model, card.encode(), about, derived=written_back)
 
     def _write_back(self, card: ModelCard, model: Path | bytes) -> bytes:
-        """Return the original file with a trainable file's weights; nothing if the model has no original.
+        """Return the original file with a trainable file's weights; empty if the model has no original.
 
         Raises:
-            HeldBackError: that has failed.
+            HeldBackError: the write-back failed.
         """
         if card.origin is None:
             return b""
         try:
             written_back = run_on(self._trainer, WriteBack(card, model), Signals())
-        # The process may hold so many examples that its memory runs out, so this reason stays on the device.
+        # Running out of memory can depend on the examples, so use `UNUSABLE`, which is redacted for privacy.
         except (ConfigError, MemoryError, ProcessFailedError, UserCodeError) as error:
             raise HeldBackError(HeldBack.UNUSABLE, f"its weights were not written back: {error}"[:300]) from error
         if not isinstance(written_back, bytes) or len(written_back) != card.origin.file.size:
@@ -366,7 +369,7 @@ class Releases:
             try:
                 return run_on(self._trainer, Measure(card, path, not self._is_failing), Signals(interrupted))
             except ProcessFailedError:
-                # The cause may be the data or their function. Only a model that fails without them is held back.
+                # The data or the data function may be the cause. Hold back only a model that also fails without data.
                 return run_on(self._trainer, Measure(card, path, read_data=False), Signals())
         except (HeldBackError, InterruptedCheckError, ProcessClosedError):
             raise
@@ -383,7 +386,7 @@ class Releases:
         return isinstance(self._trainer, TrainerProcess) and self._trainer.failed
 
     def _run_command(self, released: ReleasedVersion) -> None:
-        """Run the command ``on_model``, unless that was done for this release."""
+        """Run the command ``on_model``, unless it has already run for this release."""
         marker = released.directory / "told"
         if self._command is not None and not marker.exists():
             variables = {
@@ -403,7 +406,7 @@ def _touch(marker: Path) -> None:
 
 
 def _empty_calibration(card: ModelCard) -> dict[str, Any]:
-    """Return the entries that a model needs, without values. Such a release is calibrated again later."""
+    """Return empty calibration entries for a model. Such a release is calibrated again later."""
     empty: dict[str, Any] = {}
     if card.is_detector:
         empty["anomaly"] = None
@@ -423,7 +426,9 @@ def describe(
     """Return the content of ``model.json``, as docs/how-to/applications.md describes it.
 
     Args:
-        model, card, scores: the version, its card, and the result of its check.
+        model: the released version.
+        card: its model card.
+        scores: its scores on this device's examples.
         written_back: its written-back file; empty if applications get the fleet's file.
         scales_data: as for `Releases`.
     """
@@ -487,7 +492,7 @@ def check_file(model: Path, card: ModelCard) -> None:
     """Check that a file matches its card and that all weights are finite, which needs no runtime.
 
     Raises:
-        HeldBackError: it does not, or they are not.
+        HeldBackError: the file does not match the card, or a weight is not finite.
     """
     try:
         card.check_file(map_file(model))
@@ -502,7 +507,7 @@ def is_far_worse(before: Scores, after: Scores, metric: Metric, *, tolerance: fl
     """Return whether a version is worse than another by more than ``tolerance`` and by more than chance explains.
 
     Args:
-        before, after: scores of the same examples.
+        before, after: the old and the new version's scores on the same examples.
         metric: the metric of the scores.
         tolerance: see `worse_by`.
     """
@@ -514,7 +519,7 @@ def is_far_worse(before: Scores, after: Scores, metric: Metric, *, tolerance: fl
         before, after = linearized_f1(before[has_box]), linearized_f1(after[has_box])
     difference = after - before if metric.lower_is_better else before - after
     # Add two pseudo-examples with the largest difference that occurs, one in favor of each version. Then a few examples
-    # that agree by chance prove nothing: it takes about ten.
+    # that agree by chance are not significant: about ten are needed.
     largest = float(np.abs(difference).max())
     count = len(difference) + 2
     mean = difference.sum() / count

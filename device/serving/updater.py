@@ -83,7 +83,7 @@ class ApplicationUpdater:
         if missing is not None and (installed := self._sync.fetch_release(missing, now)):
             return installed
         if choice is None:
-            # A device that has started without a connection has no manifest, but its owner's labels still count.
+            # A device that has started without a connection has no manifest, but new labels must still recalibrate it.
             if self._releases.wants_examples:
                 self._worker.when_idle(self._releases.recalibrate)
             return None
@@ -105,14 +105,14 @@ class ApplicationUpdater:
         return None
 
     def fetch_compared_release(self, plan: Plan, now: Milliseconds) -> bool:
-        """Fetch the release that a plan compares. Return whether the wait is over, with or without the file.
+        """Fetch the release that a plan compares with. Return whether the wait is over, with or without the file.
 
-        The download outlasts the round, so that a slow link completes it for a later one.
+        The download continues after the round, so that a device on a slow link has the file for a later round.
         """
         assert plan.compare is not None
         active = self._sync.active_release
         if active is None or (active.version, active.sha256) != (plan.compare.version, plan.compare.sha256):
-            # The manifest may follow the plan. After a later decision, no manifest will name the plan's release.
+            # The manifest may arrive after the plan, so keep waiting unless a newer release has superseded the plan's.
             return active is not None and active.decided > plan.opened
         self._compared_release = active
         if self._missing_for_plan() is None or self._sync.has_rejected(active):

@@ -20,6 +20,14 @@ class Windows:
 
     Raises:
         ConfigError: ``size`` or ``step`` is less than 1.
+
+    Examples:
+        >>> from fleetfed.device import Windows
+        >>> windows = Windows(size=3)
+        >>> windows.push([1, 2, 3, 4]).tolist()
+        [[1, 2, 3]]
+        >>> windows.push([5, 6]).tolist()
+        [[4, 5, 6]]
     """
 
     def __init__(self, size: int, step: int | None = None) -> None:
@@ -38,8 +46,8 @@ class Windows:
         """Append samples to the stream, and return the windows that they complete.
 
         Args:
-            samples: Consecutive samples of shape (k,) or (k, channels), such as a whole recording. Pass a single sample
-                as ``[sample]``.
+            samples: Consecutive samples of shape (k,) or (k, channels) and any dtype, such as a whole recording. Pass a
+                single sample as ``[sample]``.
 
         Returns:
             A new array of shape (n, size) or (n, size, channels), in the samples' dtype. n may be 0.

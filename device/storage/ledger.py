@@ -37,8 +37,8 @@ class PrivacySpending:
     """The privacy spending in one task of a fleet.
 
     Attributes:
-        participations: DP rounds for which an update was made.
-        rounds: the last such round for each coordinator key. The key is in hex, or empty if it is not known.
+        participations: the number of DP rounds for which the device made an update.
+        rounds: the device's last DP round for each coordinator key. The key is in hex, or empty if it is not known.
         last_plan: header hash of the plan that was debited last.
         most: the maximum participations that the last plan and the policy allowed. It is only for display.
         cost: the total privacy cost (`fleetfed.shared.privacy.cost`).
@@ -69,7 +69,7 @@ class PrivacySpending:
         )
 
     def discard_untrusted(self, is_trusted: Callable[[KeyId], bool]) -> PrivacySpending:
-        """Return the spending without the rounds of coordinators that are not trusted; its participations stay."""
+        """Return the spending without the rounds of untrusted coordinators. The participation count is unchanged."""
         rounds = {key: last for key, last in self.rounds.items() if not key or is_trusted(KeyId(bytes.fromhex(key)))}
         if len(rounds) == len(self.rounds):
             return self
@@ -90,7 +90,7 @@ class _LedgerFile:
 
 
 class Ledger:
-    """The ledger's file, which is replaced as a whole and has a digest. It has an account for each fleet and task.
+    """The ledger file, with an account for each fleet and task. It has a checksum and is replaced atomically.
 
     Args:
         path: the ledger's file. If it is missing, the ledger is empty.
@@ -143,7 +143,7 @@ class Ledger:
         """Make the spending in a task durable.
 
         Raises:
-            LocalProtocolError: it is less than before.
+            LocalProtocolError: the spending has decreased.
         """
         with self.lock:
             previous = self.spending(fleet, task)
@@ -156,7 +156,7 @@ class Ledger:
         return self._update_accounts(task, lambda spending: spending.discard_untrusted(is_trusted))
 
     def forget_plans(self, task: str = "") -> None:
-        """Forget which plans were debited, because an answer may be lost: a second one would have to be charged."""
+        """Forget which plans were debited. Call this if an answer was lost, so that a second answer is charged."""
         self._update_accounts(task, lambda spending: replace(spending, last_plan=b""))
 
     def _update_accounts(self, task: str, change: Callable[[PrivacySpending], PrivacySpending]) -> bool:

@@ -77,7 +77,7 @@ class Outbox:
                 disk.remove(path)
 
     def answers(self) -> list[Answer]:
-        """Return the answers that have a file, as they were when it was written."""
+        """Return the answers that have a file. Their outcomes are still pending, because files are not updated."""
         return [file.answer for file in self._files.values()]
 
     def has_message(self, plan: bytes) -> bool:

@@ -19,7 +19,7 @@ class HeldModel:
     Attributes:
         version: the version number in its manifest.
         sha256: the file's hash.
-        card: digest of the model card, which names its file.
+        card: digest of the model card, which is also the name of the card's file.
     """
 
     version: Positive
@@ -54,9 +54,11 @@ class Answer:
     """The record of the device's one answer to a plan.
 
     Attributes:
-        round, plan: number of the round, and header hash of its plan.
+        round: number of the round.
+        plan: header hash of the round's plan.
         kind: an update or a decline.
-        message_id, header: id and header hash of the signed message.
+        message_id: id of the signed message.
+        header: header hash of the signed message.
         expires: the latest time at which the round ends.
         size: bytes of the signed message.
         outcome: the state of the answer.
@@ -105,5 +107,5 @@ class DurableState:
 
 
 def model_of(release: Release) -> HeldModel:
-    """Return a release's model, as the store names it."""
+    """Return the `HeldModel` that identifies a release's file in the store."""
     return HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)

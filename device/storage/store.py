@@ -6,7 +6,7 @@
       lock           held by the running process
       format         see `fleetfed.shared.system.state_directory`
       record         floors, models, outcomes of the latest answers; see `fleetfed.shared.system.mirrored_file`
-      ledger         see `fleetfed.device.storage.ledger`; the record has its minimum of participations
+      ledger         see `fleetfed.device.storage.ledger`; the record holds a lower bound of its participations
       hedge          32 random bytes that go into every mask's seed; made once
       sequence       see `fleetfed.shared.trust.sequence`
       revoked        the authority's latest revocation list, as signed
@@ -18,7 +18,7 @@
       status.json    for people and monitoring
       tasks/NAME/    the same for each named task, except for the ledger, trust metadata and revocations
 
-There are two kinds of commits: writing the record makes a model current, and renaming an answer's file makes an
+There are two kinds of commits: writing the record makes a model current, and renaming an answer's file commits that
 answer. Files that neither refers to are left over from a crash, and the next start removes them. Partial downloads need
 no commit: their chunks are compared with the manifest's hashes each time that a download continues.
 """
@@ -177,7 +177,7 @@ class DeviceStore:
             self.ledger = ledger or Ledger(directory / "ledger", disk=self._disk)
             self.ledger.require(self._record.spent)
             if record is None:
-                # If it was deleted, the device no longer knows which plans it has answered.
+                # If the record was deleted, the device no longer knows which plans it has answered.
                 self.ledger.forget_plans(task)
             self._outbox = Outbox(self._answers, disk=self._disk, on_corrupt=partial(self.ledger.forget_plans, task))
             self.discard_unusable_models()
@@ -216,7 +216,7 @@ class DeviceStore:
 
         Args:
             version: the version of a manifest.
-            signer: key of the coordinator that signed it; `discard_untrusted` undoes what it raised.
+            signer: key of the coordinator that signed it; `discard_untrusted` lowers the floor if this key loses trust.
         """
         if version > self._record.floor:
             highest_floors = sorted(self._record.floors.items(), key=lambda item: item[1])[1 - _MAX_FLOOR_SIGNERS :]
@@ -238,7 +238,7 @@ class DeviceStore:
         if len(floors) == len(record.floors) and not untrusted:
             return discarded_rounds
         highest = max(record.floors.values(), default=0)
-        # A floor above all recorded ones was raised before the record had keys, and stays.
+        # A floor above all per-key floors was raised without a recorded signer, so it is kept.
         floor = record.floor if record.floor > highest else max(floors.values(), default=0)
         plans = {answer.plan for answer in untrusted}
         outcomes = tuple(answer for answer in record.outcomes if answer.plan not in plans)
@@ -264,10 +264,10 @@ class DeviceStore:
         """Drop corrupt files, and cards that this version does not understand. Return whether a model was lost.
 
         The floor stays. A model that has lost only its card stays in the record, and its file stays on disk. Otherwise,
-        the device would accept any architecture and any weights next, as a new one does.
+        the device would next accept any architecture and any weights, like a new device.
 
         Args:
-            older: whether to also verify the model before the current one. The next installation deletes it.
+            older: whether to also verify the model before the current one. The next installation deletes that model.
         """
         for path in self._cards.glob("*.card"):
             try:
@@ -307,14 +307,14 @@ class DeviceStore:
         """Keep the file of the fleet's active release for comparisons, whichever version applications use."""
         active = model_of(release) if release else None
         if active in self._record.models:
-            # This saves a write in every round. The file cannot be removed before the record's next write.
+            # Skip the write, which would happen in every round. The file is safe until the record's next write.
             self._record = replace(self._record, active=active)
             self._mark_checked()
         elif active != self._record.active:
             self._write_record(replace(self._record, active=active))
 
     def _mark_checked(self) -> None:
-        """Note that the active release has passed the step bound. The record's next write makes that durable."""
+        """Mark the active release as having passed the step bound. The record's next write makes that durable."""
         record = self._record
         if record.active is not None and record.active not in record.checked:
             self._record = replace(record, checked=(record.active, *record.checked)[:_MAX_CHECKED_RELEASES])
@@ -322,8 +322,9 @@ class DeviceStore:
     def release_to_score(self, query: ComparisonQuery, model: HeldModel, policy: Policy) -> Path:
         """Return the file of the release that a plan compares its ``model`` with.
 
-        A file that this device has not accepted as a version may be at most one step away from the model. Version
-        numbers do not widen this bound, because the coordinator chooses them.
+        Unless this device has already accepted the file as a version, it may differ from ``model`` by at most the
+        policy's ``largest_step``. A gap in version numbers does not widen this bound, because the coordinator chooses
+        them.
 
         Raises:
             RemoteProtocolError: `WRONG_MODEL` or `LARGE_STEP`.
@@ -480,10 +481,10 @@ class DeviceStore:
         return model
 
     def install_release(self, release: Release) -> None:
-        """Make a model file of a downloaded release, for `model_path`; call `keep_release` to keep it.
+        """Unpack a downloaded release to its `model_path`; call `keep_release` to keep it.
 
         Its card must be on disk. The step bound does not apply, because no round trains a release.
-        `release_to_score` applies it before a round scores one.
+        `release_to_score` applies the bound before a round scores a release.
 
         Raises:
             RemoteProtocolError: the file is corrupt, or does not match its card.
@@ -549,7 +550,7 @@ class DeviceStore:
         return self.ledger.spending(fleet, self.task)
 
     def debit(self, fleet: str, spending: PrivacySpending) -> None:
-        """Make privacy spending durable: first in the ledger, then in the record, which detects an older ledger."""
+        """Make privacy spending durable: in the ledger, then in the record, which detects a rolled-back ledger."""
         self.ledger.save(fleet, spending, self.task)
         if self.ledger.spent != self._record.spent:
             self._write_record(replace(self._record, spent=self.ledger.spent))

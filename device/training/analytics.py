@@ -37,7 +37,7 @@ _MIN_SAMPLED_EXAMPLES: Final = 64
 
 
 def count_holdout(trainer: Trainer, task: TrainingTask, query: CountQuery) -> tuple[float, ...]:
-    """Return the counts of the initial model's predictions on the held-out examples, or nothing.
+    """Return the counts of the plan's model's predictions on the held-out examples; empty if there are none.
 
     Raises:
         TrainingCancelledError: ``task.cancelled`` returned true.

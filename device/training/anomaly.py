@@ -26,11 +26,22 @@ class Anomaly:
 
     Attributes:
         error: The mean squared difference between input and reconstruction. Differences are in standard deviations if
-            the input is standardized, and otherwise in the input's unit. It is a float for
-            one example, and has shape (n,) for a batch. For a detector of channels, it is the larger of the window's
-            Mahalanobis distance and its error, relative to what is usual for the machine (docs/how-to/sensors.md).
+            the input is standardized, and otherwise in the input's unit. It is a float for one example, and float64 of
+            shape (n,) for a batch. For a detector of channels, it is the larger of the window's Mahalanobis distance
+            and its error, relative to what is usual for the machine (docs/how-to/sensors.md).
         threshold: The error above which an example is an anomaly.
-        channel: The index of the channel, along the input's last axis, that most likely causes the error.
+        channel: The index of the channel, along the input's last axis, that most likely causes the error. It is an int
+            for one example, and intp of shape (n,) for a batch.
+
+    Examples:
+        The fleet trains an autoencoder, and this device's normal readings are from 0 to 1.
+
+        >>> import numpy as np
+        >>> from fleetfed.device import CurrentModel
+        >>> model = CurrentModel("state/release")
+        >>> anomaly = model.anomaly(np.full(model.about["inputs"][0]["shape"], 50.0))
+        >>> anomaly.is_anomaly, anomaly.error > anomaly.threshold
+        (True, True)
     """
 
     error: Any
@@ -39,7 +50,7 @@ class Anomaly:
 
     @property
     def is_anomaly(self) -> Any:
-        """Whether the error exceeds the threshold or is NaN: a bool for one example, and shape (n,) for a batch."""
+        """Whether the error exceeds the threshold or is NaN: one bool, or bool of shape (n,) for a batch."""
         normal = self.error <= self.threshold
         return ~normal if isinstance(normal, np.ndarray) else not normal
 
@@ -53,7 +64,9 @@ def detect(
     """Score a batch. Devices, applications, simulations and backtests all use this.
 
     Args:
-        x, outputs, std: as for `channel_errors`.
+        x: the inputs, of shape (n, ..., channels).
+        outputs: the model's reconstructions of ``x``.
+        std: as for `channel_errors`.
         entry: the machine's ``anomaly`` entry; empty if it has none.
         threshold: the largest normal error.
     """
@@ -69,7 +82,7 @@ def detect(
 
 
 def detect_during_outage(window: NDArray[Any], entry: Mapping[str, Any]) -> Anomaly | None:
-    """Score a window by the distance of its working channels; None if there are none.
+    """Score a window by the Mahalanobis distance of its working channels; None if there are none.
 
     The model is not run, because it needs all channels.
 
@@ -92,7 +105,7 @@ def channel_errors(x: NDArray[Any], outputs: NDArray[Any], std: Sequence[float])
     """Return mean squared errors of shape (n, channels), from inputs and outputs of shape (n, ..., channels).
 
     ``std`` has the standard deviation of each channel if the file standardizes its input, and is otherwise empty.
-    Errors are divided by it, so that a channel with a large variance cannot hide a fault in a quiet one.
+    Differences are divided by it, so that a channel with a large variance cannot hide a fault in a quiet one.
     """
     difference = outputs.reshape(x.shape).astype(np.float64) - x
     if std:

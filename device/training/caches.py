@@ -19,7 +19,7 @@ _DECODED_DIRECTORY: Final = "decoded"
 _FEATURES_FILE: Final = "features.db"
 SWEEP_INTERVAL_SECONDS = 600.0
 STORE_SWEEP_INTERVAL_SECONDS = 5.0
-"""One query shows whether an example store has changed, so ``forget`` can take effect much sooner."""
+"""An `Examples` store is swept more often, so that ``forget`` takes effect soon. One query shows if it has changed."""
 
 
 def with_cache(config: DeviceConfig) -> DeviceConfig:
@@ -44,7 +44,7 @@ def sweep(config: DeviceConfig, stop: threading.Event) -> None:
     while not stop.is_set():
         cache.delete_orphans(config.state / _DECODED_DIRECTORY, media.listing(path) if path else ())
         try:
-            # A training in progress may still add the features of an example that is gone.
+            # Also sweep when the features change: a running training may add those of a deleted example.
             if (state := (features.stat().st_mtime_ns, sources.stamp(config.data))) != swept_state:
                 FeatureStore(features, config.data).sweep(check=swept_state is None)
                 swept_state = state

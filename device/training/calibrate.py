@@ -45,7 +45,7 @@ def calibrate_detector(
     """Return the ``anomaly`` entry for one machine's held-out examples, or None as `describe_threshold` does.
 
     A detector of channels uses all of the machine's windows, because the held-out ones overlap the others anyway.
-    ``machine`` is their origin, if they come from timed readings.
+    ``machine`` is the source of the examples, if they come from timed readings.
 
     Raises:
         InterruptedCheckError: ``interrupted`` returned true.
@@ -96,10 +96,10 @@ def _calibrate_windows(
     is_ignored = is_dead.copy()
     history_seconds = machine.before - machine.since if machine else len(windows) * series.period
     if history_seconds < DAY_SECONDS:
-        # A machine that is still warming up would soon leave its usual level.
+        # Ignore drifting channels: a machine that is still warming up would soon raise a false alarm.
         levels = x[:, -window_score.SCORED_ROWS :].mean(axis=1, dtype=np.float64)
         is_ignored |= find_drifting(levels, levels.var(axis=0) + 1e-11)
-    # The model needs all channels.
+    # The model needs all channels, so its reconstruction error is ignored if any channel is dead.
     error_weights = np.zeros(len(is_dead)) if is_dead.any() else window_score.fit_error_weights(errors)
     return {
         "threshold": margin,

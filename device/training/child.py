@@ -2,7 +2,7 @@
 
 The device (`fleetfed.device.training.supervisor`) sends a `Setup`, then one `Work` at a time. Another `Setup` switches
 to another task's trainer. The main thread does the work and replies with `Returned` or `Raised`. A second thread
-receives the `Signal` messages and sends a `Heartbeat` every second meanwhile.
+receives the `Signal` messages and sends a `Heartbeat` every second during the work.
 """
 
 from __future__ import annotations
@@ -70,8 +70,9 @@ class Heartbeat(NamedTuple):
         steps: the value of `progress.steps`.
         processor: CPU time so far, in seconds.
         resident, peak: current and peak resident memory, in bytes.
-        is_reading, left_out: as in `Reading`, for the current work.
-        read_seconds: the value of `Reading.seconds`.
+        is_reading: whether examples are being loaded.
+        left_out: `LoadStats.left_out` for the current work.
+        read_seconds: the value of `LoadStats.seconds`.
     """
 
     steps: int = 0
@@ -189,7 +190,7 @@ class _Server:
                 self._send(reply)
             except (pickle.PicklingError, TypeError, AttributeError) as error:
                 self._send(Raised(UserCodeError(f"the trainer's result must be numbers and NumPy arrays: {error}")))
-            # A result is as large as the model.
+            # Free the result now, because it is as large as the model.
             del message, reply
 
     def _run_work(self, work: Work[Any], trainer: Callable[[], Trainer]) -> Returned | Raised:
@@ -206,7 +207,7 @@ class _Server:
             return Raised(UserCodeError(f"{type(error).__name__}: {error}"))
 
     def _is_set(self, requested: Signal) -> bool:
-        # A trainer calls this after each batch.
+        # A trainer calls this after each batch, so each call counts as progress for the hang detection.
         progress.advance()
         return requested in self._signals
 

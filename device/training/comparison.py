@@ -1,6 +1,7 @@
 """Score the active release on the same held-out examples as the plan's model.
 
-An update has both scores or neither. If a device could omit one, a coordinator could leave a single device in its sum.
+An update has both scores or neither. If devices could omit a score, a malicious coordinator could arrange for only one
+device to report it, and so read that device's score.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def compare(
     """Score the release on the held-out examples, and also the task's model unless ``known_scores`` is given.
 
     Returns:
-        Both scores, or None if there are no such examples or the trainer cannot evaluate at all.
+        Both scores, or None if there are no held-out examples or the trainer cannot evaluate at all.
 
     Raises:
         TrainingDeclinedError: `CANNOT_ANSWER`: a score is missing or impossible, or the examples differ.

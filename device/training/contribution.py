@@ -1,7 +1,7 @@
 """Decline a plan to which the device would contribute nothing.
 
-A gateway cannot see what a masked update holds, so it counts an update of zeros toward the cohort. A sum of one real
-answer and four of zeros is that one answer.
+A gateway cannot see what a masked update holds, so it counts an update of zeros toward the cohort. The sum of one real
+update and four all-zero updates would reveal the real update.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _MIN_PARTIAL_FRACTION: Final = 0.01
 
 
 class EmptyUpdateError(TrainingDeclinedError):
-    """Raised if the update would be zeros. That depends on the values of the device's examples."""
+    """Raised if the update would be zeros. Whether that happens depends on the device's examples."""
 
 
 def check_contribution(trained: Trained, plan: Plan) -> None:

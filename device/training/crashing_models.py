@@ -1,8 +1,8 @@
 """Find and remember model files that crash the TFLite runtime on this device.
 
-The coordinator runs each file before it publishes it, but on another processor, and the file may be malicious. A file
-that crashes on random numbers is not released to applications and not trained again. The device stays ready for other
-files.
+The coordinator runs each file before it publishes it, but possibly on a different CPU architecture, and the file may be
+malicious. A file that crashes on random numbers is not released to applications and not trained again. The device stays
+ready for other files.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ class Probes:
     """Runs graphs in the training process and remembers which ones crash. Only the worker's thread uses it.
 
     Args:
-        process: the training process of the built-in trainer; None for any other trainer, which probes nothing.
+        process: the training process of the built-in trainer; None for any other trainer, in which case nothing is
+            probed.
     """
 
     def __init__(self, process: TrainerProcess | None = None) -> None:

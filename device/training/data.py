@@ -33,15 +33,27 @@ _MAX_LISTED_CLASSES: Final = 20
 
 
 class TrainingData:
-    """Training and held-out examples from the configured source. A sensor is read each time.
+    """Training and held-out examples from the configured source. A ``data.function`` is called for every read.
 
     Args:
         config: the ``[data]`` table.
-        arrays: examples in memory, as for `dataset.load`.
+        arrays: examples in memory, such as ``(x, y)``. ``x`` is numeric with shape (n, ...). ``y`` has integer or
+            string labels of shape (n,), or other numeric targets of shape (n, ...).
         on_note: called with each new remark on the data; by default it is logged.
 
     Attributes:
         config: as given.
+
+    Examples:
+        A trainer's factory passes the ``data`` of its `DeviceConfig` instead.
+
+        >>> from pathlib import Path
+        >>> import numpy as np
+        >>> from fleetfed.device import DataConfig, TrainingData
+        >>> training, held_out = TrainingData(DataConfig(path=Path("data/d-01.npz"))).read(None)
+        >>> x, y = training.batch(np.arange(16))
+        >>> x.shape, x.dtype.name, y.shape, y.dtype.name
+        ((16, 8, 8, 1), 'float32', (16,), 'int32')
     """
 
     def __init__(
@@ -62,7 +74,7 @@ class TrainingData:
 
     @contextmanager
     def read_once(self) -> Iterator[None]:
-        """Repeat the result of the first `read` in this block, even if the source is a sensor or changes."""
+        """Repeat the result of the first `read` in this block, even if the source is a function or has changed."""
         self._reads_once = True
         try:
             yield
@@ -86,7 +98,7 @@ class TrainingData:
         is_stale = not self._is_pinned and (config.function or origin != self._origin)
         self._is_pinned = self._reads_once
         if is_stale or not self._has_cached_result:
-            # Old and new examples may not fit into the memory together.
+            # Free the old examples first, because old and new ones may not fit in memory together.
             self._parts = None
             self._problem = None
             self._origin = origin
@@ -111,7 +123,7 @@ class TrainingData:
 
     @property
     def _has_cached_result(self) -> bool:
-        """Whether the last reading gave a result that holds until the source's stamp changes."""
+        """Whether the result of the last `read` stays valid until the source's stamp changes."""
         if self._problem is None:
             return self._parts is not None
         # An I/O error or a missing permission can end without any change to the file.
@@ -119,7 +131,8 @@ class TrainingData:
 
     def batches(self, card: ModelCard, *, evict: bool = True) -> Batches:
         """Return the source of batches of the examples that were read last; see `FeatureCache.batches`."""
-        # Standardized values, and so their features, change with the statistics. Windows are chosen again each time.
+        # Do not cache features that change between reads: standardized inputs depend on the machine's statistics, and
+        # sensor windows are selected again each time.
         if self._parts is None or self._origin[-1] != card or card.scales_on_device or self.has_readings(card):
             return uncached
         return self._features.batches(self._parts[0], card, stamp=self._origin[0], evict=evict)
@@ -129,7 +142,7 @@ class TrainingData:
         return self._arrays is None and has_readings(self.config, card)
 
     def read_if_available(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
-        """Return the training and the held-out examples; a sensor is read only if that was never done.
+        """Return the training and the held-out examples; a data function is called only if it has not run yet.
 
         Args:
             card: card of the model that the examples must fit.

@@ -51,9 +51,10 @@ class Call:
     Attributes:
         action: what to do; `Action.PREPARE` needs only ``device`` and ``card``.
         device: whose data to use.
-        card, model: the content of these files.
+        card: the encoded model card.
+        model: the content of the model file.
         training, eligibility, since: as in `TrainingTask`.
-        rng: the state of its generator, as `pack_rng` returns it.
+        rng: the state of the task's random generator, as `pack_rng` returns it.
         seconds: the time after which to stop training and return the partial work.
     """
 
@@ -70,7 +71,7 @@ class Call:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Figures:
-    """The numbers of `Trained`, under the same names."""
+    """The scalar fields of `Trained`, under the same names."""
 
     examples: Count = 0
     seen: Count = 0
@@ -104,7 +105,7 @@ class Reply:
 
 
 def pack_rng(rng: np.random.Generator) -> bytes:
-    """Return the state of an unused PCG64, whose two numbers are too large for msgpack."""
+    """Return the state of an unused PCG64 generator as bytes. Its two 128-bit integers are too large for msgpack."""
     state = rng.bit_generator.state["state"]
     return b"".join(state[name].to_bytes(16) for name in ("state", "inc"))
 

@@ -52,6 +52,17 @@ class FlowerTrainer:
 
     Raises:
         ConfigError: ``client`` is not such a client, or it is not an app and has a ``node_config`` or ``run_config``.
+
+    Examples:
+        ``client_app.py`` is your Flower app, and a function in it returns the initial ``ArrayRecord``.
+
+        >>> import fleetfed
+        >>> from client_app import app, initial_arrays
+        >>> from fleetfed.device import FlowerTrainer
+        >>> clients = [FlowerTrainer(app, run_config={"iterations": 1})] * 3
+        >>> run = fleetfed.simulate(fleetfed.from_flower(initial_arrays()), clients, rounds=2, progress=False)
+        >>> run.history[-1]["contributors"]
+        3
     """
 
     def __init__(
@@ -104,7 +115,7 @@ class FlowerTrainer:
                 arrays, examples, metrics = self._client.fit(list(initial.values()), self._config_for(task))
             else:
                 arrays, examples, metrics = self._node.fit(task, initial, self._config_for(task))
-            # They may be views of a model that the next client overwrites.
+            # Copy the arrays, because they may be views of a model that the next client overwrites.
             arrays = [np.array(array) for array in arrays]
         if examples < (needed := max(task.eligibility.minimum_examples, 1)):
             detail = f"too few examples (found {examples}, need {needed})"
@@ -161,12 +172,12 @@ class FlowerTrainer:
         return Evaluated(1 - accuracy if loss is None else loss, accuracy, int(examples))
 
     def _config_for(self, task: TrainingTask) -> dict[str, Any]:
-        # `fleetfed-device check` has the round 0, and Flower counts from 1.
+        # `fleetfed-device check` uses round 0, but Flower counts rounds from 1.
         return dict(self._config(max(task.round, 1)) if callable(self._config) else self._config)
 
 
 def _find_metric(metrics: Mapping[str, Any], *endings: str) -> float | None:
-    """Return the number with the shortest name that has one of these endings, which are tried in order."""
+    """Return the metric whose name has one of these endings. Earlier endings win, then shorter names."""
     for ending in endings:
         for name in sorted(metrics, key=len):
             if name.lower().endswith(ending) and isinstance(metrics[name], Real):
@@ -175,7 +186,7 @@ def _find_metric(metrics: Mapping[str, Any], *endings: str) -> float | None:
 
 
 def _check_loss(loss: float) -> float:
-    """Return a loss as an update can report it, which is never below 0."""
+    """Clamp a loss to at least 0, as an update requires. Decline the plan if the loss is not finite."""
     if not math.isfinite(loss):
         raise TrainingDeclinedError(DeclineReason.DIVERGED, f"the Flower client's loss is {loss}")
     return max(loss, 0.0)

@@ -78,7 +78,7 @@ class AppNode:
         reply = self._send("evaluate", task, arrays, config)
         if reply is None:
             return 0, {}
-        # As in Flower, the node still trains.
+        # As in Flower, a failed evaluation does not stop the node from training.
         if reply.has_error():
             _log.warning("the Flower app's evaluation replied with an error: %s", reply.error.reason)
             return 0, {}
@@ -86,12 +86,12 @@ class AppNode:
 
     def _send(self, kind: str, task: TrainingTask, arrays: Mapping[str, Array], config: Mapping[str, Any]) -> Any:
         """Return the app's reply, or None if it has no function for this kind of message."""
-        # `fleetfed-device check` has the round 0, and must not change the device's state.
+        # `fleetfed-device check` uses round 0, and must not change the device's state.
         file = self.state_file if task.round else None
         if file is not None:
             self._state = read_state(file, task.since)
         context = Context(0, self._id, dict(self.node_config), self._state, dict(self.run_config))
-        # Flower has no public way to ask for an app's functions or its form, so they are inferred from its errors.
+        # No public API shows which functions an app has or whether it uses `client_fn`, so infer that from errors.
         try:
             reply = self.app(self._message(kind, max(task.round, 1), arrays, config), context)
         except KeyError as error:

@@ -35,7 +35,7 @@ _MAX_HEADER_BYTES: Final = 1024
 
 
 def build_optimizer(training: Training, *, noise: int) -> Rule:
-    """Return the plan's optimizer for the interpreter; the noise of dropout starts at ``noise``."""
+    """Return the plan's optimizer for the interpreter; ``noise`` seeds the dropout masks."""
     common: dict[str, Any] = {
         "lr": training.learning_rate,
         "weight_decay": training.decay,

@@ -89,7 +89,7 @@ def tune(
         config: the ``[personal]`` table.
         interrupted: called before every batch; returns whether to stop.
         module: as for `Model`.
-        batches: reads the examples.
+        batches: reads batches of examples, possibly from a feature cache.
 
     Raises:
         ConfigError: as `personal_tensors`, or there are no held-out examples.
@@ -122,7 +122,7 @@ def _run_sgd(
     config: PersonalConfig,
     interrupted: Callable[[], bool],
 ) -> Floats:
-    """Train the selected weights by SGD with momentum; return all weights. The file's optimizers move all layers."""
+    """Train only the selected weights, which the file's optimizers cannot do. Return all weights."""
     weights = model.get_weights()
     velocity = np.zeros(is_tuned.sum(), dtype=np.float32)
     order = np.resize(np.random.default_rng(0).permutation(len(data)), (config.batches, model.card.batch))

@@ -29,8 +29,8 @@ class Rehearser:
     """The rehearsal of one training.
 
     Args:
-        task: the training. Its card must have a ``rehearsal``.
-        cache: keeps the outputs of a frozen base for these examples, from round to round.
+        task: the training task. Its card must have a ``rehearsal``.
+        cache: keeps the outputs of a frozen base for the rehearsal examples, from round to round.
 
     Raises:
         ConfigError: the examples do not fit the model.
@@ -43,7 +43,7 @@ class Rehearser:
         self._order = _epochs(len(self._examples), task.rng)
 
     def mix(self, model: Model, x: Array, y: Array, w: Array | None) -> tuple[Array, Array, Array | None]:
-        """Return the device's own examples, targets and weights, filled up to a whole batch."""
+        """Return the device's own examples, targets and weights, padded to a full batch with rehearsal examples."""
         count = model.card.batch - len(y)
         indices = np.fromiter(itertools.islice(self._order, count), np.intp)
         old_x, logits = self._batches(model, self._examples, indices)

@@ -4,10 +4,9 @@ The process starts when there is work, and ends after `IDLE_TIMEOUT_SECONDS` wit
 cases:
 
 1. It has neither made progress nor used the processor for ``run.hang_seconds``.
-2. Its work was cancelled, and it has made no progress for `CANCEL_TIMEOUT_SECONDS`. This finds endless loops. The limit
-grows
-   to three times the longest pause in any work that ended, so that a slow sensor is not taken for a hang.
-3. Its work was cancelled five times ``run.hang_seconds`` ago, and has not stopped.
+2. Its work was cancelled, and it has made no progress for `CANCEL_TIMEOUT_SECONDS`. This finds endless loops. The
+   limit grows to three times the longest pause in any finished work, so that a slow sensor is not taken for a hang.
+3. Its work has not stopped within 5 * ``run.hang_seconds`` of being cancelled.
 
 Progress is a call of a `Signals` function, a batch of a data function, or a block of a data file.
 Time in which the device itself was frozen, as in a paused container or virtual machine, does not count.
@@ -94,7 +93,7 @@ class ProcessSlot:
     def fork(self) -> None:
         """Start the first process as a fork, which saves the time of its imports. Call this before any key is loaded.
 
-        It does nothing without users, and where a fork is not safe: on macOS, and once there are threads.
+        It does nothing if no task uses the slot, or where a fork is not safe: on macOS, and once there are threads.
         """
         if self.users and sys.platform == "linux" and threading.active_count() == 1:
             with contextlib.suppress(OSError):
@@ -117,7 +116,7 @@ class TrainerProcess:
         peak: the peak memory of any of the processes, in bytes.
         delays: the time of this task's work that was not training time.
         reads_long: whether the current work is late, because reading examples or starting the process took long.
-        left_out: as in `Reading`, for this task.
+        left_out: `LoadStats.left_out` for this task.
         on_reading: called when ``reads_long`` or ``left_out`` changes.
     """
 
@@ -211,7 +210,7 @@ class TrainerProcess:
             self._end()
 
     def renew(self) -> None:
-        """End the process unless it has work. The next one imports all code, and reads all data, again."""
+        """End the process unless it is busy, so that the next process imports all code and reads all data again."""
         if self._slot.lock.acquire(blocking=False):
             try:
                 self._end()
@@ -330,7 +329,7 @@ def run_on(trainer: AnyTrainer, work: Work[_T], signals: Signals) -> _T:
 
 
 class _HangDetector:
-    """Applies the three hang rules to one piece of work. Times are in seconds, without those of a frozen device."""
+    """Applies the three hang rules to one piece of work. Times are in seconds, and exclude frozen periods."""
 
     def __init__(self, limit: float, limit_after_cancel: float) -> None:
         self._limit = limit
@@ -355,7 +354,7 @@ class _HangDetector:
         self.longest_pause = max(self.longest_pause, now - self._progressed_at)
         if after.steps != before.steps:
             self._progressed_at = self._active_at = now
-        # Heartbeats alone take far less than this.
+        # More than 2% CPU use counts as activity. Sending heartbeats alone uses far less.
         elif after.processor - before.processor > 0.02 * (now - self._heartbeat_at):
             self._active_at = now
         self._heartbeat_at = now
@@ -458,7 +457,7 @@ def _fork(parent_ends: contextlib.ExitStack, descriptors: tuple[int, int, int]) 
 
 
 class _Unpickler(pickle.Unpickler):
-    """Builds results and errors only, so that no reply runs or imports other code in the process that has the keys."""
+    """Unpickles only results and errors, so that a reply cannot run or import code in the process with the keys."""
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("builtins", "getattr"):
@@ -473,7 +472,7 @@ class _Unpickler(pickle.Unpickler):
 
 
 def _enum_member(kind: object, name: str) -> object:
-    """Replace `getattr`, with which early releases of Python 3.11, such as Debian 12's, pickle enums."""
+    """A safe substitute for `getattr`, which early Python 3.11 releases, such as Debian 12's, use to pickle enums."""
     if not isinstance(kind, EnumType) or name not in kind.__members__:
         raise pickle.UnpicklingError("builtins.getattr is not allowed")
     return kind.__members__[name]

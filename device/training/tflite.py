@@ -54,7 +54,7 @@ from fleetfed.shared.wire.messages import DeclineReason
 from fleetfed.shared.wire.metric import Metric
 
 MAX_MEASURED_EXAMPLES: Final = 100
-"""Each example takes a separate call, as in an application."""
+"""The limit is low, because each example takes a separate inference call, as in an application."""
 _EVALUATION_TIME_FACTOR: Final = 1.5
 """The evaluation after training may take this many times as long as the one before it."""
 _RANDOM_EXAMPLE_COUNT: Final = 8
@@ -69,7 +69,7 @@ class TfliteTrainer:
         config: the device's configuration.
         data: examples to use instead of the configured ones.
         open_model: returns an interpreter with a task's initial weights; by default a new one, which saves memory.
-        module: the PyTorch module that takes the place of the graph in a file that has none.
+        module: the PyTorch module to train if the model file has no TFLite graph.
 
     Attributes:
         data: the examples.
@@ -186,11 +186,11 @@ class TfliteTrainer:
     def _train(self, task: TrainingTask, training: Dataset, holdout: Dataset) -> Trained:
         # Use one interpreter at a time, each for one purpose, because it keeps memory for every graph that it ran.
         memory.trim(task.card.parameters)
-        # With a frozen base, that memory is small, and opening the file takes longer than the training.
+        # With a frozen base, reuse one interpreter: it needs little memory, and opening it takes longer than training.
         self._reused_model = self._model_for(task) if task.card.features else None
         started_at = time.monotonic() - LOAD_STATS.seconds
         before = self._evaluate(task, holdout, None)
-        # The trained model is evaluated in the same way.
+        # Reserve time for evaluating the trained model, based on how long this evaluation took.
         evaluation_seconds = _EVALUATION_TIME_FACTOR * (time.monotonic() - LOAD_STATS.seconds - started_at)
         sample = _sample_examples(len(training), task)
         steps = _StepCounts.plan(task, len(sample))
@@ -264,7 +264,7 @@ class TfliteTrainer:
                     optimizer_state.delete()
                     raise TrainingDeclinedError(DeclineReason.DIVERGED, f"the loss is {loss} after {steps.count} steps")
                 if not steps.count:
-                    # The runtime has copied the weights: the file's pages and the code for that are not needed again.
+                    # The runtime has now copied the weights, so free the file's pages and the loader's code.
                     memory.release_clean_pages(task.card.parameters)
                 steps.add(loss, len(indices))
         if task.training.keep_state:
@@ -310,9 +310,9 @@ class _StepCounts:
     """Counts of a training in progress.
 
     Attributes:
-        planned: batches of the whole work.
-        count: batches trained.
-        seen: examples trained on.
+        planned: the number of batches to train.
+        count: the number of batches trained so far.
+        seen: the number of examples trained on so far.
         loss_sum: the total loss over these examples.
     """
 
@@ -339,7 +339,7 @@ def _clamp_mean(mean: float) -> float:
 
 
 def _correct_statistics(weights: Floats, task: TrainingTask, steps: int) -> None:
-    """Remove the share of the initial values from the moving statistics, in place."""
+    """Correct the moving statistics for their bias toward the initial values, in place."""
     for index, (part, initial) in enumerate(iterate_weights(task.model, task.card)):
         if index in task.card.statistics:
             weights[part] = estimate_statistic(initial, weights[part], steps)
@@ -358,7 +358,7 @@ def measure(
     module: Any = None,
     batches: Batches = uncached,
 ) -> Scores:
-    """Run a version as applications get it, on examples, or on random numbers if there are none.
+    """Run a version in the form that applications get. Use random inputs if there are no examples.
 
     Args:
         model, card: the fleet's file and card of the version.

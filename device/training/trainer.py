@@ -29,7 +29,7 @@ Floats = NDArray[np.float32]
 Scores = NDArray[np.float64]
 """The card's metric for each example, shape (n,). For an object detector, it is the `BoxCounts`, shape (n, 3)."""
 LACKS_EVALUATE_MESSAGE: Final = "has no evaluate() method. See docs/how-to/trainers.md"
-"""The end of a decline's detail. A device recognizes it in the reply of a FaaS function, so it must not change."""
+"""A decline's detail ends with this text. A device looks for it in a FaaS function's reply, so do not change it."""
 
 
 def overall_score(scores: Scores) -> float:
@@ -93,14 +93,14 @@ class TrainingTask:
         card: The model card.
         model: The model file to start from. Do not modify it.
         rng: The source of all randomness.
-        since: The version after which only rounds have changed the model. Discard any state from before it.
+        since: The last version that was not produced by a round. Discard any state from before that version.
         round: The round number.
-        counted: The recent rounds whose updates were counted. Do not use state from any other round, because the
-            next sum would expose it as this device's.
+        counted: The recent rounds whose updates were counted. Do not carry over state from any other round, because the
+            next sum would expose that state as this device's contribution.
         correction: A term to add to each gradient, as float32 of shape (parameters,). Only SCAFFOLD simulations set it.
         cancelled: Returns whether to stop without a result. Call it often.
-        until: The end of the plan's training time, on the ``time.monotonic`` clock. ``time_is_up`` adds the time
-            that reading the examples takes.
+        until: The end of the plan's training time, on the ``time.monotonic`` clock. ``time_is_up`` extends this by the
+            time spent reading the examples.
         time_is_up: Returns whether to stop and return the partial work. Call it after each batch, passing the seconds
             that the trainer needs to finish up.
     """
@@ -119,7 +119,7 @@ class TrainingTask:
     time_is_up: Callable[[float], bool] = lambda _: False
 
     def tensors(self) -> dict[str, Floats]:
-        """Read the initial weights, keyed by their names in the card; see `read_tensors`."""
+        """Read the initial weights, by name, each as float32 in its shape in the model; see `read_tensors`."""
         return read_tensors(self.model, self.card)
 
 
@@ -132,14 +132,15 @@ class Trained:
         examples: The number of distinct examples in the full workload. It is the update's weight, before the cap.
         seen: The number of examples processed in all epochs.
         steps: The number of batches completed.
-        planned: The number of planned batches if time ran out, and otherwise 0. The device compensates for the rest.
-        training_loss: The mean loss over ``seen``.
-        holdout_examples, holdout_score, holdout_loss: The number of held-out examples, and the trained model's mean
-            metric and loss on them. All are 0 without such examples.
-        before_score, before_loss: The same scores before training, which the update reports to the fleet. If the
-            loss is None, the update reports the trained model's scores instead.
+        planned: The number of planned batches if time ran out, and otherwise 0. The device compensates for the skipped
+            batches.
+        training_loss: The mean loss over all processed examples.
+        holdout_examples: The number of held-out examples.
+        holdout_score, holdout_loss: The trained model's mean metric and loss on the held-out examples; 0 without any.
+        before_score, before_loss: The held-out metric and loss before training, which the update reports to the fleet.
+            If ``before_loss`` is None, the update reports the trained model's scores instead.
         holdout_baseline, comparison, profile, counts, release_counts: The analytics, filled in by the device.
-        weight: The update's weight, filled in by the device. 0 uses ``examples``.
+        weight: The update's weight, filled in by the device. If it is 0, ``examples`` is used.
     """
 
     delta: Floats
@@ -168,7 +169,8 @@ class Trained:
 
         Args:
             task: The training task.
-            tensors: The trained weights, keyed as in `TrainingTask.tensors`.
+            tensors: The trained weights, with the keys and shapes of `TrainingTask.tensors`. They are converted to
+                float32.
             examples: The number of distinct training examples.
             training_loss: The mean training loss.
             measured: Other attributes of this class.
@@ -182,7 +184,23 @@ class Trained:
 
 
 class Trainer(Protocol):
-    """The interface of trainers. Calls never overlap."""
+    """The interface of trainers. Calls never overlap.
+
+    Examples:
+        This one only shrinks the weights. See docs/how-to/trainers.md for trainers that learn.
+
+        >>> import fleetfed
+        >>> from fleetfed.device import Trained, Trainer
+        >>> class Decay(Trainer):
+        ...     def prepare(self, card):
+        ...         return "needs no data"
+        ...     def train(self, task):
+        ...         weights = {name: 0.99 * tensor for name, tensor in task.tensors().items()}
+        ...         return Trained.from_tensors(task, weights, examples=100, training_loss=0.0)
+        >>> run = fleetfed.simulate("digits", "data", rounds=1, trainer=lambda device, data: Decay(), progress=False)
+        >>> run.history[0]["examples"]
+        300
+    """
 
     def prepare(self, card: ModelCard) -> str:
         """Load the data, check it against a model, and describe it in a few lines.
@@ -213,7 +231,8 @@ class MeasuringTrainer(Protocol):
             interrupted: Returns whether to stop. Call it often.
 
         Returns:
-            The metric for each example, or an empty array if there are none.
+            The metric for each example, as float64 of shape (n,). It is empty if there are no examples. For an object
+            detector, the shape is (n, 3): each picture's true positives, false positives and false negatives.
 
         Raises:
             HeldBackError: The version must not be used.
@@ -250,7 +269,9 @@ class PredictingTrainer(Protocol):
         """Run the task's initial model on this device's held-out examples. It is called after the training.
 
         Yields:
-            For each batch, the model's outputs, the examples and their targets.
+            For each batch, the model's outputs, the examples and their targets. The outputs are float32 of shape
+            (k, ...), or a structured array for several outputs. Examples and targets are in the format of
+            `Dataset.batch`.
         """
 
 
@@ -276,4 +297,4 @@ class Signals(NamedTuple):
 
 _T = TypeVar("_T")
 Work = Callable[[Trainer, Signals], _T]
-"""A function that uses a trainer; `fleetfed.device.training.work` has them all."""
+"""A function that uses a trainer; all such functions are in `fleetfed.device.training.work`."""

@@ -1,9 +1,9 @@
 """Compute an update's aggregation weight when devices do unequal amounts of work.
 
 The mean is ``sum(weight * delta) / sum(weight)``. A larger weight gives a device more influence, and the result still
-lies between the devices' models. A scaled delta extrapolates beyond its model, and a fleet diverges if the mean
-overshoots by a factor of two or more. So partial work is compensated mostly by weight. `bench/learning/unequal_data.py`
-and `bench/learning/unequal_fleet.py` measure both rules.
+lies between the devices' models. Scaling a delta up extrapolates beyond the device's model, and a fleet diverges if the
+mean overshoots by a factor of two or more. So partial work is compensated mostly by weight.
+`bench/learning/unequal_data.py` and `bench/learning/unequal_fleet.py` compare the two approaches.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from fleetfed.shared.wire.messages import Optimizer, Plan, Quantization, Trainin
 MAX_COMPENSATION_FACTOR: Final = 5.0
 """Partial work is compensated by at most this factor, because more would mostly amplify noise."""
 MAX_DELTA_SCALE_FACTOR: Final = 1.5
-"""At most this much of the compensation scales the delta. The rest raises the weight."""
+"""Compensation scales the delta by at most this factor. The remaining factor multiplies the weight."""
 _MAX_RMS_TO_CLIP_RATIO: Final = 0.8 * MIN_OUTLIER_NORM_FRACTION
-"""This limit applies in rounds that detect outliers. It allows for rounding noise."""
+"""Keeps an update below the gateway's outlier threshold, with a margin for rounding noise."""
 
 
 def assign_weight(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> Trained:
-    """Return a training with its weight. The delta is scaled in place, except for its moving statistics.
+    """Return the result with its weight set. The delta is scaled in place, except for its moving statistics.
 
     Args:
         trained: The trainer's result.
@@ -46,16 +46,20 @@ def assign_weight(trained: Trained, plan: Plan, training: Training, card: ModelC
         weight *= compensation / scale
     weight = plan.train.weight_of(round(weight))
     parts = {index: part for index, part in enumerate(card.table.splits()) if index not in card.statistics}
-    # If the device did an unusual amount of work, its update may be reduced by that factor. Any other large update
-    # stays an outlier.
+    # If the device did k times the usual work, its update is shrunk by up to k, so that the gateway does not reject it
+    # as an outlier. An update that is large for any other reason stays an outlier.
     if (extra := _extra_work(weight, trained.seen, plan.train.quantization)) > 1:
         with np.errstate(over="ignore", invalid="ignore"):
             squares = {index: float(np.dot(trained.delta[part], trained.delta[part])) for index, part in parts.items()}
-        levels = sum(square / plan.train.quantization.clips[index] ** 2 for index, square in squares.items())
+        squared_norm_in_clips = sum(
+            square / plan.train.quantization.clips[index] ** 2 for index, square in squares.items()
+        )
         size = sum(card.tensors[index].size for index in parts)
-        fill = scale * weight / plan.train.quantization.weight_cap * math.sqrt(levels / size)
-        if fill > _MAX_RMS_TO_CLIP_RATIO:
-            target_weight = weight / min(fill / _MAX_RMS_TO_CLIP_RATIO, extra)
+        rms_to_clip_ratio = (
+            scale * weight / plan.train.quantization.weight_cap * math.sqrt(squared_norm_in_clips / size)
+        )
+        if rms_to_clip_ratio > _MAX_RMS_TO_CLIP_RATIO:
+            target_weight = weight / min(rms_to_clip_ratio / _MAX_RMS_TO_CLIP_RATIO, extra)
             weight = max(math.floor(target_weight), 1)
             scale *= min(target_weight, 1.0)
     if scale != 1:
@@ -71,7 +75,7 @@ def _extra_work(weight: int, examples: int, quantization: Quantization) -> float
 
 
 def _step_distance(training: Training, steps: int) -> float:
-    """Return how far a constant gradient moves a weight, in steps of plain descent: FedNova's norm of ``a``."""
+    """Return how far a constant gradient moves a weight, in units of one plain SGD step (FedNova's norm of ``a``)."""
     if training.optimizer is not Optimizer.SGD:
         return steps
     moved = velocity = 0.0

@@ -1,8 +1,8 @@
 """Score a window of standardized readings as the larger of two process-monitoring statistics, without I/O.
 
-- The *distance* is the squared Mahalanobis distance from the machine's mean (Hotelling's T²). It shows a wrong level,
-  and channels that no longer move together.
-- The *error* is the model's squared reconstruction error (SPE). It shows a changed rhythm.
+- The *distance* is the squared Mahalanobis distance from the machine's mean (Hotelling's T²). It detects abnormal
+  values, and channels that no longer move together.
+- The *error* is the model's squared reconstruction error (SPE). It detects changed patterns over time.
 
 Both are means over the last five rows. See Qin, "Statistical process monitoring: basics and beyond" (2003).
 """
@@ -20,10 +20,10 @@ from fleetfed.shared.model.arrays import Array
 
 SCORED_ROWS: Final = 5
 _VARIANCE_FLOOR: Final = 0.01
-"""Keeps a relation or a reconstruction that has always been exact from raising an alarm for a tiny deviation."""
+"""Prevents alarms for tiny deviations where a correlation or a reconstruction has always been exact."""
 _NORMAL_QUANTILE: Final = 0.99
 _ERROR_MARGIN_FACTOR: Final = 3.0
-"""The model has trained on the windows that calibrate it, so their errors are lower than those of later windows."""
+"""Raises the error limit. The model was trained on the calibration windows, so later windows have larger errors."""
 
 
 def reconstruction_errors(x: Array, outputs: Array) -> Array:
@@ -56,7 +56,7 @@ def _normal_limit(values: Array) -> float:
 
 
 def marginalize(precision: Array, is_ignored: NDArray[np.bool_]) -> Array:
-    """Return the inverse covariance of the other channels, which is the Schur complement, in the same shape."""
+    """Return the inverse covariance without the ignored channels (the Schur complement), in the same shape."""
     for channel in np.flatnonzero(is_ignored & (precision.diagonal() > 0)):
         column = precision[:, channel]
         precision = precision - np.outer(column, column) / column[channel]
@@ -75,7 +75,7 @@ def measure_distances(x: Array, precision: Array) -> tuple[Array, Array]:
 
 
 def likeliest_causes(x: Array, contributions: Array) -> NDArray[np.intp]:
-    """Return a channel for each window, from contributions of shape (n, channels).
+    """Return the index of each window's likeliest faulty channel, from contributions of shape (n, channels).
 
     One faulty channel also raises the contributions of related ones. So a channel counts more the further its own
     readings are from the mean.
@@ -85,7 +85,7 @@ def likeliest_causes(x: Array, contributions: Array) -> NDArray[np.intp]:
 
 
 def describe_levels(entry: Mapping[str, Any]) -> list[str]:
-    """Return for each channel which level always raises an alarm; nothing if the ``anomaly`` entry has no distance."""
+    """Describe for each channel which values always raise an alarm; empty if ``entry`` has no precision matrix."""
     if "precision" not in entry:
         return []
     precision = np.array(entry["precision"])

@@ -52,7 +52,7 @@ class ModelWork:
         plan: the plan.
         card, model, rng, until, counted: as in `TrainingTask`.
         release: the file of the release that the plan compares its model with, or None.
-        latest: the upper limit of ``until``. The round's deadline sets it, however long the start is postponed.
+        latest: the upper limit of ``until``. It follows from the round's deadline, so a late start does not extend it.
     """
 
     plan: Plan
@@ -88,12 +88,12 @@ class ModelWork:
         )
 
     def same_examples(self, trainer: Trainer) -> AbstractContextManager[None]:
-        """Return a block in which the configured examples do not change, if the plan compares versions."""
+        """Return a context manager that keeps the examples fixed if the plan compares two versions."""
         data = getattr(trainer, "data", None)
         return data.read_once() if self.release and isinstance(data, TrainingData) else nullcontext()
 
     def with_analytics(self, result: _Result, trainer: Trainer, task: TrainingTask, scores: Evaluated) -> _Result:
-        """Return a result with the answers to the plan's analytics query. ``scores`` are those of the plan's model."""
+        """Add the answers to the plan's analytics query to a result. ``scores`` evaluates the plan's model."""
         plan = self.plan
         if plan.counts is not None:
             result = replace(result, counts=count_holdout(trainer, for_scoring(task), plan.counts))
@@ -134,7 +134,7 @@ class Train(ModelWork):
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Return once the process has its trainer, and the runtime for the model with this card, if there is one."""
+    """Wait until the process has loaded its trainer and, if there is a card, the runtime for that model."""
 
     card: ModelCard | None
 
@@ -146,7 +146,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class CheckRuntime:
-    """Check that the trainer loads, with the runtime for the model with this card or, before there is one, for any."""
+    """Check that the trainer loads, and that a runtime for this model is installed. Without a card, any will do."""
 
     card: ModelCard | None
 
@@ -158,7 +158,7 @@ class CheckRuntime:
 
 @dataclass(frozen=True, slots=True)
 class CheckData:
-    """Check that the data can be trained on, by the model with this card or, before there is one, by any."""
+    """Check that the data fits this model. Without a card, check only that the data can be read."""
 
     card: ModelCard | None
 
@@ -168,7 +168,7 @@ class CheckData:
             trainer.prepare(self.card)
         elif type(trainer) is TfliteTrainer:
             trainer.check_runtime(None)
-            # Statistics rounds count missing values, so these must not keep the device from taking part.
+            # Statistics rounds count missing values, so missing values must not keep the device from taking part.
             if not trainer.data.has_readings(None):
                 trainer.data.read(None, allow_missing=True)
 
@@ -187,7 +187,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class WriteBack:
-    """Write the weights of a trainable file back into the original that it carries."""
+    """Write the weights of a trainable file back into the original file that is attached to it."""
 
     card: ModelCard
     model: Path | bytes
@@ -195,7 +195,8 @@ class WriteBack:
     def __call__(self, trainer: Trainer, signals: Signals) -> bytes:
         """Return and raise as `written_back`."""
         try:
-            # The built-in trainer runs the file in `Measure`. Another one may measure nothing, and lack the runtime.
+            # The built-in trainer tests the file later, in `Measure`. A custom trainer may not, so test the file here
+            # if a runtime is installed.
             if type(trainer) is not TfliteTrainer and _has_runtime():
                 measure(self.model, self.card, None, threads=1, interrupted=bool)
             return written_back(self.model, self.card)
@@ -217,7 +218,7 @@ class Measure:
     read_data: bool
 
     def __call__(self, trainer: Trainer, signals: Signals) -> Scores:
-        """Return and raise as `MeasuringTrainer.measure`; the scores are empty for another trainer."""
+        """Return and raise as `MeasuringTrainer.measure`; the scores are empty if the trainer cannot measure."""
         try:
             if isinstance(trainer, TfliteTrainer) and not self.read_data:
                 return trainer.measure_without_data(self.card, self.model)
@@ -261,7 +262,7 @@ class Calibrate:
             return {"anomaly": None}
         holdout = examples[1]
         batches = _batches_of(trainer, self.card)
-        # The model then learns these targets instead of its input.
+        # With targets, the model is not trained as an autoencoder, so there is nothing to calibrate.
         if holdout.all_targets.size:
             return {}
         with open_as_application(self.model, self.card, module=_module_of(trainer)) as model:
@@ -293,7 +294,7 @@ class Tune:
             )
             if tuned.file is None or not self.card.runs_written_back:
                 return tuned
-            # Rounding can cost more than the tuning has gained.
+            # Writing the weights back rounds them, which can cost more than tuning gained. So measure again.
             before, after = (
                 overall_score(measure(file, self.card, examples[1], threads=1, interrupted=signals.cancelled))
                 for file in (self.model, tuned.file)

@@ -25,10 +25,10 @@ _cached_files: Final[dict[tuple[bytes, ModelCard], bytes]] = {}
 
 
 def written_back(model: Path | bytes, card: ModelCard) -> bytes:
-    """Return the original file with the weights of a trainable one. The latest results are kept.
+    """Return the original file with the weights of the trainable file. The latest results are cached.
 
     Raises:
-        HeldBackError: `NOT_WRITTEN_BACK`. It never depends on the device's data.
+        HeldBackError: `NOT_WRITTEN_BACK`. This error never depends on the device's data.
     """
     try:
         trained = map_file(model) if isinstance(model, Path) else model

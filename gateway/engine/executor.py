@@ -46,11 +46,11 @@ T = TypeVar("T")
 MAX_INLINE_VALUES: Final = 1 << 18
 """Updates with at most this many values are decoded and added on the event loop, which takes a few milliseconds."""
 _WARNING_REASONS: Final = frozenset({RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST, RejectReason.UNKNOWN_VERSION})
-"""These reasons are logged as warnings, because a whole site or a member then takes no part until an operator acts."""
+"""These reasons are logged as warnings, because they exclude a site or a member until an operator acts."""
 _MAX_DETAIL_CHARS: Final = 500
 """A rejection's detail is cut to this length, however many tiers have added to it."""
 _MAX_COMPRESSION_RATIO: Final = 8
-"""This limit for a device list is half of what receivers accept."""
+"""An uncompressed device list may be this many times `MAX_PLAN_BYTES`, which is half of what receivers accept."""
 
 
 class InstructionExecutor:
@@ -64,9 +64,9 @@ class InstructionExecutor:
         signer: signs in the gateway's name.
         below, above: connections to the gateway's site and upstream.
         bulletin: publishes plans, cosignatures and results.
-        site, upstream: their topics.
-        chunk_below, chunk_above: bytes of data that fit into one message on each side, even a retained one.
-        tasks: how many tasks share the message with the device lists.
+        site, upstream: the topics of the gateway's site and of the upstream site.
+        chunk_below, chunk_above: the data bytes that fit into one message, retained or not, at the site and upstream.
+        tasks: the number of tasks. Their device lists share one message, so each list gets a part of its size.
         rejections: counts of rejected messages by reason.
         randomness: returns the given number of unpredictable bytes.
         clock: unix milliseconds.
@@ -164,7 +164,7 @@ class InstructionExecutor:
         return self._sign(MessageKind.RESULTS, results).encode() if results != Results() else b""
 
     def send_results(self, device: str, update: bytes) -> None:
-        """Send a device the results of the last rounds as they concern one of its updates."""
+        """Send a device the result of the round that accepted one of its updates."""
         signed = self._sign(MessageKind.RESULTS, self._machine.results.for_update(update)).encode()
         self._writer.send(lambda: self._publish_reply(MemberKind.DEVICE, device, signed))
 
@@ -188,7 +188,7 @@ class InstructionExecutor:
 
         Args:
             description: a description of the message.
-            reason, detail: why it was rejected.
+            reason, detail: why the message was rejected.
             alarm: whether an operator should investigate. If so, it is logged as an error.
             log_fields: the sender of the message, as fields of the log line.
         """
@@ -218,7 +218,7 @@ class InstructionExecutor:
         self._writer.send(lambda: self._publish_receipt(kind, member, receipt))
 
     def send_stored_receipt(self, kind: MemberKind, member: str, message_id: MessageId, header: Digest) -> None:
-        """Send the stored receipt of an accepted message, byte for byte; a new one if its round is over."""
+        """Send the stored receipt of an accepted message, byte for byte. If the round is over, sign a new one."""
 
         def send() -> None:
             receipt = self._journal.receipt(message_id) or self._sign_receipt(message_id, header, None)
@@ -230,12 +230,12 @@ class InstructionExecutor:
         self.send_stored_receipt(message.KIND, message.member, message.message_id, message.header)
 
     def _publish_receipt(self, kind: MemberKind, member: str, receipt: bytes) -> None:
-        # After a lost connection, the member sends its message again.
-        # Not through `publish_frames`: its extra task would let the plan overtake a quarantine notice.
+        # A lost receipt needs no retry: after a lost connection, the member sends its message again.
+        # Do not use `publish_frames`: its extra task would let the plan overtake a quarantine notice.
         self._spawn(self._below.publish(self._site.down(kind, member, Verb.RECEIPT), receipt))
 
     def _publish_reply(self, kind: MemberKind, member: str, reply: bytes, accepted: Receipt | None = None) -> None:
-        """Publish a reply of a normal round, without this gateway's certificate if the member has it."""
+        """Publish a routine reply. It omits this gateway's certificate if the member already has it."""
         has_certificate = self._machine.members.node_serial(kind, member) == self._signer.certificate.serial
         self._publish_receipt(kind, member, encode_reply(reply, accepted) if has_certificate else reply)
 
@@ -282,7 +282,7 @@ class InstructionExecutor:
             self._upload = None
 
     def _send_stored(self, name: str, side: Connection, topic: str) -> None:
-        """Send a message of this round that is on disk, once everything before it is on disk, too."""
+        """Send a message from this round's journal, once all earlier writes are on disk."""
 
         def send() -> None:
             raw = self._journal.fact(name)
@@ -476,7 +476,7 @@ class InstructionExecutor:
             log_fields = {"device": device, "reason": str(RejectReason.OUTLIER)}
             text = "round %d: left out the update of %s as an outlier (score %.1f)"
             _log.warning(text, record.plan.round, device, score, extra=log_fields)
-        # What gateways below report about devices of this site is ignored.
+        # A child gateway cannot report this site's own devices as outliers.
         local_devices = record.accepted.keys() | outliers
         outliers |= {
             name: score

@@ -92,7 +92,7 @@ class GatewayReceiver:
         machine: decides whether to receive an update.
         executor: sends receipts and counts rejections.
         relay: receives manifests, chunks and requests for chunks.
-        held_messages: answers a coordinator that is behind this gateway.
+        held_messages: sends lost messages back to a coordinator whose state is outdated.
         worker: decodes large messages.
         site, upstream: topics of the site and of the one above.
         gateway: id of this gateway.
@@ -103,8 +103,8 @@ class GatewayReceiver:
         on_upstream_restart: called when the node above, or its connection, was restarted.
         on_trust_metadata: called with a bundle of trust metadata; returns whether it is new.
         on_telemetry: called with the id of a device and its telemetry, not yet decoded.
-        on_receipt: called with the header hash that a receipt from above names, and when it was signed.
-        unknown_fields: records the fields for which this gateway is too old.
+        on_receipt: called for each upstream receipt, with the header hash that it names and its signing time.
+        unknown_fields: records the required fields that this software version does not understand.
     """
 
     def __init__(
@@ -222,7 +222,7 @@ class GatewayReceiver:
             reassembler.clear()
 
     def load_revocations(self, path: Path, invited_list: bytes) -> bytes:
-        """Apply the stored revocation list, or the identity's if it is newer. Return the active one; empty for none."""
+        """Apply the newer of the stored revocation list and the identity's. Return the active list; empty for none."""
         active = b""
         if path.exists():
             stored = path.read_bytes()
@@ -288,7 +288,7 @@ class GatewayReceiver:
             raise
 
     def _emit_in_order(self, event: ev.Event) -> None:
-        """Emit an event after messages that are still being decoded: an update precedes its sender's goodbye."""
+        """Emit an event after the messages that are still being decoded, so that no goodbye overtakes an update."""
         if self._worker.idle:
             self._on_event(event)
         else:
@@ -357,7 +357,7 @@ class GatewayReceiver:
     def _is_foreign(self, kind: MemberKind, member: str, payload: bytes) -> bool:
         """Return whether a message has a different certificate from the one in the member's presence.
 
-        On a shared broker it may come from another fleet, and then it must not remove the member from the round.
+        On a shared broker, such a message may come from another fleet, so it must not remove the member from the round.
         """
         header = parse_inquiry(payload) or parse_header(parse_chunk(payload).data)
         return self._machine.members.certified_until(kind, member) not in (0, claimed_end(header.certificate))
@@ -374,7 +374,7 @@ class GatewayReceiver:
             if not is_stale:
                 round_machine.devices.record_rejection(member, error.reason)
         if error.reason in _SENDER_FAULT_REASONS:
-            # Every round would otherwise wait for this member until its deadline.
+            # Remove the member, or every round would wait for it until the deadline.
             self._on_event(ev.PresenceArrived(kind=kind, member=member, presence=None))
 
     def _on_update_complete(self, message: CompleteMessage) -> None:
@@ -500,7 +500,7 @@ class GatewayReceiver:
                 self._check_node_above(certificate, "results")
                 self._on_event(ev.UpstreamResultsArrived(results=results))
             case BroadcastTopic(what=Broadcast.QUARANTINE) if payload:
-                # It is verified with the plan that names it.
+                # The list is verified later, against the plan that names it.
                 self._quarantine_lists = with_unverified(self._quarantine_lists, payload)
                 self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.PLAN) if payload:
@@ -522,7 +522,8 @@ class GatewayReceiver:
                 with self._unknown_fields.reading(Broadcast.TRUST):
                     if self._on_trust_metadata(payload):
                         self._waiting_broadcasts.prerequisite_arrived()
-                # A restored coordinator that has no list publishes none, so only its timestamp shows the loss.
+                # A coordinator that was restored without its revocation list publishes no list. Only the timestamp in
+                # its trust metadata shows that loss.
                 if self._verifier.has_newer_list:
                     self._held_messages.offer()
             case BroadcastTopic(what=Broadcast.NODE) if payload:
@@ -561,7 +562,7 @@ class GatewayReceiver:
         )
 
     def _quarantined_by(self, plan: Plan) -> frozenset[str] | None:
-        """Return the devices that a verified plan leaves out, or None if its list has not arrived."""
+        """Return the devices that a verified plan leaves out, or None if the quarantine list has not arrived."""
         if not plan.eligibility.quarantine:
             return frozenset()
         for index, encoded in enumerate(self._quarantine_lists):
@@ -574,8 +575,8 @@ class GatewayReceiver:
     def _on_node_presence(self, presence: Presence, *, live: bool) -> None:
         self.node = presence
         # A different session or time means that the node above, or its connection, was restarted. Messages for it may
-        # be lost. A first presence that is live was published after this gateway's messages, and some brokers deliver
-        # retained ones only for exact subscriptions.
+        # be lost. The first presence also counts as a restart if it is live: the node then started after this gateway
+        # sent its messages, and some brokers deliver retained messages only for exact subscriptions.
         previous_session = self._upstream_session
         self._upstream_session = (presence.session, presence.since)
         can_compare = previous_session is not None or live

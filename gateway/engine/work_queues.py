@@ -19,9 +19,9 @@ from fleetfed.shared.errors import RemoteProtocolError
 
 T = TypeVar("T")
 MAX_QUEUED_BYTES: Final = 16 << 20
-"""While this much waits in one queue, no more messages are received."""
+"""While either queue holds this many bytes, the gateway receives no more messages."""
 _MAX_JOBS_PER_BATCH: Final = 32
-"""Handling the results of a full batch blocks the event loop for a few milliseconds."""
+"""Kept small, because handling the results of a full batch blocks the event loop for a few milliseconds."""
 
 
 class _BoundedQueue:
@@ -115,8 +115,8 @@ class _Job:
 class WorkQueue(_BoundedQueue):
     """Runs jobs sequentially, and returns their results in the same order.
 
-    A single small job runs on the event loop, where it is done sooner. In the thread, hashing and adding release the
-    GIL, and use another core.
+    A single small job runs on the event loop, which is faster than switching threads. In the thread, hashing and adding
+    release the GIL, and use another core.
 
     Args:
         executor: one thread.
@@ -140,8 +140,8 @@ class WorkQueue(_BoundedQueue):
         Args:
             work: what to run, perhaps in the thread.
             on_result: called on the loop, in the order of the calls.
-            small: whether the loop may wait for it.
-            size: bytes that it keeps in memory.
+            small: whether the job is quick enough to run on the event loop.
+            size: bytes that the job keeps in memory.
         """
         self._queue.append(_Job(work, on_result, small, size))
         self._waiting_bytes += size
@@ -164,7 +164,7 @@ class WorkQueue(_BoundedQueue):
                     self._running -= 1
                     self._release(job.size)
                     job.on_result(result)
-                # Each may be as large as the model, and the next job may not come soon.
+                # Free these now: each may be as large as the model, and the next job may not come soon.
                 del batch, results, job, result
 
 

@@ -4,10 +4,10 @@ Rules (docs/reference/protocol.md, Gateway 2 to 7):
 
 - ``open``: updates, declines and proposals from below are accepted. Each invited member has one record
   (`round.participant`). From these, `round.closing` decides when the round closes.
-- ``proposed``: the set is fixed; the proposal is sent again until the coordinator's commit.
-- ``committed``: waits for the reveals of the gateways below that have members in the commit.
-- ``revealed``: the reveal is sent again until its receipt. If this gateway, or one below, must reject the commit by the
-  rules of the round's mode, the reveal has the reason and no sum.
+- ``proposed``: the set of updates is fixed. The proposal is resent until the coordinator's commit arrives.
+- ``committed``: waits for the reveals of the gateways below whose updates are in the commit.
+- ``revealed``: the reveal is resent until its receipt arrives. If the rules of the round's mode make this gateway or a
+  child gateway reject the commit, the reveal has the reason and no sum.
 - ``closed``: the tier above needs nothing more; repeated messages get their stored answers until the round is over.
 
 A repeated message gets the stored first answer. There is exactly one proposal, one commit and one reveal per round:
@@ -46,8 +46,8 @@ from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension, model_hash
 
 MAX_WAIT_AFTER_EXPIRY_MS: Final = 24 * 3_600_000
-"""A round that still lacks its commit, or a sum from below, this long after the plan's expiry deletes its bodies and
-keys. The coordinator has closed it long before, but may be unreachable."""
+"""If the commit or a child gateway's sum is still missing this long after the plan's expiry, the gateway deletes the
+round's bodies and keys. The coordinator has closed the round long before, but may be unreachable."""
 NEVER_MS: Final = 1 << 62
 """A Unix time that is never reached."""
 
@@ -57,13 +57,14 @@ class GatewayContext:
     """Position of this gateway in the fleet, and its limits.
 
     Attributes:
-        gateway: its id.
-        direct: whether the coordinator serves its upstream site.
-        level: its height in the tree. It is 0 if only devices are below it.
+        gateway: the gateway's id.
+        direct: whether the gateway reports directly to the coordinator.
+        level: the gateway's height in the tree; 0 if it has no child gateways.
         settled: the Unix time until which presence may be incomplete after a start. Until then, no quorum closes a
             round.
         awake: the Unix time by which devices have reconnected after an outage of the site's broker, or have been
-            started by their timers; else 0. A quorum gives missing devices their training time from then on.
+            started by their timers; else 0. Even after a quorum, missing devices get their full training time, counted
+            from this time.
         journal_limit_bytes: bytes that one round may take on disk.
     """
 
@@ -80,11 +81,11 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     Args:
         record: a new record, or one from the journal. The machine takes ownership.
-        ring: the plan's arithmetic, which fits the plan.
+        ring: the integer arithmetic in which the plan's updates are summed.
         context: position of the gateway in the fleet.
         devices: the site's devices that are ready or asleep now.
         gateways: the gateways below that are ready or asleep now.
-        delayed: those of the devices that are asleep, or in a long transfer.
+        delayed: the devices that are asleep, or in a long transfer.
         away: devices that are not ready but may return, as `Members.away` returns them.
         absences: which members of each kind missed the last rounds; updated when this round closes.
         now: unix milliseconds.
@@ -153,7 +154,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self._retry = RetryTimer()
         self._revoked: Container[int] = frozenset()
 
-        # These follow from the accepted updates. Computing them for every message would take too long.
+        # These values are derived from the accepted updates, and cached because recomputing them per message is slow.
         self._journal_bytes = sum(update.size for update in record.accepted.values())
         self._message_ids = {update.message_id for update in record.accepted.values()}
         self._shortfall = self._count_shortfall()
@@ -222,7 +223,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             False if this same update was accepted before; answer it with the stored receipt.
 
         Raises:
-            RemoteProtocolError: the first rule that it breaks, in the protocol's order.
+            RemoteProtocolError: the first rule that the update breaks, in the protocol's order.
         """
         plan = self.record.plan
         fields = header.fields
@@ -249,14 +250,14 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             )
         if device in self.record.accepted:
             raise RemoteProtocolError(RejectReason.DUPLICATE, "another update from this device was already accepted")
-        # Senders choose their message ids, and journal and commit identify updates by these alone.
+        # Senders choose their message ids, and the journal and the commit identify updates by id alone.
         if self._known_updates({message_id}):
             raise RemoteProtocolError(RejectReason.CONFLICT, "another device's update has the same message ID")
         if self._journal_bytes + size > self.context.journal_limit_bytes:
             raise RemoteProtocolError(RejectReason.OVERLOADED, f"the journal is full ({self._journal_bytes} bytes)")
 
     def _known_updates(self, message_ids: Set[MessageId]) -> set[MessageId]:
-        """Return those of these updates that the round has, from its devices or from gateways below."""
+        """Return the ids in ``message_ids`` that the round has accepted, from devices or from child gateways."""
         known_ids = self._message_ids.intersection(message_ids)
         for child in self.record.children.values():
             known_ids |= child.members.intersection(message_ids)
@@ -285,7 +286,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         return [ev.StoreUpdate(event), *self._close_if_due(now)]
 
     def _count_shortfall(self) -> int:
-        """Return how many updates a masked sum still needs. Those of revoked devices will be withdrawn."""
+        """Return how many updates a masked sum still needs. Updates of revoked devices do not count."""
         valid = (update for update in self.record.accepted.values() if update.serial not in self._revoked)
         return self.rules.shortfall([update.owner for update in valid])
 
@@ -358,8 +359,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
         revoked = {name for name, update in record.accepted.items() if update.serial in self._revoked}
         drop = self._withdraw(revoked, RejectReason.REVOKED)
-        lengths = {name: update.length for name, update in record.accepted.items() if update.length is not None}
-        self.comparison = self.rules.compare(lengths)
+        norms = {name: update.length for name, update in record.accepted.items() if update.length is not None}
+        self.comparison = self.rules.compare(norms)
         drop += self._withdraw(set(self.comparison.outliers), RejectReason.OUTLIER)
 
         self.state = RoundState.PROPOSED
@@ -409,7 +410,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         if proposal is None:
             if not is_for_this_gateway or self.state is not RoundState.OPEN:
                 return [ev.CountRejection("commit", RejectReason.WRONG_PLAN)]
-            # It answers a proposal from a journal that was lost, and a second proposal is not allowed.
+            # The commit answers a proposal from a journal that was lost, and a second proposal is not allowed.
             detail = "the journal with this gateway's proposal was lost"
             return self._abort(commit, RejectReason.NOT_PROPOSED, detail, alarm=True)
         if self.context.direct:
@@ -469,13 +470,17 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return [ev.Reject(event, RejectReason.CONFLICT, "another reveal from this gateway was already accepted")]
         if self.state is not RoundState.COMMITTED:
             return [ev.Reject(event, RejectReason.LATE, f"the round's state at this gateway is {self.state}")]
-        part = len(self.record.child_part(event.member))
-        if event.reason is not None and part:
-            # Without this part there is no sum over exactly the committed set.
+        committed_count = len(self.record.child_part(event.member))
+        if event.reason is not None and committed_count:
+            # Without this child's sum, no sum covers exactly the committed updates, so abort.
             return [*self._abort(commit, event.reason, f"{event.member}: {event.detail}"), ev.Confirm(event)]
-        if event.count != part or not part:
+        if event.count != committed_count or not committed_count:
             return [
-                ev.Reject(event, RejectReason.OUT_OF_RANGE, f"the reveal has {event.count} members, expected {part}")
+                ev.Reject(
+                    event,
+                    RejectReason.OUT_OF_RANGE,
+                    f"the reveal has {event.count} members, expected {committed_count}",
+                )
             ]
         self.record.children[event.member] = replace(child, reveal=event.message_id)
         return [ev.StoreChildReveal(event), *self._reveal_if_complete()]
@@ -484,13 +489,13 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         """Make the reveal once all reveals from below have arrived."""
         commit = self.record.commit
         assert commit is not None
-        parts = {name: len(self.record.child_part(name)) for name in self.record.children}
+        committed_counts = {name: len(self.record.child_part(name)) for name in self.record.children}
         local_ids = self.record.own_part()
-        count = len(local_ids) + sum(parts.values())
+        count = len(local_ids) + sum(committed_counts.values())
         if not count:
             self.state = RoundState.CLOSED
             return [ev.StoreDone()]
-        if any(part and self.record.children[name].reveal is None for name, part in parts.items()):
+        if any(part and self.record.children[name].reveal is None for name, part in committed_counts.items()):
             return []
         return [ev.MakeReveal(commit=commit, own=local_ids, count=count, work=self.rules.reveal_work(len(local_ids)))]
 
@@ -576,7 +581,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     @property
     def deadline(self) -> Milliseconds:
-        """When the round closes here in any case, in unix milliseconds."""
+        """The latest time at which the round closes at this gateway, in unix milliseconds."""
         return site_deadline(self.record.plan, self.context.level)
 
     @property
@@ -614,7 +619,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     @property
     def failed(self) -> set[str]:
-        """The devices that left the sum below its minimum cohort; none if it has that cohort."""
+        """The devices whose missing updates left the sum short of its minimum cohort; empty if it is not short."""
         if not self._shortfall:
             return set()
         return report.without_update(self.record, self.devices)

@@ -2,13 +2,14 @@
 
 Rules (docs/reference/protocol.md, Gateway):
 
-- A plan is valid if its round number exceeds all before. It is published at the site once the model that it names is
-  served there; until then it waits (``waiting``).
-- Where a plan selects more devices than one sum holds, it is published with a narrower selection.
-- In a secure round, the site invites a cohort or nobody. After a start, "nobody" waits until presence has settled.
+- A plan is valid if its round number exceeds all earlier ones. It is published at the site once the model that it names
+  is served there; until then it waits (``waiting``).
+- If a plan selects more devices than one sum can hold, it is published with a narrower selection.
+- In a secure round, the site invites either a full cohort or no device. After a start, the gateway waits for the
+  retained presence messages before it decides to invite no device.
 - A quarantined device is notified individually: before the plan is published, and when it becomes ready during the
   round.
-- A revoked device is notified individually: when the list arrives, and after each later presence.
+- A revoked device is notified individually: when the revocation list arrives, and after each later presence.
 - A later plan, or the end of the round, ends the round at once, and its journal is deleted. The results of the last
   rounds are kept (`results`), since their devices may have been offline.
 - The highest round is stored for each coordinator's key. When the owners remove a key, its rounds and its counter are
@@ -62,9 +63,9 @@ class PreviousRound:
     """The last round that is over. After a restart, only its number and its hash are known.
 
     Attributes:
-        round: its number; 0 for none. After a restart during a round, it is the number of that round.
-        hash: the hash of its plan.
-        mode: its mode, for the status.
+        round: the round's number; 0 for none. After a restart during a round, it is the interrupted round's number.
+        hash: the hash of the round's plan.
+        mode: the round's mode, for the status.
         aborted: why this gateway aborted the round; empty if it did not.
     """
 
@@ -89,7 +90,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     NAME = "gateway"
     MOVES: ClassVar = {
-        # A round is open without waiting only after a restart. A new plan first ends the open round.
+        # Only a restart goes from IDLE straight to ROUND. A new plan first ends the open round.
         GatewayState.IDLE: {GatewayState.WAITING, GatewayState.ROUND},
         GatewayState.WAITING: {GatewayState.IDLE, GatewayState.ROUND},
         GatewayState.ROUND: {GatewayState.IDLE},
@@ -132,7 +133,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         """Continue a round from the journal; call `resume` once its sum is built.
 
         Raises:
-            RemoteProtocolError: a newer version opened the round, and this one cannot continue it.
+            RemoteProtocolError: newer software opened the round, and this version cannot continue it.
         """
         assert self.state is GatewayState.IDLE
         round_machine = self._begin_round(record, ring, now)
@@ -149,7 +150,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         """Return whether to receive the update with this verified header; see `RoundMachine.admit`.
 
         Raises:
-            RemoteProtocolError: the first rule that it breaks.
+            RemoteProtocolError: the first rule that the update breaks.
         """
         extension = UpdateExtension.decode(header)
         if self.round is not None and extension.plan == self.round.record.hash:
@@ -167,7 +168,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         raise RemoteProtocolError(RejectReason.WRONG_ROUND, detail)
 
     def was_accepted(self, header: SignedHeader) -> bool | None:
-        """Return whether the update with this header was accepted, in the open round or one of the last.
+        """Return whether the update with this header was accepted, in the open round or in a recent one.
 
         None if that is still undecided, or if its round is no longer remembered.
         """
@@ -188,7 +189,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         return min((time for time in times if time is not None), default=None)
 
     def workload(self, now: Milliseconds) -> Workload:
-        """Return whether a round needs this gateway: until the tier above has its sum, or the plan expires."""
+        """Return whether a round needs this gateway. It does until the tier above has the sum or the plan expires."""
         unfinished = self.round.record if self.round and self.round.state is not RoundState.CLOSED else self._pending
         return Workload.BUSY if unfinished is not None and now < unfinished.plan.expires else Workload.NONE
 
@@ -294,7 +295,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
     def _announce_close(
         self, round_machine: RoundMachine, event: ev.RoundEvent, *, is_new: bool
     ) -> list[ev.Instruction]:
-        """Publish that the round accepts no more answers, as soon as there is a member that might still work on one."""
+        """Publish that the round accepts no more answers, but only if some member might still be working on one."""
         devices = []
         if is_new:
             devices = [name for name, _ in self.members.devices()]
@@ -313,7 +314,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             case ev.CommitArrived() if self.round is not None:
                 return [ev.CountRejection("commit", RejectReason.WRONG_PLAN)]
             case ev.CommitArrived():
-                # Its plan, or that plan's model, may still be on its way.
+                # Keep the commit, because its plan or that plan's model may still be on the way.
                 self._early_commit = event
             case ev.MemberMessage():
                 # An update was admitted before it was decoded, so its round was open then.
@@ -331,8 +332,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         if self.results.closed_above(event.hash):
             return self._skip_closed_round(event)
         if event.plan.round <= self.last_round:
-            same = event.plan.round == self.last_round
-            reason = RejectReason.CONFLICT if same else RejectReason.REPLAYED
+            is_same_round = event.plan.round == self.last_round
+            reason = RejectReason.CONFLICT if is_same_round else RejectReason.REPLAYED
             return [ev.CountRejection(f"plan {event.plan.round}", reason, f"it arrived after round {self.last_round}")]
         end_instructions = self._end_round(now)
         if now >= event.plan.expires:
@@ -396,7 +397,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         return [store, *notices, ev.RelayPlan(pending.raw), *self._forward_to_round(TimerFired(), now)]
 
     def _tell_quarantined(self, devices: Iterable[str]) -> list[ev.Instruction]:
-        """Notify those of these devices that are ready and excluded from the round, so that they do not train."""
+        """Notify each of the devices that is ready but quarantined, so that it does not train."""
         if self.round is None:
             return []
         record = self.round.record
@@ -407,8 +408,9 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         ]
 
     def _reset_absences(self, plan: Plan) -> None:
-        # A member that was too slow for other settings may be fast enough for these. Two settings are ignored: frozen
-        # statistics save no time, and the training time, which changes every round, makes no member too slow.
+        # A member that was too slow for the old settings may be fast enough for new ones, so await it again. Two
+        # settings are ignored. Freezing the statistics saves no time. The training time changes every round, and a slow
+        # member just sends partial work.
         training = replace(plan.train.training, live_statistics=True, seconds=0.0) if plan.trains else None
         work_settings = (training, plan.deadline - plan.opened)
         if work_settings != self._work_settings:
@@ -420,8 +422,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         level = self.members.level
         if not level and (record.gateways or record.children):
             # After a restart, only the journal knows of the gateways below until their presence arrives.
-            # They may not have reported their depth yet. A direct gateway can assume the maximum, because no gateway is
-            # above it.
+            # Their height may still be unknown. A gateway directly below the coordinator can assume the maximum height,
+            # because no gateway above it has to close later.
             level = max(1, record.plan.tiers - 1) if self.context.direct else 1
         self.round = RoundMachine(
             record,
@@ -506,17 +508,17 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             return []
         for key in removed:
             del self.counted[key]
-        floor = max(self.counted.values(), default=0)
+        highest_valid_round = max(self.counted.values(), default=0)
         instructions: list[ev.Instruction] = []
-        if self.last_round > floor:
-            # Round numbers only grow, so an open round has the highest and belongs to a removed coordinator.
+        if self.last_round > highest_valid_round:
+            # Round numbers only grow, so any open round has the highest number, which a removed coordinator issued.
             instructions = [*self._end_round(now), ev.RelayPlan(b"")]
             self._published_plan = b""
             self._count_timer.schedule(now)
-            self.last_round = floor
-            if self.previous.round > floor:
+            self.last_round = highest_valid_round
+            if self.previous.round > highest_valid_round:
                 self.previous = PreviousRound()
-        return [*instructions, ev.ResetRoundCounters(round=floor, forget=removed)]
+        return [*instructions, ev.ResetRoundCounters(round=highest_valid_round, forget=removed)]
 
     # --- Members -------------------------------------------------------------------------------------------------
 
@@ -539,7 +541,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 if kind is MemberKind.DEVICE and presence is not None:
                     notices = [*self._tell_quarantined([member]), *self._tell_revoked(member, presence)]
                 state = self.members.state(kind, member)
-                # A restored round may still await a member that was revoked or removed, so it is notified of those too.
+                # A restored round may still await a member that was revoked or removed, so tell the round about those
+                # too.
                 if not has_changed and state is not None:
                     return notices
                 if has_changed:
@@ -550,7 +553,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 return [*notices, *self._forward_to_round(changed, now)]
 
     def _end_liveness_check(self, now: Milliseconds) -> list[ev.Instruction]:
-        """Apply the wills that a restarted broker has lost."""
+        """Mark silent members as lost, in place of the wills that a restarted broker never sent."""
         instructions: list[ev.Instruction] = []
         if silent := self._liveness_check.take_silent(now):
             for (kind, name), presence in self.members.connected().items():
@@ -592,7 +595,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         return [ev.PublishDeviceCount(device_count)]
 
     def _tell_revoked(self, device: str, presence: Presence) -> list[ev.Instruction]:
-        """Notify a connected or sleeping device if its certificate is revoked, since the short list omits it."""
+        """Notify a connected or sleeping device if it is revoked, since devices do not get the full revocation list."""
         if presence.serial not in self._revocations.serials or presence.state in (
             MemberState.LOST,
             MemberState.DISCONNECTED,

@@ -25,7 +25,7 @@ _SEND_DELAY_MS: Final = 1_000
 """The list is sent this long after a change, so that many changes share one message."""
 _LIST_OVERHEAD_BYTES: Final = 400
 _BYTES_PER_DEVICE: Final = 20
-"""Both sizes are as sent. `bench/traffic/device_list.py` measures them."""
+"""Both are sizes on the wire. `bench/traffic/device_list.py` measures them."""
 Outcomes = Mapping[str, tuple[DeviceOutcome, str]]
 """Outcome of a round, and its reason, by device."""
 
@@ -83,7 +83,7 @@ class DeviceListing:
         self.schedule(now)
 
     def take_outcomes(self, plan: Plan, outcomes: Outcomes, now: Milliseconds) -> None:
-        """Record each device's outcome of a round, or the progress of those that have answered."""
+        """Record each device's outcome of a round, which may still be open."""
         for device, (outcome, reason) in outcomes.items():
             self._last_rounds[device] = LastRound(plan.round, plan.model_version, outcome, reason[:64])
         self.schedule(now)
@@ -116,7 +116,7 @@ class DeviceListing:
         }
         for name, device_list in below.items():
             if self._members.is_too_old(name):
-                # Operators see only the direct gateways, so this one's devices report it.
+                # Operators see only the top tier of gateways, so show this child's problem on its devices.
                 device_list = replace(
                     device_list, devices=tuple(replace(row, problem="gateway_too_old") for row in device_list.devices)
                 )

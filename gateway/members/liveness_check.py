@@ -27,7 +27,7 @@ class LivenessCheck:
         self._silent: set[MemberKey] = set()
 
     def interrupt(self) -> None:
-        """Note an interruption. Presence may then arrive before the gateway knows whether the broker has restarted."""
+        """Start collecting presences anew, since some may arrive before the gateway learns of a broker restart."""
         self._heard.clear()
 
     def start(self, connected: Iterable[MemberKey], now: Milliseconds) -> None:

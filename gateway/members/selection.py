@@ -21,15 +21,15 @@ from fleetfed.shared.wire.selection import (
 def plan_for_site(
     event: ev.UpstreamPlanArrived, site: str, members: Members, now: Milliseconds
 ) -> ev.UpstreamPlanArrived:
-    """Return the plan for a site. It selects no more devices than one sum holds, and no fewer than the sum needs."""
-    devices, below = members.candidates(event.plan.eligibility.labels)
+    """Return the plan with its selection fraction adjusted to keep the site's cohort within its size limits."""
+    devices, child_device_count = members.candidates(event.plan.eligibility.labels)
     devices = [name for name in devices if name not in event.quarantined]
-    max_fraction = fraction_within_capacity(event.plan, event.hash, devices=devices, others=below)
+    max_fraction = fraction_within_capacity(event.plan, event.hash, devices=devices, others=child_device_count)
     plan = narrow(event.plan, max_fraction)
     is_narrowed = plan is not event.plan
 
     ready: dict[str, str] = {}
-    others: dict[str, str] = {}
+    not_ready: dict[str, str] = {}
     for name, device in members.available(plan, now).items():
         if name in event.quarantined:
             continue
@@ -37,13 +37,13 @@ def plan_for_site(
         if device.state is MemberState.READY:
             ready[name] = owner
         else:
-            others[name] = owner
+            not_ready[name] = owner
 
-    if is_narrowed and not below:
-        # A site with more devices than the sum can hold already has its cohort.
+    if is_narrowed and not child_device_count:
+        # The site has too many devices, so the fraction need not be raised to reach the minimum cohort.
         own_fraction = max_fraction
     else:
-        own_fraction = site_fraction(plan, event.hash, site, ready=ready, others=others)
+        own_fraction = site_fraction(plan, event.hash, site, ready=ready, others=not_ready)
 
     raw, subtree_fraction, _ = split_fraction(event.raw)
     if is_narrowed:

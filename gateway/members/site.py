@@ -33,14 +33,14 @@ class Member:
     """One member of the site.
 
     Attributes:
-        presence: the latest presence, with labels shortened to what is forwarded. Its ``since`` uses the member's
-            clock, or the gateway's for a will.
-        contest: detects whether two processes use its identity.
+        presence: the latest presence, with labels shortened to what is forwarded. Its ``since`` field is by the
+            member's clock, or by the gateway's clock for a will.
+        contest: detects whether two processes use the member's identity.
         device_count: the last device count, if the member is a gateway.
-        seen: when it first appeared, or last began or ceased to be ready, by the gateway's clock.
-        absence: how long it was last not ready. A short absence does not replace a long one.
-        owner: the owner in the certificate of its last update; None before the first.
-        failed: whether it was ready but sent no update in the last round that needed it for the minimum cohort.
+        seen: when the member first appeared or its readiness last changed, by the gateway's clock.
+        absence: the length of the member's last period of not being ready. A short absence does not replace a long one.
+        owner: the owner in the certificate of the member's last update; None before the first.
+        failed: whether the member was ready but sent no update when a round last needed it for the minimum cohort.
     """
 
     presence: Presence
@@ -92,7 +92,7 @@ class Members:
             # A will is fixed when its connection begins, so everything except the state comes from the last presence.
             presence = replace(old.presence, state=MemberState.LOST, since=presence.since, problem="", transfer="")
         elif presence.state is MemberState.LOST and old is not None:
-            # A will names no release, but the roster does.
+            # A will names no release, so keep the one that was restored from the roster.
             presence = replace(presence, release=old.presence.release)
         if self._is_revoked(presence):
             return self.remove(kind, member)
@@ -177,7 +177,7 @@ class Members:
         return record.state if record else None
 
     def is_too_old(self, gateway: str) -> bool:
-        """Return whether a gateway below reports a field that it must understand and does not."""
+        """Return whether a child gateway reports a required field that its software does not understand."""
         record = self._by_kind[MemberKind.GATEWAY].get(gateway)
         return bool(record and record.presence.too_old)
 
@@ -187,7 +187,7 @@ class Members:
         return record.presence.until if record else 0
 
     def node_serial(self, kind: MemberKind, member: str) -> int | None:
-        """Return the serial number of the gateway certificate that a member has; None if it reports none."""
+        """Return the serial number of the gateway certificate that a member holds; None if it reports none."""
         record = self._by_kind[kind].get(member)
         return None if record is None else record.presence.node_serial or None
 
@@ -209,17 +209,17 @@ class Members:
         return (name for name, member in self._by_kind[kind].items() if member.state in PRESENT_STATES)
 
     def candidates(self, labels: Mapping[str, str]) -> tuple[list[str], int]:
-        """Return the present devices that have these labels, and the number of present devices below other gateways."""
+        """Return the present devices that have these labels, and the number of present devices of child gateways."""
         local_devices = [
             name
             for name, device in self.devices()
             if device.state in PRESENT_STATES and labels.items() <= device.presence.labels.items()
         ]
-        below = 0
+        child_device_count = 0
         for gateway in self._by_kind[MemberKind.GATEWAY].values():
             if gateway.state in PRESENT_STATES and gateway.device_count:
-                below += gateway.device_count.ready + gateway.device_count.sleeping
-        return local_devices, _cap_count(below)
+                child_device_count += gateway.device_count.ready + gateway.device_count.sleeping
+        return local_devices, _cap_count(child_device_count)
 
     def available(self, plan: Plan, now: Milliseconds) -> dict[str, Member]:
         """Return the devices that have the plan's labels, and can be expected to answer before its deadline."""
@@ -248,7 +248,7 @@ class Members:
         }
 
     def record_round(self, owners: Mapping[str, str], failed: Collection[str]) -> None:
-        """Record the owners of the devices that sent updates, and the devices that left a sum below its cohort."""
+        """Record the owners of the devices that sent updates, and which devices caused a cohort shortfall."""
         devices = self._by_kind[MemberKind.DEVICE]
         for name in devices.keys() & {*owners, *failed}:
             old = devices[name]
@@ -289,30 +289,30 @@ class Members:
 
         Args:
             site: the site that the gateway serves.
-            model_version: the model version that it serves.
+            model_version: the model version that the gateway serves.
             round: the open round; 0 for none.
             answered, expected: the numbers of this site's devices that have answered, and that are expected to.
-            awaited: members of this site that it waits for.
-            until: when it stops waiting for them, at the latest, in unix milliseconds.
+            awaited: members of this site that the round waits for.
+            until: the latest time at which the round stops waiting, in unix milliseconds.
         """
         devices = len(self._by_kind[MemberKind.DEVICE])
         states = Counter(device.state for _, device in self.devices())
         for gateway in self._by_kind[MemberKind.GATEWAY].values():
-            below = gateway.device_count
-            if below is None:
+            child_count = gateway.device_count
+            if child_count is None:
                 continue
-            devices += below.devices
+            devices += child_count.devices
             if gateway.state in PRESENT_STATES:
-                states[MemberState.READY] += below.ready
-                states[MemberState.SLEEPING] += below.sleeping
-                states[MemberState.RESTING] += below.resting
-                states[MemberState.NOT_READY] += below.not_ready
-                states[MemberState.LOST] += below.lost
+                states[MemberState.READY] += child_count.ready
+                states[MemberState.SLEEPING] += child_count.sleeping
+                states[MemberState.RESTING] += child_count.resting
+                states[MemberState.NOT_READY] += child_count.not_ready
+                states[MemberState.LOST] += child_count.lost
             else:
-                states[MemberState.LOST] += below.devices
-            if round and below.round == round:
-                answered += below.answered
-                expected += below.expected
+                states[MemberState.LOST] += child_count.devices
+            if round and child_count.round == round:
+                answered += child_count.answered
+                expected += child_count.expected
 
         return DeviceCount(
             site=site,
@@ -359,5 +359,5 @@ class Members:
 
 
 def _cap_count(count: int) -> int:
-    """Limit a count to what its field can hold, since gateways below may report anything."""
+    """Clamp a count to what its field can hold, since child gateways may report any number."""
     return min(count, limits.MAX_TALLY)

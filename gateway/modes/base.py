@@ -27,7 +27,7 @@ class SiteComparison:
 
     Attributes:
         outliers: the norm of each update to leave out, by device, in multiples of the median.
-        longest: the largest norms among the others, in the same unit.
+        longest: the largest norms of the remaining updates, by device, in multiples of the median.
     """
 
     outliers: dict[str, float] = field(default_factory=dict)
@@ -39,7 +39,7 @@ class ModeRules(ABC):
 
     Args:
         plan: the signed plan.
-        ring: its arithmetic.
+        ring: the integer arithmetic in which the plan's updates are summed.
     """
 
     def __init__(self, plan: Plan, ring: Ring) -> None:
@@ -73,7 +73,7 @@ class ModeRules(ABC):
         """Check the number format, the body size and the sealed seeds in a verified header against the plan.
 
         Raises:
-            RemoteProtocolError: `WRONG_SHAPE` or `PACKET_TOO_LARGE_CODE`.
+            RemoteProtocolError: `WRONG_SHAPE` or `TOO_LARGE`.
         """
         layout = self.ring.layout
         fields = (
@@ -94,7 +94,7 @@ class ModeRules(ABC):
         return SiteComparison()
 
     def shortfall(self, owners: Sequence[str]) -> int:
-        """Return how many more updates a site needs for a sum, given the owners of those that it has."""
+        """Return how many more updates a site needs for a sum, given the owner of each accepted update."""
         return 0
 
     def check_part(self, owners: Sequence[str], *, proposed: int) -> None:  # noqa: B027 - most modes accept all
@@ -105,7 +105,7 @@ class ModeRules(ABC):
             proposed: number of updates that this site proposed.
 
         Raises:
-            RemoteProtocolError: no sum over that set may leave the gateway.
+            RemoteProtocolError: a sum over the committed updates must not leave the gateway.
         """
 
     @abstractmethod
@@ -114,7 +114,7 @@ class ModeRules(ABC):
 
     @abstractmethod
     def open_reveal(self, header: SignedHeader, body: bytes | memoryview) -> tuple[Reveal, PartialSum | None]:
-        """Check and decode a reveal from below; return it with what it adds to the sum, None for a rejection.
+        """Check and decode a child gateway's reveal. Return it with its partial sum, which is None for a rejection.
 
         Raises:
             RemoteProtocolError: the message, its sizes, or the visible part of the sum is invalid.
@@ -185,32 +185,32 @@ class Summation(ABC):
         Args:
             commit: the commit that the reveal answers.
             local_ids: committed updates of this site's devices, in order.
-            source: holds them.
+            source: holds the stored updates.
         """
 
     @property
     def seal_key(self) -> bytes:
-        """Public key that devices seal their updates to, for the cosignature below the plan; empty for none."""
+        """The public key that devices seal their updates to, published in the cosignature; empty for none."""
         return b""
 
     @property
     def noise_secret(self) -> bytes:
         """Secret seed of the gateway's noise, stored in the journal until the reveal; empty for no noise.
 
-        Only secure rounds have one, and only in those do gateways add noise (`mechanism.check_privacy`).
+        Gateways add noise only in secure rounds, so only those rounds have this secret (`mechanism.check_privacy`).
         """
         return b""
 
     def release(self, local_sum: PartialSum, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
         """Turn the exact sum of this site's updates into what leaves the gateway; called once.
 
-        Noise is added here and nowhere else, so overriding methods end by calling this one. A sum always gives the same
-        result, even after a crash or with a restored journal.
+        Noise is added here and nowhere else, so overriding methods end by calling this one. The same sum always gets
+        the same noise, even after a crash or with a restored journal.
 
         Args:
             local_sum: the exact sum.
-            members: updates in it.
-            source: holds their updates.
+            members: message ids of the updates in the sum.
+            source: holds the stored updates.
         """
         return add_gateway_noise(local_sum, self.noise_secret)
 
@@ -234,15 +234,15 @@ class Summation(ABC):
         Returns:
             The `norm` of each update, which the journal does not store.
         """
-        lengths = {}
+        norms = {}
         for raw, body in updates:
             header = parse_header(raw)
             opened = self.open(header, body)
-            lengths[header.fields.message_id] = self.norm(opened)
+            norms[header.fields.message_id] = self.norm(opened)
             self.add(opened)
         for raw in reveals:
             self.merge(self.open_stored(raw)[1])
-        return lengths
+        return norms
 
     def open_stored(self, reveal: bytes) -> tuple[Reveal, PartialSum | None]:
         """Decode a stored reveal from below, as `ModeRules.open_reveal`."""
@@ -250,7 +250,7 @@ class Summation(ABC):
         return self.rules.open_reveal(header, memoryview(reveal)[header.size :])
 
     def total(self, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
-        """Return one sum of this site's released contributions and those from below."""
+        """Return this site's sum, after `release`, plus the sums of the child gateways."""
         local_sum = self._local_sum.report()
         below = self._downstream_sum.report()
         if not local_sum.count:

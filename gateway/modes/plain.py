@@ -1,11 +1,11 @@
 """Plain aggregation at a gateway: read every update, check every value and add the integers.
 
-It also leaves out updates with a far larger norm than the others of their site. Norms are compared per weight, since a
-device with ten times the examples may move the model further. An update is left out if its norm is five times the
-median of the others, and also fills a good part of the round's grid, which by default follows the model's weights.
-So no device is left out because all others have converged, or because all updates grow with the learning rate. A device
-with much more data than the others lowers its own weight until its update is small enough
-(`fleetfed.device.training.weighting`), so the gateway does not have to trust the work that a device reports.
+The gateway also leaves out updates whose norm is far larger than the rest of the site's. Each norm is divided by the
+update's weight first, since a device with ten times the examples may move the model further. An update is left out if
+its norm is five times the median of the others, and also a large fraction of the quantization range, which by default
+scales with the model's weights. So no device is left out because all others have converged, or because all updates grow
+with the learning rate. A device with much more data than the others lowers its own weight until its update is small
+enough (`fleetfed.device.training.weighting`), so the gateway does not have to trust the work that a device reports.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from fleetfed.shared.wire.messages import Reveal, Robust
 from fleetfed.shared.wire.update import PLAIN_MODE_CODE, UpdateExtension
 
 REVEAL_ZSTD_LEVEL: Final = 3
-"""A higher level would hardly compress a partial sum further, and the coordinator waits for it."""
+"""A higher level would hardly compress a partial sum further, and would keep the coordinator waiting."""
 _REVEAL_OVERHEAD_BYTES: Final = 4096
 _MAX_IN_MEMORY_MATRIX_BYTES: Final = 1 << 25
 """A larger matrix of updates is mapped from a file."""
@@ -61,7 +61,7 @@ class PlainRules(ModeRules):
         return compare_norms(lengths)
 
     def reveal_work(self, local_count: int) -> int:
-        """Return the number of this site's updates if a robust rule reads them again."""
+        """Return 1, or the number of this site's updates if robust aggregation has to read them again."""
         return 1 if self.plan.robust is Robust.NONE else max(local_count, 1)
 
     def reveal_limit(self) -> int:
@@ -80,7 +80,7 @@ class PlainRules(ModeRules):
 class PlainSum(Summation):
     """The sum of updates that the gateway reads.
 
-    Tensors with moving statistics depend on a device's sensor, so they do not count for norms.
+    Tensors with moving statistics depend on a device's sensor, so norms exclude them.
     """
 
     def __init__(self, rules: ModeRules) -> None:
@@ -103,7 +103,10 @@ class PlainSum(Summation):
         return values, meta
 
     def norm(self, opened: tuple[Values, Words]) -> UpdateNorm | None:
-        """Measure a delta. Return None without one, and in DP rounds, whose noise does not hide who is left out."""
+        """Measure an update's norm. Return None if the round does not train, or if it is a DP round.
+
+        DP rounds keep outliers, because their noise would not hide which update was left out.
+        """
         meta = self.ring.meta
         if meta.private or not self.rules.plan.trains:
             return None
@@ -195,9 +198,9 @@ def measure_norm(
     Args:
         values: integers within ±limit; zeros for moving statistics.
         meta: the update's meta words.
-        limit: largest integer.
+        limit: the largest allowed absolute value.
         sizes, clips: the size and the clip of each tensor.
-        statistics: indices of tensors that do not count.
+        statistics: indices of the tensors with moving statistics, which the norm excludes.
     """
     floats = values.astype(np.float32)
     observed = math.sqrt(float(np.dot(floats, floats))) / limit
@@ -216,7 +219,7 @@ def compare_norms(lengths: Mapping[str, UpdateNorm]) -> SiteComparison:
     """Compare the updates of a site, by device.
 
     Args:
-        lengths: the norm of each update. Fewer than two are not compared.
+        lengths: the norm of each update. With fewer than two updates, the result is empty.
     """
     if len(lengths) < 2:
         return SiteComparison()

@@ -12,14 +12,13 @@ from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
 
 class Announcer:
-    """Keeps both retained presences current.
+    """Keeps the gateway's retained presence current, at its site and upstream.
 
     Args:
         presence: makes the payloads.
-        unknown_fields: the must-understand fields that this version has met but does not know. The presence reports
-            them.
+        unknown_fields: the required fields that this software version does not understand, which the presence reports.
         below, above: the sessions with the site and with the tier above. They may be the same.
-        site, upstream: the topics of both sides.
+        site, upstream: the topics of the gateway's site and of the upstream site.
 
     Attributes:
         site_connected: set by the first connection to the site. Until then, the gateway is not ready for a round.
@@ -60,7 +59,7 @@ class Announcer:
         return True
 
     def announce_unknown(self) -> bool:
-        """Tell the tier above if this gateway has become too old, or is no longer; return whether it did."""
+        """Announce upstream again if the unknown required fields have changed; return whether a presence was sent."""
         current = self._unknown_fields.blocking, self._unknown_fields.reported
         if current == self._announced_unknown:
             return False
@@ -71,7 +70,7 @@ class Announcer:
         """Publish the last presence on both sides. A side without a connection gets the will instead."""
         last_presence = self.presence.for_state(state)
         if self._below is self._above:
-            # The session's will, and so its goodbye, is for the tier above; the site needs its own.
+            # A shared session sends its goodbye only on the upstream topic, so publish one for the site too.
             self._below.retain(self._site_topic, last_presence)
         goodbyes = [session.say_goodbye(last_presence) for session in {self._below, self._above}]
         await asyncio.gather(*goodbyes, return_exceptions=True)

@@ -42,7 +42,7 @@ class BulletinPublisher:
         Args:
             broadcast: one of the bulletin's topics.
             message: the message; empty to clear the topic.
-            patch: with a manifest, its latest patch as published.
+            patch: the latest patch as published, if the message is a manifest.
         """
         self._retain(self._site.broadcast(broadcast), message)
         self._current[broadcast] = message
@@ -52,7 +52,7 @@ class BulletinPublisher:
         self._flushed.clear()
 
     async def run(self) -> None:
-        """Publish the changes that no plan follows in time, until cancelled."""
+        """Publish pending changes if no plan flushes them within `MAX_HOLD_SECONDS`. Runs until cancelled."""
         while True:
             await self._changed.wait()
             try:

@@ -25,7 +25,7 @@ class HeldMessages:
     Args:
         state: the gateway's state directory.
         relay: holds the manifest and its objects.
-        upstream: topics of the site above; nothing is sent unless it is the coordinator's.
+        upstream: topics of the upstream site. Nothing is sent unless that is the coordinator's site.
         trust: returns the trust metadata.
         publish: sends a payload as `Verb.HELD`.
     """
@@ -45,22 +45,25 @@ class HeldMessages:
         self._upstream = upstream
         self._trust = trust
         self._publish = publish
-        self._offered = False
+        self._is_offer_pending = False
         self._need: Need | None = None
         self._due = asyncio.Event()
 
     def keep_plan(self, message: bytes) -> None:
-        """Keep the plan with the highest round, or its end. It needs no sync: the coordinator verifies it."""
+        """Store the latest plan, or the message that ended its round.
+
+        The file is written without fsync, because the coordinator would reject a corrupt copy.
+        """
         if self._upstream.site == CLOUD_SITE:
             overwrite(self._plan_path, message)
 
     def offer(self) -> None:
-        """Send the latest messages soon."""
-        self._offered = self._upstream.site == CLOUD_SITE
+        """Schedule sending the latest messages."""
+        self._is_offer_pending = self._upstream.site == CLOUD_SITE
         self._due.set()
 
     def fetch(self, need: Need) -> None:
-        """Send the requested chunks soon; the latest messages instead, if the object is not here."""
+        """Schedule sending the requested chunks. If the gateway lacks them, send the latest messages instead."""
         self._need = need
         self._due.set()
 
@@ -75,11 +78,11 @@ class HeldMessages:
             if need is not None:
                 chunks = self._relay.read_chunks(need)
                 payloads = {self._upstream.blob(need.digest, index): chunk for index, chunk in chunks.items()}
-                self._offered = self._offered or not payloads
-            if self._offered:
-                self._offered = False
+                self._is_offer_pending = self._is_offer_pending or not payloads
+            if self._is_offer_pending:
+                self._is_offer_pending = False
                 payloads |= self._messages()
-            # The coordinator repeats its request, and its older messages.
+            # Ignore a failed send: the coordinator repeats its request or outdated message, which triggers a retry.
             with contextlib.suppress(SessionLostError, PublishRejectedError):
                 for topic, payload in payloads.items():
                     await self._publish(codec.encode(Held(topic=topic, payload=payload)))

@@ -1,8 +1,8 @@
 """Relay the model: fetch a manifest's files from upstream, publish them at the site, and clear obsolete ones.
 
-Devices rely on the order: the model card and the patches, then the manifest, byte for byte. Whole model files come
-last, because they are large and few devices need them. Each file is listed in ``published.json`` *before* it is
-published, so that after a crash every retained file can still be cleared.
+Devices rely on the order of publication: first the model card and the patches, then the manifest, byte for byte. Whole
+model files come last, because they are large and few devices need them. Each file is listed in ``published.json``
+*before* it is published, so that after a crash every retained file can still be cleared.
 
 One task relays the latest manifest. Every change wakes it, and it starts again from the beginning, which is cheap
 because finished steps are skipped.
@@ -84,12 +84,12 @@ class Relay:
         directory: holds the manifest, its files and the list of published ones.
         above, below: connections to the tier above and to the site; may be the same.
         bulletin: publishes the manifest.
-        upstream, site: their topics.
+        upstream, site: the topics of the upstream site and of the gateway's site.
         request_chunks: publishes a `Need` to the tier above.
         on_served: called once a manifest, its model card and its patches are published.
-        on_too_old: called with a field of the latest card that this version must understand and does not.
-        is_coordinator: returns whether a key is still a coordinator's. The version of a manifest that another key
-            signed is not a lower limit for the next one.
+        on_too_old: called with a required field of the latest card that this software version does not understand.
+        is_coordinator: returns whether a key is still a coordinator's. If a removed key signed the stored manifest, the
+            next manifest may have a lower version.
         window: maximum number of chunks that are subscribed to at a time.
 
     Attributes:
@@ -136,7 +136,7 @@ class Relay:
         self._unconfirmed: set[tuple[bytes, int]] = set()
         self._published: dict[str, int] = self._load_published()
         self._floor: tuple[int, KeyId] | None = None
-        """Version and signer of the stored manifest. They count even if the manifest or its card cannot be used."""
+        """The stored manifest's version and signer. They block older versions even if that manifest is unusable."""
         self._load_current()
 
     @property
@@ -146,7 +146,7 @@ class Relay:
 
     @property
     def signed_manifest(self) -> bytes:
-        """The same manifest as it was signed; empty before the first."""
+        """The signed bytes of `manifest`; empty before the first."""
         return self._current.raw if self._current else b""
 
     def read_chunks(self, need: Need) -> dict[int, bytes]:
@@ -205,7 +205,7 @@ class Relay:
         self._wake.set()
 
     def republish(self, republish: Need) -> None:
-        """Republish the chunks that a member lacks, each at most every two seconds, except those in flight."""
+        """Republish the chunks that a member lacks, unless they are in flight or were republished very recently."""
         ref = self._complete_ref(republish.digest)
         if ref is None:
             return
@@ -295,7 +295,7 @@ class Relay:
         self._complete.add(ref.digest)
 
     def _publish(self, ref: BlobRef, *, later: bool = False) -> None:
-        # The coordinator re-chunks an object when its chunk size is lowered.
+        # Compare the whole reference: the coordinator re-chunks an object when its chunk size is lowered.
         if self._retained.get(ref.digest) == ref:
             return
         name = ref.digest[:16].hex()

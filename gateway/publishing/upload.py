@@ -17,7 +17,7 @@ from fleetfed.shared.wire.progress import Progress
 _log = logging.getLogger(__name__)
 
 _MAX_CHUNKS_IN_FLIGHT: Final = 4
-"""This many chunks are sent before the broker confirms the first. Other messages wait behind them."""
+"""At most this many chunks await the broker's confirmation, because other messages queue behind them."""
 
 
 class Connection(Link, Protocol):
@@ -76,14 +76,14 @@ class Upload:
         self._asked = False
 
     def send(self) -> None:
-        """Send the message the first time; later, ask for its answer, unless the last attempt is still on the link."""
+        """Send the message. Later calls ask for the reply instead, unless the last attempt is still in progress."""
         if self._task is None:
             self._task = self._spawn(self._send_from(0))
         elif self._task.done():
             self._task = self._spawn(self._repeat())
 
     def resume(self, start: int) -> None:
-        """Send what the tier above lacks, from offset ``start``. If it answers several times, only the first counts."""
+        """Send the bytes from offset ``start`` on. If one inquiry gets several replies, only the first counts."""
         if self._asked and self._task is not None:
             self._asked = False
             self._task.cancel()
@@ -96,7 +96,7 @@ class Upload:
             self._task.cancel()
 
     async def _repeat(self) -> None:
-        # The answer may be on its way, behind a model.
+        # The reply may be queued behind a model download, so wait for a round trip first.
         await probe(self._connection)
         message = self._read()
         if message is not None and len(message) > limits.MAX_SHORT_MESSAGE_BYTES:

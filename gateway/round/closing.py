@@ -23,12 +23,12 @@ class SiteProgress:
     """The state of an open round at one site. Times are in unix milliseconds.
 
     Attributes:
-        devices: the counts of the invited devices' records.
+        devices: the number of invited devices in each state.
         updates: how many of the devices' answers are updates. The others are declines.
         shortfall: further updates that a masked sum needs for its minimum cohort.
         awaited_gateways: gateways below whose proposals are awaited.
         opened: when the round opened here, or resumed after a restart.
-        deadline: when it closes in any case (`site_deadline`).
+        deadline: the latest time at which the round closes (`site_deadline`).
         settled: until when presence may be incomplete after the gateway's start.
         last_start: the latest time at which a device first became ready, or may have reconnected after an outage.
         last_answer: when the last device answered; 0 if none has since `opened`.
@@ -52,12 +52,12 @@ class SiteProgress:
 
     @property
     def started(self) -> Milliseconds:
-        """The time from which the stragglers' training time counts."""
+        """The time at which the stragglers' training time starts."""
         return max(self.opened, self.last_start)
 
 
 def site_deadline(plan: Plan, level: int) -> Milliseconds:
-    """Return the latest time at which a gateway of ``level`` closes: ``plan.deadline`` at level 0, later above."""
+    """Return when a gateway at height ``level`` must close: at ``plan.deadline`` for a leaf, later further up."""
     step = (plan.expires - plan.deadline) / (plan.tiers + 1)
     return min(plan.expires, plan.deadline + round(level * step))
 
@@ -65,7 +65,8 @@ def site_deadline(plan: Plan, level: int) -> Milliseconds:
 def is_shown_as_awaited(member: Participant, *, shortfall: int = 0) -> bool:
     """Return whether operators see a member as one that the round waits for.
 
-    `closes_at` may also keep the round open for absent devices, or for the site's share, without naming anybody.
+    `closes_at` may also keep the round open for absent devices, or until the site has its share of the fleet's minimum,
+    without showing any member as awaited.
     """
     if member.is_returning:
         return member.is_occasional or shortfall > 0
@@ -94,29 +95,29 @@ def stragglers_had_time(plan: Plan, site: SiteProgress, now: Milliseconds) -> bo
 
 
 def _needs_missing_devices(plan: Plan, site: SiteProgress) -> bool:
-    """Return whether the site has too few updates for them to count, and the missing devices could change that."""
+    """Return whether the site is short of its minimum of updates, and the missing devices could still supply it."""
     devices = site.devices
     coming = devices.awaited + devices.returning
     if 0 < site.shortfall <= coming + devices.unresponsive:
         return True
     # The fleet needs a minimum of updates too, and each site supplies its share.
-    below_share = _ceil_fraction(plan.quorum.share, devices.answered + coming) - site.updates
-    return 0 < below_share <= coming
+    share_shortfall = _ceil_fraction(plan.quorum.share, devices.answered + coming) - site.updates
+    return 0 < share_shortfall <= coming
 
 
 def _stragglers_due(plan: Plan, site: SiteProgress) -> Milliseconds:
     """Return until when the round waits for devices that it can do without."""
     devices = site.devices
     allowed_ms = _answer_time(plan)
-    counted_on = devices.expected + devices.occasional
-    if devices.answered == counted_on:
+    expected_count = devices.expected + devices.occasional
+    if devices.answered == expected_count:
         return IMMEDIATELY_MS
 
     started = site.started
     if devices.reading:
         started += DATA_READING_WAIT_MS
 
-    has_quorum = devices.answered >= max(1, _ceil_fraction(plan.quorum.fraction, counted_on))
+    has_quorum = devices.answered >= max(1, _ceil_fraction(plan.quorum.fraction, expected_count))
     if has_quorum:
         if not devices.awaited:
             return IMMEDIATELY_MS
@@ -127,7 +128,7 @@ def _stragglers_due(plan: Plan, site: SiteProgress) -> Milliseconds:
 
     # Below the quorum, the round gives up early only if no missing device has a known reason to be late.
     has_excuse = devices.delayed or devices.occasional
-    if allowed_ms and not has_excuse and devices.answered >= plan.quorum.overdue * counted_on:
+    if allowed_ms and not has_excuse and devices.answered >= plan.quorum.overdue * expected_count:
         return started + 2 * allowed_ms
     return site.deadline
 

@@ -20,7 +20,7 @@ class ParticipantState(StrEnum):
     MAY_RETURN = "may_return"
     """It went from ready to resting, or was not ready when the round opened. It may return in time."""
     RETURNED = "returned"
-    """It was away and is back, but it missed the last rounds. So the round waits no longer for it than before."""
+    """It was away and is back. Because it missed the last rounds, its return does not extend the round's wait."""
     DROPPED_OUT = "dropped_out"
     """It has disconnected on purpose, cannot train, is revoked, or has reconnected only to rest."""
     ANSWERED = "answered"
@@ -29,18 +29,19 @@ class ParticipantState(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Participant:
-    """One invited member: a device, or a gateway below. The defaults describe one that the round has not heard of.
+    """One invited device or child gateway. The defaults describe a member that the round has not heard from.
 
     Attributes:
-        state: what the round expects from it.
-        is_delayed: while awaited, whether it has been asleep or in a long transfer.
-        is_reading: while awaited, whether its training started late because it had to read its examples.
-        is_occasional: while it is returning, whether it routinely comes back within a round's deadline.
-        is_ready: whether it can train now.
-        ready_at: when it last became ready, in unix milliseconds; None if that has not happened during the round.
-        was_present: whether it has been ready or asleep in this round.
-        has_left: whether it has left while it was awaited. Without an answer, that counts as a missed round.
-        rejection: why its last message was rejected, or its update withdrawn; empty otherwise.
+        state: what the round expects from the member.
+        is_delayed: whether an awaited member has been asleep or in a long transfer.
+        is_reading: whether an awaited member started training late because it had to read its examples.
+        is_occasional: whether a returning member routinely comes back within a round's deadline.
+        is_ready: whether the member can train now.
+        ready_at: when the member last became ready, in unix milliseconds; None if that has not happened during the
+            round.
+        was_present: whether the member has been ready or asleep in this round.
+        has_left: whether the member left while it was awaited. Without an answer, that counts as a missed round.
+        rejection: why the member's last message was rejected, or its update withdrawn; empty otherwise.
     """
 
     state: ParticipantState = ParticipantState.DROPPED_OUT
@@ -74,8 +75,8 @@ class Participant:
 
         Args:
             presence: the state that the member reports; None if it was removed or revoked.
-            transfer: its `Presence.transfer`.
-            may_await: whether its answers in the last rounds let this round wait for it.
+            transfer: the member's `Presence.transfer`.
+            may_await: whether the member answered recent rounds reliably enough for this round to wait for it.
             now: unix milliseconds.
         """
         is_present = presence in (MemberState.READY, MemberState.SLEEPING)
@@ -94,7 +95,7 @@ class Participant:
 
         if new.state is not ParticipantState.AWAITED:
             return new
-        # A delay outlasts its cause, because the training starts late. But a lost device has no such excuse.
+        # The delay flags stay set after their cause ends, because training started late. A lost device loses them.
         if presence is MemberState.LOST:
             return replace(new, is_delayed=False, is_reading=False)
         if transfer == READING_DATA:
@@ -105,7 +106,7 @@ class Participant:
 
     def _next_state(self, presence: MemberState | None, *, may_await: bool) -> ParticipantState:
         match presence:
-            # Sleeping members join too: after a start, the queued plan arrives before their retained presence.
+            # Sleeping members are awaited too: after a start, the queued plan arrives before their retained presence.
             case MemberState.READY | MemberState.SLEEPING:
                 if may_await or self.state is ParticipantState.AWAITED:
                     return ParticipantState.AWAITED
@@ -124,7 +125,7 @@ class Participant:
                 assert_never(presence)
 
     def _moved_to(self, state: ParticipantState) -> Participant:
-        """Return the record in another state, without the details that do not apply there."""
+        """Return the record in another state, and clear the flags that do not apply in that state."""
         new = replace(self, state=state)
         if state is not ParticipantState.AWAITED:
             new = replace(new, is_delayed=False, is_reading=False)
@@ -135,7 +136,7 @@ class Participant:
 
 @dataclass(slots=True, kw_only=True)
 class Tally:
-    """The number of records in each state, and with each detail. ``returning`` includes `RETURNED`."""
+    """The number of members in each state, and with each flag set. ``returning`` includes `RETURNED`."""
 
     answered: int = 0
     awaited: int = 0

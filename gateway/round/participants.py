@@ -22,11 +22,12 @@ class Participants:
         present: members that are ready or asleep as the round opens.
         answered: members that have answered already, according to the journal.
         delayed: present members that are asleep or in a long transfer.
-        away: members that are not ready but may return, and whether each is occasional. Sleeping ones are present too.
+        away: members that are not ready but may return, and whether each routinely returns in time. Sleeping members
+            are also in ``present``.
         is_invited: whether the plan invites a member. The presence of other members is ignored.
 
     Attributes:
-        tally: the counts of the records. Every message needs them, so they are updated instead of recounted.
+        tally: the number of members in each state. Every message needs it, so it is updated incrementally.
         last_answer: when the last answer came, in unix milliseconds; 0 for none.
         last_start: the last time that an awaited member first became ready in this round; 0 for never.
     """
@@ -101,7 +102,7 @@ class Participants:
 
         Args:
             had_time: whether the awaited members had their full time. Otherwise they may have been about to answer.
-            unhelpful: members whose declines made the training of others useless. They have missed the round too.
+            unhelpful: members whose declines left the sum short of its cohort. They count as having missed the round.
         """
         answered = set()
         silent = set()

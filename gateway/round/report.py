@@ -22,7 +22,7 @@ def outcomes(
 ) -> dict[str, tuple[DeviceOutcome, str]]:
     """Return how the round ended for each expected or rejected device, and why.
 
-    ``disclosed`` filters the reason of a decline. A DP round hides those that reveal something about a device's data.
+    ``disclosed`` filters the reason of a decline. A DP round hides reasons that reveal something about a device's data.
     """
     by_device = {}
     for name, device in devices.items():
@@ -45,7 +45,7 @@ def _outcome_of_update(record: SavedRound, update: AcceptedUpdate) -> tuple[Devi
 
 
 def rejections(record: SavedRound, devices: Participants) -> Counter[str]:
-    """Count the devices whose outcome is a rejection, by reason. Each counts once, however much it has sent."""
+    """Count the devices whose outcome is a rejection, by reason. A device counts once for all its messages."""
     counts: Counter[str] = Counter()
     for name, device in devices.items():
         if device.rejection and name not in record.accepted and name not in record.declined:
@@ -70,7 +70,7 @@ def late_starts(record: SavedRound, devices: Participants, *, opened: Millisecon
 
 
 def without_update(record: SavedRound, devices: Participants) -> set[str]:
-    """Return the devices that were present but contributed no update. A decline counts only if others trained."""
+    """Return the devices that were present but contributed no update. Declines are excused if no device trained."""
     excused = record.accepted if record.accepted else record.declined
     names = set()
     for name, device in devices.items():

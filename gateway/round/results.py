@@ -2,8 +2,8 @@
 
 When a round is over, the gateway knows which of its updates the commit leaves out. Only the tier above knows whether a
 version holds the revealed sum (`shared.wire.results`). Once it has reported that, the round is *settled*, and its
-result is published at the site. The ids of accepted updates are kept equally long, so that a device that missed its
-receipt gets one when it sends the update again.
+result is published at the site. The ids of accepted updates are kept as long as the results, so that a device that
+missed its receipt gets one when it sends the update again.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ class SiteRound:
 
     Attributes:
         result: the result to publish at the site. Until the round is settled, it assumes that the revealed sum counts.
-        accepted: packed names of the updates that were accepted here and below.
-        below: those of them that were accepted below.
-        proposal: name of this gateway's proposal; empty if there was none.
+        accepted: packed short ids of the updates that this gateway and its child gateways accepted.
+        below: packed short ids of the updates that child gateways accepted.
+        proposal: short id of this gateway's proposal; empty if there was none.
         settled: whether the tier above has published its result.
     """
 
@@ -49,7 +49,7 @@ class SiteRound:
     settled: bool = False
 
     def published(self) -> RoundResult:
-        """Return the result for the whole site, without its own devices' updates if many of them are left out."""
+        """Return the result to broadcast. If many updates are left out, it lists only the child gateways' updates."""
         if len(b"".join(self.result.left_out.values())) <= 8 * MAX_LISTED_UPDATES:
             return self.result
         below = unpack_ids(self.below)
@@ -88,7 +88,7 @@ class SiteResults:
         stored: what `encode` returned, as the journal holds it.
 
     Raises:
-        RemoteProtocolError: it is corrupt.
+        RemoteProtocolError: ``stored`` is corrupt.
     """
 
     def __init__(self, stored: bytes = b"") -> None:
@@ -106,7 +106,7 @@ class SiteResults:
         self._settle()
 
     def take_upstream(self, above: Results) -> bool:
-        """Record the results that the tier above published; return whether those of the site have changed."""
+        """Record the results that the tier above published; return whether the site's results have changed."""
         self._above = above
         return self._settle()
 
@@ -140,7 +140,7 @@ class SiteResults:
         return self._above.closed == short_id(plan)
 
     def is_over(self, plan: bytes) -> bool:
-        """Return whether the round with this plan hash is one of the last."""
+        """Return whether the round with this plan hash is over and still remembered."""
         return self._find(plan) is not None
 
     def was_accepted(self, plan: bytes, message_id: MessageId) -> bool:
@@ -189,6 +189,10 @@ def _reason_against_all(record: SavedRound) -> str:
     """Return why no version can include an update of this gateway; empty if one can."""
     if record.aborted:
         return record.aborted
-    part = record.own_part() or any(record.child_part(gateway) for gateway in record.children)
+    committed_updates = record.own_part() or any(record.child_part(gateway) for gateway in record.children)
     # Without this gateway's reveal, its committed updates are in no sum.
-    return "" if record.commit is not None and (record.reveal is not None or not part) else str(RejectReason.LATE)
+    return (
+        ""
+        if record.commit is not None and (record.reveal is not None or not committed_updates)
+        else str(RejectReason.LATE)
+    )

@@ -39,7 +39,7 @@ class AcceptedUpdate:
         message_id, header: identify the message.
         serial, owner: the serial number and owner in the device's certificate.
         size: bytes of the message.
-        length: its norm, for the comparison with other updates; None if the mode hides it.
+        length: the update's norm, for the comparison with other updates; None if the mode hides it.
     """
 
     message_id: MessageId
@@ -104,7 +104,7 @@ class SavedRound:
         return is_invited(self.hash, device, self.plan.eligibility, self.quarantined)
 
     def tallies(self, rejected: Counter[str]) -> tuple[dict[str, int], dict[str, int]]:
-        """Count declines and rejections of the whole subtree by reason; ``rejected`` has those of this gateway."""
+        """Count declines and rejections of the whole subtree by reason; ``rejected`` counts this site's own."""
         declined: Counter[str] = Counter(reason for name, reason in self.declined.items() if name not in self.accepted)
         total = Counter(rejected)
         for child in self.children.values():
@@ -139,7 +139,7 @@ class SavedRound:
 
 
 def _cap_counts(counts: Counter[str]) -> dict[str, int]:
-    """Return the counts limited to what a proposal can hold, since gateways below may report anything."""
+    """Clamp the counts to what a proposal can hold, since child gateways may report any number."""
     return {
         label: min(count, limits.MAX_TALLY)
         for label, count in counts.most_common(_MAX_REASONS_PER_PROPOSAL)

@@ -5,7 +5,7 @@ once it is durable. It may run in a different thread from the readers, which hav
 updates are kept only here, so that memory does not grow with the number of devices. When a round is over, its rows are
 deleted, and only the results of its updates stay (`results`).
 
-Bodies, and the secrets of a secure round, are deleted earlier, with the reveal. Secrets are overwritten, and
+Bodies, and the secrets of a secure round, are deleted earlier, when the reveal is stored. Secrets are overwritten, and
 the log that still has them is truncated, so that nobody can decrypt recorded messages with a stolen disk.
 """
 
@@ -47,7 +47,7 @@ CREATE TABLE IF NOT EXISTS children (gateway TEXT PRIMARY KEY, message_id BLOB N
 CREATE TABLE IF NOT EXISTS secrets (value BLOB NOT NULL);
 """
 _FORMAT_VERSION: Final = 2
-"""Additions to the schema keep this number. A journal with another one is deleted with its open round."""
+"""Additions to the schema do not change this version. A journal of another version is deleted, even mid-round."""
 _PAGE_BYTES: Final = 32_768
 _WAL_CHECKPOINT_BYTES: Final = 16 << 20
 """When the write-ahead log reaches this size, SQLite moves it into the database file."""
@@ -70,7 +70,7 @@ _INSERT_UPDATE_SQL: Final = (
 )
 _EXTRA_VALUES_SQL: Final = ", (?, ?, ?, ?, ?, ?, ?, ?)"
 _UPDATES_PER_STATEMENT: Final = (32, 8, 2)
-"""There are only a few sizes, so that SQLite prepares each statement once."""
+"""The numbers of rows that one INSERT may have. There are only a few, so that SQLite can reuse its statements."""
 
 
 def round_rows(event: ev.StoreRound, *, secrets: bytes = b"", cosign: bytes = b"") -> Rows:
@@ -144,7 +144,7 @@ def reveal_rows(raw: bytes) -> Rows:
 
 
 def done_rows() -> Rows:
-    """Return rows for a round of which the tier above needs nothing more; they delete bodies and secrets."""
+    """Return rows that record that the tier above needs nothing more; they delete bodies and secrets."""
     return [*fact_rows("answered", b"\x01"), *_erase_secrets_rows()]
 
 
@@ -190,7 +190,7 @@ def reset_counter_rows(event: ev.ResetRoundCounters) -> Rows:
 
 
 def _encode_round_number(number: int) -> bytes:
-    """Return the stored form of the last round's number: a corrupt one would make the gateway reject every plan."""
+    """Encode the last round's number with a checksum. A corrupt number could make the gateway reject every plan."""
     return add_checksum(b"%d " % number)
 
 
@@ -219,10 +219,10 @@ class JournalContents:
         last_round: the highest round ever opened or ended.
         previous: the last round that is over.
         record: the open round, if any.
-        plan: the message with its plan; empty for none.
-        sizes: values per tensor of its model.
-        secrets: the secrets of that round, kept until its reveal; empty if its mode has none.
-        cosign: this gateway's cosignature below the plan; empty for none.
+        plan: the open round's signed plan; empty for none.
+        sizes: the number of values in each tensor of the open round's model.
+        secrets: the open round's secrets, kept until the reveal; empty if the mode has none.
+        cosign: this gateway's cosignature on the plan; empty for none.
         counted: the highest round of each coordinator's key.
         results: the results of the last rounds, as `results.SiteResults` reads them.
     """
@@ -245,7 +245,7 @@ class Journal:
         path: the file; created if it is missing.
 
     Raises:
-        StorageError: it cannot be opened; a `CorruptStateError` if its content is invalid.
+        StorageError: the file cannot be opened; a `CorruptStateError` if its content is invalid.
     """
 
     def __init__(self, path: Path) -> None:
@@ -254,8 +254,8 @@ class Journal:
             # For new files only. A body of 100 KB takes 4 pages instead of 25, and a third less processor time.
             f"page_size = {_PAGE_BYTES}",
             f"wal_autocheckpoint = {_WAL_CHECKPOINT_BYTES // _PAGE_BYTES}",
-            # FAST overwrites what is deleted within a page, but not whole pages, which would write every body twice. A
-            # body is useless without the secret that it was sealed to.
+            # FAST overwrites deleted data within a page. It skips freed pages, since erasing those would write every
+            # body twice. That is safe, because a body cannot be decrypted without the round's secret.
             "secure_delete = FAST",
         )
         open_database(path, schema=_SCHEMA_SQL, version=_FORMAT_VERSION, pragmas=pragmas, prepare=self._prepare)
@@ -294,7 +294,7 @@ class Journal:
         """Read everything except the bodies. An open round that this version does not understand is deleted.
 
         Raises:
-            StorageError: it does not parse.
+            StorageError: the journal cannot be parsed.
         """
         try:
             facts = dict(self._reader.execute("SELECT name, value FROM facts").fetchall())

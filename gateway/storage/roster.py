@@ -20,7 +20,7 @@ from fleetfed.shared.wire.messages import MemberState, Presence
 _log = logging.getLogger(__name__)
 
 MAX_AWAY_MS: Final = 60 * 86_400_000
-"""The file keeps a device that is away for this long. No round waits longer for one."""
+"""A device that has been away for this long is dropped from the file. No round would still wait for it."""
 MIN_REFRESH_INTERVAL_MS: Final = 3_600_000
 """Writes that change only times are at least this far apart, to spare flash memory."""
 
@@ -30,8 +30,8 @@ class RosterEntry:
     """A stored device.
 
     Attributes:
-        serial, labels, software, release: as in its presence.
-        away: milliseconds for which it has not been ready. Time in which the gateway was off does not count.
+        serial, labels, software, release: as in the device's presence.
+        away: milliseconds for which the device has not been ready. Time in which the gateway was off does not count.
         absence: as in `Member`.
     """
 
@@ -55,8 +55,8 @@ class SiteRoster:
     """The content of the file.
 
     Attributes:
-        devices: those that may return for a round.
-        stopped: those that disconnected on purpose. Operators see them, but no round waits for them.
+        devices: the devices that may return for a round.
+        stopped: the devices that disconnected on purpose. Operators see them, but no round waits for them.
     """
 
     devices: _Entries
@@ -98,7 +98,7 @@ class RosterFile:
     def save(self, now: Milliseconds, *, is_last: bool = False) -> None:
         """Write the file if the membership has changed.
 
-        Times are written every `MIN_REFRESH_INTERVAL_MS`, and by the last call.
+        Times are written every `MIN_REFRESH_INTERVAL_MS`, and when ``is_last`` is set.
         """
         roster = SiteRoster(devices={})
         for name, device in self._members.devices():

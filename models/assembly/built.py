@@ -58,7 +58,7 @@ class BuiltModel:
     notes: tuple[str, ...] = ()
 
     def save(self, directory: Path) -> Path:
-        """Write the model and its card to a directory, and return the path of the former."""
+        """Write the model and its card to a directory, and return the model's path."""
         path = directory / f"{self.card.name}{self.card.suffix}"
         write_atomic(path, self.data)
         write_atomic(path.with_suffix(".card"), self.card.encode())
@@ -69,7 +69,7 @@ class BuiltModel:
         return replace(self, notes=(*self.notes, *notes))
 
     def attach(self, content: bytes) -> tuple[BuiltModel, Span]:
-        """Return the model with some bytes appended to its file, and their position."""
+        """Return the model with ``content`` appended to its file, and the position of ``content`` in the file."""
         data = self.data + content
         card = replace(self.card, **file_fields(data, self.card.tensors))
         return replace(self, data=data, card=card), Span(offset=len(self.data), size=len(content))
@@ -119,7 +119,7 @@ def check_names(name: str, class_names: Sequence[str], classes: int) -> None:
 def describe_input(
     inputs: Sequence[Input], input_range: InputRange | None, input_unit: str, columns: Sequence[str]
 ) -> tuple[Input, ...]:
-    """Add the user's description to the first input. Raise `ConfigError` if the range or the columns do not fit."""
+    """Set the first input's range, unit and columns. Raise `ConfigError` if the range or the columns do not fit."""
     first = inputs[0]
     if columns and (len(inputs) > 1 or not first.takes_columns(columns)):
         raise ConfigError(
@@ -143,17 +143,17 @@ def describe_model(card: ModelCard, input_range: InputRange | None, class_names:
     """Return the card of a built model with the range and the class names that the user gives, if any.
 
     Raises:
-        ConfigError: they do not fit the model.
+        ConfigError: the range or the class names do not fit the model.
     """
     if input_range is not None:
         inputs = card.inputs and describe_input(card.inputs, input_range, "", ())
-        # Only the import can compare a range with the original's quantization.
+        # An imported model's range is fixed, because only the import can check it against the original's quantization.
         is_fixed = card.is_imported and card.inputs[0].range and inputs != card.inputs
         if not inputs or is_fixed:
             raise ConfigError(f"the input range of model {card.name} cannot change. Omit it, or build the model again")
         card = replace(card, inputs=inputs)
     if class_names and card.objects:
-        # A label file may have a further line for the background.
+        # A label file may start with an extra line for the background, so compare only the last names.
         if not card.objects.names or tuple(class_names[-card.objects.classes :]) != card.objects.names:
             raise ConfigError(
                 f"the class names of object detector {card.name} cannot change. Omit them, or build the model again"
@@ -183,7 +183,7 @@ def scaled_on_device(built: BuiltModel) -> BuiltModel:
 
 
 def with_default_scaling(built: BuiltModel) -> BuiltModel:
-    """Apply `scaled_on_device` to an untrained autoencoder of rows or windows. Return any other model as it is.
+    """Apply `scaled_on_device` to an untrained autoencoder of rows or windows. Return any other model unchanged.
 
     A trained model still expects the unscaled values that it was trained on.
     """
@@ -225,7 +225,7 @@ def assemble(
         data, card: the file with sentinels, and its card.
         weights: the flat vector of weights.
         frozen: the data type of frozen weights.
-        x: examples on which a packed file is compared with the exact one; None for random ones.
+        x: examples on which a packed file is compared with the exact file; None to use random examples.
 
     Raises:
         ConfigError: devices could not read the card, or packing changes the output too much.
@@ -248,7 +248,7 @@ def assemble(
 
 
 def verify_equal(exact: BuiltModel, packed: BuiltModel, x: Array, *, operation: str) -> None:
-    """Compare the outputs of two files of one model, of which the second has lost precision.
+    """Compare the outputs of a model's exact file and its lower-precision file.
 
     Raises:
         ConfigError: the outputs differ too much.

@@ -16,7 +16,7 @@ _TFLITE_FILE_IDENTIFIER = b"TFL3"
 
 
 def encode(model: Any) -> bytes:
-    """Write a parsed file; the object cannot be written again."""
+    """Serialize a parsed file. This modifies ``model``, so it cannot be serialized again."""
     builder = _Builder(1 << 16)
     # Subgraphs may share the very same objects.
     objects: dict[int, Any] = {}

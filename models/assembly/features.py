@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 DEFAULT_MAX_FEATURES: Final = 1 << 18
-"""The limit for a model that could pool its features. An object detector cannot."""
+"""The limit on cached features per example, for models that could reduce them by pooling. Object detectors cannot."""
 _CACHE_READ_MIN_MULTIPLICATIONS: Final = 100_000
 _CACHE_READ_MULTIPLICATIONS_PER_FEATURE: Final = 50
-"""Reading an example from the cache takes as long as the larger of these two numbers of multiplications."""
+"""Reading an example from the cache takes as long as this many multiplications per feature, or the minimum above."""
 _MIN_BASE_WORK_FRACTION: Final = 0.25
-"""A base with a smaller part of the forward pass saves too little time to justify the disk space."""
+"""A base that does a smaller fraction of the forward pass saves too little time to justify the disk space."""
 
 
 def reason_not_to_cache(size: int, work: float, total_work: float, max_size: int = DEFAULT_MAX_FEATURES) -> str:

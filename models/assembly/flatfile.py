@@ -34,7 +34,7 @@ _IN_PLACE_OPERATORS = frozenset(
         schema.BuiltinOperator.SUB,
     }
 )
-"""Operations that tflite-runtime 2.14 lets write into an input's memory."""
+"""In tflite-runtime 2.14, these operations may write their result into an input's memory."""
 _MIN_APPROXIMATE_MERGE_BYTES = 4096
 """Constants of at least this size are also merged if they differ only by rounding."""
 
@@ -50,7 +50,7 @@ def postprocess(data: bytes) -> bytes:
     _put_first(model, "infer")
     for signature in model.signatureDefs:
         protect_views(model, model.subgraphs[signature.subgraphIndex])
-    _align_tensor_numbers(model)
+    _align_tensor_indices(model)
     return encode(model)
 
 
@@ -78,7 +78,7 @@ def needed_operators(operators: Sequence[Any], outputs: Iterable[int], effects: 
 
 
 def _flatten_products(model: Any, graph: Any) -> None:
-    """Multiply a stack of matrices by one matrix as a single large one.
+    """Rewrite each product of a stack of matrices and one matrix as a single large matrix product.
 
     The converter removes the reshapes that do this. Both runtimes then multiply one small matrix at a time, which is 2
     to 4 times slower for an image.
@@ -166,27 +166,28 @@ def _drop_names(model: Any) -> None:
 
 
 def _deduplicate_buffers(model: Any) -> None:
-    # Number 0 is the empty buffer by convention.
+    # Buffer 0 is the empty buffer by convention.
     buffers = [model.buffers[0]]
-    numbers = {b"": 0}
+    index_by_content = {b"": 0}
     large_constants: dict[int, list[tuple[Any, int]]] = {}
 
     def deduplicate(number: int, numeric: bool = False) -> int:
         content = content_of(model.buffers[number])
-        if content in numbers:
-            return numbers[content]
+        if content in index_by_content:
+            return index_by_content[content]
         if numeric and len(content) >= _MIN_APPROXIMATE_MERGE_BYTES:
-            # The converter folds a frozen layer into its neighbors once per signature, in a different order each time.
+            # The converter folds a frozen layer into its neighbors once per signature, in a different order each time,
+            # so the copies differ by rounding.
             values = np.frombuffer(content, np.float32)
             others = large_constants.setdefault(len(content), [])
             for other, other_number in others:
                 if np.allclose(values, other, rtol=1e-6, atol=0):
-                    numbers[content] = other_number
+                    index_by_content[content] = other_number
                     return other_number
             others.append((values, len(buffers)))
-        numbers[content] = len(buffers)
+        index_by_content[content] = len(buffers)
         buffers.append(model.buffers[number])
-        return numbers[content]
+        return index_by_content[content]
 
     for graph in model.subgraphs:
         for tensor in graph.tensors:
@@ -250,7 +251,7 @@ def protect_views(model: Any, graph: Any) -> None:
         for tensor in operator.inputs:
             readers.setdefault(int(tensor), []).append((position, kind in _IN_PLACE_OPERATORS))
     for source, aliases in views.items():
-        endangered = any(
+        may_be_overwritten = any(
             is_in_place and position < other_position
             for view in aliases
             for position, is_in_place in readers.get(view, [])
@@ -258,31 +259,31 @@ def protect_views(model: Any, graph: Any) -> None:
             if other != view
             for other_position, _ in readers.get(other, [])
         )
-        if endangered:
+        if may_be_overwritten:
             graph.outputs = [*map(int, graph.outputs), source]
 
 
-def _align_tensor_numbers(model: Any) -> None:
-    """Give tensors that are computed in the same way the same number in every subgraph.
+def _align_tensor_indices(model: Any) -> None:
+    """Give tensors that are computed in the same way the same index in every subgraph.
 
     The training signatures differ only in the optimizer. An operator is written only once if its tensors have the same
-    numbers in each of them, which makes a deep network's file a tenth smaller.
+    indices in every signature. This makes a deep network's file a tenth smaller.
     """
     expression_ids: dict[Any, int] = {}
-    numbers: dict[Any, int] = {}
+    index_by_key: dict[Any, int] = {}
     for graph in sorted(model.subgraphs, key=lambda graph: len(graph.tensors)):
         free = set(range(len(graph.tensors)))
         unassigned = []
-        new_numbers = {}
+        new_indices = {}
         for tensor, key in enumerate(_value_numbers(graph, expression_ids)):
-            if numbers.get(key) in free:
-                new_numbers[tensor] = numbers[key]
-                free.remove(new_numbers[tensor])
+            if index_by_key.get(key) in free:
+                new_indices[tensor] = index_by_key[key]
+                free.remove(new_indices[tensor])
             else:
                 unassigned.append((tensor, key))
         for (tensor, key), number in zip(unassigned, sorted(free), strict=True):
-            new_numbers[tensor] = numbers[key] = number
-        _renumber(model, graph, new_numbers)
+            new_indices[tensor] = index_by_key[key] = number
+        _renumber(model, graph, new_indices)
 
 
 def _value_numbers(graph: Any, expression_ids: dict[Any, int]) -> list[Any]:

@@ -63,12 +63,12 @@ def pack_constants(data: bytes, slots: Sequence[TensorSlot], kind: str) -> tuple
 
 
 def _pack(model: Any, tensor: Any, values: NDArray[np.float32], kind: str) -> Any:
-    """Add a buffer with the packed values; return the tensor that has it."""
+    """Add a buffer with the packed values; return the tensor that refers to that buffer."""
     packed_values: NDArray[Any]
     if kind == "float16":
         tensor.type, packed_values = schema.TensorType.FLOAT16, values.astype(np.float16)
     else:
-        # Kernels have their outputs first, except for depthwise ones, where they are last.
+        # Use one scale per output channel. That is a kernel's first axis, or the last for a depthwise kernel.
         axis = values.ndim - 1 if values.shape[0] == 1 else 0
         others = tuple(other for other in range(values.ndim) if other != axis)
         scale = np.maximum(np.abs(values).max(axis=others, keepdims=True), 1e-30) / np.float32(127)

@@ -16,7 +16,7 @@ from fleetfed.shared.wire import limits
 RESERVED_INPUT_NAMES = frozenset(
     {"y", "w", "live", "clip", FEATURES_NAME, *COMMON_CONSTANT_NAMES, *ADAM_CONSTANT_NAMES}
 )
-"""The signatures of a file use these names for other things than the model's inputs."""
+"""A model's input cannot have one of these names, because the file's signatures already use them."""
 
 
 def valid_name(name: str) -> str:
@@ -25,7 +25,7 @@ def valid_name(name: str) -> str:
 
 
 def feed_names(originals: Iterable[str]) -> list[str]:
-    """Return distinct names for several inputs, which are the model's own wherever a signature allows them."""
+    """Return distinct names for several inputs. The model's own names are kept where a signature allows them."""
     names: list[str] = []
     for original in originals:
         name = identifier(original)

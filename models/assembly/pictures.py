@@ -11,7 +11,7 @@ _COLOR_MODE_BY_CHANNELS: Final = {1: "gray", 3: "RGB", 4: "RGBA"}
 
 
 def describe_pixels(model_input: Input, reason: str = "") -> str:
-    """Return an input's pixel range with the ``reason`` for it, or a request for one. The input must take pictures."""
+    """Describe a picture input's pixel range and the ``reason`` for it. If the range is unknown, ask for it."""
     pixels = model_input.pixel_rule
     assert pixels is not None
     because = f", because {reason}" if reason else ""
@@ -24,7 +24,7 @@ def describe_pixels(model_input: Input, reason: str = "") -> str:
 
 
 def describe_resizing(model_input: Input) -> str:
-    """Return how picture files get an input's shape. The input must take pictures."""
+    """Describe how picture files are resized to an input's shape. The input must take pictures."""
     picture = picture_shape(model_input.shape)
     assert picture is not None
     order = ", channels first" if picture.channels_first else ""

@@ -17,7 +17,7 @@ class Problem:
     Attributes:
         what: the problem and its location.
         instead: what to do about it.
-        layer: path of the layer that it is about; empty for the model as a whole.
+        layer: path of the affected layer; empty for the model as a whole.
     """
 
     what: str
@@ -32,7 +32,7 @@ class CannotBuildError(ConfigError):
     """A model that cannot be built.
 
     Attributes:
-        problems: all that were found; at least one.
+        problems: all the problems that were found; at least one.
     """
 
     def __init__(self, name: str, problems: Sequence[Problem]) -> None:
@@ -44,7 +44,7 @@ class CannotBuildError(ConfigError):
 def reason_of(error: BaseException) -> str:
     """Summarize in one sentence the error that Keras or the user's code raised.
 
-    Keras puts its reason between a title and all arguments, or after the model's whole configuration.
+    Keras buries the actual reason between a heading and a list of arguments, or after the model's whole configuration.
     """
     text = re.sub(r"\x1b\[\d*m", "", str(error)).rpartition("Exception encountered: ")[2].strip()
     text = re.sub(r"^((Exception encountered when calling|Could not automatically infer) .*\s+)+", "", text)
@@ -53,13 +53,13 @@ def reason_of(error: BaseException) -> str:
 
 
 class UnsupportedOperationError(ConfigError):
-    """A model has an operation that cannot be trained through.
+    """A model has an operation that devices cannot backpropagate through.
 
     Attributes:
-        operation: TensorFlow's name of its type, such as ``TopKV2``.
-        layer: its location in the model, such as ``sequential/dense``.
+        operation: TensorFlow's name for the operation, such as ``TopKV2``.
+        layer: the operation's location in the model, such as ``sequential/dense``.
         reason: what exactly is not supported.
-        forwards: whether devices cannot compute even its forward pass.
+        forwards: whether even the forward pass is unsupported.
     """
 
     def __init__(self, operation: str, layer: str, reason: str) -> None:

@@ -1,4 +1,4 @@
-"""Random examples for verifying a built file, and the measure of its error."""
+"""Random examples for verifying a built file, and the relative error of its results."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def _random_target(output: Output, count: int, rng: np.random.Generator) -> Arra
             return labels
         case Task.MULTI_LABEL:
             return rng.integers(0, 2, shape).astype(np.float32)
-    # Losses may take logarithms, or read targets as probabilities or class indices.
+    # Values strictly between 0 and 1 suit any loss, whether it takes logarithms or reads probabilities or indices.
     return rng.uniform(0.2, 0.9, shape).astype(np.float32)
 
 
 def as_examples(card: ModelCard, feeds: Sequence[Array]) -> Array:
-    """Return the values of each input as the one array that `Model` takes."""
+    """Combine one array per input into the single array that `Model` takes."""
     if len(card.inputs) == 1:
         return feeds[0]
     x = np.empty(

@@ -1,8 +1,8 @@
 """Find the weights in a model file by the sentinel method.
 
-Every variable is filled with unique random values, which must then appear in the file exactly once. That gives the
-offset at which the weight is stored. (With real values, all-zero biases of equal length would share one buffer.) The
-sentinels come from a fixed seed, so the same model gives the same file.
+Every variable is filled with unique random values (sentinels), which must then appear in the file exactly once. That
+gives the offset at which the weight is stored. (With real values, all-zero biases of equal length would share one
+buffer.) The sentinels come from a fixed seed, so the same model gives the same file.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _MAX_ATTEMPTS = 4
 def with_sentinels(
     shapes: Mapping[str, tuple[int, ...]], write: Callable[[Sequence[NDArray[np.float32]]], bytes]
 ) -> tuple[bytes, tuple[TensorSlot, ...]]:
-    """Write a file with sentinels for weights, and return it with its weight table.
+    """Write a file with sentinels in place of the weights, and return it with its weight table.
 
     Args:
         shapes: the shape of each weight, by name.

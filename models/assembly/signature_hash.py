@@ -19,7 +19,7 @@ def signature_hash(data: bytes, name: str) -> bytes:
 
 
 def _subgraph_hash(model: Any, index: int, names: dict[int, bytes]) -> bytes:
-    """Hash each tensor by how it is computed, because its number depends on the other signatures."""
+    """Hash each tensor by how it is computed, because its index depends on the other signatures."""
     graph = model.subgraphs[index]
     hashes = []
     for entry in graph.tensors:
@@ -38,7 +38,7 @@ def _subgraph_hash(model: Any, index: int, names: dict[int, bytes]) -> bytes:
 
 
 def _options_of(model: Any, operator: Any) -> list[Any]:
-    """Return an operator's options, with the hash of each subgraph in place of its number."""
+    """Return an operator's options, with the hash of each subgraph in place of its index."""
     options = []
     for key, value in getattr(operator.builtinOptions, "__dict__", {}).items():
         if key.endswith("SubgraphIndex"):

@@ -3,5 +3,6 @@
 `graph` writes the operators. `tensor`, `shapes` and `products` have the primitives, each with its gradient. A function
 that is composed of primitives needs no gradient of its own.
 
-A builder describes a model as a `program`. `signatures` writes it, with its `objective` and its `training` step.
+A builder describes a model as a `program`. `signatures` writes that program to a file, with its `objective` and its
+`training` step.
 """

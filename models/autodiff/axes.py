@@ -1,4 +1,4 @@
-"""Merge the axes that an operator treats alike, because the runtimes' kernels are fast only for up to four."""
+"""Merge the axes that an operator treats alike, because the runtimes' kernels are fast only for up to four axes."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ def merge_axes(roles: Sequence[Hashable]) -> list[slice]:
     """Group adjacent axes.
 
     Args:
-        roles: how the operator treats each axis. Equal roles can be merged. None marks an axis of length 1, which fits
-            any neighbor.
+        roles: how the operator treats each axis. Axes with equal roles can be merged. None marks an axis of length 1,
+            which can be merged with any neighbor.
 
     Returns:
-        The axes of each group. A second axis of length 1 is always merged, because it is the original batch axis.
+        The axes of each group. If axis 1 has length 1, it is always merged, because it is the original batch axis.
     """
     excess_axes = len(roles) - _MAX_AXES
     if len(roles) > 1 and roles[1] is None:

@@ -1,8 +1,9 @@
 """The loss of an object detector of any family. `fleetfed.shared.model.boxes` gives the shapes.
 
-Each label claims the candidates that fit it nearly as well as its best one, by overlap and by score. This is a form of
-task-aligned assignment (Feng et al. 2021). The trained classes of all candidates get a cross-entropy. Its target is the
-overlap with the claiming label, or 0. The boxes do not learn.
+Each label claims the candidates that match it nearly as well as its best candidate, by overlap and by score. This is a
+form of task-aligned assignment (Feng et al. 2021). The loss is a cross-entropy over the trained classes of all
+candidates. The target is a candidate's overlap with the label that claims it, or 0. The box coordinates are not
+trained.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from fleetfed.shared.model.boxes import MAX_BOXES, Objects
 _CLAIM_QUALITY_FRACTION: Final = 0.8
 """A label claims the candidates whose quality reaches this fraction of its best candidate's."""
 _SCORE_EXPONENT: Final = 0.1
-"""By overlap alone, a label would claim many candidates that the original has learned to reject."""
+"""Weights the score in a candidate's quality. By overlap alone, a label would claim many candidates that the original
+model has learned to reject."""
 _LOSS_SCALE: Final = 0.1
 """This factor brings the loss of a typical picture to about 1."""
 
@@ -42,7 +44,7 @@ def box_losses(scores: Tensor, targets: Tensor, objects: Objects) -> Tensor:
 
 
 def _claims(quality: Tensor) -> Tensor:
-    """Return 1 where a label claims a candidate, of shape (n, candidates, labels). Each has at most one label."""
+    """Return 1 where a label claims a candidate, of shape (n, candidates, labels). No candidate has two labels."""
     near_best = quality * f.step(quality - f.reduce_max(quality, 1) * _CLAIM_QUALITY_FRACTION)
     is_best = 1.0 - f.step(f.maximum(f.reduce_max(near_best, 2), 1e-12) - near_best)
     # If several labels fit equally well, the first wins.

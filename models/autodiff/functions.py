@@ -40,7 +40,7 @@ def step(x: Tensor) -> Tensor:
 
 
 def clip(x: Tensor, low: float, high: float) -> Tensor:
-    """Limit each element to a range, of which either end may be infinite."""
+    """Clamp each element to a range. Either end may be infinite."""
     if (low, high) in _OPERATOR_BY_CLIP_RANGE:
         y = unary(_OPERATOR_BY_CLIP_RANGE[low, high], x)
     else:

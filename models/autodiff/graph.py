@@ -33,11 +33,11 @@ class Value:
     """One tensor of a subgraph.
 
     Attributes:
-        shape: its shape. If it is ``batched``, the first axis is a multiple of the number of examples.
+        shape: the tensor's shape. If the tensor is ``batched``, the first axis is a multiple of the number of examples.
         dtype: ``float32``, ``int32`` or ``resource``.
-        batched: whether it has values for each example.
+        batched: whether the tensor has values for each example.
         content: the values of a constant, or None.
-        number: its index in the subgraph, or None until it is used.
+        number: the tensor's index in the subgraph, or None until the tensor is used.
     """
 
     shape: Shape
@@ -75,12 +75,12 @@ class File:
         self.model.metadata = [*(self.model.metadata or []), entry]
 
     def encode(self) -> bytes:
-        """Return the file. It cannot be encoded again."""
+        """Return the file's bytes. Call this only once."""
         return encode(self.model)
 
 
 class Graph:
-    """A list of operators, from which each signature takes those that it needs.
+    """A list of operators. Each signature includes only the operators that it needs.
 
     Args:
         file: the file that gets the signatures.
@@ -90,7 +90,7 @@ class Graph:
         examples: the number of examples in the shapes of values; `PLACEHOLDER_BATCH_SIZE` if it is not fixed.
         has_dynamic_batch: whether the caller of a signature chooses the number of examples.
         inputs: the values that `input` created, by name.
-        tape: how to pass on the gradient of each value that depends on a trained weight, in the order of computation.
+        tape: the backward function of each value that depends on a trained weight, in the order of computation.
     """
 
     def __init__(self, file: File, batch: int | None = 1) -> None:
@@ -141,7 +141,7 @@ class Graph:
         return self._views[value, shape]
 
     def declared_shape(self, value: Value, shape: Shape) -> Shape:
-        """Return a shape for a value's results, with -1 as the first size if that is not fixed."""
+        """Return ``shape``, with -1 as its first size if ``value`` has a dynamic batch axis."""
         if self.has_dynamic_batch and value.batched:
             return -1, *shape[1:]
         return shape
@@ -167,7 +167,7 @@ class Graph:
         self._add_subgraph(signature.inputs, signature.outputs, [*self._initializer_call, *effects])
 
     def add_initializer(self, values: Mapping[str, NDArray[np.float32]]) -> None:
-        """Add the subgraph that gives each variable its first value. It must follow the file's first signature."""
+        """Add the subgraph that gives each variable its initial value. Call this right after the first signature."""
         assert len(self._file.model.subgraphs) == _INITIALIZER_SUBGRAPH_INDEX
         self._add_subgraph([], [], [self.assign(name, self.constant(initial)) for name, initial in values.items()])
 

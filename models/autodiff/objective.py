@@ -81,7 +81,7 @@ def rehearsal_losses(output: Output, scores: Tensor) -> tuple[Tensor, Tensor]:
     """Add rehearsal inputs to a graph. Return each example's loss against the original, and `IS_REHEARSED_INPUT`.
 
     Both have the shape (n,). The loss is that of Hinton et al. 2015, "Distilling the Knowledge in a Neural Network".
-    An object detector has its usual loss, with the original's detections as labels.
+    An object detector uses its usual loss, with the original's detections as labels.
     """
     graph = scores.graph
     original = Tensor.of(graph, graph.input(ORIGINAL_LOGITS_INPUT, output.rehearsed_shape, batched=True))

@@ -16,7 +16,7 @@ from fleetfed.models.autodiff.shapes import concatenate, dilate, pad, slice_axes
 from fleetfed.models.autodiff.tensor import Gradient, Tensor, broadcast, elementwise, record, reduce_sum
 
 _MAX_DEPTHWISE_CHANNELS: Final = 4096
-"""Applies to a depthwise convolution whose kernel changes. With more than 4,832 channels, both runtimes hang."""
+"""Both runtimes hang on a depthwise convolution with a non-constant kernel and more than 4,832 channels."""
 _PATCH_VALUES_PER_CHUNK: Final = 1 << 19
 """A convolution's patches are gathered in chunks of this size, unless that exceeds `_MAX_PATCH_CHUNKS` chunks."""
 _MAX_PATCH_CHUNKS: Final = 4
@@ -24,7 +24,7 @@ _MAX_PATCH_CHUNKS: Final = 4
 
 def matmul(a: Tensor, b: Tensor, *, transpose_a: bool = False, transpose_b: bool = False) -> Tensor:
     """Multiply two matrices, or two stacks of matrices with the same number of axes."""
-    # With a transposed left side, tflite-runtime 2.14 broadcasts wrongly.
+    # With a transposed left side, tflite-runtime 2.14 broadcasts wrongly, so broadcast explicitly.
     stack = np.broadcast_shapes(a.shape[:-2], b.shape[:-2])
     a = broadcast(a, stack + a.shape[-2:])
     b = broadcast(b, stack + b.shape[-2:])
@@ -129,7 +129,7 @@ def _builtin_convolution(x: Tensor, kernel: Tensor, bias: Tensor | None, window:
 
 
 def _multiply_patches(x: Tensor, kernel: Tensor, bias: Tensor | None, window: Window) -> Tensor:
-    """Convolve by one matrix product, which XNNPACK runs. It does not run a convolution whose kernel changes."""
+    """Convolve by a matrix product, because XNNPACK does not accelerate convolutions with a non-constant kernel."""
     filters = kernel.shape[0]
     parts = []
     matrix = kernel.reshape(filters, -1).value
@@ -164,7 +164,7 @@ def _patches(x: Tensor, window: Window) -> Iterator[tuple[slice, Tensor]]:
         _MAX_PATCH_CHUNKS,
         examples,
     )
-    # The graph adds the indices, so that the file does not hold one for each pixel of each patch.
+    # The indices are computed at run time, so that the file need not store one for each pixel of each patch.
     example_indices = add(graph.integers(corners[:, None]), graph.integers(offsets))
     flat = x.reshape(-1, channels)
     for chunk in np.array_split(np.arange(examples), chunks):
@@ -206,7 +206,7 @@ def _kernel_gradient(x: Tensor, grad: Tensor, window: Window) -> Tensor:
 
 
 def _depthwise_kernel_gradient(x: Tensor, grad: Tensor, window: Window) -> Tensor:
-    """Convolve once, with a channel for each example and channel, and with the gradient as the kernel."""
+    """Convolve once, with the gradient as the kernel and one channel for each (example, channel) pair."""
     examples, down, across, channels = grad.shape
     x = slice_axes(x, [slice(None), slice(window.span(0, down)), slice(window.span(1, across))])
     x = transpose(x, 1, 2, 0, 3).reshape(1, *x.shape[1:3], -1)

@@ -24,7 +24,7 @@ class Weight:
 
 
 class Variables:
-    """The weights as one forward pass reads them. This is the form for inference.
+    """The weights as one forward pass reads them. Training uses the subclass `TrainingVariables`.
 
     Attributes:
         graph: the graph that gets the operators.
@@ -46,7 +46,7 @@ class Variables:
         return x * factor + (beta - mean * factor)
 
     def variable(self, letter: str, name: str) -> str:
-        """Name the variable of a weight (w), of its anchor (a), or of an optimizer's slot (f or s)."""
+        """Name the variable of a weight (w), its FedProx anchor (a), or its first (f) or second (s) moment."""
         return f"{letter}{self._indices[name]:03}"
 
     def load(self, letter: str, name: str) -> Tensor:
@@ -63,7 +63,7 @@ class Base:
 
     Attributes:
         size: the number of features of one example.
-        inputs: the names of the inputs that the rest of the model or the loss takes in addition.
+        inputs: the names of the inputs that the rest of the model or the loss takes in addition to the features.
         features: maps the inputs, by name, to the features of shape (n, size).
     """
 
@@ -80,7 +80,7 @@ class Program:
         inputs, outputs: as in the card.
         weights: the weight table, by name.
         forward: maps the inputs, by name, to the scores of each output, of shape (n, *shape). Scores are logits where
-            the output has probabilities. With a base, it may be given `FEATURES` and `Base.inputs` instead.
+            the output has probabilities. With a base, it may be given `FEATURES_NAME` and `Base.inputs` instead.
         base: the frozen base, or None.
         distance: maps the differences between a regression's scores and its targets to their losses.
         rehearses: whether a training step can take the original's logits as targets.

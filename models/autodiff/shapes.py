@@ -1,4 +1,4 @@
-"""Primitives that move elements, each with its gradient. None may change a dynamic batch axis."""
+"""Primitives that move elements, each with its gradient. They must not change a dynamic batch axis."""
 
 from __future__ import annotations
 
@@ -164,8 +164,8 @@ def take(x: Tensor, axis: int, indices: Any) -> Tensor:
     output = lines.apply("GATHER", x.graph.integers(flat_indices), shape=shape, options=options("Gather", axis=1))
 
     def gradient(grad: Tensor) -> Tensor:
-        # TFLite has no fast scatter. So each element gathers from the positions that selected it, or else an appended
-        # zero.
+        # TFLite has no fast scatter. Instead, each element gathers and sums the gradients of the positions that
+        # selected it. Unused entries point to an appended zero.
         sources = np.full((length, np.bincount(flat_indices).max()), len(flat_indices))
         used = np.zeros(length, int)
         for position, element in enumerate(flat_indices):

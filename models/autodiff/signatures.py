@@ -25,7 +25,7 @@ from fleetfed.shared.model.optimizers import ADAM_CONSTANT_NAMES
 def write_program(
     program: Program, *, batch: int, clip: bool, metadata: Mapping[str, bytes], **fields: Any
 ) -> tuple[bytes, ModelCard]:
-    """Return a file with sentinels for weights, and its card.
+    """Return a file with sentinels in place of the weights, and its card.
 
     Args:
         program: the model.
@@ -84,7 +84,7 @@ def _write(
 
 
 def _feeds(program: Program, graph: Graph, *, after_base: bool = False) -> dict[str, Tensor]:
-    """Add the model's inputs to a graph, or those that the model takes after its base."""
+    """Add the model's inputs to a graph, or with ``after_base`` the features and the inputs that the head needs."""
     base = program.base if after_base else None
     for model_input in program.inputs:
         if base is None or model_input.name in base.inputs:
@@ -114,7 +114,7 @@ def _add_training(program: Program, graph: Graph, clip: bool) -> None:
         distilled, is_rehearsed = rehearsal_losses(program.outputs[0], scores[0])
         is_local = 1.0 - is_rehearsed
         backward(losses * is_local + distilled * is_rehearsed, shares)
-        # The reported loss is that of the device's own examples.
+        # The reported loss covers only the device's own examples, not the rehearsed ones.
         shares = objective.weights * is_local / reduce_sum(step(objective.weights) * is_local, [0])
     else:
         backward(losses, shares)
@@ -129,7 +129,7 @@ def _add_training(program: Program, graph: Graph, clip: bool) -> None:
 
 
 def _variable_letters(program: Program, name: str, letters: str) -> str:
-    """Return those ``letters`` for which a weight has a variable. A moving statistic has no anchor or slots."""
+    """Return the ``letters`` for which a weight has a variable. A moving statistic has no anchor or slots."""
     if program.weights[name].kind is TensorKind.TRAINED:
         return letters
     return "w" if "w" in letters else ""
@@ -145,7 +145,7 @@ def _add_initializer(program: Program, graph: Graph, values: Sequence[NDArray[np
 
 
 def _add_accessors(program: Program, file: File, suffix: str, *, read: str, written: Mapping[str, str]) -> None:
-    """Add the getter of the variables ``read``, and the setter that copies each into the variables ``written``."""
+    """Add a getter and a setter for the variable letters in ``read``. Setting one assigns ``written[letter]``."""
     getter = Variables(Graph(file), program.weights)
     setter = Variables(Graph(file), program.weights)
     results = {}

@@ -1,4 +1,4 @@
-"""A tensor whose arithmetic writes TFLite operators, and the tape that walks them backward."""
+"""A tensor whose arithmetic writes TFLite operators, and the tape for backpropagating through them."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Tensor:
         return self.stored in self.graph.tape
 
     def reshape(self, *sizes: int) -> Tensor:
-        """Return a view in another shape, of which one size may be -1. Raise `ValueError` if the size differs."""
+        """Return a view in another shape. One size may be -1. Raise `ValueError` if the element count differs."""
         shape = tuple(self.size // -math.prod(sizes) if size == -1 else int(size) for size in sizes)
         if math.prod(shape) != self.size:
             raise ValueError(f"a tensor of shape {self.shape} cannot have the shape {sizes}")
@@ -95,7 +95,7 @@ class Tensor:
 
 
 Gradient = Callable[[Tensor], Tensor]
-"""Maps the gradient of an operator's output to that of one input. The result needs the right size, but any shape."""
+"""Maps the gradient of an operator's output to that of one input. Only the result's size matters, not its shape."""
 
 
 def record(output: Tensor, *inputs: tuple[Tensor, Gradient]) -> Tensor:
@@ -155,7 +155,7 @@ def broadcasting(kind: str, a: Tensor, b: Tensor, gradient_a: Gradient, gradient
 def elementwise(kind: str, a: Tensor, b: Tensor, activation: int = ActivationFunctionType.NONE) -> Tensor:
     """Apply an elementwise operator to two tensors, without a gradient. Only arithmetic can have an activation."""
     shape = np.broadcast_shapes(a.shape, b.shape)
-    # Without real broadcasting, the stored shape saves two reshapes.
+    # If the shapes are equal or one operand is a scalar, using the stored shapes saves two reshapes.
     if a.shape == b.shape:
         left = right = a.stored.shape
     elif b.size == 1:
@@ -183,7 +183,7 @@ def unary(kind: str, x: Tensor) -> Tensor:
 
 
 def sign(x: Tensor) -> Tensor:
-    """Return -1, 0 or 1 for each element. XNNPACK runs this product, but neither SIGN nor a comparison."""
+    """Return -1, 0 or 1 for each element. This is a clamped product, since XNNPACK lacks SIGN and comparisons."""
     return elementwise("MUL", x, Tensor.of(x.graph, FINITE_INFINITY), ActivationFunctionType.RELU_N1_TO_1)
 
 

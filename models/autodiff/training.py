@@ -30,7 +30,8 @@ ADAM_SIGNATURE: Final = "train_adam"
 class TrainingVariables(Variables):
     """The weights in a training step. Each is updated as soon as its gradient is complete.
 
-    The graph gets the updates of both optimizers. Each signature then takes its own, and shares the rest.
+    The graph gets the updates of both optimizers. Each signature includes only its own optimizer's update. The other
+    operators are shared.
 
     Args:
         graph, weights: as for `Variables`.
@@ -75,7 +76,7 @@ class TrainingVariables(Variables):
             )
             y = centered * (gamma * scale) + beta
 
-        # Composed of primitives, this gradient would keep three more tensors of the size of x.
+        # The gradient is written by hand, because automatic differentiation would keep three more tensors of x's size.
         @cache
         def beta_gradient(grad: Tensor) -> Tensor:
             return reduce_sum(grad, [0])
@@ -99,7 +100,7 @@ class TrainingVariables(Variables):
         return self._shares[rows]
 
     def _statistic(self, name: str, weighted_rows: Tensor) -> Tensor:
-        """Return the batch's statistic or the moving one, and move the latter toward it."""
+        """Return the batch's statistic and update the moving one. If ``live`` is 0, return the moving statistic."""
         old = self.load("w", name)
         used = old * (1.0 - self._hyperparameters["live"]) + reduce_sum(weighted_rows, [0]).reshape(-1)
         # With `live` at 0, the statistic must stay bit-identical.

@@ -4,7 +4,7 @@ The build has these stages:
 
 1. `source` loads the model. `interface` determines its inputs, and `objective` its loss and metric.
 2. `programs` traces training, inference and evaluation (`trace`), and reports everything that cannot be built. `layout`
-   creates the weight table, and `base` finds the frozen start whose outputs devices cache.
+   creates the weight table, and `base` finds the frozen first layers whose outputs devices cache.
 3. `signatures` replays the traces forward and backward with new variables (`replay`, `rules`, `recurrent`, `noise`).
 4. `convert` runs the TFLite converter, `flatfile` and `encoding` rework the file, and `sentinels` finds the weights.
 5. `verify` compares the file with Keras, because a successful conversion may still be wrong.

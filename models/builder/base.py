@@ -33,7 +33,7 @@ class Base:
 
     Attributes:
         tensors: the features, as tensors of `Programs.infer`. They have the same names in the other programs.
-        inputs: the names of the model's inputs that the head or the loss takes in addition.
+        inputs: the names of the model's inputs that the head or the loss takes in addition to the features.
     """
 
     tensors: tuple[Tensor, ...]
@@ -61,7 +61,7 @@ class Base:
 
 
 def find_base(programs: Programs) -> tuple[Base | None, str]:
-    """Return the base if it is worth caching, and a text on how often it runs and why (empty without a base)."""
+    """Return the base if it is worth caching, and a note on how often it runs and why (empty without a base)."""
     train = programs.train
     changing = {piece.weight for piece in programs.pieces}
     learned = _dependent_tensors(
@@ -111,7 +111,7 @@ def _is_random(program: Program, operation: Operation) -> bool:
 
 
 def _describe_randomness(train: Program, affected: list[str]) -> str:
-    """Name the first random layer before these tensors; return nothing if there is none."""
+    """Name the first random layer before these tensors; return an empty string if there is none."""
     for operation in train.before(affected).operations:
         if _is_random(train, operation):
             layer = operation.name.partition("/stateless_")[0]
@@ -128,7 +128,7 @@ def _count_multiplications(program: Program, operation: Operation) -> int:
         case "Conv2D" | "Conv3D" | "DepthwiseConv2dNative" | "Conv2DBackpropInput":
             return int(output * inputs[1] // operation.outputs[0].shape[-1])
         case "MatMul" | "BatchMatMulV2" | "Einsum":
-            # Each of the three sizes of a product occurs in two of its matrices.
+            # The matrices have m*k, k*n and m*n elements, so the square root of their product is m*k*n.
             return math.isqrt(math.prod(inputs) * output)
     return sum(calls * _total_multiplications(callee) for callee, calls in _called_programs(program, operation))
 
@@ -173,13 +173,13 @@ def _choose_base(programs: Programs, fixed: Collection[str]) -> Base:
 def _possible_features(programs: Programs, fixed: Collection[str]) -> dict[str, Tensor]:
     """Return the fixed float tensors that all programs have, with a row for each example.
 
-    The head computes anything else again, such as a mask or a shape.
+    The head recomputes everything else, such as a mask or a shape.
     """
     train = programs.train.tensors
-    judge = programs.evaluation.tensors
+    evaluation = programs.evaluation.tensors
     usable = {}
     for name, tensor in programs.infer.tensors.items():
-        if name not in fixed or name not in judge:
+        if name not in fixed or name not in evaluation:
             continue
         if tensor.dtype != tf.float32 or not tensor.shape.rank:
             continue
@@ -210,16 +210,16 @@ def _depends_only_on_the_example(programs: Programs, base: Base) -> bool:
 
     def run(program: Program, feeds: list[Any]) -> list[Any]:
         replay = Replay(program.before(base.names), weights.__getitem__)
-        unused = [None] * len(program.inputs)
+        missing_feeds = [None] * len(program.inputs)
         function = tf.function(
-            lambda *arguments: replay.forward(*arguments, *unused[len(arguments) :]), autograph=False
+            lambda *arguments: replay.forward(*arguments, *missing_feeds[len(arguments) :]), autograph=False
         )
         return [output.numpy()[-1].astype(np.float64) for output in function(*feeds)]
 
     feeds = []
     for model_input, is_integer in zip(programs.interface.inputs, programs.takes_integers(), strict=True):
         values = rng.uniform(0, 2, (programs.batch, *model_input.shape))
-        # A model for pixels up to 255 would hardly tell small values apart.
+        # Make the other examples large, because a model for pixels up to 255 would hardly react to small values.
         values[:-1] *= 1 if is_integer else 100
         feeds.append(values.astype(model_input.dtype))
     try:

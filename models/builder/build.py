@@ -1,6 +1,6 @@
 """Build a .tflite file and its card from a Keras model.
 
-TensorFlow is imported by the functions, not by the module: the command line lists its commands without it.
+TensorFlow is imported by the functions, not by the module, so that the command line can list its commands without it.
 """
 
 from __future__ import annotations
@@ -84,18 +84,18 @@ def build(
     The verified conversion is kept in the `cache`, so a model that differs only in its trained weights builds quickly.
 
     Args:
-        model: a built model. Its layers must use operations that the builder's rules cover.
+        model: a built model. Its layers must use only operations that the builder's rules cover.
         batch: examples in one training step, fixed in the file.
         name: the model's name in cards and topics. If empty, the Keras model's name is used.
-        class_names: one per class, or none.
+        class_names: one name per class, or empty.
         loss: a Keras loss or its name. If None, the compiled loss is used. See `losses` for the rules.
         objective: what the model learns (`Task`, or ``forecast``), if the loss does not determine it.
         y: targets of some examples, which show their shape and kind; an empty array if the data has none.
         target_shape: the shape of one example's target, for a custom loss if there is no ``y``.
         clip: whether plans may clip gradients. It costs a little at each step.
         frozen: how weights that are not trained are stored: float32, float16 or int8.
-        input_range: smallest and largest value that the model is made for; devices reject data in another unit.
-            For pictures, these are the values of black and white, optionally one per channel.
+        input_range: the smallest and largest input value that the model expects. Devices use it to reject data in
+            another unit. For pictures, these are the values of black and white, optionally one per channel.
         input_unit: a human-readable unit of the values.
         columns: names of the table columns that hold the input, in the model's order; devices find them by name.
         standardize: statistics of the data, or their JSON file. The built file standardizes its input with them, and
@@ -250,7 +250,8 @@ def build_from_source(
     Raises:
         ConfigError: as `build`, or the source cannot be loaded.
     """
-    # Once Keras is imported, the user's code may have registered custom layers or changed Keras's settings.
+    # Once Keras is imported, the user's code may have registered custom layers or changed Keras's settings, so the file
+    # alone no longer determines the result.
     key = b"" if "keras" in sys.modules else _key_of_file(source, name=name, loss=loss, **options)
     if key and (cached := cache.load(key + keras_settings())):
         data, card, *notes = cached
@@ -259,10 +260,10 @@ def build_from_source(
             on_progress(f"Note: {note}")
         return built
     model = sources.load(source, compiled=loss is None)
-    # An object that is not a model has no name. `build` reports that.
+    # An object that is not a model may have no name. `build` then reports that it is not a model.
     model_name = name or (sources.name_of(source, model) if hasattr(model, "name") else "")
     built = build(model, name=model_name, loss=loss, on_progress=on_progress, **options)
-    # A training script may have saved the file again while TensorFlow started.
+    # Check the key again, because a training script may have overwritten the file while TensorFlow started.
     if key and key == _key_of_file(source, name=name, loss=loss, **options):
         notes = [note.encode() for note in built.notes]
         cache.store(key + keras_settings(), [built.data, built.card.encode(), *notes])
@@ -270,7 +271,7 @@ def build_from_source(
 
 
 def _key_of_file(source: str, **options: Any) -> bytes:
-    """Return the cache key for a saved model, which avoids starting TensorFlow. It is empty for other sources."""
+    """Return the cache key of a saved model without starting TensorFlow. The key is empty for other sources."""
     path = Path(source)
     if path.suffix not in (".keras", ".h5", ".hdf5") or options.get("standardize") is not None:
         return b""

@@ -1,6 +1,6 @@
 """Keep converted Keras models on disk, because converting takes most of a build's time.
 
-An entry that is missing, corrupt or cannot be written costs only time. The least recently used ones are deleted first.
+A missing, corrupt or unwritable entry only slows the build. The least recently used entries are deleted first.
 """
 
 from __future__ import annotations
@@ -62,12 +62,12 @@ def load(key: bytes) -> list[bytes] | None:
 
 
 def store(key: bytes, parts: Sequence[bytes]) -> None:
-    """Keep some bytes for a key, which must cover everything that they depend on."""
+    """Store ``parts`` under a key. The key must cover everything that the parts depend on."""
     path = _path(key)
     if path is None or sum(map(len, parts)) > MAX_CACHE_BYTES // 2:
         return
     try:
-        # An entry holds a model's weights, and becomes code that devices run.
+        # Keep the cache private: an entry holds a model's weights, and becomes code that devices run.
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomic(path, add_checksum(msgpack.packb([path.name, *parts])), mode=0o600)
         _trim(path.parent)

@@ -29,8 +29,8 @@ class Findings:
     Attributes:
         problems: everything that prevents the build, or empty.
         notes: everything that devices do differently from Keras.
-        facts: its task and size, by name, for display. It is empty if there are problems.
-        inputs: its inputs as the card will describe them. They are empty if there are problems.
+        facts: the model's objective and size, by name, for display. It is empty if there are problems.
+        inputs: the model's inputs as the card will describe them. They are empty if there are problems.
     """
 
     problems: tuple[Problem, ...] = ()

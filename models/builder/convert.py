@@ -28,7 +28,7 @@ def convert(programs: Programs, *, clip: bool, base: Base | None = None) -> tupl
         base: the frozen base that gets its own signature, or None.
 
     Returns:
-        The .tflite with sentinels for weights, and the position of each weight in it.
+        The .tflite with sentinels in place of the weights, and the position of each weight in it.
 
     Raises:
         CannotBuildError: the converter rejected the model.
@@ -48,7 +48,7 @@ def _run_converter(programs: Programs, signatures: Signatures) -> bytes:
             converter = tf.lite.TFLiteConverter.from_concrete_functions(functions, signatures.state)
             converter.target_spec.supported_ops = [tf.lite.OpsSet.TFLITE_BUILTINS]
             converter.experimental_enable_resource_variables = True
-            # Nothing reads it, and adding it takes a tenth of the build time.
+            # Nothing reads this metadata, and adding it takes a tenth of the build time.
             converter.exclude_conversion_metadata = True
             return bytes(converter.convert())
     # TensorFlow has no public name for what its converter raises.

@@ -20,7 +20,7 @@ _MIXED_EXAMPLES_REMEDY: Final = "reduce only over the axes within an example, as
 
 
 def fit_head(candidates: Sequence[Head], model: str) -> Head:
-    """Return the first head whose loss accepts its targets, with the steps and the reduction that the loss has.
+    """Return the first head whose loss accepts its targets, with its steps and reduction inferred from the loss.
 
     Args:
         candidates: heads of one output and one loss that differ in their targets.
@@ -65,7 +65,8 @@ def _infer_reduction(head: Head, target: Tensor, predicted: Tensor, value: Any) 
     for reduction, reduced in (("mean", per_example.mean()), ("sum", per_example.sum())):
         if _is_close(reduced, value):
             return replace(head, function=_per_example_loss(loss), reduction=reduction)
-    # A file hides the padding of a short batch from means, and from ratios of sums such as the Dice loss.
+    # A built file can exclude a short batch's padding from means, and from ratios of sums such as the Dice loss. Such
+    # losses do not change when the batch is doubled, so test for that.
     doubled_batch_loss = loss(tf.concat([target, target], 0), tf.concat([predicted, predicted], 0))
     return replace(head, batchwise=True, reduction="mean") if _is_close(doubled_batch_loss, value) else None
 

@@ -70,7 +70,8 @@ def require_tensorflow() -> str:
 
             if is_first_import:
                 tensorflow.config.list_physical_devices()
-                # Their objects live as long as the process, and scanning them again takes a tenth of the build time.
+                # The libraries' objects live as long as the process, and rescanning them takes a tenth of the build
+                # time.
                 gc.freeze()
     # Keras raises ValueError for a backend that it does not know.
     except (ImportError, ValueError) as error:
@@ -91,7 +92,7 @@ def keras_settings() -> bytes:
 
 
 def _configured_backend() -> str:
-    """Return the backend that Keras would choose. Keras cannot be imported to ask it if that one is missing."""
+    """Return the backend that Keras would choose. Keras cannot be asked: its import fails without that backend."""
     if backend := os.environ.get("KERAS_BACKEND"):
         return backend
     try:
@@ -124,14 +125,14 @@ def quiet() -> Iterator[None]:
         warnings.filterwarnings("default", module=_LIBRARY_MODULE_PATTERN)
         for category in (DeprecationWarning, PendingDeprecationWarning, FutureWarning):
             warnings.filterwarnings("ignore", category=category, module=_LIBRARY_MODULE_PATTERN)
-        # Devices start with a new optimizer state.
+        # This warning is irrelevant, because devices start with a new optimizer state.
         warnings.filterwarnings("ignore", message="Skipping variable loading for optimizer")
         yield
 
 
 @contextmanager
 def quiet_converter() -> Iterator[None]:
-    """Like `quiet`, and also filter the native messages, which delays all of stderr until the block ends."""
+    """Like `quiet`, but also filter native messages. This delays all of stderr until the block ends."""
     with quiet(), filtered_stderr(_HARMLESS_MESSAGE_PATTERN):
         yield
 

@@ -1,7 +1,7 @@
 """Hash everything that a converted file depends on, so that the cache never returns another model's file.
 
-Trained weights are not part of it, because the converted file holds sentinels. Nor are the names of layers and
-operations, which Keras and TensorFlow number throughout a process.
+The hash omits trained weights, because the converted file holds placeholder values (sentinels) instead. It also omits
+the names of layers and operations: they contain process-wide counters, so they differ between builds.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ def fingerprint(programs: Programs, *, clip: bool, base: Base | None) -> bytes:
     for head in objective.heads:
         heads.append((head.output, bool(head.function), head.weight, head.reduction, head.batchwise))
     settings = (programs.interface.inputs, objective.overridden, programs.batch, programs.live, clip)
-    cut = None
+    base_boundary = None
     if base is not None:
         tensors = list(programs.infer.tensors)
         positions = [tensors.index(name) for name in base.names]
-        cut = (positions, base.inputs)
-    return _hash(graphs, frozen, pieces, heads, settings, cut)
+        base_boundary = (positions, base.inputs)
+    return _hash(graphs, frozen, pieces, heads, settings, base_boundary)
 
 
 def _hash_program(program: Program) -> bytes:
@@ -51,18 +51,18 @@ def _hash_program(program: Program) -> bytes:
             # A variable that is not a weight of the model cannot be read here, so such a model always misses the cache.
             references[name] = os.urandom(16) if value.dtype == tf.resource else _hash_array(value)
     operations = []
-    for number, operation in enumerate(program.operations):
+    for index, operation in enumerate(program.operations):
         operations.append(_hash_operation(program, operation, references))
         for position, output in enumerate(operation.outputs):
-            references[output.name] = (number, position)
+            references[output.name] = (index, position)
     outputs = [references.get(tensor.name) for tensor in program.outputs]
     return _hash(operations, outputs, sorted(program.trainable))
 
 
 def _hash_operation(program: Program, operation: Any, references: dict[str, Any]) -> bytes:
     if operation.type in RANDOM_OPERATIONS:
-        # The builder draws its own random numbers, so the seeds do not matter. The inputs after the seeds are the
-        # bounds of integers.
+        # The builder draws its own random numbers, so the seeds do not matter. Inputs from index 4 on are the minimum
+        # and maximum of a random integer operation, so they are hashed.
         inputs = [_hash_bound(tensor) for tensor in operation.inputs[4:]]
     else:
         inputs = [references.get(tensor.name, str(tensor.shape)) for tensor in operation.inputs]
@@ -84,7 +84,7 @@ def _hash_attributes(program: Program, operation: Any) -> list[tuple[str, bytes]
             hashes.append((name, _hash_function(program, value.func.name)))
         elif value.list.func:
             hashes += [(name, _hash_function(program, function.name)) for function in value.list.func]
-        # Attributes with a leading underscore are internal to TensorFlow, and name functions and gradients by counters.
+        # Skip TensorFlow's internal attributes. They contain generated names that differ between builds.
         elif not name.startswith("_"):
             hashes.append((name, _hash(value.SerializeToString(deterministic=True))))
     return hashes

@@ -25,8 +25,8 @@ class Interface:
 
     Attributes:
         model: the model.
-        inputs: in the order of `specs`.
-        specs: a `tf.TensorSpec` per input, with the model's own dtype and a free number of examples.
+        inputs: the inputs as the card describes them, in the order of `specs`.
+        specs: a `tf.TensorSpec` per input, with the model's own dtype and a dynamic batch size.
     """
 
     model: keras.Model
@@ -57,7 +57,7 @@ def read_interface(model: Any) -> Interface:
     """Find out what a model takes.
 
     Raises:
-        CannotBuildError: it is not a built Keras model, or an input has no fixed shape or is not numeric.
+        CannotBuildError: ``model`` is not a built Keras model, or an input has no fixed shape or is not numeric.
     """
     if not isinstance(model, keras.Model):
         description = f"the source has type {type(model).__name__}"
@@ -84,15 +84,15 @@ def _specs(model: keras.Model) -> list[Any]:
     tensors = getattr(model, "inputs", None)
     if tensors:
         return [
-            # Keras numbers the tensors without a name throughout a process.
-            tf.TensorSpec(tensor.shape, tensor.dtype, re.sub(r"^keras_tensor(_\d+)?$", f"input_{number}", tensor.name))
-            for number, tensor in enumerate(tensors)
+            # Keras names unnamed tensors with a process-wide counter, so replace those names with stable ones.
+            tf.TensorSpec(tensor.shape, tensor.dtype, re.sub(r"^keras_tensor(_\d+)?$", f"input_{index}", tensor.name))
+            for index, tensor in enumerate(tensors)
         ]
     # A subclassed model records the shapes that it was built with, but not their dtypes.
     shapes = (model.get_build_config() or {}).values()
     return [
-        tf.TensorSpec((None, *shape[1:]), tf.float32, name=f"input_{number}")
-        for number, shape in enumerate(_flat_shapes(list(shapes)))
+        tf.TensorSpec((None, *shape[1:]), tf.float32, name=f"input_{index}")
+        for index, shape in enumerate(_flat_shapes(list(shapes)))
     ]
 
 
@@ -123,7 +123,7 @@ def _names(specs: Sequence[Any]) -> list[str]:
 
 
 def output_names(model: keras.Model, outputs: Any) -> list[str]:
-    """Return the names of the outputs in the structure that a model returns: its keys, or those of the last layers."""
+    """Name a model's outputs after the keys of the dictionary that it returns, or else after its last layers."""
     paths = [path for path, _ in keras.tree.flatten_with_path(outputs)]
     if len(paths) == 1:
         return ["y"]

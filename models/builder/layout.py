@@ -28,11 +28,11 @@ class Piece:
     """One tensor of the weight table: a weight, or some rows of one.
 
     Attributes:
-        weight: its index in ``model.weights``.
-        rows: the first row and the one after the last; None for a whole weight.
-        name: as in the table.
-        shape: as in the table; (1,) for a single number.
-        kind: how it changes.
+        weight: the weight's index in ``model.weights``.
+        rows: the half-open range of rows; None for a whole weight.
+        name: the name in the weight table.
+        shape: the shape in the weight table; (1,) for a scalar.
+        kind: whether the tensor is trained or is a moving statistic.
         constraint: the Keras constraint that is applied after every step, or None.
     """
 
@@ -49,7 +49,7 @@ def lay_out(model: keras.Model, program: Program) -> tuple[Piece, ...]:
 
     Args:
         model: the model to build.
-        program: its training step.
+        program: the model's training step.
 
     Raises:
         CannotBuildError: training changes a variable in a way that no fleet can average.
@@ -60,7 +60,7 @@ def lay_out(model: keras.Model, program: Program) -> tuple[Piece, ...]:
     for index, variable in enumerate(model.weights):
         shape = tuple(map(int, variable.shape)) or (1,)
         if index in program.trainable and variable.constraint is not None:
-            # Constraints look at whole weights.
+            # A constraint needs the whole weight, so the weight is not split.
             pieces.append(Piece(index, None, names[index], shape, TensorKind.TRAINED, variable.constraint))
         elif index in program.trainable:
             pieces.extend(_split_kernel(index, names[index], shape, _may_be_split(program, index)))
@@ -116,6 +116,6 @@ def _split_kernel(index: int, name: str, shape: tuple[int, ...], split: bool) ->
 
 
 def piece_values(values: Sequence, piece: Piece):  # type: ignore[no-untyped-def,type-arg]
-    """Return the values of one piece, from those of ``model.weights``."""
+    """Return the values of one piece, given the values of all ``model.weights``."""
     weight = values[piece.weight]
     return (weight if piece.rows is None else weight[slice(*piece.rows)]).reshape(piece.shape)

@@ -4,11 +4,11 @@ The loss is the one that the model was compiled with, or the argument ``loss``. 
 it ends in a softmax or a sigmoid. The task follows from the loss, and from example targets if there are any:
 
 - A cross-entropy over classes, or a softmax at the end: classification. Targets are class indices.
-- A binary cross-entropy or a hinge loss: classification into two classes for a single output, else several labels.
+- A binary cross-entropy or a hinge loss: binary classification for a single score, otherwise multi-label.
 - Any other loss of Keras, or targets with fractions: regression. Targets have the shape of the output.
 - The objective ``forecast``: a regression whose targets are later rows of the input.
 - A custom loss: targets are numbers in any shape.
-- An output with the shape of the only input is an autoencoder if the data has no target for it.
+- If an output has the shape of the only input and the data has no target for it, the model is an autoencoder.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
 
     Args:
         interface: the model, compiled or not.
-        outputs: its traced outputs, by name.
+        outputs: the model's traced outputs, by name.
         hints: what the user specified.
 
     Raises:
@@ -145,7 +145,8 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
             model, f"--objective and --target-shape apply to one output, but the model has {len(names)}", remedy
         )
     overridden = hints.loss is None and type(model).compute_loss is not keras.Model.compute_loss
-    # Keras's public get_compile_config() fails for a custom loss without get_config(), so it cannot give the weights.
+    # The loss weights are read from a private attribute, because Keras's public get_compile_config() fails for a custom
+    # loss without get_config().
     compiled = getattr(model, "_compile_loss", None)
     losses = _by_output(model, "loss", getattr(model, "loss", None) if hints.loss is None else hints.loss, names)
     weights = _by_output(model, "loss_weights", getattr(compiled, "_user_loss_weights", None), names)
@@ -181,7 +182,7 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
 
 
 def _standardized_loss(loss: Any, std: Any, target: Tensor, output: Tensor) -> Tensor:
-    """Return a loss in standard deviations. In raw units, training would ignore features with low variance."""
+    """Return the loss in units of standard deviations. In raw units, training would ignore low-variance features."""
     scale = 1 / np.array(std)
     return loss(target * scale, output * scale)
 
@@ -195,12 +196,12 @@ def _adds_losses(interface: Interface) -> bool:
         [np.zeros((2, *model_input.shape), model_input.dtype) for model_input in interface.inputs], training=False
     )
     # Each regularized weight also has an entry in `losses`.
-    regularized = sum(weight.regularizer is not None for weight in interface.model.trainable_weights)
-    return len(interface.model.losses) > regularized
+    regularized_count = sum(weight.regularizer is not None for weight in interface.model.trainable_weights)
+    return len(interface.model.losses) > regularized_count
 
 
 def _by_output(model: keras.Model, argument: str, setting: Any, names: Sequence[str]) -> list[Any]:
-    """Return the entry of each output in an argument of ``compile``; None where it has none."""
+    """Split an argument of ``compile`` into one entry per output; None for an output without an entry."""
     if isinstance(setting, Mapping) and "class_name" in setting:
         return [setting] * len(names)
     if isinstance(setting, Mapping) and len(names) > 1:
@@ -324,7 +325,7 @@ def _infer_task(output: Output, activation: FinalActivation, hints: Hints, *, ma
     if hints.target_shape:
         return Task.CUSTOM
     if matches_input and loss not in _SPARSE_LOSSES | _ONE_HOT_LOSSES and activation is not FinalActivation.SOFTMAX:
-        # One label per example cannot be the target of such an output. It may mark anomalies.
+        # A single label per example cannot be the target of an input-shaped output. It may just mark anomalies.
         if y is not None and y[:1].size < 2:
             return Task.RECONSTRUCTION
         if y is None:
@@ -333,10 +334,10 @@ def _infer_task(output: Output, activation: FinalActivation, hints: Hints, *, ma
     if not (is_numeric and y.dtype.kind == "f" and np.any(y % 1)):
         if loss in _SPARSE_LOSSES | _ONE_HOT_LOSSES or activation is FinalActivation.SOFTMAX:
             return Task.CLASSIFICATION
-        binary = (
+        looks_binary = (
             np.isin(y, (0, 1)).all() and y[0].size == math.prod(output.shape) if is_numeric else output.shape == (1,)
         )
-        if loss in _BINARY_LOSSES or (output.custom_loss and activation is FinalActivation.SIGMOID and binary):
+        if loss in _BINARY_LOSSES or (output.custom_loss and activation is FinalActivation.SIGMOID and looks_binary):
             return Task.CLASSIFICATION if output.shape[-1:] == (1,) else Task.MULTI_LABEL
     return Task.CUSTOM if output.custom_loss else Task.REGRESSION
 
@@ -353,12 +354,12 @@ def _check_activation(
         )
     if loss not in _SPARSE_LOSSES | _ONE_HOT_LOSSES | _BINARY_LOSSES or "hinge" in loss:
         return
-    logits = options.get("from_logits", False)
-    if logits and activation in (FinalActivation.SOFTMAX, FinalActivation.SIGMOID):
+    expects_logits = options.get("from_logits", False)
+    if expects_logits and activation in (FinalActivation.SOFTMAX, FinalActivation.SIGMOID):
         raise _build_error(
             model, f"{loss} expects logits, but the model ends in a {activation}", "set from_logits=False"
         )
-    if not logits and activation is FinalActivation.SCORES:
+    if not expects_logits and activation is FinalActivation.SCORES:
         raise _build_error(
             model,
             f"{loss} expects probabilities, but the model ends in neither a softmax nor a sigmoid",

@@ -63,7 +63,7 @@ def keeping_masks(model: keras.Model) -> Iterator[None]:
 
 
 def _padded(shape: tuple[int, ...], value: float, seed: int) -> Any:
-    """Return examples in which about a third of the steps along the first axis have the value."""
+    """Return examples in which about a third of the steps along the first axis equal ``value``."""
     x = np.full((8, *shape), float(value != 1))
     x[np.random.default_rng(seed).random(x.shape[:2]) < 1 / 3] = value
     return x

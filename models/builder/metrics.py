@@ -23,7 +23,7 @@ _METRIC_BY_KERAS_NAME_PATTERN: Final = {
 }
 """The patterns match Keras's metric names in lowercase and without underscores."""
 _DEFAULT_METRIC_OPTIONS: Final = {"threshold": 0.5, "thresholds": 0.5, "top_k": None, "class_id": None, "curve": "ROC"}
-"""A Keras metric measures something else if one of these options is set to a different value than this or None."""
+"""Rounds can report a Keras metric only if each of these options is None or has the value given here."""
 
 
 def read_metrics(model: Any, outputs: Sequence[Output]) -> tuple[tuple[Metric, ...], list[str]]:
@@ -31,7 +31,8 @@ def read_metrics(model: Any, outputs: Sequence[Output]) -> tuple[tuple[Metric, .
     if not any(compiled.name == "compile_metrics" for compiled in model.metrics):
         return (), []
     try:
-        # Keras shows the metrics only together with the loss and the optimizer, and warns about any lambda in them.
+        # Keras serializes the metrics only together with the loss and the optimizer, and warns about any lambda in
+        # them.
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", message="The object being serialized includes a `lambda`")
             config = model.get_compile_config()

@@ -1,4 +1,4 @@
-"""The interface that gradient rules are written against: one operation, and the pass that it belongs to."""
+"""The interface that gradient rules are written against: one operation, and the pass that the operation belongs to."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fleetfed.models.builder.trace import READ_VARIABLE_OPERATION, Program
 Tensor = Any
 Operation = Any
 Part = tuple[Callable[[], Tensor], int, int]
-"""A part of a large weight: how to read it, its first row, the row after its last."""
+"""A part of a large weight: a function that reads it, and the start and end of its half-open row range."""
 
 
 class Pass(Protocol):
@@ -39,7 +39,7 @@ class Node:
     """A rule's view of an operation. Inputs are fetched or recomputed on demand.
 
     Attributes:
-        replay: the pass that it belongs to.
+        replay: the pass that the operation belongs to.
         operation: the operation in the traced graph. Its tensors have no values here.
         type: TensorFlow's name of the operation.
         shapes: the shapes of the inputs.
@@ -74,7 +74,7 @@ class Node:
         """Return an input that is known when the model is built, as a NumPy array.
 
         Raises:
-            UnsupportedOperationError: it depends on the data.
+            UnsupportedOperationError: the input depends on the data.
         """
         tensor = self.operation.inputs[index]
         value = tf.get_static_value(tensor)
@@ -91,7 +91,7 @@ class Node:
             raise self.rejection("a shape, axis or index depends on the data") from error
 
     def parts(self, index: int) -> Sequence[Part]:
-        """Return the parts that a weight is stored in. It is empty if the weight is not split, or has other uses."""
+        """Return the parts that a weight is stored in. The result is empty if it is not split, or has other uses."""
         program = self.replay.program
         tensor = self.operation.inputs[index]
         if tensor.op.type != READ_VARIABLE_OPERATION or self.replay.split is None or len(program.uses[tensor.name]) > 1:

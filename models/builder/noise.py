@@ -34,7 +34,7 @@ class UniformNoise:
 
         Args:
             step: training step number, an integral float32 scalar below 4096. Equal steps give equal numbers.
-            key: a second number of the same kind, which also varies the result.
+            key: a second integral float32 scalar below 4096, which also varies the result.
         """
         self._step = step
         self._key = key
@@ -61,7 +61,7 @@ class UniformNoise:
         return radius * tf.cos(2 * np.pi * self.uniform(shape))
 
     def _rows(self, rng: np.random.Generator, sizes: Sequence[int]) -> Tensor:
-        """Return an integer below the prime for each row: a product over axes, cubed, which shuffles them."""
+        """Return an integer below the prime for each row: a product over the axes, cubed to shuffle the values."""
         factors = [float(rng.integers(1, _MODULUS_PRIME)) for _ in range(2)]
         value = 1.0 + _remainder(_remainder(self._step * factors[0]) + _remainder(self._key * factors[1]))
         for size in sizes:

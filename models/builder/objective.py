@@ -29,12 +29,12 @@ class Head:
     """One output of a model, and its loss.
 
     Attributes:
-        output: its description in the card.
+        output: the output as the card describes it.
         function: Keras's loss of targets and outputs, of shape (n, *output.steps); None for no loss.
         one_hot: whether the loss takes one-hot classes.
-        weight: its entry in ``loss_weights``.
-        reduction: Keras's name of what the sum of a batch's losses is divided by.
-        batchwise: whether ``function`` returns one number for the whole batch instead.
+        weight: the output's entry in ``loss_weights``.
+        reduction: Keras's name for how a batch's losses are reduced, such as ``mean`` or ``sum``.
+        batchwise: whether ``function`` returns one number for the whole batch, instead of one per example.
     """
 
     output: Output
@@ -90,14 +90,14 @@ class Objective:
         ]
 
     def as_batch(self, feeds: Sequence[Tensor]) -> Batch:
-        """Return the batch of one tensor for each of the `specs`."""
+        """Return a batch by name, given one tensor for each of the `specs`."""
         return {spec.name: feed for spec, feed in zip(self.specs(None), feeds, strict=True)}
 
     def terms(self, batch: Batch, *, training: bool) -> tuple[list[Tensor], list[Tensor]]:
         """Run the model, and return its outputs and the terms of its loss.
 
         Each head with a loss has a term of shape (n, steps), or a scalar if it is `Head.batchwise`. Regularizers and
-        ``add_loss`` add one scalar. A model that is `overridden` has only a scalar.
+        ``add_loss`` add one scalar. With a custom ``compute_loss``, the only term is a scalar.
         """
         model = self.interface.model
         inputs = [batch[model_input.name] for model_input in self.interface.inputs]
@@ -114,7 +114,7 @@ class Objective:
             weights = [batch["w"] * batch.get(f"w_{head.output.name}", 1.0) for head in self.heads]
             y = keras.tree.pack_sequence_as(structure, targets)
             w = keras.tree.pack_sequence_as(structure, weights)
-            # `training` is left out for versions of the method that do not have it.
+            # Pass `training` only if the model's `compute_loss` accepts it.
             mode = {}
             if "training" in inspect.signature(model.compute_loss).parameters:
                 mode["training"] = training
@@ -133,8 +133,8 @@ class Objective:
 
     def shares(self, batch: Batch, terms: Sequence[Tensor]) -> list[Tensor]:
         """Return the factor of each term in the loss of the batch, in the term's shape."""
-        real = real_examples(batch)
-        examples = tf.maximum(tf.reduce_sum(real), 1.0)
+        is_real = real_examples(batch)
+        example_count = tf.maximum(tf.reduce_sum(is_real), 1.0)
         shares = []
         for head in (candidate for candidate in self.heads if candidate.function and not self.overridden):
             steps = math.prod(head.output.steps)
@@ -144,35 +144,35 @@ class Objective:
                 if step_weights is None
                 else batch["w"][:, None] * tf.reshape(step_weights, [-1, steps])
             )
-            count = examples * float(steps)
+            count = example_count * float(steps)
             if (step_mask := self._step_mask(head, batch)) is not None:
                 share *= step_mask
-                count = tf.maximum(tf.reduce_sum(step_mask * real[:, None]), 1.0)
+                count = tf.maximum(tf.reduce_sum(step_mask * is_real[:, None]), 1.0)
             elif step_weights is None and steps > 1:
                 share = tf.tile(share, [1, steps])
             if head.reduction == "mean_with_sample_weight":
                 count = tf.maximum(tf.reduce_sum(share), 1e-12)
             share = (share if head.reduction == "sum" else share / count) * head.weight
             shares.append(tf.reduce_sum(share) if head.batchwise else share)
-        # A literal 1 would be folded as a constant, and the file would hold a gradient as large as each penalized
-        # weight.
-        return [*shares, *(tf.reduce_sum(real) / examples for _ in terms[len(shares) :])]
+        # The remaining terms have a share of 1, computed at run time. The converter would fold a literal 1, and store a
+        # constant gradient as large as each penalized weight.
+        return [*shares, *(tf.reduce_sum(is_real) / example_count for _ in terms[len(shares) :])]
 
     def evaluation(self, batch: Batch, outputs: Sequence[Tensor], terms: Sequence[Tensor]) -> dict[str, Tensor]:
         """Return the results of the signature ``evaluate``; see `fleetfed.shared.model.interpreter.Evaluation`."""
-        real = real_examples(batch)
-        loss = batch_loss(terms, self.shares(batch, terms)) * tf.reduce_sum(real)
+        is_real = real_examples(batch)
+        loss = batch_loss(terms, self.shares(batch, terms)) * tf.reduce_sum(is_real)
         if metric_of(self.outputs) is Metric.LOSS:
             return {"loss": loss, "score": tf.identity(loss)}
         index = self.outputs.index(main_output(self.outputs))
         head = self.heads[index]
         scores = _scores(head.output, outputs[index], self._targets(head, batch))
         if (step_mask := self._step_mask(head, batch)) is None:
-            return {"loss": loss, "score": tf.reduce_sum(_mean_per_step(scores, 1)[:, 0] * real)}
-        step_mask *= real[:, None]
+            return {"loss": loss, "score": tf.reduce_sum(_mean_per_step(scores, 1)[:, 0] * is_real)}
+        step_mask *= is_real[:, None]
         count = tf.reduce_sum(step_mask)
         mean = tf.reduce_sum(_mean_per_step(scores, step_mask.shape[1]) * step_mask) / tf.maximum(count, 1.0)
-        return {"loss": loss, "score": mean * tf.reduce_sum(real), "count": count}
+        return {"loss": loss, "score": mean * tf.reduce_sum(is_real), "count": count}
 
     def _targets(self, head: Head, batch: Batch) -> Tensor:
         if head.output.task is Task.RECONSTRUCTION:

@@ -45,7 +45,7 @@ def read_optimizer(model: keras.Model) -> tuple[OptimizerSettings | None, list[s
         for key in (*_COMMON_OPTIONS, *_OPTIMIZER_SPECIFIC_OPTIONS, *_REMEDY_BY_UNSUPPORTED_OPTION)
     }
     if kind == "adamw" and not optimizer.weight_decay:
-        # In a plan, AdamW with a weight decay of 0 has the default one.
+        # In a plan, AdamW with a weight decay of 0 would get the default decay, so use plain Adam.
         kind = "adam"
     notes = [
         f"The optimizer's {key} is ignored. {remedy}."
@@ -56,7 +56,7 @@ def read_optimizer(model: keras.Model) -> tuple[OptimizerSettings | None, list[s
     table: dict[str, Any] = {
         _SETTING_BY_KERAS_OPTION.get(key, key): config[key] for key in keys if config.get(key) is not None
     }
-    # RMSprop's steps are as large as Adam's. The learning rates of other optimizers have different scales.
+    # RMSprop's learning rate carries over to Adam. The rates of other unsupported optimizers have different scales.
     if kind or isinstance(optimizer, keras.optimizers.RMSprop):
         table["learning_rate"] = _learning_rate(optimizer)
     if isinstance(table.get("learning_rate"), dict):
@@ -72,7 +72,7 @@ def read_optimizer(model: keras.Model) -> tuple[OptimizerSettings | None, list[s
 
 
 def _learning_rate(optimizer: Any) -> float | dict[str, float]:
-    """Return the learning rate, or its schedule. Keras shows a schedule only through the optimizer's step counter."""
+    """Return the learning rate, or its schedule. Keras exposes a schedule only through the optimizer's step counter."""
 
     def in_round(round_: int) -> float:
         optimizer.iterations.assign(round_ - 1)

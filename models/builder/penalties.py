@@ -18,7 +18,7 @@ Tensor = Any
 def averaged_over_examples(model: keras.Model) -> Iterator[None]:
     """Let activity regularizers take a mean over examples, not a sum over the batch that is divided by its size.
 
-    Both give the same number, but with a mean the file can exclude the padding of a short batch.
+    Both give the same result, but with a mean the file can exclude the padding of a short batch.
     """
     layers = [layer for layer in layers_of(model) if layer.activity_regularizer is not None]
     originals = [layer.activity_regularizer for layer in layers]

@@ -32,8 +32,8 @@ class Programs:
 
     Attributes:
         train: the terms of a training batch's loss, see `Objective.terms`.
-        infer: the outputs.
-        evaluation: the outputs and then the terms, without dropout.
+        infer: the model's outputs in inference.
+        evaluation: the outputs and then the loss terms, without dropout.
         is_stochastic: whether the model draws random numbers during inference. `infer` and `evaluation` replace them by
             their means.
         live: whether `train` takes the additional input ``live``. See `statistics`.
@@ -63,7 +63,7 @@ class Programs:
 
     @property
     def batchwise(self) -> bool:
-        """Whether the evaluated loss has a term of the batch as a whole."""
+        """Whether the evaluated loss has a term that is computed over the whole batch, not per example."""
         terms = self.evaluation.outputs[len(self.objective.heads) :]
         return any(not term.shape.rank and term.name in self.evaluation.data for term in terms)
 
@@ -77,7 +77,7 @@ class Programs:
 
     def _trace(self, function: Callable[..., list[Tensor]], batch: int | None, *, live: bool = False) -> Program:
         specs = [*self.objective.specs(batch), *([tf.TensorSpec(())] if live else [])]
-        # Without a trained weight, recurrent layers keep nothing for the backward pass.
+        # Evaluation marks no weight as trained, so that recurrent layers keep nothing for a backward pass.
         return Program(function, self._variables, specs, self._trained if batch else ())
 
     def _train(self, *feeds: Tensor) -> list[Tensor]:
@@ -123,7 +123,7 @@ def trace_model(model: Any, *, batch: int, **hints: Any) -> Programs:
     problems = [*_find_unsupported_weights(model), *_find_unsupported_options(model)]
     with _explain_trace_errors(model, problems):
         infer, names = _infer_program(interface)
-        # If the loss is unknown, the rest of the model is checked with one that fits any output.
+        # If the loss is unknown, the rest of the model is checked with a placeholder loss that fits any output.
         objective = Objective(interface, tuple(_placeholder_head(name) for name in names))
         with _collect_problems(problems):
             objective = choose_objective(interface, dict(zip(names, infer.outputs, strict=True)), Hints(**hints))

@@ -1,7 +1,7 @@
 """Trace recurrent layers with any cell as chunks of unrolled steps; `rules.scans` runs them.
 
-While a model is traced, Keras's `rnn` is replaced by one that leaves a single call in the graph, with a `Scan` that
-describes its replacement. Eight steps per chunk are as fast as all of them unrolled, in a seventh of the file size.
+While a model is traced, Keras's `rnn` is patched to leave a single placeholder call in the graph. A `Scan` describes
+what that call computes. Chunks of eight steps are as fast as full unrolling, at a seventh of the file size.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Chunk = Any
 """The result of the caller's `Trace` for a chunk of steps: a `trace.Program`."""
 Trace = Callable[[Callable[..., Sequence[Tensor]], Sequence[Any]], Chunk]
 
-_ORIGINAL_TF_FUNCTION = tf.function  # A traced model has another one, see `trace`.
+_ORIGINAL_TF_FUNCTION = tf.function  # `trace` replaces `tf.function` while a model is traced.
 
 
 @contextlib.contextmanager
@@ -119,7 +119,7 @@ def _zeros(shape: Sequence[int | None], batch: Tensor) -> Tensor:
 def _steps_per_chunk(length: int, states: Sequence[Tensor]) -> int:
     """Return how many steps a loop iteration has: up to eight, so that few steps are left over.
 
-    It is one if states are images. An iteration's overhead is negligible next to convolutions of dozens of operations.
+    If the states are images, an iteration has one step. Loop overhead is negligible compared with their convolutions.
     """
     if any(len(state.shape) > 2 for state in states):
         return 1
@@ -156,28 +156,30 @@ def _scan(
 
     length = sequences[0].shape[0]
     steps = _steps_per_chunk(length, states)
-    chunks, remainder = divmod(length, steps)
+    chunk_count, remainder = divmod(length, steps)
     sequence_specs = [tf.TensorSpec((steps, *x.shape[1:]), x.dtype) for x in sequences]
     state_specs = [tf.TensorSpec(state.shape, state.dtype) for state in states]
     program = trace(chunk, sequence_specs + state_specs)
     slots = sorted({program.slot(op) for op in program.operations if op.type == "ReadVariableOp"})
     shapes = [tuple(tensor.shape) for tensor in program.outputs]
     if all_outputs:
-        shapes[0] = (chunks * steps, *shapes[0][1:])
+        shapes[0] = (chunk_count * steps, *shapes[0][1:])
 
     def shapes_only(*inputs: Tensor) -> list[Tensor]:
         return [_zeros(shape, tf.shape(inputs[0])[1]) for shape in shapes]
 
     chunked = sequences
     if remainder:
-        chunked = [x[: chunks * steps] for x in sequences]
+        chunked = [x[: chunk_count * steps] for x in sequences]
     weights = [program.variables[slot].read_value() for slot in slots]
     inputs = [*chunked, *states, *program.captured, *weights]
     marker = _ORIGINAL_TF_FUNCTION(shapes_only, autograph=False).get_concrete_function(*inputs)
-    scans[tf.compat.as_str(marker.name)] = Scan(program, slots, steps, chunks, len(sequences), len(states), all_outputs)
+    scans[tf.compat.as_str(marker.name)] = Scan(
+        program, slots, steps, chunk_count, len(sequences), len(states), all_outputs
+    )
     outputs, *states = marker(*inputs)
     if remainder:
-        left_over = [x[chunks * steps :] for x in sequences]
+        left_over = [x[chunk_count * steps :] for x in sequences]
         remaining_outputs, *states = chunk(*left_over, *states)
         outputs = tf.concat([outputs, remaining_outputs], 0) if all_outputs else remaining_outputs
     return outputs, list(states)
@@ -192,7 +194,7 @@ class Scan:
 
     Attributes:
         program: a chunk of steps.
-        slots: indices of the weights that it reads.
+        slots: indices of the weights that the chunk reads.
         steps: number of steps in one chunk.
         chunks: number of chunks.
         sequences: number of sequences.

@@ -22,13 +22,13 @@ def gradients(
     """Loss and gradients of a training batch.
 
     Args:
-        objective: the model's objective. Its moving statistics are updated.
+        objective: the model's objective. The model's moving statistics are updated.
         feeds: the batch, from `fleetfed.shared.model.feeds.loss_feeds`.
         step: the step number, which determines the dropout masks.
         precise: whether to compute in float64.
 
     Returns:
-        The loss with all penalties, and a gradient per trainable weight; zeros where the loss does not depend on it.
+        The loss with all penalties, and a gradient per trainable weight. Unused weights get zeros.
     """
     model = objective.interface.model
     batch = tf.nest.map_structure(tf.constant, feeds)

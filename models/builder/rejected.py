@@ -1,7 +1,7 @@
 """Find the operations that the TFLite converter rejects, before it converts the whole model.
 
 Tests convert every operation that has a rule. A model may use other operations where no gradient passes, such as on its
-input. One of each type is converted separately, which is quick, whereas the whole model takes minutes.
+input. This module converts one operation of each such type, which is quick. The whole model takes minutes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Replay a traced program inside the function that is being built, forward and then backward.
 
-The order of operations in the file is the order in which they are emitted here, by control dependencies. It decides how
-much memory a device needs: a gradient is emitted after the last read of its weight, and is freed after the update.
+Control dependencies keep the file's operations in the order in which they are emitted here. That order decides how much
+memory a device needs: a gradient is emitted after the last read of its weight, and is freed after the update.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ class Replay:
         Args:
             program: what to replay.
             read: returns the current value of a variable by its index.
-            write: assigns a variable (moving statistics) and returns the operation; None leaves them alone.
+            write: assigns a variable (moving statistics) and returns the operation; None skips all assignments.
             mask: float32 of shape (1, batch). It is 1 / k for each of the k real examples, and 0 for the padding of a
                 short batch. None if all examples count.
-            noise: draws the numbers of dropout; None in a program that needs none.
+            noise: draws the random numbers for dropout; None in a program that needs none.
             split: returns the parts that a variable is stored in, or nothing if it is not split.
             constant: whether an export will turn the weights into constants, for which runtimes and accelerators have
                 faster operations.
@@ -89,7 +89,7 @@ class Replay:
         return self._noise
 
     def within(self, program: Program, read: Callable[[Any], Tensor]) -> Replay:
-        """Return a pass over a program that an operation of this one calls."""
+        """Return a pass over a nested program, which an operation of this program calls."""
         return Replay(program, read, noise=self._noise, constant=self.constant)
 
     def without_variables(self) -> Replay:
@@ -126,9 +126,10 @@ class Replay:
 
         Args:
             seeds: gradient of each output; None for one that does not count.
-            consume: called as ``consume(variable, gradient)`` once per trained variable that the outputs depend on, or
-                as ``consume(variable, gradient, part)`` once for each of its parts, after the last use of its value, so
-                that it may be changed at once. Returns the operation that later ones must wait for.
+            consume: called as ``consume(variable, gradient)`` once per trained variable that the outputs depend on. For
+                a split variable, it is called as ``consume(variable, gradient, part)`` once per part. Each call follows
+                the variable's last use, so it may update the variable. It returns the operation that later operations
+                must wait for.
 
         Returns:
             The gradient of each input; None where none was asked for (`Program.activate`).
@@ -189,7 +190,7 @@ class Replay:
                 self._values.pop(operation.outputs[0].name, None)
 
     def _readers(self) -> dict[Any, tuple[list[str], set[Operation]]]:
-        """Return, by variable, the names of its reads and the operations that use them and are not yet visited."""
+        """Return, by variable, the tensors that hold its value and the unvisited operations that use them."""
         readers: dict[Any, tuple[list[str], set[Operation]]] = {}
         for operation in self.program.operations:
             if operation.type == READ_VARIABLE_OPERATION and self.program.is_active(operation.outputs):
@@ -305,7 +306,7 @@ def missing_rules(program: Program) -> list[UnsupportedOperationError]:
     """Find everything that prevents training a program, in one pass and without a conversion.
 
     Args:
-        program: one that was traced for training, with a fixed batch as the first axis of its first input.
+        program: a program that was traced for training, with a fixed batch as the first axis of its first input.
     """
     errors: list[UnsupportedOperationError] = []
 

@@ -44,9 +44,9 @@ def scaled_inputs(programs: Programs) -> list[Input]:
 
 
 def _has_trained_layer(model: Any) -> bool:
-    """Return whether any layer has left its initial state, as a pretrained base under a new head has."""
+    """Return whether any layer has been trained, such as a pretrained base under a new head."""
     offsets = (np.asarray(weight) for weight in model.weights if weight.name in ("bias", "beta", "moving_mean"))
-    # An LSTM's bias starts with two different values.
+    # An untrained LSTM's bias has two distinct values, so only more than two show training.
     return any(len(np.unique(offset)) > 2 for offset in offsets)
 
 
@@ -57,11 +57,11 @@ def find_scalings(interface: Interface) -> list[Scaling]:
     feeds = traced.inputs[: len(specs)]
     scalings = []
     for feed in feeds:
-        ends = _before_weights(traced.graph, feed) if feed.dtype.is_floating else []
-        if not ends:
+        weighted_inputs = _before_weights(traced.graph, feed) if feed.dtype.is_floating else []
+        if not weighted_inputs:
             scalings.append(Scaling.NONE)
             continue
-        preprocessing = traced.prune(feeds, ends)
+        preprocessing = traced.prune(feeds, weighted_inputs)
         values = [np.zeros(tensor.shape, tensor.dtype.as_numpy_dtype) for tensor in feeds]
         at_zero = _run(preprocessing, values)
         at_one = _run(
@@ -76,7 +76,7 @@ def find_scalings(interface: Interface) -> list[Scaling]:
 
 
 def _before_weights(graph: Any, feed: Tensor) -> list[Tensor]:
-    """Return the tensors in which an input first meets weights."""
+    """Return the tensors, derived from an input, that feed the first operations with weights."""
     before_weights = {feed.name}
     after_weights = set()
     ends = []

@@ -4,23 +4,24 @@
 
 - ``infer(inputs [n, ...]) -> scores [n, *output_shape]``; several outputs have their own names
 - ``evaluate(inputs, y, w [n]) -> loss, score``: sums over the examples; ``count`` as well if steps are masked
-- ``train_sgd(inputs [B, ...], y, w [B], numbers) -> loss`` and ``train_adam``: one step of an optimizer
-- ``get_weights() -> w000, ...`` and ``set_weights(w000, ...) -> parameters`` (their number), in the table's order
-- ``get_slots() -> f000, ..., s000, ...`` and ``set_slots``: the optimizer's state, of trained tensors
+- ``train_sgd(inputs [B, ...], y, w [B], hyperparameters) -> loss`` and ``train_adam``: one step of an optimizer
+- ``get_weights() -> w000, ...`` and ``set_weights(w000, ...) -> parameters`` (a count), in the weight table's order
+- ``get_slots() -> f000, ..., s000, ...`` and ``set_slots``: the optimizer's state for the trained tensors
 
-A model with a frozen `Base` has two more. Its ``head``, ``evaluate`` and training signatures take ``base_features``,
-and only those inputs that they still need.
+A model with a frozen `Base` has two more signatures. Its ``head``, ``evaluate`` and training signatures take
+``base_features``, and only those inputs that they still need.
 
 - ``base(inputs [1, ...]) -> base_features [1, size]``
 - ``head(inputs, base_features [n, size])``: the results of ``infer``
 
 `fleetfed.shared.model.feeds` names the targets and weights. `fleetfed.shared.model.optimizers` defines the update rule
-and its ``numbers``. ``live`` exists only with batch normalization, and ``clip`` only on request. Each number has the
-shape (1,). No input is a scalar, because LiteRT's aarch64 wheels corrupt the heap when they resize one.
+and its hyperparameters. ``live`` exists only with batch normalization, and ``clip`` only on request. Each
+hyperparameter has the shape (1,). No input is a scalar, because LiteRT's aarch64 wheels corrupt the heap when they
+resize one.
 
-The optimizer's slots and the anchor start as copies of the weights. In the file they all share one constant, so the
-weights appear exactly once and the slots take no space. The first step multiplies the slots by 0. `set_weights` also
-overwrites the slots and the anchor, which clears any value that has overflowed.
+The optimizer's slots and the FedProx anchor start as copies of the weights. In the file they all share one constant, so
+the weights appear exactly once and the slots take no space. The first step multiplies the slots by 0. `set_weights`
+also overwrites the slots and the anchor, which clears any value that has overflowed.
 """
 
 from __future__ import annotations
@@ -76,9 +77,9 @@ class Signatures:
 
     def functions(self) -> list[Any]:
         """Return every signature as a concrete function, whose name the converter gives to the signature."""
-        number = tf.TensorSpec((1,))
+        hyperparameter_spec = tf.TensorSpec((1,))
         optional = [name for name, is_enabled in (("live", self._programs.live), ("clip", self._clip)) if is_enabled]
-        numbers = dict.fromkeys([*COMMON_CONSTANT_NAMES, *optional], number)
+        hyperparameters = dict.fromkeys([*COMMON_CONSTANT_NAMES, *optional], hyperparameter_spec)
         weights = {f"w{index:03}": _spec(f"w{index:03}", value) for index, value in enumerate(self._weights)}
         slots = {name: _spec(name, variable) for name, variable in self._slots().items()}
 
@@ -95,12 +96,12 @@ class Signatures:
             return tf.function(signature, autograph=False).get_concrete_function(*specs, **named)
 
         batch = examples(self._programs.batch)
-        adam = dict.fromkeys(ADAM_CONSTANT_NAMES, number)
+        adam = dict.fromkeys(ADAM_CONSTANT_NAMES, hyperparameter_spec)
         functions = [
             function("infer", self._infer, *inputs(None)),
             function("evaluate", self._evaluate, *examples(None)),
-            function("train_sgd", self._train, *batch, **numbers),
-            function("train_adam", self._train, *batch, **numbers, **adam),
+            function("train_sgd", self._train, *batch, **hyperparameters),
+            function("train_adam", self._train, *batch, **hyperparameters, **adam),
             function("get_weights", self._get_weights),
             function("set_weights", self._set_weights, **weights),
             function("get_slots", self._get_slots),
@@ -120,7 +121,7 @@ class Signatures:
         return [*(spec for spec in specs if spec.name not in unused), features]
 
     def _head(self, program: Program, feeds: Sequence[Tensor]) -> tuple[Program, list[Tensor], list[Tensor]]:
-        """Return what follows the base in a program, its feeds with None for unused inputs, and the base's tensors."""
+        """Return the part of a program after the base, its feeds (None for unused inputs), and the features."""
         if self._base is None:
             return program, list(feeds), []
         remaining_feeds = iter(feeds[:-1])
@@ -201,7 +202,7 @@ class Signatures:
     def _update(self, index: int, gradient: Tensor, hyperparameters: dict[str, Tensor]) -> Any:
         """Take the optimizer's step of one tensor; see `fleetfed.shared.model.optimizers` for the rule."""
         # Read the step's inputs only once the gradient exists. The interpreter plans memory by first and last use, so
-        # they would otherwise occupy it from the first operation on.
+        # the inputs would otherwise occupy memory from the first operation on.
         with tf.control_dependencies([gradient]):
             value = self._weights[index].read_value()
             g = tf.reshape(gradient, value.shape) + hyperparameters["mu"] * (value - self._anchor[index].read_value())

@@ -29,12 +29,12 @@ def load(source: str, *, compiled: bool = True) -> Any:
     """Load a model.
 
     Args:
-        source: ``path/to/model.keras`` (or ``.h5``), ``module:function``, or ``path/to/file.py:function``; a function
-            takes nothing and returns the model.
+        source: ``path/to/model.keras`` (or ``.h5``), ``module:function``, or ``path/to/file.py:function``; the function
+            takes no arguments and returns the model.
         compiled: whether a saved model needs the loss that it was compiled with.
 
     Raises:
-        ConfigError: there is nothing of that name, or it fails.
+        ConfigError: the source does not exist, or loading it fails.
     """
     reject_other_formats(source)
     require_tensorflow()

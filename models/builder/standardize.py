@@ -143,7 +143,7 @@ def _deviations(mean: Any, variance: Any) -> tuple[float, ...]:
 
 
 def _read_moments(statistics: Statistics | Path) -> list[Any]:
-    """Return the `_MOMENT_NAMES` as flat arrays. Those of either the input or the targets may be empty."""
+    """Return the `_MOMENT_NAMES` as flat arrays. Either the input's or the targets' moments may be empty."""
     if isinstance(statistics, Statistics):
         return [getattr(statistics, name) for name in _MOMENT_NAMES]
     problem, remedy = (

@@ -39,7 +39,7 @@ def switchable_statistics(live: Tensor) -> Iterator[None]:
 
 @contextlib.contextmanager
 def with_device_momentum(model: keras.Model) -> Iterator[None]:
-    """Give moving statistics the momentum that devices assume (`optimizers.MOMENTUM`) while a file is built."""
+    """Give moving statistics the momentum that devices assume (`MOVING_STATISTIC_MOMENTUM`) during a build."""
     layers = [candidate for candidate in layers_of(model) if isinstance(candidate, keras.layers.BatchNormalization)]
     original = [layer.momentum for layer in layers]
     for layer in layers:

@@ -33,13 +33,14 @@ def build_from_tensors(
     """Make a model file of weights that a custom trainer will train.
 
     Args:
-        tensors: arrays by name, such as a PyTorch ``state_dict``; those that hold no floating-point numbers (counters)
-            are left out, all others become float32.
+        tensors: arrays by name, such as a PyTorch ``state_dict``. Floating-point arrays become float32. Other arrays,
+            such as counters, are left out.
         name: the model's name.
         classes: number of classes for classification, or 0 for regression.
-        class_names: one per class, or none.
-        constants: arrays that are stored as they are, outside the weight table, so that they never change.
-        metadata: a key and a JSON value for the file's header. The library would write several in a random order.
+        class_names: one name per class, or empty.
+        constants: arrays that are stored unchanged, outside the weight table, so that they never change.
+        metadata: a key and a JSON value for the file's header. Only one entry is allowed, because safetensors would
+            write several in a random order.
 
     Returns:
         A ``.safetensors`` file and its card.
@@ -51,7 +52,7 @@ def build_from_tensors(
     from safetensors.numpy import save
 
     arrays = {key: np.asarray(value) for key, value in tensors.items()}
-    # What is too large becomes infinity, which is rejected below.
+    # A value that is too large for float32 becomes infinity, which is rejected below.
     with np.errstate(over="ignore"):
         # Scalars become vectors, because a weight table cannot represent them.
         weights = {
@@ -101,7 +102,7 @@ def read_arrays(path: Path) -> dict[str, Any]:
     """Read named arrays from an ``.npz`` or ``.safetensors`` file; nothing is unpickled.
 
     Raises:
-        ConfigError: it cannot be read, or is of another kind.
+        ConfigError: the file cannot be read, or has another format.
     """
     try:
         if path.stat().st_size > 2 * limits.MAX_BLOB_BYTES:
@@ -128,7 +129,7 @@ def read_arrays(path: Path) -> dict[str, Any]:
 
 
 def _slots(data: bytes) -> tuple[TensorSlot, ...]:
-    """Find the tensors by the file's own header: its length, JSON, and then the values."""
+    """Find the tensors from the file's header. The file holds the header's length, the JSON header and the values."""
     start = 8 + int.from_bytes(data[:8], "little")
     header = json.loads(data[8:start])
     header.pop("__metadata__", None)

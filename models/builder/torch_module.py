@@ -59,15 +59,15 @@ def build_from_module(
         if parameter.dtype != torch.float32:
             raise ConfigError(f"parameter {key} is not float32. Call module.float()")
     base = find_base(module, trained)
-    local = {} if send_base else base
-    base_hash = hash_base(module, local) if local else b""
+    unsent_base = {} if send_base else base
+    base_hash = hash_base(module, unsent_base) if unsent_base else b""
     module = copy_module(module, base).eval()
     inputs, feeds, raw = _find_inputs(module, data)
     output = _describe_output(module, raw, data, inputs, feeds, task)
     names = tuple(class_names)
     if not names and len(data.names) == output.classes:
         names = tuple(sorted(data.names))
-    arrays, aliases = _read_tensors(module, without=local)
+    arrays, aliases = _read_tensors(module, without=unsent_base)
     constants = set()
     weights = {}
     for key, array in arrays.items():
@@ -195,14 +195,16 @@ def _describe_output(
     y = data.y
     custom = custom_loss(module)
     tokens = data.all_inputs[token_input(feeds)]
-    next_token = False
-    # Without a model, ignored labels and those of a large vocabulary were read as numbers.
+    predicts_next_token = False
+    # The data was read without a card, so ignored labels and large token IDs were taken for regression targets.
     if data.all_targets.dtype.kind in "iu":
         y = data.all_targets.astype(np.int64)
     if feeds[token_input(feeds)].dtype == INT32 and len(shape) == 2 and tokens.shape[1:] == shape[:1]:
         if not y.size:
             y = tokens.astype(np.int64)
-        next_token = custom is None and bool(repeats_tokens(tokens, y).all()) and _is_causal(module, inputs, feeds)
+        predicts_next_token = (
+            custom is None and bool(repeats_tokens(tokens, y).all()) and _is_causal(module, inputs, feeds)
+        )
     if (
         len(shape) > 1
         and y.shape[1:] == shape[1:]
@@ -244,7 +246,7 @@ def _describe_output(
         probabilities=bool(classes) and _ends_in_probabilities(raw),
         ignore_class=ignored if ignores_labels else None,
         autoencodes=autoencodes,
-        next_token=next_token,
+        next_token=predicts_next_token,
         custom_target=custom_target,
         steps=shape[:-1] if has_steps else (),
     )

@@ -32,9 +32,9 @@ class Program:
     Attributes:
         operations: the operations that the outputs and the assignments need. Random seeds are dropped.
         inputs: names of the inputs, followed by those of the captured tensors.
-        captured: tensors of an outer graph that the function takes without an argument.
+        captured: tensors of an outer graph that the function uses without receiving them as arguments.
         constants: the values that the function captures from outside of any graph, by name.
-        variables: the variables that it may read or assign.
+        variables: the variables that the function may read or assign.
         outputs: tensors of the traced graph.
         uses: the operations that consume each tensor, by the tensor's name.
         data: names of the tensors that depend on more than trained weights: for example on inputs or random numbers.
@@ -57,7 +57,7 @@ class Program:
 
         Args:
             function: takes a tensor per spec and returns a list of tensors.
-            variables: the variables that it may read or assign. They are identified by their index afterward.
+            variables: the variables that the function may read or assign. They are identified by their index afterward.
             specs: `tf.TensorSpec` of each input.
             trainable: indices of the variables whose gradients are wanted.
         """
@@ -73,7 +73,7 @@ class Program:
         self.variables = variables
         handles = {id(variable.handle): index for index, variable in enumerate(variables)}
         graph = concrete.graph
-        self._graph_owner = concrete  # The graph lives as long as this.
+        self._graph_owner = concrete  # This reference keeps the graph alive.
         slots = {inner.name: handles[id(outer)] for outer, inner in graph.captures if id(outer) in handles}
         others = [pair for pair in graph.captures if pair[1].name not in slots]
         self.constants = {inner.name: outer for outer, inner in others if not tf.is_symbolic_tensor(outer)}
@@ -138,7 +138,7 @@ class Program:
         self.trainable = trainable
         self.operations = self._needed_operations(graph.get_operations())
         assigned = {self.slot(op) for op in self.operations if op.type.startswith("Assign")}
-        # A moving statistic has changed by the backward pass, so its value is kept like data-dependent ones.
+        # A moving statistic is overwritten before the backward pass, so its old value is kept as if it were data.
         self.data = {
             op.outputs[0].name
             for op in self.operations

@@ -5,9 +5,10 @@ tensors. So `build` runs every file once on random weights and examples, and com
 compares outputs, losses, metrics, every gradient, moving statistics, and two steps of each optimizer. It tests both
 full batches and short batches that are padded with garbage.
 
-In a deep network, some activation is within rounding error of zero, where a ReLU's gradient switches on or off. There,
-float32 itself has errors of up to 1e-2. Such a batch is therefore computed in float64. The file is rejected only if its
-error is much larger than that of TensorFlow's own float32, on each of three random batches.
+In a deep network, some activation is within rounding error of zero, where a ReLU's gradient switches on or off. A
+float32 gradient can then be off by up to 1e-2. If a batch does not match closely, the reference is therefore recomputed
+in float64. The file is rejected only if its error is much larger than the error of TensorFlow's own float32 result, on
+each of three random batches.
 """
 
 from __future__ import annotations
@@ -51,9 +52,9 @@ def verify(programs: Programs, data: bytes, card: ModelCard) -> None:
     """Compare a file with the Keras model that it came from.
 
     Args:
-        programs: what the file was converted from; the model is left as it was.
-        data: the file.
-        card: its card.
+        programs: the programs that were converted into the file. Their Keras model is left unchanged.
+        data: the converted .tflite file.
+        card: the file's model card.
 
     Raises:
         ConfigError: something differs, or no TFLite runtime is installed.
@@ -112,7 +113,7 @@ class _Verification:
                 self._check("the output", part_of(inferred, card_output.name), output)
         evaluation = built.evaluate(x, y)
         self._check("the evaluated loss", evaluation.loss_sum, loss)
-        # Two scores within rounding error of each other may be ranked either way.
+        # Near-equal class scores may be ranked either way, so a small difference in the metric is tolerated.
         if abs(evaluation.score_sum - score) > 0.01 * len(x) + 1 / math.prod(self._card.output.shape):
             self._check("the metric", evaluation.score_sum, score)
 
@@ -160,7 +161,7 @@ class _Verification:
         """Return the result of `_reference` in float64, or None if a layer does not support that."""
         try:
             return self._reference(feeds, w, count, precise=True)
-        # Custom layers may insist on float32, each in its own way.
+        # Custom layers may support only float32, and can raise any exception for float64.
         except Exception:  # noqa: BLE001
             return None
 
@@ -172,7 +173,7 @@ class _Verification:
         x, y = feeds
         real = np.flatnonzero(w)
         if len(real) < self._card.batch:
-            # Only the first examples are real. Here the padding is a copy of them, not garbage.
+            # Pass only the real examples. `train_epoch` pads the batch with copies of them, not with garbage.
             x, y = x[real], y[real]
         built.set_weights(self._flat)
         built.train_epoch(x, y, optimizer=Sgd(lr=0.0), order=np.arange(len(x)))
@@ -183,7 +184,7 @@ class _Verification:
                 self._check(f"the statistic {slot.name}", actual[part], expected[part])
 
     def _compare_steps(self, built: Model, rule: Optimizer) -> None:
-        """Compare two steps with the optimizer's rule, written in NumPy, on the file's own gradients."""
+        """Compare two of the file's optimizer steps with the same steps in NumPy, using the file's gradients."""
         x, y = self._examples(0)
         order = np.arange(self._card.batch)
         clip = rule.clip_norm if self._card.clips else 0.0
@@ -258,7 +259,7 @@ class _Verification:
                 "with a softplus or an epsilon"
             )
         error = distance(np.asarray(actual), np.asarray(expected), 0.0)
-        # Written so that NaN is rejected.
+        # `error >= limit` would let NaN pass.
         if not error < limit:
             raise self._mismatch_error(subject, error, limit)
 

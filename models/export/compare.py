@@ -50,7 +50,7 @@ class Comparison:
 
     @cached_property
     def x(self) -> Array:
-        """The examples that are used, as `Dataset.batch` gives them."""
+        """The scored examples, as `Dataset.batch` returns them."""
         return self._data.batch(np.arange(len(self._data)))[0]
 
     def measure(self, run: Callable[[Iterable[Array]], Iterable[Array]]) -> dict[str, float]:
@@ -61,7 +61,7 @@ class Comparison:
             (outputs,) = run([self.x])
             score = self.score_outputs(outputs)
             return {score.metric: score.value}
-        # One picture's candidates take megabytes.
+        # Run one picture at a time, because each picture's candidate boxes take megabytes.
         batches = (data.batch(np.array([row]))[0] for row in range(len(data)))
         pictures: list[Matches] = []
         for outputs, target in zip(run(batches), data.y, strict=True):
@@ -75,7 +75,8 @@ class Comparison:
         """Return the accuracy or the error of the main output.
 
         Exported files cannot compute a custom loss. For such a model, the error is the distance from the outputs of the
-        first file that was scored. Set ``standardized`` for a file from `make_integer_file`. Outputs are scaled back.
+        first file that was scored. Set ``standardized`` for a file from `make_integer_file`: its inputs are then
+        standardized, and its outputs converted back to raw units.
         """
         card = self._card
         outputs = predict(file, standardize(self.x, card) if standardized else self.x)
@@ -96,7 +97,7 @@ class Comparison:
 
 
 def predict(file: bytes, x: Array) -> Array:
-    """Outputs of a file with the signature ``infer``, of float32 or of integers, as `Model.infer` returns them.
+    """Run a float32 or integer file's ``infer`` signature. Return the outputs as `Model.infer` does.
 
     Args:
         file: the .tflite.

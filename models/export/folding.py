@@ -18,8 +18,8 @@ def fold(graph: Graph, *, unpack: bool) -> bool:
     """Fold constants, so that only the operators that depend on the inputs remain.
 
     Args:
-        graph: without variables, and with the shapes of one example; changed in place.
-        unpack: whether constants that are stored packed, as a frozen base may be, become float32.
+        graph: the graph to change in place. It must have no variables, and its shapes must be resolved for one example.
+        unpack: whether to convert compressed constants, such as the weights of a frozen base, to float32.
 
     Returns:
         Whether the batch size is still dynamic. Otherwise it is 1.
@@ -95,7 +95,7 @@ def resolve_shapes(model: Any) -> None:
         interpreter.set_tensor(detail["index"], np.zeros(detail["shape"], detail["dtype"]))
     interpreter.invoke()
     for index, body in enumerate(model.subgraphs):
-        # The kernels' temporary tensors follow the file's own.
+        # The runtime lists its temporary tensors after the file's own, so the non-strict `zip` skips them.
         for tensor, detail in zip(body.tensors, interpreter.get_tensor_details(index), strict=False):
             if model.buffers[tensor.buffer].data is None and detail["shape"].size:
                 tensor.shape = detail["shape"].astype(np.int32)
@@ -145,7 +145,7 @@ def _fold_constants(graph: Graph, *, unpack: bool) -> None:
 
 
 def _run(graph: Graph, operators: list[Any], outputs: list[int]) -> list[NDArray[Any]]:
-    """Let the runtime compute the operators that need no input, so that none has to be implemented here."""
+    """Evaluate constant operators in the TFLite runtime, so that none has to be reimplemented here."""
     model = copy.copy(graph.model)
     body = copy.copy(graph.body)
     body.operators = operators

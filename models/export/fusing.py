@@ -115,7 +115,7 @@ def _fold_into_weights(graph: Graph, product: Any, following: Any, kind: int) ->
     if bias is None and len(product.inputs) > 2 and product.inputs[2] >= 0:
         return False
     bias = np.zeros(channels, np.float32) if bias is None else bias
-    # Layers with tied weights keep their common kernel if only a bias is added.
+    # Copy the kernel only for MUL, so that layers with tied weights still share it after a bias is added.
     kernel_tensor = int(product.inputs[1])
     if kind == Operator.MUL:
         shape = [1] * kernel.ndim

@@ -46,11 +46,11 @@ class Graph:
         return int(max(code.builtinCode, code.deprecatedBuiltinCode))
 
     def operators(self, *kinds: int) -> Iterator[Any]:
-        """Return all operators of some kinds, in order."""
+        """Return the operators of the given kinds, in order."""
         return (operator for operator in list(self.body.operators) if self.kind(operator) in kinds)
 
     def constant(self, tensor: int) -> NDArray[Any] | None:
-        """Return a tensor's values where the file holds them; None where they are computed or fed."""
+        """Return a constant tensor's values, or None if the tensor is computed or is an input."""
         if tensor < 0:
             return None
         entry = self.body.tensors[tensor]
@@ -67,12 +67,12 @@ class Graph:
         buffer.data = np.frombuffer(np.ascontiguousarray(values).tobytes(), np.uint8)
         self.model.buffers.append(buffer)
         entry.buffer = len(self.model.buffers) - 1
-        entry.type = next(number for number, dtype in _DTYPE_BY_TENSOR_TYPE.items() if dtype == values.dtype)
+        entry.type = next(tensor_type for tensor_type, dtype in _DTYPE_BY_TENSOR_TYPE.items() if dtype == values.dtype)
         entry.shape = np.asarray(values.shape, np.int32)
         entry.shapeSignature = None
 
     def add_constant(self, values: NDArray[Any]) -> int:
-        """Add a tensor with values; return its number."""
+        """Add a constant tensor and return its index."""
         tensor = schema.TensorT()
         tensor.quantization = schema.QuantizationParametersT()
         self.body.tensors.append(tensor)
@@ -101,9 +101,9 @@ class Graph:
 
     def code(self, kind: int, version: int) -> int:
         """Return the index of an operator's code in the file, and add the code if it is missing."""
-        for number, existing in enumerate(self.model.operatorCodes):
+        for index, existing in enumerate(self.model.operatorCodes):
             if max(existing.builtinCode, existing.deprecatedBuiltinCode) == kind and existing.version >= version:
-                return number
+                return index
         code = schema.OperatorCodeT()
         # Readers that predate `builtinCode` use the narrower `deprecatedBuiltinCode`.
         code.builtinCode, code.deprecatedBuiltinCode, code.version = kind, min(kind, 127), version
@@ -117,26 +117,26 @@ def parse(data: bytes | bytearray) -> Any:
 
 
 def write(model: Any) -> bytes:
-    """Encode a file without its unreferenced parts. The model is consumed."""
+    """Encode a file without its unreferenced parts. Do not use ``model`` afterwards."""
     _drop_unused(model)
     return encode_aligned(model)
 
 
 def encode_aligned(model: Any) -> bytes:
-    """Encode a file with its buffers aligned, as microcontrollers need them. The model is consumed."""
+    """Encode a file with aligned buffers, which microcontrollers need. Do not use ``model`` afterwards."""
     model.buffers = [_AlignedBuffer(buffer.data) for buffer in model.buffers]
     return encode(model)
 
 
 def encode(model: Any) -> bytes:
-    """Encode a file as it is."""
+    """Encode a file without pruning it or aligning its buffers."""
     builder = flatbuffers.Builder(1 << 20)
     builder.Finish(model.Pack(builder), b"TFL3")
     return bytes(builder.Output())
 
 
 def interpreter_of(data: bytes) -> Any:
-    """Load a file into the runtime's own kernels, which keep every tensor where it can be inspected."""
+    """Return an interpreter without delegates, so that every tensor can be inspected."""
     from ai_edge_litert.interpreter import Interpreter, OpResolverType
 
     kind = OpResolverType.BUILTIN_WITHOUT_DEFAULT_DELEGATES
@@ -182,16 +182,16 @@ def _drop_unused(model: Any) -> None:
     buffers: dict[int, int] = {0: 0}
     first_buffers: dict[bytes, int] = {}
     for graph in model.subgraphs:
-        new_numbers = _drop_unused_tensors(graph)
+        new_indices = _drop_unused_tensors(graph)
         for operator in graph.operators:
             operator.opcodeIndex = codes.setdefault(operator.opcodeIndex, len(codes))
         if graph is model.subgraphs[0]:
             for end in (*model.signatureDefs[0].inputs, *model.signatureDefs[0].outputs):
-                end.tensorIndex = new_numbers[end.tensorIndex]
+                end.tensorIndex = new_indices[end.tensorIndex]
         for tensor in graph.tensors:
             content = model.buffers[tensor.buffer].data
-            # The steps of a loop compute the same constants. Small or uniform constants are not merged: they may be
-            # equal by chance in one version but not in the next, which would change the weight table.
+            # Merge equal constants, which the steps of a loop produce. Small or uniform constants are not merged: they
+            # may be equal by chance in one version but not in the next, which would change the weight table.
             if content is not None and len(content) > _DEDUPLICATION_THRESHOLD_BYTES and np.ptp(content):
                 tensor.buffer = first_buffers.setdefault(np.asarray(content).tobytes(), tensor.buffer)
             tensor.buffer = buffers.setdefault(tensor.buffer, len(buffers))
@@ -202,18 +202,18 @@ def _drop_unused(model: Any) -> None:
 
 
 def _drop_unused_tensors(graph: Any) -> dict[int, int]:
-    """Renumber the tensors that a subgraph uses, and drop the others; return the new numbers by the old ones."""
+    """Drop a subgraph's unused tensors and renumber the rest. Return a map from old to new indices."""
     used = {int(tensor) for tensor in (*graph.inputs, *graph.outputs)}
     for operator in graph.operators:
         for tensor in (*operator.inputs, *operator.outputs):
             if tensor >= 0:
                 used.add(int(tensor))
-    old_numbers = sorted(used)
-    new_numbers = {old: new for new, old in enumerate(old_numbers)}
-    # This number stands for an omitted input.
-    new_numbers[-1] = -1
+    old_indices = sorted(used)
+    new_indices = {old: new for new, old in enumerate(old_indices)}
+    # The index -1 marks an omitted optional input.
+    new_indices[-1] = -1
     for user in (*graph.operators, graph):
-        user.inputs = [new_numbers[int(tensor)] for tensor in user.inputs]
-        user.outputs = [new_numbers[int(tensor)] for tensor in user.outputs]
-    graph.tensors = [graph.tensors[old] for old in old_numbers]
-    return new_numbers
+        user.inputs = [new_indices[int(tensor)] for tensor in user.inputs]
+        user.outputs = [new_indices[int(tensor)] for tensor in user.outputs]
+    graph.tensors = [graph.tensors[old] for old in old_indices]
+    return new_indices

@@ -26,12 +26,13 @@ def make_inference_file(data: bytes, *, unpack: bool = False, standardized: Mode
 
     Args:
         data: a .tflite that infers and trains.
-        unpack: whether constants that are stored packed, as a frozen base may be, become float32.
-        standardized: the card of a standardizing model, if the new file should take standardized values.
+        unpack: whether to convert compressed constants, such as the weights of a frozen base, to float32.
+        standardized: the model's card, if the new file should omit the model's standardization and take standardized
+            values.
 
     Returns:
-        A .tflite with one signature, ``infer``. It takes any number of examples unless the model has recurrent
-        layers, which then take one.
+        A .tflite with one signature, ``infer``. It takes any batch size, or only one example at a time if the model has
+        recurrent layers.
 
     Raises:
         ConfigError: the file has no signature ``infer``.
@@ -49,7 +50,7 @@ def make_inference_file(data: bytes, *, unpack: bool = False, standardized: Mode
         folding.read_variables(graph, variables)
     folding.resolve_shapes(model)
     has_dynamic_batch = True
-    # From the outside in: a loop's constants become those of its body.
+    # Process outer graphs first, because a loop's constants are passed down to its body.
     for graph in graphs:
         has_dynamic_batch &= folding.fold(graph, unpack=unpack)
         folding.hoist_loop_constants(graph)
@@ -66,23 +67,23 @@ def make_inference_file(data: bytes, *, unpack: bool = False, standardized: Mode
 
 
 def inference_card(data: bytes, card: ModelCard) -> ModelCard:
-    """Return the card of a file that `make_inference_file` made, which lets it be published and patched like any model.
+    """Return the card of an inference-only file, so that the file can be published and patched like any model.
 
     Args:
-        data: that file.
-        card: the card of the file that it was made from.
+        data: the file from `make_inference_file`.
+        card: the card of the trainable file that ``data`` was made from.
     """
     without_training = replace(card, kinds=(), clips=False, features=None, origin=None, rehearsal=None)
     return replace(without_training, signatures=INFERENCE_SIGNATURES, **file_fields(data, constants(data)))
 
 
 def _keep_only_signature(model: Any, signature: Any) -> None:
-    """Drop all signatures but one, whose subgraph becomes the first, and all subgraphs that it does not run.
+    """Keep only one signature and the subgraphs that it runs. Its main subgraph moves to index 0.
 
     Each loop and branch gets its own subgraphs: loops with different weights may share one in the trained file.
     """
     subgraphs = [copy.deepcopy(model.subgraphs[signature.subgraphIndex])]
-    # The other outputs only protect views, and most of those become constants.
+    # Drop the extra outputs from `protect_views`: most of the tensors that they protect become constants.
     returned = {end.tensorIndex for end in signature.outputs}
     subgraphs[0].outputs = [int(tensor) for tensor in subgraphs[0].outputs if tensor in returned]
     for graph in subgraphs:

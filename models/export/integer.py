@@ -27,9 +27,9 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
 
     Args:
         data: a .tflite that infers and trains.
-        card: its card.
-        examples: representative examples, as `Dataset.batch` returns them. The ranges of all values follow from the
-            first `MAX_CALIBRATION_EXAMPLES`.
+        card: the model file's card.
+        examples: representative examples, as `Dataset.batch` returns them. The first `MAX_CALIBRATION_EXAMPLES` of them
+            calibrate the quantization ranges.
 
     Raises:
         ConfigError: TensorFlow is not installed, or the model has an operation without an integer form.
@@ -49,7 +49,7 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
     environment.require_tensorflow()
     import tensorflow as tf
 
-    # The public converter starts from a Keras model only; these are the two steps that it takes itself.
+    # The public converter cannot start from a .tflite, so call its two internal quantization steps directly.
     from tensorflow.lite.python.convert import mlir_quantize
     from tensorflow.lite.python.optimize.calibrator import Calibrator
 
@@ -64,10 +64,11 @@ def make_integer_file(data: bytes, card: ModelCard, examples: Array) -> bytes:
             quantized = mlir_quantize(
                 calibrated, fully_quantize=True, input_data_type=tf.int8, output_data_type=tf.int8
             )
-    # Both raise bare errors of many kinds.
+    # The calibrator and the quantizer raise many unrelated exception types.
     except Exception as error:
         raise ConfigError(f"TensorFlow's quantizer rejected the model: {error}") from error
-    # The quantizer writes 1 for a first axis that is a multiple of the batch, and TFLite Micro relies on that length.
+    # The quantizer stores length 1 for a first axis that is a multiple of the batch size. TFLite Micro relies on the
+    # stored lengths, so restore them.
     model = parse(bytes(quantized))
     resolve_shapes(model)
     return write(model)

@@ -25,13 +25,13 @@ def save_keras(source: str, data: bytes, card: ModelCard, out: Path) -> None:
     """Save a Keras model with a file's weights.
 
     Args:
-        source: what the file was built from, as for `fleetfed model build`.
+        source: the Keras model that the file was built from, specified as for `fleetfed model build`.
         data: the trained file.
-        card: its card.
-        out: the new ``.keras``.
+        card: the trained file's card.
+        out: the path of the ``.keras`` file to write.
 
     Raises:
-        ConfigError: the source cannot be loaded, or is another model than the file's.
+        ConfigError: the source cannot be loaded, or is not the model that the file was built from.
     """
     from fleetfed.models.builder import source as sources
 
@@ -77,7 +77,7 @@ def load_weights(model: Any, data: bytes, card: ModelCard) -> None:
         part = _KERNEL_PART_NAME_PATTERN.fullmatch(slot.name)
         parts_by_name.setdefault(part[1] if part else slot.name, []).append(value)
     weights = {name: np.concatenate(parts) for name, parts in parts_by_name.items()}
-    # Keras numbers the layers of a second instance anew, so names may differ although the architecture is the same.
+    # Keras's default layer names contain a process-wide counter, so the same architecture may have other names.
     matches = (
         [variables[name] for name in weights]
         if weights.keys() <= variables.keys()
@@ -112,7 +112,7 @@ def _match_by_position(model: Any, names: Iterable[str]) -> list[Any]:
 
 
 def _names(model: Any) -> list[str]:
-    """Name the weights as the builder does: paths without the model's own name, numbered where they occur twice."""
+    """Name the weights as the builder does: by path, without the model's name, and with ``~n`` on duplicates."""
     occurrences = Counter[str]()
     names = []
     for variable in model.weights:

@@ -29,7 +29,7 @@ def _replace_expansions(graph: Graph) -> None:
 
 
 def _replace_selects(graph: Graph) -> None:
-    """Turn ``where(c, x + n, x)`` on int32 into ``x + c * n``, because TFLite Micro cannot select between those.
+    """Rewrite ``where(c, x + n, x)`` as ``x + c * n``, because TFLite Micro has no SELECT for int32.
 
     `Embedding` and ``take`` use this expression to count negative indices from the end.
     """

@@ -11,19 +11,19 @@ from fleetfed.shared.model.table import WeightTable, read_weights, write_weights
 from fleetfed.shared.patch.delta import PatchResult, make_patch
 
 _PATCH_QUANTIZATION_BITS: Final = 8
-"""One level is a ninth of the RMS change of a tensor's weights. Errors do not accumulate from export to export."""
+"""One quantization step is a ninth of a tensor's RMS weight change. Errors do not accumulate across exports."""
 
 
 def round_to_patch(previous: bytes, target: bytes, table: WeightTable) -> PatchResult:
-    """Return a small patch from ``previous`` to a file that is close to ``target``, and that file.
+    """Return a small patch for ``previous``, together with the patched file, which is close to ``target``.
 
     Args:
         previous: the export that devices hold.
         target: the new export of the same model.
-        table: where the weights are, in both.
+        table: the positions of the weights, which are the same in both files.
 
     Raises:
-        ConfigError: they differ in more than their weights.
+        ConfigError: the two files differ in more than their weights.
     """
     if len(previous) == len(target):
         patched = bytearray(previous)

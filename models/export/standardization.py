@@ -20,7 +20,7 @@ from fleetfed.shared.model.scores import last_row, output_moments
 
 
 def standardize(x: Array, card: ModelCard) -> Array:
-    """Return raw examples of shape (n, ..., features) in standard deviations, if the model standardizes its input."""
+    """Standardize raw examples of shape (n, ..., features) as the model would, if it standardizes its input."""
     first = card.inputs[0]
     if not first.std:
         return x
@@ -29,7 +29,7 @@ def standardize(x: Array, card: ModelCard) -> Array:
 
 
 def restore(y: Array, x: Array, card: ModelCard) -> Array:
-    """Return the main output of a graph without its standardization in raw units. ``x`` holds the raw examples."""
+    """Convert a standardized main output ``y`` back to raw units. ``x`` holds the raw examples."""
     moments = output_moments(card.inputs[0], card.output)
     if moments is None:
         return y
@@ -38,7 +38,7 @@ def restore(y: Array, x: Array, card: ModelCard) -> Array:
 
 
 def remove_standardization(graph: Graph, card: ModelCard) -> None:
-    """Make a graph take what `standardize` returns, and return what `restore` takes. It must not be fused yet.
+    """Make a graph take what `standardize` returns, and return what `restore` takes. Call this before fusing.
 
     Raises:
         ConfigError: The converter has merged the standardization with other operators.
@@ -82,7 +82,7 @@ def _remove_constant(graph: Graph, kind: int, values: NDArray[np.float64]) -> No
 
 
 def _bypass(graph: Graph, candidates: Iterable[Any]) -> None:
-    """Replace the first of these operators that has no activation by its first operand."""
+    """Remove the first candidate without a fused activation. Its consumers read its first operand instead."""
     operator = next(
         (candidate for candidate in candidates if not candidate.builtinOptions.fusedActivationFunction), None
     )

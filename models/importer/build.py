@@ -42,14 +42,14 @@ IMPORTER_VERSION: Final = 4
 """Increase it whenever the importer would produce a different file from the same original."""
 _FINE_TUNING_LEARNING_RATE: Final = 1e-4
 _FROM_SCRATCH_LEARNING_RATE: Final = 1e-3
-"""Adam's learning rate for an untrained model, or for a head alone. It would ruin layers with folded normalization."""
+"""Adam's rate for an untrained model, or a head alone. It is too high for trained layers with folded normalization."""
 _CLASS_LAYER_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=0.03, epsilon=0.05)
-"""With a tiny epsilon, a device that never sees a class lowers its score as fast as another device raises it."""
+"""Epsilon is large: otherwise a device that never sees a class lowers its score as fast as other devices raise it."""
 _DETECTOR_HIDDEN_LAYERS_LEARNING_RATE: Final = 0.01
 _DETECTOR_BATCH_SIZE: Final = 4
 """A camera has few labeled pictures, and a larger batch would leave it one step per round."""
 _NEW_HEAD_GAIN: Final = 8.0
-"""With this gain, a new head learns about as fast as it would alone, while the layers before it are fine-tuned."""
+"""Scales a new head's weights, so that the head learns about as fast at the fine-tuning rate as it would alone."""
 _VERIFIED_EXAMPLES: Final = 4
 
 
@@ -136,7 +136,7 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
 
 
 def _check_trainable(network: Network, options: ImportOptions) -> None:
-    """Raise `ConfigError` if a network that is not of a known family of object detectors cannot be trained."""
+    """Raise `ConfigError` if a network cannot be trained. Supported object detectors are checked elsewhere."""
     if problems := find_problems(network):
         raise CannotBuildError(options.name, problems)
     is_explained = options.objective or options.classes or options.outputs or options.card
@@ -175,7 +175,7 @@ def _build_object_detector(data: bytes, full_network: Network, family: Family, o
     file, card = _write(replace(program, rehearses=options.rehearse), data, options, optimizer)
     card = replace(card, is_pretrained=True)
     built = assemble(file, card, program.initial_weights(), "float32")
-    # The candidates are not a tensor of the file, so they get the next free number.
+    # The decoded candidates are not a tensor of the file, so they get the next unused tensor index.
     output_spec = OutputSpec(output=output, tensor=len(network.tensors), scores=family.logits)
     with Model(built.data, card) as model:
         agreement = verify.verify_scores(model, network, [output_spec], x, [run | {output_spec.tensor: candidates}])

@@ -26,11 +26,12 @@ class Description:
     """What the options, an export's card and the file itself specify about a model.
 
     Args:
-        data, original: the file, and the imported part of it.
+        data: the original file.
+        original: the imported part of the file's network.
         options: the options of the import.
 
     Attributes:
-        notes: the source of each fact found so far, and what was ignored.
+        notes: messages for the user that say where each pixel range or class name came from, and what was ignored.
     """
 
     def __init__(self, data: bytes, original: Network, options: ImportOptions) -> None:
@@ -65,7 +66,7 @@ class Description:
             if not is_specified:
                 declared = self._metadata.pixels.get(number)
                 inputs[position], reason = with_pixel_range(inputs[position], declared, is_trained=is_trained)
-                # An input without a channel axis more often takes sensor windows.
+                # Skip the note for an input without a channel axis, which more likely takes sensor windows.
                 if len(inputs[position].shape) == 3:
                     self.notes.append(describe_pixels(inputs[position], reason))
         described_inputs = describe_input(inputs, options.input_range, options.input_unit, options.columns)
@@ -78,7 +79,7 @@ class Description:
         return described_inputs
 
     def outputs(self, network: Network) -> list[OutputSpec]:
-        """Return the outputs of the network that learns. Raise `ConfigError` if the options do not fit."""
+        """Return the outputs of the network to be trained. Raise `ConfigError` if the options do not fit."""
         options = self._options
         card = self._options.card
         task = options.objective
@@ -119,9 +120,9 @@ class Description:
         return names
 
     def label_grown_file(self, grown: bytes) -> tuple[bytes, tuple[str, ...]]:
-        """Return the file with added classes together with the original's packed files, and all its class names.
+        """Copy the original's packed files into the file with added classes. Return that file and all class names.
 
-        An old class may get another name. A new class without a name is named by its number.
+        An old class may be renamed. A new class without a name is named after its index.
 
         Raises:
             ConfigError: The given names do not fit, an old class has moved, or the packed files cannot be copied.
@@ -183,13 +184,13 @@ class Description:
 
 
 def _without_background(names: tuple[str, ...], classes: int) -> tuple[str, ...]:
-    """Drop the first line of a TensorFlow label map."""
+    """Drop the background entry with which a TensorFlow label map begins, if there is one."""
     has_background = len(names) == classes + 1 and names[0].strip("_").lower() in ("???", "background")
     return names[1:] if has_background else names
 
 
 def _check_order(names: tuple[str, ...], old_names: tuple[str, ...]) -> None:
-    """Raise `ConfigError` if a name has moved, because it would train another output. Renaming a class is allowed."""
+    """Raise `ConfigError` if a class name has moved: its labels would train the wrong output. Renaming is allowed."""
     for number, (name, old) in enumerate(zip(names, old_names, strict=False)):
         if name != old and name in old_names:
             raise ConfigError(

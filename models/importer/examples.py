@@ -65,5 +65,5 @@ def random_examples(inputs: Sequence[Input], count: int) -> Array:
 
 
 def by_input(x: Array, inputs: Sequence[Input]) -> list[list[Array]]:
-    """Return each example as a list with an array for each input."""
+    """Split a batch into examples, each a list with one array per input."""
     return [[part_of(x, model_input.name)[row] for model_input in inputs] for row in range(len(x))]

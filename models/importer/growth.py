@@ -15,17 +15,17 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.stored import StoredTensor
 
 _MEMORY_PLAN_METADATA_NAME: Final = b"OfflineMemoryAllocation"
-"""TFLite Micro's metadata with the offsets of all tensors. Larger tensors would overlap."""
+"""TFLite Micro's precomputed memory offsets of all tensors. They are dropped, since grown tensors would overlap."""
 
 
 def add_classes(data: bytes, network: Network, count: int) -> bytes:
-    """Return a classifier with more scores, and without packed files. Its types and its tensors' numbers stay.
+    """Return a classifier with more classes and no packed files. Tensor types and indices are unchanged.
 
-    Each new class begins as the mean of the old ones, so the likeliest class does not change.
+    Each new class's weights start as the mean of the old classes' weights, so the top prediction does not change.
 
     Args:
         data: The file.
-        network: The part of it that leads to the class scores.
+        network: The part of the file's network that computes the class scores.
         count: The number of new classes.
 
     Raises:
@@ -34,7 +34,7 @@ def add_classes(data: bytes, network: Network, count: int) -> bytes:
     head = find_head(without_output_activation(network))
     if head is None or network.tensors[head.inputs[1]].shape[0] < 2:
         raise ConfigError("it does not end in a layer with one score per class. Use --classes for a new head")
-    classes = network.tensors[head.inputs[1]].shape[0] + count
+    class_count = network.tensors[head.inputs[1]].shape[0] + count
     weights = [number for number in head.inputs[1:] if number != ABSENT_TENSOR]
     full_network = read_network(data)
     followers = _followers(full_network, head, weights)
@@ -43,10 +43,10 @@ def add_classes(data: bytes, network: Network, count: int) -> bytes:
     tensors = graph.body.tensors
     for number, unpacked in zip(weights, graph.body.operators[head.number].inputs[1:], strict=False):
         _append_mean_rows(graph, tensors[number], full_network.tensors[number], count)
-        # The operator reads a float16 weight through a float32 copy.
-        _resize(tensors[unpacked], 0, classes)
+        # The operator reads a float16 weight through a float32 copy, which must grow too.
+        _resize(tensors[unpacked], 0, class_count)
     for node in (head, *followers):
-        _resize(tensors[node.outputs[0]], -1, classes)
+        _resize(tensors[node.outputs[0]], -1, class_count)
         if node.kind == "RESHAPE":
             _set_target_shape(graph, graph.body.operators[node.number])
     graph.model.metadata = [entry for entry in graph.model.metadata or () if entry.name != _MEMORY_PLAN_METADATA_NAME]
@@ -73,7 +73,8 @@ def _append_mean_rows(graph: Graph, tensor: Any, stored: StoredTensor, count: in
     assert stored.raw is not None
     mean = stored.values().mean(axis=0, keepdims=True)
     if stored.grid is not None:
-        # With one scale per class, the largest scale can represent the mean. The same class has it in kernel and bias.
+        # With per-class scales, use the largest, which can represent the mean. The same class has the largest scale in
+        # the kernel and in the bias, so the two stay consistent.
         widest = stored.grid.scale.argmax()
         scale = stored.grid.scale.flat[widest]
         zero = stored.grid.zero.flat[widest]
@@ -84,8 +85,8 @@ def _append_mean_rows(graph: Graph, tensor: Any, stored: StoredTensor, count: in
             tensor.quantization.min = tensor.quantization.max = None
     rows = np.concatenate([stored.raw, mean.astype(stored.dtype).repeat(count, axis=0)])
     buffers = graph.model.buffers
-    users = sum(other.buffer == tensor.buffer for body in graph.model.subgraphs for other in body.tensors or ())
-    if users > 1:
+    user_count = sum(other.buffer == tensor.buffer for body in graph.model.subgraphs for other in body.tensors or ())
+    if user_count > 1:
         tensor.buffer = len(buffers)
         buffers.append(schema.BufferT())
     buffers[tensor.buffer].data = rows.ravel().view(np.uint8)

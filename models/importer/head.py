@@ -1,4 +1,4 @@
-"""Give a network a head for other classes."""
+"""Replace a network's head with one for different classes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ def with_new_head(network: Network, classes: int, *, multi_label: bool) -> Netwo
         network = _with_dense_layer(_without_product(network))
         head = network.nodes[-1]
     shape = classes, *network.tensors[head.inputs[1]].shape[1:]
-    # Small weights keep the first gradients from disturbing the trained layers. PCG64's raw output never changes.
+    # Small weights keep the first gradients from disturbing the trained layers. PCG64's raw output is the same in every
+    # NumPy version, so imports are reproducible.
     uniform = np.asarray(np.random.PCG64(0).random_raw(math.prod(shape))) / 2.0**63 - 1
     kernel = uniform.reshape(shape) * 0.1 / math.sqrt(math.prod(shape[1:]))
     return _with_output_activation(_with_weights(network, head, kernel, np.zeros(classes)), multi_label)
@@ -69,7 +70,7 @@ def find_head(network: Network) -> Node | None:
 
 
 def _without_product(network: Network) -> Network:
-    """Remove a last layer that is a matrix product with an optional addition, as ONNX can write a dense layer."""
+    """Remove a final matrix product and its optional bias addition. ONNX may write a dense layer this way."""
     (output,) = network.outputs.values()
     node = last_operator(network, output)
     if node is not None and node.kind == "ADD" and not node.options.get("fusedActivationFunction"):
@@ -77,14 +78,14 @@ def _without_product(network: Network) -> Network:
         node = last_operator(network, terms[0]) if len(terms) == 1 else None
     if node is None or node.kind != "BATCH_MATMUL" or not network.is_constant(node.inputs[1]):
         return network
-    # A quantizer implements a ReLU through the tensor's range. With a ReLU, the output holds features.
+    # A quantized range that starts at 0 implements a ReLU. The output then holds features, so keep the layer.
     if node.options.get("adjX") or network.tensors[output].limits[0] == 0:
         return network
     return replace(network.ending_at({"y": node.inputs[0]}), inputs=network.inputs)
 
 
 def _with_weights(network: Network, head: Node, kernel: NDArray[Any], bias: NDArray[Any]) -> Network:
-    """Give the head other weights. The tensors after it get the new number of classes, and lose their quantization."""
+    """Replace the head's weights. Later tensors get the new number of classes, and lose their quantization."""
     tensors = list(network.tensors)
     for number in network.with_dependents(head.outputs):
         tensors[number] = StoredTensor(name=tensors[number].name, shape=(*tensors[number].shape[:-1], len(kernel)))

@@ -1,9 +1,9 @@
 """Describe a network's inputs and outputs for the card, and choose the task of each output.
 
 - A softmax at the end, or integer targets with one axis less than the output: classification.
-- A sigmoid at the end: classification into two classes for a single output, else several labels.
+- A sigmoid at the end: binary classification for a single unit, otherwise multi-label classification.
 - An output with the shape of the only input is an autoencoder if the data has no target for it.
-- Anything else, and targets with fractions: regression.
+- Anything else, or non-integer targets: regression.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ class OutputSpec:
     """One output of a network.
 
     Attributes:
-        output: its description in the card.
-        tensor: the tensor that inference returns.
-        scores: the tensor that the loss takes. For probabilities, it holds the logits.
+        output: the output's entry in the model card.
+        tensor: the index of the tensor that inference returns.
+        scores: the index of the tensor that the loss takes. If the output holds probabilities, this is their logits.
         factor: the softmax's ``beta``, by which the scores are multiplied.
     """
 
@@ -68,14 +68,14 @@ def example_shape(shape: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def _rows_of_table(network: Network, number: int) -> int:
-    """Return the number of embeddings among which an input selects, or 0 if it holds no indices."""
+    """Return the number of rows in the embedding table that an input indexes, or 0 if it indexes none."""
     indices = {number}
     for node in network.nodes:
         if node.kind in ("GATHER", "EMBEDDING_LOOKUP"):
             table, index = node.inputs[:2] if node.kind == "GATHER" else node.inputs[1::-1]
             if index in indices and network.is_constant(table):
                 return network.tensors[table].shape[0]
-        # Keras counts negative indices from the end, with a selection.
+        # Also follow SELECT, which Keras uses to count negative indices from the end.
         elif node.kind in PASS_THROUGH_OPERATORS | {"CAST", "SELECT", "SELECT_V2"} and indices.intersection(
             node.inputs
         ):
@@ -84,7 +84,7 @@ def _rows_of_table(network: Network, number: int) -> int:
 
 
 def last_operator(network: Network, tensor: int) -> Node | None:
-    """Return the last operator before a tensor that changes values, or None."""
+    """Return the operator that computes a tensor's values, skipping reshapes and (de)quantization, or None."""
     node = network.producer(tensor)
     while node is not None and node.kind in PASS_THROUGH_OPERATORS:
         node = network.producer(node.inputs[0])
@@ -131,18 +131,18 @@ def _describe_output(network: Network, name: str, tensor: int, task: str, y: Any
     if math.prod(shape) == shape[-1]:
         shape = shape[-1:]
     is_binary = output_task is Task.MULTI_LABEL or shape[-1] == 1
-    probabilities = activation == ("LOGISTIC" if is_binary else "SOFTMAX")
+    has_probabilities = activation == ("LOGISTIC" if is_binary else "SOFTMAX")
     output = Output(
         name=name,
         shape=shape,
         task=output_task,
         loss="binary_crossentropy" if is_binary else "sparse_categorical_crossentropy",
         classes=shape[-1] if output_task is Task.MULTI_LABEL else max(shape[-1], 2),
-        probabilities=probabilities,
+        probabilities=has_probabilities,
         steps=shape[:-1],
     )
     scores = last.inputs[0] if activation else tensor
-    if probabilities:
+    if has_probabilities:
         return OutputSpec(output=output, tensor=tensor, scores=scores, factor=last.options.get("beta", 1.0))
     if activation == "LOG_SOFTMAX" and not is_binary:
         return OutputSpec(output=output, tensor=tensor, scores=tensor)
@@ -153,7 +153,7 @@ def _infer_task(shape: tuple[int, ...], activation: str, y: Any, mirrors_input: 
     if mirrors_input and "SOFTMAX" not in activation:
         if y is None:
             return Task.REGRESSION
-        # One label per example cannot be the target of such an output. It may mark anomalies.
+        # One label per example cannot be the target of such an output, and may just mark anomalies.
         if y[:1].size < 2:
             return Task.RECONSTRUCTION
     has_targets = y is not None and y.size > 0

@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 _BASE_CPU_SECONDS: Final = 30
 _CPU_SECONDS_PER_MB: Final = 30
-"""These two give the CPU time limit for a batch of 16. Real models take less than a tenth of it on a laptop."""
+"""The CPU time limit is the base plus this per MB, at batch size 16. On a laptop, real models need under a tenth."""
 _MAX_LOGGED_STDERR_LINES: Final = 20
 _MIN_MEMORY_LIMIT_BYTES: Final = 4 << 30
 
@@ -34,10 +34,10 @@ def import_model(data: bytes, options: ImportOptions) -> BuiltModel:
 
     Args:
         data: the ordinary file, with float32, float16, int8 or uint8 weights.
-        options: what to train in it.
+        options: what to train in the file.
 
     Returns:
-        The model, with notes on what was chosen and what the file has lost.
+        The model, with notes on what the importer chose and what the converter had removed from the original.
 
     Raises:
         CannotBuildError: the file is corrupt, cannot be trained, or does not fit the options.
@@ -49,7 +49,7 @@ def import_model(data: bytes, options: ImportOptions) -> BuiltModel:
             (sys.executable, "-P", "-m", __name__, str(result_file), str(seconds)),
             input=pickle.dumps((data, options)),
             capture_output=True,
-            # Each of NumPy's threads would spin, and count toward the limit.
+            # OpenBLAS's idle threads busy-wait, which would count toward the CPU time limit.
             env=os.environ | {"OPENBLAS_NUM_THREADS": "1"},
             check=False,
         )
@@ -78,13 +78,13 @@ def _describe_crash(code: int, log: bytes, seconds: int) -> Problem:
 def _set_resource_limits(seconds: int) -> None:
     memory = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2, _MIN_MEMORY_LIMIT_BYTES)
     for kind, limit in ((resource.RLIMIT_CPU, seconds), (resource.RLIMIT_AS, memory), (resource.RLIMIT_CORE, 0)):
-        # The user's own limit may be lower, and macOS does not limit the address space.
+        # Setting a limit fails if the user's hard limit is lower, and for the address space on macOS.
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(kind, (limit, resource.getrlimit(kind)[1]))
 
 
 def try_import(data: bytes, options: ImportOptions) -> BuiltModel | list[Problem]:
-    """Import in this process, and return the model or what prevents it."""
+    """Import in this process. Return the model, or the problems that prevent the import."""
     from fleetfed.models.importer.build import build
 
     try:

@@ -29,9 +29,9 @@ _WEIGHT_INPUTS_BY_OPERATOR: Final[dict[str, dict[str, int]]] = {
         for offset, gate in enumerate(_LSTM_GATES)
     },
 }
-"""The inputs of each operator that are weights. Other constants stay frozen, except for `_added_bias`."""
+"""Maps each operator's weight roles to input positions. Other constants stay frozen, except for `_added_bias`."""
 _EXPONENTIAL_OPERATORS: Final = ("EXP", "LOGISTIC", "SOFTMAX")
-"""A logarithm after one of these is part of an activation, such as softplus."""
+"""A logarithm after one of these belongs to an activation such as softplus, not to a log spectrogram."""
 _MIN_TRAINED_PEAK_TO_RMS_RATIO: Final = 1.85
 """The peak of uniform random values is 1.73 times their root mean square. Training increases that ratio."""
 
@@ -42,8 +42,8 @@ class Layer:
 
     Attributes:
         nodes: one operator, or several with tied weights, such as the steps of an unrolled recurrent layer.
-        weights: the number of each weight's tensor, by its role.
-        filters: the filters that learn, in order; empty if all do.
+        weights: maps each weight's role, such as ``kernel``, to its tensor index.
+        filters: the ascending indices of the filters to train; empty to train all.
     """
 
     nodes: Sequence[Node]
@@ -52,16 +52,16 @@ class Layer:
 
     @property
     def name(self) -> str:
-        """The prefix of its weights' names in the card."""
+        """The prefix of this layer's weight names in the card."""
         return f"{self.nodes[0].kind.lower()}_{self.nodes[0].number}"
 
     def input(self, role: str) -> int:
-        """Return the tensor that its first operator has in a role, trained or not."""
+        """Return the index of the first operator's input with this role, even if that input is not trained."""
         return self.nodes[0].input(_WEIGHT_INPUTS_BY_OPERATOR[self.nodes[0].kind][role])
 
     @property
     def is_depthwise(self) -> bool:
-        """Whether the last axis of its kernel indexes the filters."""
+        """Whether this is a depthwise convolution, whose kernel has the filters on its last axis."""
         return self.nodes[0].kind == "DEPTHWISE_CONV_2D"
 
 
@@ -76,7 +76,8 @@ def find_layers(network: Network) -> list[Layer]:
         constants = [node.input(position) for position in _WEIGHT_INPUTS_BY_OPERATOR.get(node.kind, {}).values()]
         constants = [number for number in constants if network.is_constant(number) and network.tensors[number].is_real]
         if constants:
-            # In the first step of an unrolled recurrent layer, the state on the left is a constant too.
+            # Group a BATCH_MATMUL by its right constant: in an unrolled recurrent layer's first step, the left operand
+            # (the state) is constant too.
             users[node.kind, constants[-1 if node.kind == "BATCH_MATMUL" else 0]].append(node)
     readers: dict[int, list[Node]] = defaultdict(list)
     for node in network.nodes:
@@ -103,9 +104,10 @@ def find_layers(network: Network) -> list[Layer]:
 
 
 def without_front_end(network: Network, layers: Sequence[Layer]) -> list[Layer]:
-    """Return the layers without those that compute a log spectrogram for the others.
+    """Drop the layers of an audio front end, which computes a log spectrogram for the later layers.
 
-    A Fourier transform and a mel filter bank look like layers. Once a filter is negative, its logarithm is NaN.
+    A Fourier transform and a mel filter bank look like layers, but must stay frozen. If training made a filter's output
+    negative, its logarithm would be NaN.
     """
     outputs = {layer.nodes[0].outputs[0] for layer in layers}
     front_end: set[int] = set()
@@ -117,10 +119,10 @@ def without_front_end(network: Network, layers: Sequence[Layer]) -> list[Layer]:
 
 
 def _added_bias(network: Network, product: Node, readers: dict[int, list[Node]]) -> int:
-    """Return the float vector that is added to a matrix product, as ONNX writes a bias; else `ABSENT_TENSOR`."""
+    """Return the float vector added to a matrix product (ONNX's form of a bias), or `ABSENT_TENSOR`."""
     tensor = product.outputs[0]
     vector = network.tensors[product.input(1)].shape[-1:]
-    # A recurrent layer first adds another product.
+    # Look through two additions, because a recurrent layer adds another product before the bias.
     for _ in range(2):
         if [reader.kind for reader in readers[tensor]] != ["ADD"]:
             break
@@ -147,7 +149,7 @@ def gain_of(network: Network, layer: Layer, role: str) -> NDArray[np.float32]:
 
 
 def looks_untrained(network: Network, layers: Sequence[Layer]) -> bool:
-    """Return whether all kernels still have the uniform random values with which Keras and PyTorch begin."""
+    """Return whether the median kernel still looks uniformly random, as Keras and PyTorch initialize it."""
     peaks = _peak_to_rms_ratios(network, layers)
     return bool(peaks) and bool(np.median(peaks) < _MIN_TRAINED_PEAK_TO_RMS_RATIO)
 

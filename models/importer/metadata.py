@@ -15,7 +15,7 @@ from fleetfed.models.importer.network import parse_original
 from fleetfed.shared.model.flatbuffer import Table
 from fleetfed.shared.model.pixels import Pixels
 
-# The numbers of fields and of types in that schema.
+# Field indices and enum values from that schema.
 _MODEL_SUBGRAPHS_FIELD: Final = 3
 _SUBGRAPH_INPUTS_FIELD: Final = 2
 _SUBGRAPH_OUTPUTS_FIELD: Final = 3
@@ -34,11 +34,12 @@ _MAX_VECTOR_ENTRIES: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class Metadata:
-    """What a file's metadata gives, by the number of a tensor.
+    """The contents of a file's metadata, keyed by tensor index.
 
     Attributes:
-        pixels: the range of each input that has a mean and a standard deviation. It may not fit the input.
-        label_files: the name of each output's packed label file. If there are several languages, it is the first.
+        pixels: the pixel range of each input that declares a mean and a standard deviation. It is not checked against
+            the input's shape.
+        label_files: the name of each output's packed label file. If there is one per language, the first is used.
     """
 
     pixels: dict[int, Pixels] = field(default_factory=dict)

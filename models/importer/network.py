@@ -20,7 +20,7 @@ from fleetfed.shared.model.stored import Grid, StoredTensor, make_grid
 
 LSTM: Final = "UNIDIRECTIONAL_SEQUENCE_LSTM"
 ABSENT_TENSOR: Final = -1
-"""The tensor number of an optional input that an operator does not have."""
+"""The tensor index of an omitted optional input."""
 
 _OPERATOR_NAME_BY_CODE: Final = {code: name for name, code in vars(schema.BuiltinOperator).items() if name.isupper()}
 _DTYPE_BY_TENSOR_TYPE: Final = {
@@ -34,7 +34,7 @@ _MAX_TENSORS_AND_OPERATORS: Final = 200_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
-    """One operator of the file. ``number`` is its position, and ``kind`` a builtin's or a custom operator's name."""
+    """One operator of the file. ``number`` is its index, and ``kind`` is its builtin or custom name."""
 
     number: int
     kind: str
@@ -44,13 +44,13 @@ class Node:
     is_custom: bool = False
 
     def input(self, position: int) -> int:
-        """Return the number of an optional input, or `ABSENT_TENSOR`."""
+        """Return the tensor index of an optional input, or `ABSENT_TENSOR`."""
         return self.inputs[position] if position < len(self.inputs) else ABSENT_TENSOR
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Network:
-    """The main subgraph of a file. Nodes, inputs and outputs refer to tensors by their numbers."""
+    """The main subgraph of a file. Nodes, inputs and outputs refer to tensors by index."""
 
     tensors: Sequence[StoredTensor]
     nodes: Sequence[Node]
@@ -73,7 +73,7 @@ class Network:
         return next((node for node in self.nodes if tensor in node.outputs), None)
 
     def ending_at(self, outputs: Mapping[str, int]) -> Network:
-        """Return the part of the network that computes some tensors."""
+        """Return the part of the network that computes the given tensors."""
         nodes = needed_operators(self.nodes, outputs.values())
         used = {tensor for node in nodes for tensor in node.inputs}
         inputs = {name: tensor for name, tensor in self.inputs.items() if tensor in used}
@@ -100,7 +100,7 @@ class Network:
 
 
 def parse_original(data: bytes | bytearray) -> Any:
-    """Return the schema's objects of a file. Buffers are views of ``data``, also those stored after the flatbuffer."""
+    """Parse a file into the schema's objects. All buffers, even those after the flatbuffer, are views of ``data``."""
     if data[4:8] != b"TFL3":
         raise ValueError("it does not begin with TFLite's file identifier")
     root = schema.Model.GetRootAsModel(data, 0)
@@ -119,10 +119,10 @@ def parse_original(data: bytes | bytearray) -> Any:
 
 
 def read_network(data: bytes | bytearray) -> Network:
-    """Read a file. The constants and scales of a ``bytearray`` are writable views of it.
+    """Parse a file. If ``data`` is a ``bytearray``, the constants and scales are writable views of it.
 
     Raises:
-        ConfigError: the file is corrupt, or FleetFed has built it.
+        ConfigError: the file is corrupt, or is already a trainable file built by FleetFed.
     """
     try:
         return _read(parse_original(data))
@@ -140,7 +140,7 @@ def _read(model: Any) -> Network:
     signature = next((candidate for candidate in signatures if candidate.subgraphIndex == 0), schema.SignatureDefT())
     inputs = _name_tensors(body.inputs, signature.inputs, tensors)
     outputs = _name_tensors(body.outputs, signature.outputs, tensors)
-    # A packed constant, such as a float16 kernel, takes the place of its unpacked copy.
+    # Drop each DEQUANTIZE of a constant, such as a float16 kernel. Its consumers read the constant directly.
     packed: dict[int, int] = {}
     nodes = []
     for number, operator in enumerate(body.operators):
@@ -182,7 +182,7 @@ def _grid(quantization: Any, shape: tuple[int, ...]) -> Grid | None:
 
 
 def _mark_unshared(tensors: Sequence[StoredTensor]) -> list[StoredTensor]:
-    """Mark the constants that can change without changing another. Converters store equal values only once."""
+    """Mark the constants whose bytes no other tensor shares. Converters store equal constants only once."""
 
     def addresses(tensor: StoredTensor) -> list[int]:
         arrays = tensor.raw, tensor.grid.scale if tensor.grid else None
@@ -196,14 +196,14 @@ def _mark_unshared(tensors: Sequence[StoredTensor]) -> list[StoredTensor]:
     return marked
 
 
-def _node(model: Any, number: int, operator: Any, tensors: int) -> Node:
+def _node(model: Any, number: int, operator: Any, tensor_count: int) -> Node:
     code = kind_of(model, operator)
     custom = _text(model.operatorCodes[operator.opcodeIndex].customCode)
     is_custom = code == schema.BuiltinOperator.CUSTOM
     inputs = _integers(operator.inputs)
     outputs = _integers(operator.outputs)
-    if not all(ABSENT_TENSOR <= tensor < tensors for tensor in inputs) or not all(
-        0 <= tensor < tensors for tensor in outputs
+    if not all(ABSENT_TENSOR <= tensor < tensor_count for tensor in inputs) or not all(
+        0 <= tensor < tensor_count for tensor in outputs
     ):
         raise ValueError(f"operator {number} refers to a tensor that does not exist")
     return Node(
@@ -222,7 +222,7 @@ def _name_tensors(numbers: Any, tensor_maps: Sequence[Any] | None, tensors: Sequ
     if not listed or min(listed) < 0 or max(listed) >= len(tensors):
         raise ValueError("an input or an output is missing")
     named = {_text(tensor_map.name): int(tensor_map.tensorIndex) for tensor_map in tensor_maps or ()}
-    # An export may return further tensors, to keep tflite-runtime from overwriting them.
+    # Prefer the signature: an export may list extra outputs, only to keep tflite-runtime from overwriting them.
     if named and set(named.values()) <= set(listed):
         return named
     named = {tensors[number].name.removeprefix("serving_default_").removesuffix(":0"): number for number in listed}

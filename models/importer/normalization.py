@@ -26,19 +26,19 @@ def can_normalize(network: Network, layer: Layer) -> bool:
     node = layer.nodes[0]
     if node.kind not in ("CONV_2D", "DEPTHWISE_CONV_2D") or len(layer.nodes) > 1:
         return False
-    # The statistics of a single pixel in a small batch are too noisy.
+    # Exclude a 1x1 output: its statistics over a small batch are too noisy.
     return (
         layer.weights.keys() == {KERNEL_ROLE, BIAS_ROLE} and math.prod(network.tensors[node.outputs[0]].shape[:-1]) > 1
     )
 
 
 def restore(network: Network, layers: Sequence[Layer], examples: Sequence[Sequence[Array]]) -> dict[str, Weight]:
-    """Return the weights of a batch normalization, which changes nothing yet, for each layer that can have one.
+    """Return batch normalization weights for each eligible layer, initialized to leave its output unchanged.
 
     Args:
         network: a network with resolved shapes.
         layers: the hidden layers that learn.
-        examples: inputs like those that the network was trained on. Each has an array for each input.
+        examples: inputs like the network's original training data. Each example has one array per model input.
     """
     layers = [layer for layer in layers if can_normalize(network, layer)]
     if not layers:
@@ -65,7 +65,7 @@ def restore(network: Network, layers: Sequence[Layer], examples: Sequence[Sequen
 
 
 def _make_measuring_runner(network: Network, layers: Sequence[Layer]) -> Any:
-    """Return a function that computes each layer's pixels before the activation, for one example."""
+    """Return a function that computes each layer's pre-activation output for one example."""
     file = File()
     names = {layer.nodes[0].number: layer.name for layer in layers}
     measured = {}

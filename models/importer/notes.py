@@ -61,7 +61,7 @@ def notes_on_interface(
 
 
 def note_on_forgetting(card: ModelCard) -> str:
-    """Return what a trained model can lose without rehearsal."""
+    """Return the warning that a pretrained model can forget without rehearsal."""
     if not card.can_rehearse:
         return "The model can forget inputs that the devices do not see, and their scores do not show that."
     return (

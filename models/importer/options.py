@@ -24,15 +24,15 @@ class ImportOptions:
             normalization. None if there are none.
         rehearse: whether the examples go into the trainable file, so that devices rehearse them.
         nearby_labels: a label file that names the classes if nothing else does, or None.
-        last_layers: how many layers at the end learn; 0 for all, or for one with ``add_classes``. For an object
-            detector, it counts in each branch, and 0 means one.
-        train_classes: the classes of an object detector that learn, by name or number.
+        last_layers: the number of final layers to train. 0 means all layers, or one with ``add_classes``. For an object
+            detector, layers are counted per branch, and 0 means one.
+        train_classes: the classes of an object detector that learn, by name or index.
         threshold: the confidence at which an object detector is scored; None for its family's usual one.
         classes: the number of classes of a new head; 0 to keep the head.
-        add_classes: the number of classes to append to the head, whose weights stay.
-        outputs: the tensors to train up to, by name or number; empty for the file's outputs.
-        card: the card of an inference-only export, whose descriptions of inputs and classes are kept; or None.
-        batch: the examples of a training step; 0 for the default.
+        add_classes: the number of classes to append to the head. The existing classes keep their weights.
+        outputs: the tensors to use as outputs, by name or index; empty for the file's own outputs.
+        card: the file's card if it is an inference-only export, else None. Its inputs and class names are reused.
+        batch: the batch size; 0 for the default.
         name, class_names, objective, y, clip, frozen, input_range, input_unit, columns: as for
             `fleetfed.models.builder.build`.
 

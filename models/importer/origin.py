@@ -25,14 +25,15 @@ RELEASES_TRAINABLE_NOTE: Final = (
 def attach_original(
     built: BuiltModel, data: bytes, network: Network, layers: Sequence[Layer], outputs: Sequence[int], **decoding: Any
 ) -> BuiltModel:
-    """Return a model that carries its original if it can be written back, with notes on what applications get.
+    """Attach the original file, if weights can be written back to it. Add notes on which file applications get.
 
     Args:
         built: the trainable model, with its initial weights.
         data: the original file.
-        network: the imported part of it, whose constants are views of ``data``.
+        network: the imported part of the original. Its constants must be views of ``data``.
         layers: the layers that learn.
-        outputs, decoding: the field ``outputs`` of `Origin`, and ``box_scales`` for an object detector.
+        outputs: the value for `Origin.outputs`.
+        decoding: ``box_scales`` for an object detector.
 
     Raises:
         ConfigError: the original's tensors overlap.
@@ -69,7 +70,8 @@ def origin_layer_of(network: Network, layer: Layer) -> OriginLayer:
     """Return what the write-back must know about a layer."""
     bias = layer.input(BIAS_ROLE) if KERNEL_ROLE in layer.weights else ABSENT_TENSOR
     has_integer_bias = bias != ABSENT_TENSOR and network.tensors[bias].grid is not None
-    # Such a bias has the kernel's scale times the input's. If it belongs to other operators too, the kernel is clipped.
+    # An integer bias's scale is the kernel's scale times the input's. If other operators share the bias, the scales
+    # cannot change, so the write-back clips the kernel instead.
     keeps_scales = has_integer_bias and (BIAS_ROLE not in layer.weights or len(layer.nodes) > 1)
     return OriginLayer(
         name=layer.name,

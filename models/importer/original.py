@@ -19,12 +19,12 @@ from fleetfed.shared.model.runtime import make_interpreter
 
 
 class Original:
-    """The operators of a file that compute some tensors. What follows them may be unknown to the runtime.
+    """Runs a file only up to the given tensors, so the runtime need not support later operators.
 
     Args:
         data: the file.
-        network: its network, or a part of it.
-        tensors: the numbers of the tensors to return.
+        network: the file's network, or a part of it.
+        tensors: the indices of the tensors to return.
 
     Raises:
         ConfigError: the runtime rejects the file.
@@ -40,7 +40,7 @@ class Original:
             raise _runtime_error(error) from error
 
     def run(self, example: Sequence[Array]) -> dict[int, Array]:
-        """Return the tensors for one example, which has an array for each input. Real values go in and come out."""
+        """Run one example, given as one array per input. Inputs and returned tensors hold dequantized values."""
         interpreter = self._interpreter
         try:
             interpreter.reset_all_variables()

@@ -1,4 +1,4 @@
-"""Find the values that an ordinary file takes for black and for white, in its metadata or its quantization."""
+"""Find the input values that represent black and white, from an ordinary file's metadata or quantization."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from fleetfed.shared.model.card import Input, Scaling
 from fleetfed.shared.model.pixels import COMMON_PIXEL_RANGES, UNKNOWN_PIXEL_RANGE, Pixels
 
 _MAX_UNCALIBRATED_FRACTION: Final = 0.1
-"""The part of a range that calibration may have missed, because its pictures had no pure black or white."""
+"""The fraction of a range that calibration may have missed, because its pictures had no pure black or white."""
 _ZERO_POINT_SHIFT_FRACTION: Final = 1.5 / 255
-"""The part of a range by which a quantizer moves its ends, so that 0 falls on a step."""
+"""The fraction of a range by which a quantizer may shift the limits, so that 0 is exactly representable."""
 _VALUE_PRESERVING_OPERATORS: Final = ("QUANTIZE", "RESHAPE", "TRANSPOSE", "EXPAND_DIMS")
 
 
@@ -28,7 +28,7 @@ def with_pixel_range(model_input: Input, declared: Pixels | None, *, is_trained:
     if model_input.scaling is Scaling.RAW:
         return model_input, "the input takes integers"
     limits = model_input.quantized_range
-    # A converter may calibrate with ImageNet's constants regardless of the model, so that range proves nothing.
+    # Skip per-channel ranges such as ImageNet's: a converter may calibrate with them whatever the model expects.
     usual = next(
         (pixels for pixels in COMMON_PIXEL_RANGES if limits and len(pixels.black) == 1 and _matches(limits, pixels)),
         None,
@@ -44,7 +44,7 @@ def with_pixel_range(model_input: Input, declared: Pixels | None, *, is_trained:
     if pixels is None:
         return unknown, "the file does not specify a usual range"
     if limits and len(pixels.black) == 1 and _matches(limits, pixels, max_gap=_ZERO_POINT_SHIFT_FRACTION):
-        # Each byte then falls exactly on its own step, as in an application that passes the bytes on.
+        # Use the exact limits, so that each byte maps to one quantization step, as if it were passed in unchanged.
         pixels = Pixels(black=(round(limits[0], 6),), white=(round(limits[1], 6),))
     source = "the file's metadata specifies that"
     if declared is None and limits:
@@ -72,7 +72,7 @@ def note_difference(user_range: Pixels, file_range: Pixels | None, source: str) 
 
 
 def quantized_range(network: Network, number: int) -> tuple[float, ...]:
-    """Return the range of an 8-bit input, or of the 8-bit copy of a float input; else nothing."""
+    """Return the range of an 8-bit input, or of the 8-bit copy of a float input. Otherwise return ()."""
     copies = [number]
     for node in network.nodes:
         if node.kind in _VALUE_PRESERVING_OPERATORS and node.inputs[0] in copies:
@@ -85,7 +85,7 @@ def quantized_range(network: Network, number: int) -> tuple[float, ...]:
 
 
 def _matches(limits: tuple[float, ...], pixels: Pixels, *, max_gap: float = _MAX_UNCALIBRATED_FRACTION) -> bool:
-    """Return whether some limits lie within a pixel range, and leave out at most this part of it."""
+    """Return whether ``limits`` lie within a pixel range, and miss at most the fraction ``max_gap`` of it."""
     black, white = pixels.range
     gaps = (limits[0] - black) / (white - black), (white - limits[1]) / (white - black)
     return min(gaps) >= -_ZERO_POINT_SHIFT_FRACTION and sum(map(abs, gaps)) <= max_gap

@@ -24,21 +24,22 @@ from fleetfed.shared.system.output import format_size
 
 _MIN_EXAMPLES: Final = 16
 _MIN_DETECTOR_PICTURES: Final = 10
-"""The minimum for an object detector is lower, because only 13 pictures of 640 x 640 pixels fit."""
+"""The minimum for an object detector is lower, because `MAX_REHEARSAL_BYTES` holds only 13 pictures of 640 x 640."""
 _HELD_OUT_FRACTION: Final = 0.2
 _UNLIKELY_LOGIT: Final = -10.0
 
 
 def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: Network) -> BuiltModel:
-    """Return a model that carries as many of the examples as fit, with a note on their size and their readers.
+    """Attach as many examples as fit to the model, with notes on their size and on who can read them.
 
     Args:
         built: the trainable model.
         examples: the inputs, in random order.
-        data, network: the original file, and the imported part of it.
+        data: the original file.
+        network: the imported part of the original.
 
     Raises:
-        ConfigError: the model is not a simple classifier, or too few examples are given or fit.
+        ConfigError: the model does not support rehearsal, or too few examples are given or fit the size limit.
     """
     card = built.card
     if not card.can_rehearse:
@@ -56,24 +57,27 @@ def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: 
             f"{len(examples)} of {format_size(example_bytes)} each. Pass more --examples, or omit --rehearse"
         )
     examples = examples.take(np.arange(len(x)))
-    held_out = round(_HELD_OUT_FRACTION * len(x))
-    y = _detections(built, examples) if card.objects else _logits(built, examples, held_out, data, network)
+    held_out_count = round(_HELD_OUT_FRACTION * len(x))
+    y = _detections(built, examples) if card.objects else _logits(built, examples, held_out_count, data, network)
 
     built, x_span = built.attach(x.tobytes())
     built, y_span = built.attach(y.tobytes())
-    rehearsal = Rehearsal(x=x_span, y=y_span, dtype=x.dtype.name, training=len(x) - held_out, held_out=held_out)
-    covered = len(np.unique(_classes_in(y[: rehearsal.training], card)))
-    classes = card.objects.classes if card.objects else card.classes
-    others = "" if covered == classes else " The model can still forget the others."
+    rehearsal = Rehearsal(
+        x=x_span, y=y_span, dtype=x.dtype.name, training=len(x) - held_out_count, held_out=held_out_count
+    )
+    covered_count = len(np.unique(_classes_in(y[: rehearsal.training], card)))
+    class_count = card.objects.classes if card.objects else card.classes
+    others = "" if covered_count == class_count else " The model can still forget the others."
     return replace(built, card=replace(built.card, rehearsal=rehearsal)).with_notes(
         f"The trainable file holds {len(x)} of the examples ({format_size(x.nbytes + y.nbytes)}). Everyone who gets it "
         "can read them: devices and their applications, gateways, brokers and viewers.",
-        f"Devices rehearse {rehearsal.training} examples, in which the original sees {covered:,} of {classes:,} "
-        f"classes.{others} {held_out} more examples measure each version's agreement with the original.",
+        f"Devices rehearse {rehearsal.training} examples, in which the original sees {covered_count:,} of "
+        f"{class_count:,} classes.{others} {held_out_count} more examples measure each version's agreement with the "
+        "original.",
     )
 
 
-def _logits(built: BuiltModel, examples: Dataset, held_out: int, data: bytes, network: Network) -> Array:
+def _logits(built: BuiltModel, examples: Dataset, held_out_count: int, data: bytes, network: Network) -> Array:
     card = built.card
     (output_spec,) = describe_outputs(network, card.task, None)
     original = Original(data, network, [output_spec.scores])
@@ -87,11 +91,11 @@ def _logits(built: BuiltModel, examples: Dataset, held_out: int, data: bytes, ne
     y: Array = logits.astype(np.float32)
     if card.added_classes:
         y[..., -card.added_classes :] = np.minimum(y.min(axis=-1, keepdims=True), _UNLIKELY_LOGIT)
-    # Rounding alone can change a third of a quantized file's answers. So the held-out answers come from the float32
-    # copy, and only training can change them.
+    # Rounding alone can change a third of a quantized file's answers. So take the held-out answers from the trainable
+    # float32 file: any later disagreement is then caused by training.
     with Model(built.data, card) as model:
-        initial_outputs = model.infer(examples.batch(np.arange(len(examples))[-held_out:])[0], chunk=1)
-    y[-held_out:] = initial_outputs - 0.5 if card.output.probabilities else initial_outputs
+        initial_outputs = model.infer(examples.batch(np.arange(len(examples))[-held_out_count:])[0], chunk=1)
+    y[-held_out_count:] = initial_outputs - 0.5 if card.output.probabilities else initial_outputs
     return y
 
 

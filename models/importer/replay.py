@@ -1,4 +1,4 @@
-"""Compute a network in float32, for any number of examples, by the rule of each operator."""
+"""Compute a network in float32 for any batch size, by applying each operator's rule."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ class Replay:
 
     Args:
         network: a network with resolved shapes.
-        graph: the graph that gets the operators.
-        weight: returns a tensor that is trained, by its number; None for all others.
+        graph: the graph to which the operators are added.
+        weight: returns the trainable tensor for a tensor index, or None if that tensor is not trained.
         before_activation: may change the result of an operator before its fused activation.
         unclipped: the tensors that may leave their quantized range.
         rounded: the tensors that are rounded as in the original, if it quantizes them. No gradient passes them.
@@ -67,7 +67,7 @@ class Replay:
         self._integers: dict[int, Tensor] = {}
 
     def feed(self, tensors: Mapping[int, Tensor]) -> None:
-        """Set tensors by their numbers. Each has the examples along its first axis, in any shape of the right size."""
+        """Set tensors by index. Each has the batch axis first; the other axes may have any shape of the right size."""
         for number, x in tensors.items():
             stored = self._network.tensors[number]
             if x.stored.dtype != "float32":
@@ -78,7 +78,7 @@ class Replay:
             self._computed[number] = x.reshape(-1, *stored.shape)
 
     def compute(self, tensors: Iterable[int]) -> list[Tensor]:
-        """Run the operators between the known tensors and these, and return them in the shape (n, *shape).
+        """Compute the given tensors from those already known, and return them in the shape (n, *shape).
 
         Raises:
             ConfigError: an operator has a form that its rule does not cover.
@@ -143,7 +143,7 @@ class Replay:
             low, high = max(low, stored.limits[0]), min(high, stored.limits[1])
         elif node.kind in _SATURATING_OPERATORS and stored.limits[0] == 0:
             low = 0.0
-        # A quantizer rounds the range of a ReLU6, which has a faster operator.
+        # Snap a limit that the quantizer has rounded back to 6, so that the faster RELU6 operator is used.
         y = clip(y, low, 6.0 if math.isclose(high, 6.0, rel_tol=1e-3) else high)
         return self._round(number, y) if node.kind in _ROUNDING_OPERATORS else y
 
@@ -156,7 +156,7 @@ class Replay:
 
 
 def _source_of_indices(network: Network, tensor: int) -> int:
-    """Return the earliest tensor with the same indices. Keras wraps negative ones, which devices reject."""
+    """Trace indices to their source. Keras's wrapping of negative indices is skipped, as devices reject those."""
     for node in reversed(network.nodes):
         if tensor not in node.outputs:
             continue

@@ -24,10 +24,10 @@ def choose_outputs(network: Network, requested: Sequence[str]) -> Network:
 
     Args:
         network: the whole network.
-        requested: for each output, its name in the signature, or any tensor's name or number.
+        requested: for each output, its name in the signature, or any tensor's name or index.
 
     Raises:
-        ConfigError: no tensor has such a name or number.
+        ConfigError: no tensor has such a name or index.
     """
     names = {tensor.name: number for number, tensor in enumerate(network.tensors)}
     outputs = {}
@@ -72,7 +72,7 @@ def _unsupported(network: Network) -> Iterator[Node]:
         if node.is_custom or node.kind in _CONTROL_FLOW_OPERATORS | _RANDOM_OPERATORS or _is_streaming(network, node):
             yield node
             continue
-        # The runtime computes all other operators once if they do not depend on the input.
+        # Other operators need a rule only if they depend on the input. Otherwise they are precomputed as constants.
         if node.outputs[0] in varying and (node.kind not in OPERATOR_RULES or _unsupported_tensors(network, node)):
             yield node
 

@@ -30,16 +30,16 @@ class Trainable:
 
     Args:
         network: a network with resolved shapes.
-        inputs: the descriptions of its inputs.
-        output_specs: its outputs.
+        inputs: the model card's entries for the network's inputs.
+        output_specs: the network's outputs.
         layers: the layers that learn.
         normalizations: the weights of restored batch normalization; see `normalization.restore`.
-        gains: a factor for some tensors, which replaces that of `gain_of`.
-        max_features: the limit on what devices cache for one example.
+        gains: maps tensor indices to gains that override `gain_of`.
+        max_features: the maximum number of values that devices may cache per example.
         rounds_base: whether the frozen layers round their results as the quantized original does.
 
     Attributes:
-        caching: how often the frozen layers run, and why; empty if there are none.
+        caching: a note for the user on how often the frozen layers run, and why; empty if no layer is frozen.
 
     Raises:
         ConfigError: a weight is not finite.
@@ -88,7 +88,7 @@ class Trainable:
             values = self._network.values(tensor)
             if values is None or not np.isfinite(values).all():
                 raise ConfigError(f"the {role} of {self._network.describe(layer.nodes[0])} has NaN or infinity")
-            # A normalization subtracts the bias again.
+            # Do not train this bias: the batch normalization after it would cancel any change.
             if role == BIAS_ROLE and is_normalized:
                 continue
             gain = np.asarray(gains[tensor], np.float32) if tensor in gains else gain_of(self._network, layer, role)
@@ -137,7 +137,7 @@ class Trainable:
         return results
 
     def _with_frozen_filters(self, tensor: int, trained: Tensor) -> Tensor:
-        """Return a whole weight, in which only some filters learn."""
+        """Merge the trained filters with the frozen ones into the complete weight tensor."""
         original = self._network.tensors[tensor].values()
         filters = self._filters[tensor]
         frozen = np.delete(np.arange(len(original)), filters)
@@ -150,7 +150,7 @@ class Trainable:
         }
 
     def _frozen_boundary_tensors(self) -> set[int]:
-        """Return the tensors that depend on the example, but not on a trained weight, and that the rest needs."""
+        """Return the frozen part's outputs: input-dependent tensors that feed the trained layers or the scores."""
         network = self._network
         learning = network.with_dependents(self._trained)
         consumed = {tensor for node in network.nodes if node.outputs[0] in learning for tensor in node.inputs}
@@ -162,14 +162,16 @@ class Trainable:
         network = self._network
         tensors = sorted(self._frozen_boundary_tensors().difference(network.inputs.values()))
         sizes = {tensor: math.prod(network.tensors[tensor].shape) for tensor in tensors}
-        work = _count_multiplications(network.ending_at({str(tensor): tensor for tensor in tensors}))
-        if not work:
+        multiplications = _count_multiplications(network.ending_at({str(tensor): tensor for tensor in tensors}))
+        if not multiplications:
             return {}, ""
-        reason = reason_not_to_cache(sum(sizes.values()), work, _count_multiplications(network), self._max_features)
+        reason = reason_not_to_cache(
+            sum(sizes.values()), multiplications, _count_multiplications(network), self._max_features
+        )
         if reason:
             return {}, f"The frozen base runs in every epoch, because {reason}."
-        cached = 4 * sum(sizes.values())
-        return sizes, f"The frozen base runs once per example, and devices cache {cached:,} bytes per example."
+        cached_bytes = 4 * sum(sizes.values())
+        return sizes, f"The frozen base runs once per example, and devices cache {cached_bytes:,} bytes per example."
 
     def _base(self) -> Base | None:
         if not self._features:
@@ -191,7 +193,7 @@ class Trainable:
 
 
 def _unclipped_tensors(network: Network, output_specs: Sequence[OutputSpec]) -> Collection[int]:
-    """Return the tensors that hold the scores. Clipped to their range, a very wrong answer would have no gradient."""
+    """Return the score tensors, which must not be clipped: a very wrong answer would then have no gradient."""
     unclipped = set()
     for output_spec in output_specs:
         last = last_operator(network, output_spec.scores)

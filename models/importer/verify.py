@@ -1,4 +1,4 @@
-"""Verify an imported file: its scores against the original's, and its gradient against a difference quotient."""
+"""Verify an imported file: its scores against the original's, and its gradient against a finite difference."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ _QUANTIZED_RELATIVE_TOLERANCE: Final = 0.05
 _MAX_RMS_ERROR_QUANTIZATION_STEPS: Final = 1.5
 _GRADIENT_RATIO_TOLERANCE: Final = 0.1
 _LOSS_CHANGE_FRACTIONS: Final = (1e-3, 1e-4, 1e-2, 1e-5, 1e-1)
-"""The step sizes of the difference quotient. Large steps cross a ReLU's kink, and small ones are lost in rounding."""
+"""Finite-difference steps to try, as fractions of the loss. Large ones cross ReLU kinks; small ones round away."""
 _REPORT_BUG_MESSAGE: Final = "The file was not written. Please report this as a bug"
 
 
 def verify_scores(
     model: Model, original: Network, output_specs: Sequence[OutputSpec], x: Array, runs: Sequence[Mapping[int, Array]]
 ) -> str:
-    """Compare a model with its original, and return the result as a clause.
+    """Compare a model with its original. Return the result as a clause for the import's notes.
 
     Args:
         model: the imported model.
         original: the original network, with resolved shapes.
-        output_specs: the outputs that both have. It is empty for a new head, and then only the operators are compared.
-        x: examples.
-        runs: the values of the original's tensors for the first examples.
+        output_specs: the outputs that both models share. If it is empty (a new head), only operators are compared.
+        x: a batch of examples.
+        runs: the values of the original's tensors, for each of the first examples in ``x``.
 
     Raises:
-        ConfigError: they differ by more than rounding explains.
+        ConfigError: the two models differ by more than rounding explains.
     """
     if not output_specs:
         _verify_operators(original, runs[0])
@@ -72,17 +72,17 @@ def _score_error(
 
 
 def _verify_operators(network: Network, run: Mapping[int, Array]) -> None:
-    """Compare each operator alone with the original, on the original's own inputs.
+    """Compare each operator with the original in isolation, by feeding it the original's input values.
 
     The rounding errors of a quantized file add up, so its scores can differ by 20 % from those of a correct float32
-    copy. One operator differs only by its own rounding.
+    copy. A single operator differs only by its own rounding, which allows a tight limit.
 
     Args:
         network: a network with resolved shapes.
-        run: the values of its inputs and of all that it computes, for one example.
+        run: the values of the network's inputs and computed tensors, for one example.
 
     Raises:
-        ConfigError: an operator differs by more.
+        ConfigError: an operator differs by more than its rounding explains.
     """
     file = File()
     graph = Graph(file)
@@ -108,8 +108,10 @@ def _verify_operators(network: Network, run: Mapping[int, Array]) -> None:
         for number in node.outputs:
             grid = network.tensors[number].grid
             expected = feeds[number].astype(np.float64)
-            size = float(np.linalg.norm(expected))
-            limit = size * (_QUANTIZED_RELATIVE_TOLERANCE if is_quantized else _FLOAT_RELATIVE_TOLERANCE) + 1e-5
+            expected_norm = float(np.linalg.norm(expected))
+            limit = (
+                expected_norm * (_QUANTIZED_RELATIVE_TOLERANCE if is_quantized else _FLOAT_RELATIVE_TOLERANCE) + 1e-5
+            )
             if grid is not None:
                 limit += _MAX_RMS_ERROR_QUANTIZATION_STEPS * float(grid.scale.max()) * math.sqrt(expected.size)
             elif is_quantized:
@@ -123,9 +125,10 @@ def _verify_operators(network: Network, run: Mapping[int, Array]) -> None:
 
 
 def _input_rounding(network: Network, node: Node, run: Mapping[int, Array]) -> float:
-    """Return the error, as a root mean square, of an operator with int8 weights and float activations.
+    """Return the expected RMS rounding error of an operator with int8 weights and float activations.
 
-    The runtime quantizes its input by the largest value. Each value is off by up to half a step, whatever its own size.
+    The runtime quantizes the input with a step of its largest magnitude / 127, so even small values can be off by half
+    that step.
     """
     kernel = network.values(node.input(1))
     if kernel is None or node.inputs[0] not in run or network.tensors[node.inputs[0]].dtype.kind != "f":
@@ -136,27 +139,27 @@ def _input_rounding(network: Network, node: Node, run: Mapping[int, Array]) -> f
 
 
 def verify_gradient(model: Model, x: Array) -> float:
-    """Compare the gradient of one batch with the change of the loss along it.
+    """Compare one batch's gradient with a finite difference of the loss.
 
     Returns:
-        The difference quotient divided by the gradient.
+        The ratio of the finite difference to the value that the gradient predicts.
 
     Raises:
-        ConfigError: that is not close to 1 for any length of the step.
+        ConfigError: the ratio is not close to 1 for any step size, or the gradient is zero or not finite.
     """
     card = model.card
     start = model.get_weights()
     y = random_targets(card, len(x), np.random.default_rng(0))
     loss, gradient = model.gradients(x, y, np.ones(len(x), np.float32), optimizer=Sgd(live_statistics=False))
-    length = float(np.linalg.norm(gradient.astype(np.float64)))
-    if not math.isfinite(loss + length):
+    gradient_norm = float(np.linalg.norm(gradient.astype(np.float64)))
+    if not math.isfinite(loss + gradient_norm):
         raise ConfigError("its gradient has NaN or infinity for the test inputs. Pass real inputs with --examples")
-    if not length:
+    if not gradient_norm:
         raise ConfigError("its gradient is zero for the test inputs. Pass real inputs with --examples")
     # Each tensor moves equally far, so that one with a large gradient does not hide the others.
     direction = gradient.astype(np.float64)
     for part in card.table.splits():
-        direction[part] /= max(float(np.linalg.norm(direction[part])), 0.01 * length)
+        direction[part] /= max(float(np.linalg.norm(direction[part])), 0.01 * gradient_norm)
     ratios = []
     for change in _LOSS_CHANGE_FRACTIONS:
         step = direction * change * loss / (direction @ gradient)

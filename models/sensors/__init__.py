@@ -1,1 +1,1 @@
-"""Models for timed readings. `description` reads the user's TOML file, and `networks` has the built-in models."""
+"""Models for sensor time series. `description` reads the user's TOML file, and `networks` has the built-in models."""

@@ -22,7 +22,7 @@ BUILT_IN_MODELS: Final = ("detector", "forecaster", "classifier")
 _DEFAULT_WINDOW_ROWS: Final = 30
 _DEFAULT_MAX_GAP_PERIODS: Final = 5
 _STANDARD_DEVIATIONS_PER_RANGE: Final = 20
-"""A Keras forecaster's changes are standardized with the channel's range divided by this number."""
+"""To standardize a Keras forecaster, each channel's standard deviation is taken as its range divided by this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,7 +41,7 @@ class Description:
     Attributes:
         model: one of `BUILT_IN_MODELS`, or the user's model as for `fleetfed model build`.
         period, horizon: as in `Series`.
-        window: the rows in a window. It defaults to 30, or to those that the user's model takes.
+        window: the number of rows in a window. It defaults to 30, or to the input length of the user's model.
         classes: the names of a classifier's classes.
         channels: the channels by name, in the order of the model's input.
     """
@@ -67,7 +67,7 @@ class Description:
 
     @property
     def series(self) -> Series:
-        """The part that goes into the card."""
+        """The time series definition that goes into the model card."""
         channels = []
         for name, table in self.channels.items():
             max_gap = table.max_gap or _DEFAULT_MAX_GAP_PERIODS * self.period
@@ -77,7 +77,7 @@ class Description:
 
 
 def is_description(source: str | Path) -> bool:
-    """Return whether a model's name refers to a description."""
+    """Return whether a model's name refers to a TOML file that describes sensor channels."""
     return Path(source).suffix == ".toml"
 
 
@@ -101,7 +101,7 @@ def build(path: Path, seed: int = 0) -> BuiltModel:
         )
     else:
         built = _build_custom(description, path)
-    # A model that scales its input, or was imported, still expects the values that it was trained on.
+    # Only an unscaled detector gets per-device scaling. Other models expect the values that they were trained on.
     if built.card.is_detector and built.card.inputs[0].scaling is Scaling.NONE:
         built = scaled_on_device(built)
     card = _describe(replace(built.card, name=name), description)

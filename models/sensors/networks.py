@@ -1,7 +1,7 @@
 """The built-in detector, forecaster and classifier. They are written with the primitives of `autodiff`.
 
-None needs statistics of the fleet. The detector takes values that each device has standardized, and so does a
-classifier with a normal class. The others scale each window by its own spread, and by the ranges in the card.
+No model needs fleet-wide statistics. The detector takes values that each device has standardized, and so does a
+classifier that has a normal class. The other models scale each window by its own spread and by the card's ranges.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from fleetfed.shared.model.series import EARLIER_DAY_ROWS, Series, find_normal_c
 from fleetfed.shared.wire.messages import Optimizer
 
 SENSOR_NETWORKS_VERSION: Final = 2
-"""Increase it whenever the same description would produce a different file."""
+"""Increase it whenever the same TOML file would produce a different model file."""
 _DEFAULT_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=1e-3)
 _CLASSIFIER_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.SGD, learning_rate=0.05)
 _HIDDEN_UNITS: Final = 64
@@ -55,21 +55,21 @@ def build_network(name: str, series: Series, window: int, classes: Sequence[str]
         metadata={},
         name=name,
         builder=f"fleetfed sensors {SENSOR_NETWORKS_VERSION}",
-        # With Adam, a device that knows one class would move the weights as far as one with a rare fault.
+        # Classifiers use SGD: with Adam, a device with one class moves the weights as far as one with a rare fault.
         optimizer=_CLASSIFIER_OPTIMIZER if classes else _DEFAULT_OPTIMIZER,
         series=series,
     )
     weights = initial_weights(card, seed)
     if series.horizon:
-        # Without its last layer, the untrained forecaster repeats the last value.
+        # Zero the last layer, so that the untrained forecaster repeats the last value.
         weights[-_FORECASTER_HIDDEN_UNITS - 1 :] = 0
     return assemble(data, card, weights, "float32")
 
 
 def _detector(window: int, channels: int) -> Program:
-    """Return a dense autoencoder. Its code is much smaller than a window, so that it cannot copy a fault."""
+    """Return a dense autoencoder. Its bottleneck is much smaller than a window, so that it cannot copy a fault."""
     size = window * channels
-    code = min(max(size // 8, 1), _MAX_LATENT_UNITS)
+    latent_units = min(max(size // 8, 1), _MAX_LATENT_UNITS)
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
         x = feeds["x"]
@@ -80,7 +80,8 @@ def _detector(window: int, channels: int) -> Program:
     return Program(
         inputs=(Input(shape=shape, scaling=Scaling.DEVICE),),
         outputs=(Output(shape=shape, task=Task.RECONSTRUCTION, loss="mean_squared_error", steps=(window,)),),
-        weights=_weights("encoder", size, _HIDDEN_UNITS, code) | _weights("decoder", code, _HIDDEN_UNITS, size),
+        weights=_weights("encoder", size, _HIDDEN_UNITS, latent_units)
+        | _weights("decoder", latent_units, _HIDDEN_UNITS, size),
         forward=forward,
     )
 
@@ -88,7 +89,7 @@ def _detector(window: int, channels: int) -> Program:
 def _forecaster(series: Series, window: int) -> Program:
     """Return a model of the change from the last row, with reversible instance normalization (Kim et al. 2022).
 
-    All channels share one network, which gets the channel's number as a one-hot vector.
+    All channels share one network, which gets the channel's index as a one-hot vector.
     """
     channels = len(series.channels)
     widths = _widths(series)
@@ -102,7 +103,7 @@ def _forecaster(series: Series, window: int) -> Program:
         usual_changes = at_target - slice_axis(changes, 1, 0, EARLIER_DAY_ROWS // 2)
         median_change = slice_axis(usual_changes, 1, 2, None)
         recent = slice_axis(changes, 1, EARLIER_DAY_ROWS, None)
-        # A flat window, such as solar power before sunrise, must still allow the usual change.
+        # Include the usual daily change in the spread, or a flat window (solar power at dawn) could predict none.
         spread = f.sqrt(f.square(_spread(recent)) + f.square(median_change * 0.5))
         days = f.clip(concatenate([usual_changes, at_target], 1) / spread, -3.0, 3.0)
         one_hot = last * 0.0 + np.eye(channels, dtype=np.float32)
@@ -121,7 +122,7 @@ def _forecaster(series: Series, window: int) -> Program:
 
 
 def _summarize(x: Tensor) -> Tensor:
-    """Return the three rows before the last, and the means of the first four fifths. A short window repeats rows."""
+    """Return the three rows before the last, and the mean of each of the window's first four fifths."""
     rows = x.shape[1]
     recent = take(x, 1, np.maximum(np.arange(-_RECENT_ROWS, 0) + rows - 1, 0))
     size = max(rows // (_SUMMARY_BLOCKS + 1), 1)
@@ -130,14 +131,15 @@ def _summarize(x: Tensor) -> Tensor:
 
 
 def _classifier(series: Series, window: int, classes: Sequence[str]) -> Program:
-    """Return a model of five statistics of each channel."""
+    """Return a classifier whose features are five statistics per channel."""
     channels = len(series.channels)
     if find_normal_class(classes) is None:
         scaling = Scaling.OTHER
         widths = _widths(series)
         centers = np.array([np.mean(channel.range) for channel in series.channels], np.float32)
     else:
-        # A fault often moves a channel by a tiny part of its range, and by less than the difference between machines.
+        # Standardize per device: a fault often shifts a channel by a tiny part of its range, and by less than machines
+        # differ from each other.
         scaling = Scaling.DEVICE
         widths = np.full(channels, STDS_PER_CHANNEL_RANGE, np.float32)
         centers = np.zeros(channels, np.float32)

@@ -55,11 +55,11 @@ def load(name: str, seed: int = 0) -> BuiltModel:
 def initial_weights(card: ModelCard, seed: int) -> NDArray[np.float32]:
     """Return initial weights by Keras's default rules: biases are 0, kernels Glorot uniform.
 
-    The values come from the raw output of PCG64, which NumPy keeps stable, and not from `Generator`, which it does not.
+    The values come from PCG64's raw output, which is stable across NumPy versions. `Generator`'s methods are not.
 
     Args:
         card: the model's card.
-        seed: not negative.
+        seed: a non-negative random seed.
 
     Returns:
         Flat float32 vector in table order.

@@ -1,4 +1,4 @@
-"""Count a backtest's alarms, and the labeled faults that they found. Pure."""
+"""Count a backtest's alarms, and the labeled faults that they found. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -19,20 +19,21 @@ from fleetfed.shared.model.arrays import Array
 
 _WARNING_TIME_FRACTION: Final = 0.25
 _GRACE_WINDOWS: Final = 2
-"""After a fault, one window still contains it, and the off-delay takes another. An alarm is not false in that time."""
+"""Alarms are not false for this many windows after a fault: one still contains the fault, one is the off-delay."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alarm:
-    """One alarm, from its first to its last result with ``alarm``; or one outage of a sensor.
+    """One alarm (a run of consecutive results with ``alarm`` set), or one sensor outage.
 
     Attributes:
         machine: the machine's name.
         since, before: its start and its end, in Unix seconds.
-        score, channel: its highest score, and the channel that caused most of its high scores.
+        score: its highest score.
+        channel: the channel that caused most of its high scores.
         fault: the label of the first fault that it overlaps, or an empty string.
         is_open: whether it lasts until the end of the log.
-        is_learned: whether it has ended by being learned as normal.
+        is_learned: whether it ended because the device learned the condition as normal.
         is_outage: whether it is an outage. ``channel`` then names the missing or stuck sensor, and the score is 0.
     """
 
@@ -53,18 +54,19 @@ class Figures:
 
     Attributes:
         machine_days: the recorded time of all machines after their learning phase.
-        alarms, alarms_per_machine_day: the number of alarms.
-        time_in_alarm, worst_month: the share of that time in alarm, overall and in the worst calendar month with at
-        least a week of data.
-        time_missing, time_stuck: the shares in which a sensor was missing or stuck.
-        time_without_score: the share in which no channel was scored.
-        faults, faults_found: the labeled faults in the replay, and those during which an alarm was open.
-        faults_in_earlier_alarm: the found faults whose alarm began before them, and so may have another cause.
-        median_delay: from the start of a found fault to its alarm.
+        alarms, alarms_per_machine_day: the number of alarms, in total and per machine-day.
+        time_in_alarm: the share of the recorded time with an open alarm.
+        worst_month: the highest such share in a calendar month with at least a week of data.
+        time_missing, time_stuck: the share of the time in which a sensor was missing, or stuck.
+        time_without_score: the share of the time in which no channel was scored.
+        faults: the number of labeled faults in the replay.
+        faults_found: the number of faults during which an alarm was open.
+        faults_in_earlier_alarm: the number of found faults whose alarm was already open, and may have another cause.
+        median_delay: the median time from the start of a found fault to its alarm.
         fault_time_in_alarm: the share of the faults' time with an alarm.
-        false_alarms: the alarms that overlap no labeled fault. Without labels, these are all.
-        false_time_in_alarm, longest_false_alarm: the share of the time outside faults that has an alarm, and the
-        longest such stretch.
+        false_alarms: the number of alarms that overlap no labeled fault. Without labels, every alarm counts.
+        false_time_in_alarm: the share of the time outside faults that has an alarm.
+        longest_false_alarm: the longest time in alarm outside faults.
     """
 
     machine_days: float
@@ -125,7 +127,7 @@ def list_alarms(backtest: Backtest, kind: str) -> list[Alarm]:
 
 
 def list_outages(backtest: Backtest) -> list[Alarm]:
-    """Return the times in which the fleet's sensors were broken. Sensors that fail together are one event."""
+    """Return the periods in which a sensor was missing or stuck. Sensors that fail together form one outage."""
     outages = []
     for name, results in backtest.results[FLEET].items():
         log = backtest.logs[name]
@@ -140,7 +142,7 @@ def list_outages(backtest: Backtest) -> list[Alarm]:
             subject = channels[0] if len(channels) == 1 else f"each of {', '.join(channels)}"
             outage = Alarm(
                 machine=name,
-                # The replay skips the rows in which all sensors are silent.
+                # Start just after the previous result, because the replay skips rows in which all sensors are silent.
                 since=float(results["time"][first - 1] + period if first else results["time"][0]),
                 before=float(results["time"][end - 1]) + period,
                 score=0.0,
@@ -279,7 +281,7 @@ def _between(results: Array, since: float, before: float) -> slice:
 
 
 def _runs(flags: Array) -> list[list[int]]:
-    """Return the first index and the end of each run of true values."""
+    """Return the start index and the exclusive end index of each run of true values."""
     runs: list[list[int]] = np.flatnonzero(np.diff(flags, prepend=False, append=False)).reshape(-1, 2).tolist()
     return runs
 

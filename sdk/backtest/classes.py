@@ -1,4 +1,4 @@
-"""Judge a classifier's answers by the labels of later windows. Pure."""
+"""Score a classifier's answers against the labels of the replayed windows. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -26,10 +26,11 @@ class ClassFigures:
     """The figures of one classifier. Shares are from 0 to 1.
 
     Attributes:
-        windows: the number of scored windows of each class that has any.
-        accuracy: the share of them with the right answer. A window without an answer is wrong.
-        unanswered: the share without an answer, because the machine was learning or a sensor seemed stuck.
-        named, mean_recall: the recall of each of those classes, and their mean.
+        windows: the number of scored windows per class. Classes without any are omitted.
+        accuracy: the share of scored windows with the right answer. A window without an answer is wrong.
+        unanswered: the share of windows without an answer, because the machine was learning or a sensor seemed stuck.
+        named: the recall of each class in ``windows``.
+        mean_recall: the macro average of those recalls.
         false: for each class, the share of the other classes' windows that were assigned to it.
         machines: the accuracy of each machine that has a scored window.
     """
@@ -44,7 +45,7 @@ class ClassFigures:
 
 
 def summarize(backtest: Backtest) -> Summary:
-    """Compare the classifiers on the same windows. Raise `ConfigError` if no later window has a label."""
+    """Compare the classifiers on the same windows. Raise `ConfigError` if no replayed window has a label."""
     names = class_names(backtest.run.card)
     truths = {name: true_classes(backtest, name) for name in backtest.logs}
     truth = np.concatenate(list(truths.values()))
@@ -53,14 +54,16 @@ def summarize(backtest: Backtest) -> Summary:
             f"no window after the first part lies within a label ({first_names(names)}), so nothing can be scored. "
             "Check --label-column, or lower --learn"
         )
-    frequent = np.bincount(truth[truth >= 0]).argmax()
+    majority = np.bincount(truth[truth >= 0]).argmax()
     figures = {}
     for kind, results in backtest.results.items():
         figures[kind] = _compute_figures(
             truths, {name: machine_results["label"] for name, machine_results in results.items()}, names
         )
     figures[MOST_FREQUENT_BASELINE] = _compute_figures(
-        truths, {name: np.full_like(machine_truth, frequent) for name, machine_truth in truths.items()}, names
+        truths,
+        {name: np.full_like(machine_truth, majority) for name, machine_truth in truths.items()},
+        names,
     )
 
     tables = [Table.of("", {kind: _format_figures(kind_figures, backtest) for kind, kind_figures in figures.items()})]
@@ -77,10 +80,10 @@ def summarize(backtest: Backtest) -> Summary:
         remarks.append(verdict(figures[FLEET].machines, figures[ALONE].machines))
     warnings = _check_labels(backtest)
     if len(figures[FLEET].windows) == 1:
-        warnings.append(f"all scored windows are {names[frequent]}, so the figures say little. Label other classes too")
+        warnings.append(f"all scored windows are {names[majority]}, so the figures say little. Label other classes too")
     elif figures[FLEET].accuracy <= figures[MOST_FREQUENT_BASELINE].accuracy:
         warnings.append(
-            f"the classifier does not beat always answering {names[frequent]}. Weigh what it names against its false "
+            f"the classifier does not beat always answering {names[majority]}. Weigh what it names against its false "
             "answers, label more stretches, or add a channel that shows the difference"
         )
     return Summary(figures=figures, tables=tables, remarks=remarks, warnings=warnings)

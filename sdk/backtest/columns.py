@@ -24,17 +24,17 @@ _NON_MEASUREMENT_KEYS: Final = frozenset({*TIME_KEYS, "id", "index", "millitm", 
 
 @dataclass(frozen=True, kw_only=True)
 class Hints:
-    """The user's answers. An empty value is decided from the files.
+    """Command-line options that override what would be guessed. An empty value is inferred from the files.
 
     Attributes:
-        time_column: the column of the time, or ``Date+Time`` for two.
+        time_column: the name of the time column, or ``Date+Time`` if date and time are separate columns.
         time_format: a format of `strptime`, for the whole time or only the date.
         machine_column: the column that names the machine.
         label_column: the column that marks faults, or ``none``.
         period: the seconds between the model's rows.
         channels: the columns or tags to keep, even if they are constant.
         files: ``machines`` if each file is a machine, or ``parts`` if all belong to one.
-        learn: the length of the first part in seconds, from which a description is proposed.
+        learn: the length in seconds of the initial training period, from which the detector's definition is proposed.
     """
 
     time_column: str = ""
@@ -48,7 +48,7 @@ class Hints:
 
 
 def choose_times(layouts: Sequence[Layout], hints: Hints, notes: list[str]) -> list[ChannelSource]:
-    """Return each file's ``time`` and ``time_format``. One file's dates may settle the format of all.
+    """Return each file's ``time`` and ``time_format``. One file's dates may decide the format for all files.
 
     Raises:
         ConfigError: a file has no time column, its times cannot be read, or the order of day and month is unknown.
@@ -125,7 +125,7 @@ def choose_labels(layouts: Sequence[Layout], requested: str, notes: list[str]) -
 
 
 def _only_flag_column(layout: Layout) -> str:
-    """Return the only column that is named like a label and begins with 0 or 1, or an empty string."""
+    """Return the only column that is named like a label and whose first rows hold only 0 or 1, or ""."""
     flags = [name for name, cells in layout.columns.items() if _is_label(name) and set(map(str, cells)) <= _FLAG_VALUES]
     return flags[0] if len(flags) == 1 else ""
 
@@ -133,7 +133,7 @@ def _only_flag_column(layout: Layout) -> str:
 def find_sources(
     layout: Layout, time: ChannelSource, label: str, hints: Hints, notes: list[str]
 ) -> dict[str, ChannelSource]:
-    """Return the source of everything that a file measures, by its column or tag.
+    """Return a `ChannelSource` for each measurement in a file, keyed by its column or tag.
 
     Raises:
         ConfigError: the given machine column does not exist.
@@ -200,7 +200,7 @@ def _varies(column: str, fixed: list[str], combinations: list[dict[str, str]]) -
 
 
 def _machine_column(layout: Layout, senders: list[str], combinations: list[dict[str, str]]) -> str:
-    # A column that specifies what was measured names a machine only if it appears with several quantities.
+    # Skip columns that name the measured quantity. A "sensor..." column may still name the machine.
     excluded = TAG_KEYS if layout.tag else ("measurement",)
     candidates = [sender for sender in senders if key_of(sender) not in excluded or key_of(sender).startswith("sensor")]
     varying = [column for column in candidates if _varies(column, [layout.tag], combinations)]
@@ -211,7 +211,7 @@ def _machine_column(layout: Layout, senders: list[str], combinations: list[dict[
 
 
 def name_channels(headings: Sequence[str]) -> dict[str, str]:
-    """Return a unique channel name for each column or tag. It has the unit only if that tells two apart."""
+    """Return a unique channel name for each column or tag. A name includes the unit only to avoid a duplicate."""
     short = {heading: channel_name(split_unit(heading)[0]) for heading in headings}
     counts = Counter(short.values())
     names: dict[str, str] = {}
@@ -229,7 +229,7 @@ def find_heading(name: str, names: dict[str, str], remedy: str) -> str:
     """Return the column or tag that the user means, given the result of `name_channels`.
 
     Raises:
-        ConfigError: none or several fit.
+        ConfigError: no column or tag matches the name, or several do.
     """
     matches = [heading for heading, channel in names.items() if channel == name] or best_matches(name, names)
     if len(matches) != 1:

@@ -1,4 +1,4 @@
-"""Read exports as they are with the device's reader, and report every assumption."""
+"""Read unmodified exported sensor logs with the reader that devices use, and report every assumption."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ class Exports:
     """The content of some logs.
 
     Attributes:
-        machines: the recording of each machine, by a name that is not empty. Each has all channels, in order of time.
-        description: a detector's description as TOML, or an empty string if a series was given.
+        machines: each machine's recording, keyed by a non-empty name. Each has all channels, in time order.
+        description: the proposed detector definition as TOML; empty if the caller passed ``series``.
         settings: the ``[data]`` table with which a device reads the first file, as TOML. It is empty if that file
             lacks a channel.
         assumptions: sentences for the user, which include the counts of skipped input.
@@ -76,13 +76,14 @@ def read_exports(
 
     Args:
         paths: files, or directories that are searched for logs.
-        hints: the user's answers.
-        series: the channels to read. Without it, a description is proposed.
-        config: a device's settings. They apply if they are for a log.
+        hints: command-line options that override what would be guessed, such as the time column.
+        series: the channels to read. If it is None, a detector definition is proposed from the logs.
+        config: a device's ``[data]`` table. Its channel settings are used only if the device reads a log file instead
+            of listening for messages.
         progress: called with the fraction that has been read, from 0 to 1.
 
     Raises:
-        ConfigError: a file is unusable, or a guess could be wrong. The message names the option that settles it.
+        ConfigError: a file is unusable, or a guess could be wrong. The message names the option to pass.
     """
     _check_hints(hints, series)
     notes: list[str] = []
@@ -189,9 +190,9 @@ def _plan_reading(
         hints = replace(hints, channels=series.names)
     needs_search = not configured or any(name not in configured for name in hints.channels)
     logs = []
-    for layout, time, label in zip(layouts, times, labels, strict=True):
+    for layout, time_source, label in zip(layouts, times, labels, strict=True):
         logs.append(
-            _Log(layout, label, columns.find_sources(layout, time, label, hints, notes) if needs_search else {})
+            _Log(layout, label, columns.find_sources(layout, time_source, label, hints, notes) if needs_search else {})
         )
     names = columns.name_channels([heading for log in logs for heading in log.sources])
     if series is not None:
@@ -205,9 +206,9 @@ def _plan_reading(
         ]
         names = {heading: names[heading] for heading in requested}
     configured = {name: source for name, source in configured.items() if not hints.channels or name in hints.channels}
-    for log, time in zip(logs, times, strict=True):
+    for log, time_source in zip(logs, times, strict=True):
         log.sources = {names[heading]: source for heading, source in log.sources.items() if heading in names}
-        hinted = {name: _with_hints(source, time, hints, log.layout) for name, source in configured.items()}
+        hinted = {name: _with_hints(source, time_source, hints, log.layout) for name, source in configured.items()}
         log.sources |= complete_sources(hinted, log.layout)
     units = {name: split_unit(heading)[1] for heading, name in names.items()}
     return logs, units | {name: source.unit for name, source in configured.items()}
@@ -217,19 +218,22 @@ def _configured_sources(config: DataConfig, series: Series | None, notes: list[s
     if config.sensors is None:
         return {}
     if config.listens:
-        notes.append("The device's channels describe messages, so their `field`, `scale` and `offset` are not applied.")
+        notes.append("The device reads live messages, not logs, so its `field`, `scale` and `offset` are not applied.")
         return {}
     if series is not None and (problem := config.sensors.find_mismatch(series.units)):
         raise ConfigError(problem)
     return config.sensors.channels
 
 
-def _with_hints(source: ChannelSource, time: ChannelSource, hints: Hints, layout: Layout) -> ChannelSource:
+def _with_hints(source: ChannelSource, time_source: ChannelSource, hints: Hints, layout: Layout) -> ChannelSource:
     where = dict(source.where)
     if hints.machine_column and not source.has_wildcard:
         where.setdefault(columns.named_column(layout, hints.machine_column, "--machine-column"), "+")
     return replace(
-        source, where=where, time=source.time or time.time, time_format=source.time_format or time.time_format
+        source,
+        where=where,
+        time=source.time or time_source.time,
+        time_format=source.time_format or time_source.time_format,
     )
 
 
@@ -247,14 +251,14 @@ def _read(
     for index, log in enumerate(logs):
         path = log.layout.path
         with files.data_errors(path):
-            lines = files.count_lines(path)
+            line_count = files.count_lines(path)
         reader = LogReader(
             log.layout, log.sources, skipped, channels=channels, label=log.label, max_bytes=None, units=cell_units
         )
         for number, record in enumerate(read_records(path, skipped, may_grow=False)):
             reader.add(record)
             if number % _RECORDS_PER_PROGRESS_UPDATE == 0:
-                progress((index + min(number / lines, 1)) / len(logs))
+                progress((index + min(number / line_count, 1)) / len(logs))
         parts += [Part(path, machine, readings, reader) for machine, readings in reader.readings().items()]
     units |= cell_units
     progress(1.0)
@@ -303,12 +307,18 @@ def _describe_early_ends(machines: dict[str, Recording]) -> list[str]:
 
 
 def _check_readings(machines: dict[str, dict[str, Array]], layout: Layout, skipped: Skipped) -> None:
-    """Raise `ConfigError` if most of a channel's readings are lost. Daylight saving time loses far fewer."""
+    """Raise `ConfigError` if most of a channel's readings were skipped.
+
+    A daylight saving change also makes readings ambiguous, but too few to trigger this error.
+    """
     for (name, cause), count in skipped.items():
         if count <= sum(len(readings.get(name, ())) for readings in machines.values()):
             continue
         if cause is Cause.AMBIGUOUS:
-            problem = f"{count} readings of {name} are ambiguous: they differ at one time, or in their sender or unit"
+            problem = (
+                f"{count} readings of {name} are ambiguous: they have different values for the same timestamp, "
+                "or different senders or units"
+            )
             column_names = first_names(list(layout.columns))
             raise ConfigError(
                 f"{problem}. Pass --machine-column, --files machines or --time-column (found {column_names}). "

@@ -1,4 +1,4 @@
-"""Judge a forecaster by the readings that followed. Pure."""
+"""Score a forecaster against the readings that followed. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ _RELATIVE_ERROR_LABEL: Final = "relative to the last value"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ForecastFigures:
-    """The figures of one forecaster. Where it has published nothing, the last value counts as its forecast.
+    """The figures of one forecaster. Where it published no forecast, the last value counts as its forecast.
 
     Attributes:
         forecasts: the number of complete rows that have a complete target.
-        unanswered: the share of them without a forecast, from 0 to 1.
+        unanswered: the share of those rows without a forecast, from 0 to 1.
         errors: each channel's mean absolute error, in its unit.
-        relative_error: the mean of the channels' errors, each divided by the error of the last value. A channel that
-            never changes is left out. It is None if no channel changes.
-        machines: the same for each machine.
+        relative_error: the mean over channels of the forecaster's error divided by the last-value baseline's error.
+            Constant channels are left out. It is None if all channels are constant.
+        machines: the ``relative_error`` of each machine.
     """
 
     forecasts: int
@@ -85,7 +85,7 @@ def summarize(backtest: Backtest) -> Summary:
 def _compute_figures(
     sums: Mapping[str, Array], trivial: Mapping[str, Array], count: int, unanswered: int, series: Series
 ) -> ForecastFigures:
-    """Return the figures from each machine's summed errors, and from those of the last value."""
+    """Compute the figures from each machine's summed errors. ``trivial`` holds the last-value baseline's sums."""
     total = np.sum(list(sums.values()), axis=0)
     return ForecastFigures(
         forecasts=count,
@@ -101,8 +101,8 @@ def _skills(figures: ForecastFigures) -> dict[str, float]:
 
 
 def _relative(errors: Array, trivial: Array) -> float | None:
-    changes = trivial > 0
-    return float(np.mean(errors[changes] / trivial[changes])) if changes.any() else None
+    is_changing = trivial > 0
+    return float(np.mean(errors[is_changing] / trivial[is_changing])) if is_changing.any() else None
 
 
 def _format_figures(figures: ForecastFigures, series: Series) -> dict[str, str]:

@@ -23,9 +23,9 @@ class Part:
 
     Attributes:
         path: the file, as an absolute path.
-        machine: the name in its machine column, or an empty string.
+        machine: the machine's name in the file's machine column, or an empty string.
         readings: an array of `READING_DTYPE` for each channel, in order of time and not empty.
-        reader: has the labels.
+        reader: the file's reader, which holds the labels.
     """
 
     path: Path
@@ -35,12 +35,12 @@ class Part:
 
     @functools.cached_property
     def spans(self) -> dict[str, list[float]]:
-        """The Unix times between which each channel has its readings, without the outer 1 % of stray times."""
+        """Each channel's first and last Unix time, ignoring 1 % of the readings at each end in case of stray times."""
         return {name: np.quantile(values["time"], [0.01, 0.99]).tolist() for name, values in self.readings.items()}
 
 
 def group_parts(parts: Sequence[Part], files: str, notes: list[str]) -> dict[str, list[Part]]:
-    """Return the parts of each machine, by a name that is not empty. ``files`` is as in `Hints`."""
+    """Return each machine's parts, keyed by a non-empty machine name. ``files`` is `Hints.files`."""
     paths = {part.path for part in parts}
     if len(paths) == 1:
         return {part.machine or part.path.stem: [part] for part in parts}
@@ -72,19 +72,19 @@ def group_parts(parts: Sequence[Part], files: str, notes: list[str]) -> dict[str
 
 
 def _directory_name(directory: Path, root: Path) -> str:
-    """Return the path below the root without years, and without the months and days below them."""
+    """Return the path relative to ``root``, without date directories such as 2024 or 2024/05/01."""
     dates = re.compile(r"/(19|20)\d\d([-_/]?\d\d?){0,2}(?=/|$)")
     return dates.sub("", directory.as_posix()).removeprefix(dates.sub("", root.as_posix())).strip("/")
 
 
 def _are_far_apart(parts: Sequence[Part]) -> bool:
-    """Return whether the usual gap between parts is longer than two weeks, and than any of them."""
+    """Return whether the median gap between parts exceeds both two weeks and the longest part."""
     starts, ends = np.array(sorted(min(part.spans.values()) for part in parts)).T
     return bool(np.median(starts[1:] - ends[:-1]) > max(2 * WEEK_SECONDS, *(ends - starts)))
 
 
 def _conflict(first: Part, second: Part) -> bool:
-    """Return whether two parts give a channel different readings for over a tenth of the shorter one's time."""
+    """Return whether two parts disagree on a channel, while overlapping for over a tenth of the shorter part."""
     for name in first.readings.keys() & second.readings.keys():
         first_readings = first.readings[name]
         second_readings = second.readings[name]

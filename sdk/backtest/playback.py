@@ -39,7 +39,7 @@ def result_dtype(series: Series) -> np.dtype[Any]:
 
     ``state``, ``channel`` and ``label`` are indices into `STATES`, the channels and the classes. ``score`` also holds a
     classifier's probability. An absent index is -1, and an absent number is NaN. ``broken`` has a bit for each
-    missing or stuck channel. ``learned`` marks the result at which an alarm has ended by being learned.
+    missing or stuck channel. ``learned`` marks the result at which an alarm has ended because it was learned as normal.
     """
     fields = [("time", "f8"), ("state", "u1"), ("score", "f4"), ("alarm", "?"), ("channel", "i2"), ("label", "i4")]
     fields += [("broken", "u8"), ("learned", "?")]
@@ -65,11 +65,11 @@ class MachineLog:
     """The readings and labels of one machine.
 
     Attributes:
-        recording, series: as given.
+        recording, series: the constructor's arguments.
         keep_seconds: how long a device with the given ``[data]`` table keeps ordinary readings.
-        capacity_seconds: the readings that fit its store, if it serves only this machine.
-        grid: the machine's rows.
-        rows: the numbers of those in which any channel has a value.
+        capacity_seconds: how many seconds of readings fit in a device's store, if the device serves only this machine.
+        grid: the machine's readings, resampled into one row per period.
+        rows: the indices of the rows in which at least one channel has a value.
 
     Raises:
         ConfigError: a channel has no valid reading.
@@ -88,7 +88,7 @@ class MachineLog:
 
     @property
     def span(self) -> tuple[float, float]:
-        """The Unix times of the first row, and of the one after the last."""
+        """The Unix times at which the first row begins and the last row ends."""
         return float(self.rows[0] * self.series.period), float((self.rows[-1] + 1) * self.series.period)
 
     def rows_between(self, since: float, before: float) -> Rows:
@@ -98,18 +98,18 @@ class MachineLog:
 
 
 class ReplayedMachine:
-    """One machine under one model. All times are Unix seconds.
+    """Replays one machine's log with one model. All times are Unix seconds.
 
     Args:
-        log: its log.
+        log: the machine's log.
         card: the model's card.
         config: the device's ``[data]`` table.
-        margin: its ``release.anomaly_margin``.
+        margin: the device's ``release.anomaly_margin``.
         start: when the replay begins. Only a classifier learns from later labels. For a detector, later labels only
             judge the alarms, because they may not be sent in time.
 
     Attributes:
-        entry: its latest calibration; empty before the first release.
+        entry: the machine's latest calibration; empty before the first release.
     """
 
     def __init__(self, log: MachineLog, card: ModelCard, config: DataConfig, margin: float, start: float) -> None:
@@ -156,22 +156,22 @@ class ReplayedMachine:
         if model is None:
             self._score(None, self._log.rows_between(since, before), on_rows)
             return
-        windows = self._calibrate(model, since, calibration.for_new_version)
+        window_count = self._calibrate(model, since, calibration.for_new_version)
         checks = _checks_after(since)
         while len(rows := self._log.rows_between(since, before)):
-            earliest = self._earliest_renewal(rows, windows)
+            earliest = self._earliest_renewal(rows, window_count)
             check = min(next(time for time in checks if time >= min(earliest, before)), before)
             self._score(self._release(model, version), self._log.rows_between(since, check), on_rows)
             since = check
             if check < before:
-                windows = self._calibrate(model, check, calibration.for_same_version)
+                window_count = self._calibrate(model, check, calibration.for_same_version)
 
-    def _earliest_renewal(self, rows: Rows, windows: int) -> float:
-        """Return the time before which a device's checks would renew nothing, so that the replay can skip them."""
+    def _earliest_renewal(self, rows: Rows, window_count: int) -> float:
+        """Return the earliest time at which a device could renew its calibration. The replay skips earlier checks."""
         series = self._log.series
         # Each row adds at most one window.
-        doubled = rows[0] + calibration.windows_to_renew(self.entry) - windows
-        ready = rows[0] + (MIN_NORMAL_WINDOWS - windows if has_alarms(self._card) else 0)
+        doubled = rows[0] + calibration.windows_to_renew(self.entry) - window_count
+        ready = rows[0] + (MIN_NORMAL_WINDOWS - window_count if has_alarms(self._card) else 0)
         due = row_of(self.entry["time"] + calibration.RENEWAL_SECONDS, series.period) - 1
         if dead := self.entry.get("dead"):
             values = self._log.grid.values(np.insert(rows, 0, rows[0] - 1))[:, np.isin(series.names, dead)]
@@ -180,7 +180,7 @@ class ReplayedMachine:
         return float(max(min(doubled, due), ready, rows[0] + 1)) * series.period
 
     def _calibrate(self, model: InferenceModel, now: float, rule: Callable[..., Any]) -> int:
-        """Apply a rule of `calibration`, and return the machine's number of windows, with those in alarms."""
+        """Calibrate by a rule from `calibration`. Return the machine's window count, including windows in alarms."""
         old = {"machines": {"": self.entry}} if self.entry else {}
         examples = self.examples(now, for_calibration=True)
         entry = calibrate_machine(model, examples, self._config, self._margin)
@@ -231,7 +231,7 @@ class ReplayedMachine:
         """Run the model on a whole batch, which is much faster than the monitor's calls."""
         if release is None or (has_alarms(self._card) and not calibration.is_ready(self.entry)):
             return [None] * len(windows)
-        # The monitor ignores the output for a window with a gap.
+        # Any value can fill a gap, because the monitor ignores the output for a window with a gap.
         lowest = np.array([channel.range[0] for channel in self._log.series.channels], np.float32)
         filled = np.where(np.isnan(windows), lowest, windows)
         if not self._card.is_detector:

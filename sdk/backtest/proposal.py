@@ -1,4 +1,4 @@
-"""Propose a detector's description from the beginning of each machine's readings."""
+"""Propose a detector's TOML definition from the beginning of each machine's readings."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _COUNTER_RISES_PER_RESET: Final = 50
 
 
 class Proposal(NamedTuple):
-    """A description as TOML, with its period in seconds and the channels that are not comments."""
+    """A detector definition as TOML, its period in seconds, and the channels that are not commented out."""
 
     text: str
     period: float
@@ -63,7 +63,7 @@ def propose(
     *,
     texts: Collection[str] = (),
 ) -> Proposal:
-    """Describe the channels in ``units``. Each machine has a sorted array of `READING_DTYPE` for some of them.
+    """Propose a definition for the channels in ``units``. Each machine maps channels to sorted `READING_DTYPE` arrays.
 
     ``texts`` are the channels with values that are not numbers.
 
@@ -106,9 +106,9 @@ def propose(
 
 
 def _beginning(machine: dict[str, Array], learn: float) -> dict[str, Array]:
-    """Return the first ``learn`` seconds, or else the first third of the time or the first week."""
+    """Return the first ``learn`` seconds. By default, return the first third of the log, but at most a week."""
     times = max(machine.values(), key=len)["time"]
-    # One reading with a wrong clock must not be the whole beginning.
+    # Skip the first few readings, so that one with a wrong, early timestamp does not define the start.
     start = times[min(_MAX_STRAY_READINGS, len(times) - 1)]
     end = start + (learn or min(_WEEK_SECONDS, (times[-1] - start) / 3))
     return {
@@ -116,23 +116,23 @@ def _beginning(machine: dict[str, Array], learn: float) -> dict[str, Array]:
     }
 
 
-def _objection(readings: list[Array], machines: int) -> str:
+def _objection(readings: list[Array], machine_count: int) -> str:
     if not readings:
         return "empty at first"
-    if 2 * len(readings) <= machines:
+    if 2 * len(readings) <= machine_count:
         return "missing on many machines"
     changes = np.concatenate([np.diff(machine["value"]) for machine in readings])
     rises = np.sum(changes > 0)
     falls = np.sum(changes < 0)
     if not rises and not falls:
         return "constant at first"
-    # One rise from zero is a switch that was turned on.
+    # A single rise from zero is a switch that was turned on, not a counter.
     is_switch = rises <= len(readings) and any(machine["value"][0] == 0 for machine in readings)
     return "counting up" if not is_switch and _COUNTER_RISES_PER_RESET * falls <= rises else ""
 
 
 def _far_values(readings: list[Array]) -> list[float]:
-    """Return the lowest and the highest value, each if its distance from the others exceeds their span."""
+    """Return the lowest or highest value if it is farther from the other values than their whole span."""
     values = np.unique(np.concatenate([np.zeros(0), *(machine["value"] for machine in readings)]))
     if len(values) < _MIN_DISTINCT_VALUES:
         return []
@@ -146,7 +146,7 @@ def _is_regular(steps: Array) -> bool:
 
 
 def _period(steps: list[Array]) -> float:
-    """Return the usual step of the middle channel. It is rounded if it jitters."""
+    """Return the median interval of the median channel. If the intervals jitter, snap it to a round period."""
     if not steps:
         raise ConfigError("the logs have too few readings to show their period. Pass --period")
     middle = sorted(steps, key=lambda channel_steps: float(np.median(channel_steps)))[(len(steps) - 1) // 2]
@@ -160,14 +160,14 @@ def _period(steps: list[Array]) -> float:
 
 
 def _max_gap(readings: list[Array], steps: Array, period: float) -> float:
-    """Return five steps for a regular sensor, and three times the longest silence for one that reports changes."""
+    """Return five intervals for a regular sensor, or three times the longest silence for one that reports changes."""
     if not len(steps):
         return MAX_ROWS * period
     values = np.concatenate([machine["value"] for machine in readings])
     never_repeats = all(np.diff(machine["value"]).all() for machine in readings)
     if is_switch(values) and (never_repeats or not _is_regular(steps)):
         return MAX_ROWS * period
-    # A regular sensor with so few values would sometimes send one twice.
+    # With so few distinct values, a regular sensor would sometimes send the same value twice in a row.
     reports_changes = never_repeats and 2 * len(np.unique(values)) < len(values)
     gap = _MAX_GAP_STEPS * max(period, float(np.median(steps)))
     if reports_changes or not _is_regular(steps):
@@ -176,6 +176,6 @@ def _max_gap(readings: list[Array], steps: Array, period: float) -> float:
 
 
 def _limit(readings: list[Array]) -> float:
-    """Return a power of ten far above the first readings. A constant channel is scaled by its range."""
+    """Return a power of ten far above the readings, but not huge: a constant channel is scaled by its range."""
     largest = max([10.0, *(float(np.abs(machine["value"]).max()) for machine in readings)])
     return min(10.0 ** math.ceil(math.log10(10 * largest)), _MAX_RANGE_LIMIT)

@@ -44,10 +44,11 @@ class Options:
 
     Attributes:
         learn, renew: as for `timeline.plan`.
-        margin, data: the devices' ``release.anomaly_margin``, and their ``[data]`` table.
+        margin: the devices' ``release.anomaly_margin``.
+        data: the devices' ``[data]`` table.
         seed: as for `simulate`.
         baseline: whether a detector is also replayed with only its Mahalanobis distance.
-        alone: whether each of several machines is also replayed with a model that only it trains.
+        alone: whether to also replay each machine with a model trained only on its own data, if there are several.
     """
 
     learn: float = 0.0
@@ -66,11 +67,11 @@ class Backtest:
     Attributes:
         run: the fleet's last model.
         logs: each machine's log.
-        results: for `FLEET`, and for `ALONE` and `NO_MODEL` if replayed, each machine's array of `result_dtype`.
+        results: each machine's array of `result_dtype`, under `FLEET` and, if replayed, `ALONE` and `NO_MODEL`.
         times: when the fleet trained.
-        taught: by class, the largest number of machines that have trained on it at once.
-        calibrations: each machine's last ``anomaly`` entry in the fleet. It is empty if there is none.
-        warnings: machines that were left out, and what the training has reported.
+        taught: for each class index, the largest number of machines that trained on that class for one release.
+        calibrations: each machine's last ``anomaly`` calibration with the fleet's model; empty if it has none.
+        warnings: messages about machines that were left out, and warnings from training.
     """
 
     run: Run
@@ -83,7 +84,7 @@ class Backtest:
 
 
 class _NoModel:
-    """Copies its input, so that only the Mahalanobis distance scores."""
+    """Returns its input unchanged, so that only the Mahalanobis distance contributes to the score."""
 
     def __init__(self, card: ModelCard) -> None:
         self.card = replace(card, inputs=(replace(card.inputs[0], scaling=Scaling.DEVICE, mean=(), std=()),))
@@ -125,8 +126,8 @@ def replay(
     times = timeline.plan(spans, series.period, card.window, options.learn, options.renew, min_rows=min_rows)
     has_alone = options.alone and len(logs) > 1
     has_baseline = options.baseline and card.is_detector
-    rows = _count_rows(logs, times, times.releases[0], times.end)
-    on_rows = _counter((1 + has_alone + has_baseline) * rows, progress)
+    row_count = _count_rows(logs, times, times.releases[0], times.end)
+    on_rows = _counter((1 + has_alone + has_baseline) * row_count, progress)
 
     fleet = _Fleet(start, logs, times, options)
     results = {FLEET: fleet.replay(on_rows)}
@@ -149,7 +150,7 @@ def replay(
 
 
 class _Fleet:
-    """Machines that share one model. With a ``stand_in``, they use that and train nothing.
+    """Machines that share one model. If ``stand_in`` is given, they use it as the model and never train.
 
     Attributes:
         run, taught, warnings: as in `Backtest`.
@@ -203,7 +204,7 @@ class _Fleet:
                 machine.serve(model, self._version, origin + since, origin + before, on_rows)
 
     def _train(self, examples: list[MachineExamples]) -> None:
-        """Run some rounds with default settings. A class that is new to the fleet gets as many as the first release."""
+        """Train with default settings. The first release, and any release with a new class, gets more rounds."""
         taught = Counter[int]()
         if self.run.card.classes:
             taught.update(number for machine_examples in examples for number in set(machine_examples.y.tolist()))
@@ -214,7 +215,7 @@ class _Fleet:
             settings["mode"] = "plain"
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always", UserWarning)
-            # Windows with far values show up as alarms anyway, and later readings are the better test of the model.
+            # Outlying windows show up as alarms anyway, and the replay is a better test of the model than these checks.
             warnings.filterwarnings("ignore", "data of .*: skipped|the model does not beat|the last version is worse")
             self.run = simulate(self.run, cast(Any, examples), rounds, progress=False, **settings)
         self.warnings += (str(warning.message) for warning in caught)
@@ -291,7 +292,7 @@ def _counter(total: int, progress: Callable[[float], object]) -> Callable[[int],
 
 @contextmanager
 def _without_advice() -> Iterator[None]:
-    """Drop the monitor's advice to label a learned alarm. The table marks those."""
+    """Suppress the monitor's warning about alarms that were learned as normal. The report already marks them."""
     log = getLogger(monitor.__name__)
     level = log.level
     log.setLevel(ERROR)
@@ -302,7 +303,7 @@ def _without_advice() -> Iterator[None]:
 
 
 def _check_answered(results: Mapping[str, Array], card: ModelCard) -> list[str]:
-    """Return a warning about machines without any output. Raise `ConfigError` if that is all of them."""
+    """Return a warning about machines without any output. Raise `ConfigError` if no machine has one."""
     silent = [name for name, machine_results in results.items() if not is_answered(machine_results).any()]
     needs = "earlier windows without a gap or a stuck sensor"
     if has_alarms(card):

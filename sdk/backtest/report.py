@@ -1,4 +1,4 @@
-"""Present a backtest: a CSV table of its alarms or its results, and one page that needs no other file."""
+"""Present a backtest as a CSV table of its alarms or results, and as a self-contained HTML page."""
 
 from __future__ import annotations
 
@@ -81,9 +81,9 @@ def alarm_table(alarms: Iterable[Alarm]) -> str:
 
 
 def result_table(backtest: Backtest) -> Iterator[str]:
-    """Yield the content of ``results.csv`` in parts. It has what a classifier or a forecaster would have published."""
+    """Yield ``results.csv`` in chunks. It holds what a classifier or a forecaster would have published."""
     series = series_of(backtest.run.card)
-    # The index -1 means no answer.
+    # The index -1 means no answer, and selects the empty string at the end.
     labels = np.array([*map(_cell, class_names(backtest.run.card)), ""])
     outputs = ["forecast_time", *map(_cell, series.names)] if series.horizon else ["label", "probability", "alarm"]
     yield _csv([["machine", "time", "state", *outputs]])
@@ -200,8 +200,8 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
 
     for axes, values in zip(panels, log.grid.values(rows).T, strict=False):
         bins.draw_curve(axes, rows * period, values, "tab:blue")
-    learned = results["time"][0] if len(results) else before
-    marks = [([(log.span[0], learned)], (0.0, 1.0), "#00000014")]
+    learning_end = results["time"][0] if len(results) else before
+    marks = [([(log.span[0], learning_end)], (0.0, 1.0), "#00000014")]
     if horizon:
         for axes, values in zip(panels, shown["forecast"].T, strict=True):
             bins.draw_curve(axes, shown["time"] + horizon * period, values, "#ff7f0ea0")
@@ -241,7 +241,7 @@ def _plot(backtest: Backtest, name: str, alarms: Iterable[Alarm], since: float, 
 
 
 class _Bins(NamedTuple):
-    """Reduces what is drawn to about one value per pixel. The first bin's start and the width are in seconds."""
+    """Time bins that reduce a plot to about one value per pixel. ``start`` and ``width`` are in seconds."""
 
     start: float
     width: float

@@ -18,7 +18,7 @@ class Table(NamedTuple):
 
     @classmethod
     def of(cls, title: str, columns: Mapping[str, Mapping[str, str]]) -> Table:
-        """Return the table with these cells by column and row. The first column decides which rows there are."""
+        """Build a table from cells keyed by column, then by row. The first column determines the rows."""
         names = next(iter(columns.values()))
         return cls(
             title, list(columns), [[name, *(cells.get(name, "-") for cells in columns.values())] for name in names]
@@ -30,10 +30,10 @@ class Summary:
     """The fleet, compared with each machine alone and with a trivial baseline.
 
     Attributes:
-        figures: a dataclass for each of those, by its name.
+        figures: a dataclass of figures for each compared model, keyed by its name.
         tables: the same figures as text.
         remarks: sentences that explain the tables.
-        warnings: figures that call for an action.
+        warnings: messages about figures that the user should act on.
     """
 
     figures: Mapping[str, Any]
@@ -48,7 +48,7 @@ def percent(share: float | None) -> str:
 
 
 def verdict(fleet: Mapping[str, float], alone: Mapping[str, float]) -> str:
-    """Return a sentence on whether federation pays, from each machine's score. A higher score is better."""
+    """Return a sentence on whether federation beats training alone, from each machine's score. Higher is better."""
     gains = [fleet[name] - alone[name] for name in fleet]
     better = sum(gain > _MIN_NOTICEABLE_GAIN for gain in gains)
     worse = sum(gain < -_MIN_NOTICEABLE_GAIN for gain in gains)

@@ -16,7 +16,7 @@ _UNIT_SECONDS: Final = {"d": DAY_SECONDS, "h": 3600.0, "min": 60.0, "s": 1.0}
 
 
 def format_duration(seconds: float) -> str:
-    """Return a duration in the largest unit of which it has at least two."""
+    """Format a duration in the largest unit that gives a value of at least 2."""
     unit = next((name for name, size in _UNIT_SECONDS.items() if seconds >= 2 * size), "s")
     return f"{round(seconds / _UNIT_SECONDS[unit], 1):g} {unit}"
 
@@ -27,8 +27,8 @@ class Timeline:
 
     Attributes:
         starts: for each machine, the Unix time to which the other fields are relative.
-        releases: the seconds after that at which the fleet trains. The replay begins with the first.
-        end: the seconds at which the last log ends.
+        releases: the seconds after the start at which the fleet trains. The replay begins at the first release.
+        end: the seconds after the start at which the last log ends.
     """
 
     starts: dict[str, float]
@@ -57,10 +57,11 @@ def plan(
 
     Args:
         spans: the Unix times at which each machine's log begins and ends.
-        period, window: the seconds between rows, and the rows of a window.
-        learn: the seconds of the first part; 0 for a week, or a third of a shorter log.
-        renew: the seconds between releases; 0 for only one.
-        min_rows: the rows that the model needs to learn.
+        period: the seconds between rows.
+        window: the number of rows in a window.
+        learn: the length in seconds of the initial training period. 0 means a third of the log, but at most a week.
+        renew: the seconds between releases; 0 for a single release.
+        min_rows: the minimum number of rows from which the model can learn.
 
     Raises:
         ConfigError: the logs are too short, or an option does not fit them.

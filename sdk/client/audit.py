@@ -16,7 +16,7 @@ async def download_audit_log(client: ControlClient, directory: Path) -> None:
     Raises:
         NoAnswerError, RejectedError: As for `ControlClient.ask`.
     """
-    # A head sorts before its log, which may grow meanwhile.
+    # Sorting downloads each head before its log, so the log covers the head even if it grows meanwhile.
     for name in sorted(filter(FILE_NAME_PATTERN.fullmatch, (await client.ask(ListAudit())).files)):
         content = bytearray()
         while part := (await client.ask(ListAudit(file=name, offset=len(content)))).data:

@@ -43,7 +43,7 @@ def in_daemon_thread(function: Callable[[], T]) -> asyncio.Future[T]:
 
 
 class _BlockingLoop(asyncio.SelectorEventLoop):
-    """An event loop that makes blocking calls in its own thread."""
+    """An event loop that runs executor calls inline, blocking the loop's thread."""
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         del executor
@@ -95,7 +95,7 @@ class Connection:
         return result.result()
 
     async def close(self) -> None:
-        """Disconnect. An unfinished attempt is left to its thread, which ends it as soon as it can."""
+        """Disconnect. An unfinished connection attempt is not awaited: its thread ends it as soon as it can."""
         _call_in(self._loop, self._closing.cancel)
         if self.opened.done():
             await asyncio.wait([self.ended], timeout=2 * _DISCONNECT_TIMEOUT_SECONDS)
@@ -161,12 +161,12 @@ class Connection:
 
 
 def _log_unretrieved(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log an exception that nobody retrieves. aiomqtt leaves some after a lost connection, which `ended` reports."""
+    """Log an unretrieved exception as info only. aiomqtt leaves some after a lost connection, which `ended` reports."""
     _log.info("%s: %r", context["message"], context.get("exception"))
 
 
 def _resolve(future: asyncio.Future[T], function: Callable[[], T]) -> None:
-    """Call ``function``, and pass its result or exception to another thread's future unless it is cancelled."""
+    """Call ``function``, and pass its result or exception to another thread's future, unless that is already done."""
     try:
         settle = partial(future.set_result, function())
     except Exception as error:  # noqa: BLE001 - it is raised where the future is awaited

@@ -137,7 +137,7 @@ class ControlClient:
         self._published_list = b""
         self._verifier = self.identity.verifier()
         self._verifier.adopt(self.identity.revocations)
-        # The coordinator recognizes a repeated request by its random id, so processes need not agree on numbers.
+        # The coordinator recognizes a repeated request by its random id, so processes need no shared sequence numbers.
         self._signer = self.identity.signer(sequence=time.time_ns, randomness=os.urandom)
         status = () if self.identity.certificate.role is Role.KEY_PUBLISHER else (Broadcast.STATUS,)
         self._session = OperatorSession(
@@ -227,11 +227,11 @@ class ControlClient:
     async def _exchange(self, request: Request, *, timeout: float | None) -> Response:
         command = request.command
         seconds = self._timeout if timeout is None else timeout
-        # A long request may wait behind one other.
+        # Allow twice the transfer time, because a long request may be queued behind another one.
         seconds += 2 * limits.transfer_seconds(len(codec.encode(request)))
         now = unix_ms() + self._clock_behind_ms
-        # The broker queues a command for an offline coordinator. It must not be executed after its sender has timed
-        # out.
+        # The broker queues commands for an offline coordinator. The lifetime keeps a command from being executed after
+        # its sender has timed out.
         message = self._signer.sign(MessageKind.REQUEST, request, now=now, lifetime=max(1, round(seconds * 1000)))
         data = message.encode()
         if len(data) > limits.MAX_SMALL_MESSAGE_BYTES:
@@ -286,7 +286,8 @@ class ControlClient:
                 await self._session.publish(self.topics.up(MemberKind.OPERATOR, self.id, Verb.REQUEST), data)
             lost = asyncio.create_task(repeat.wait())
             try:
-                # The coordinator drops requests above an operator's rate, which all of its processes share.
+                # Resend after the pause, unless the coordinator is away. It drops requests above an operator's rate
+                # limit, which all of the operator's processes share.
                 while not await wait_while_busy(self._session, [lost], pause) and self.is_away:
                     pass
             finally:
@@ -347,7 +348,7 @@ class ControlClient:
         try:
             await self.request(Command.KEYS_REVOKE, {"revocations": signed})
         except NoAnswerError:
-            # A list that revokes the coordinator also voids its response. The published list proves the delivery.
+            # If the list revokes the coordinator, its response fails verification. The published list proves delivery.
             if self._published_list != signed:
                 raise
 
@@ -358,7 +359,8 @@ class ControlClient:
                     self._coordinator = read_presence(payload)
                     self._check_task()
                     if self._coordinator.state is MemberState.READY and not retained:
-                        # The coordinator has just connected. It may have died while it handled a request.
+                        # The coordinator has just connected. Resend, because it may have crashed while it handled a
+                        # request.
                         self._repeat_pending()
                 case BroadcastTopic(what=Broadcast.REVOKED):
                     self._verifier.revoke(self._verifier.open_revocations(payload, now=unix_ms()))

@@ -45,7 +45,7 @@ async def run_evaluation(
 async def run_statistics(
     client: ControlClient, command: commands.QueryStatistics, notify: Callable[[str], object]
 ) -> tuple[int, list[int]]:
-    """Return the number of devices in a statistics round and the sum of their words. Raises like `run_evaluation`."""
+    """Return a statistics round's device count, and the sum of the devices' vectors. Raises like `run_evaluation`."""
     row = await run_evaluation(client, command, notify)
     for absence in aborts.describe_absences(row):
         notify(console.printable(f"round {row.round}: {absence}"))

@@ -31,8 +31,8 @@ class Hub:
         timeout: Seconds for each network operation.
 
     Attributes:
-        url: Its URL.
-        identity: The operator.
+        url: The hub's URL.
+        identity: The operator's identity.
         ca: The CA certificate that servers are verified with, in PEM.
 
     Raises:
@@ -54,7 +54,7 @@ class Hub:
         return cls(operator) if operator is not None and OperatorConfig.load(operator).hub else None
 
     def ask(self, operation: HubOperation, key: SigningKey | None = None) -> HubReply:
-        """Send a command that the operator signs, or ``key``.
+        """Send a command, signed with ``key`` or else with the operator's key.
 
         Raises:
             ConfigError: An argument is invalid.
@@ -77,7 +77,7 @@ class Hub:
         spent: int | None,
         now: Milliseconds,
     ) -> Invitation:
-        """Register the result of `admissions.invite`, and return the devices' invitation. Errors are as `ask`.
+        """Register a grant from `admissions.invite`, and return the devices' invitation. Raises like `ask`.
 
         ``uses``, ``lifetime`` and ``spent`` are as in `InviteDevices`. ``now`` is in Unix milliseconds.
         """
@@ -103,7 +103,7 @@ class Hub:
         )
 
     def admitted(self, keyring: Keyring, names: Sequence[str]) -> tuple[AdmittedDevice, ...]:
-        """Return the enrolled devices with these IDs, verified with the authority's key. Errors are as `ask`."""
+        """Return the enrolled devices with these IDs, verified with the authority's key. Raises like `ask`."""
         if not names:
             return ()
         reported = self.ask(FindDevices(names=tuple(names))).admitted
@@ -111,5 +111,5 @@ class Hub:
         return reported
 
     def update(self, keyring: Keyring) -> None:
-        """Send the key directory's public files, from which the hub makes the brokers' lists. Errors are as `ask`."""
+        """Send the key directory's public files, from which the hub builds the access lists. Raises like `ask`."""
         self.ask(ImportAuthority(files=public_files(keyring)), keyring.signing_key)

@@ -36,8 +36,8 @@ class NoFreeSlotError(FleetFedError):
 def own_client_id(config: ConnectionConfig) -> Iterator[ConnectionConfig]:
     """Yield the settings with a client id that no other process on this machine uses until the block ends.
 
-    The id is that of a free slot, with the slot's certificate. It is random if the broker identifies the operator by a
-    user name or by a certificate without slots.
+    The id and the certificate are those of a free connection slot. The id is random instead if the broker identifies
+    the operator by a user name, or by a certificate without slots.
 
     Raises:
         NoFreeSlotError: all slots are in use.
@@ -49,7 +49,7 @@ def own_client_id(config: ConnectionConfig) -> Iterator[ConnectionConfig]:
     if files is None or not slots:
         yield replace(config, client_id=f"{config.client_id}{SLOT_SEPARATOR}{secrets.token_hex(4)}")
         return
-    # Locks do not reach another machine with a copy of the identity. After a collision, the next choice differs.
+    # Locks do not cover another machine with a copy of the identity. A random order avoids repeating a collision.
     for name in random.sample(slots, len(slots)):
         cert = slot_certificate(files.cert, name)
         with _try_lock(cert) as locked:

@@ -36,7 +36,7 @@ from fleetfed.shared.wire.topics import CLOUD_SITE, BlobTopic, Broadcast, Broadc
 _log = logging.getLogger(__name__)
 
 _MAX_PARTS_IN_FLIGHT = 2
-"""With several parts in flight, the link is not idle while one awaits its response."""
+"""With several parts in flight, the link stays busy while one part awaits its response."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +44,9 @@ class FetchedModel:
     """One version of the model.
 
     Attributes:
-        version, data, card: Its number, the whole .tflite, and the encoded card.
+        version: The version number.
+        data: The whole .tflite file.
+        card: The encoded model card.
         latest: The fleet's latest version, if this is an earlier release; else 0.
     """
 
@@ -60,7 +62,7 @@ async def upload_model(
     """Send a model file, its encoded card and any patch to the coordinator, and publish them; return the version's row.
 
     Raises:
-        RejectedError, NoAnswerError: as `ControlClient.request`; ``timeout`` is for the publication.
+        RejectedError, NoAnswerError: as `ControlClient.request`; ``timeout`` applies only to publishing.
     """
     async with uploaded(client, model, card, patch) as upload:
         return await client.ask(PublishModel(upload=upload), timeout=timeout)
@@ -86,7 +88,7 @@ async def uploaded(client: ControlClient, model: bytes, card: bytes, patch: byte
 
 
 async def download_version(client: ControlClient, version: int) -> FetchedModel:
-    """Download a version from the coordinator, which keeps more of them than the broker.
+    """Download a version from the coordinator, which keeps more versions than the broker does.
 
     Raises:
         RejectedError, NoAnswerError: as `ControlClient.request`.
@@ -110,13 +112,13 @@ async def download_version(client: ControlClient, version: int) -> FetchedModel:
 async def _transfer_in_parts(
     direction: str, transfer: Callable[[int], Awaitable[object]], size: int, *, start: int = 0
 ) -> None:
-    """Call ``transfer`` with the offset of each part of ``size`` bytes, from ``start`` on."""
+    """Call ``transfer`` with the offset of each part of a file of ``size`` bytes, beginning at ``start``."""
     progress = Progress(size, done=min(start, size), now=steady_ms())
     offsets = iter(range(start, size, COMMAND_PART_BYTES))
 
     async def work() -> None:
         for offset in offsets:
-            # The coordinator drops the commands of an operator who exceeds its rate.
+            # Slow down after half of the allowed burst: the coordinator drops commands above an operator's rate limit.
             pause = (
                 _MAX_PARTS_IN_FLIGHT / MAX_MESSAGES_PER_SECOND
                 if offset > MAX_BURST_MESSAGES // 2 * COMMAND_PART_BYTES

@@ -21,13 +21,13 @@ _MAX_LISTED_CANDIDATES: Final = 20
 
 
 def ask_names(config: OperatorConfig) -> dict[str, str]:
-    """Return the devices' names by ID. It is empty without a hub or the permission. Raises like `Hub.ask`."""
+    """Return the devices' names by ID, or {} without a hub or the permission to read them. Raises like `Hub.ask`."""
     if not config.hub:
         return {}
     hub = Hub(config, timeout=_HUB_TIMEOUT_SECONDS)
     if not controls_fleet(hub.identity.certificate):
         return {}
-    # A stolen hub must not make a name stand for a server or an operator.
+    # Keep only device IDs, so that a compromised hub cannot make a name resolve to a server or an operator.
     listed = hub.ask(ListNames()).names
     return {device: safe_name(name) for device, name in listed.items() if device.startswith(DEVICE_ID_PREFIX)}
 

@@ -57,7 +57,7 @@ async def ask_gateways(client: ControlClient, *, with_status: bool = False) -> G
 
 
 async def ask_costs(client: ControlClient, query: commands.ListCosts) -> CostPage:
-    """Return all rows of costs as one page, without the rounds that end in the meantime."""
+    """Return all cost rows as one page. Rounds that end during the paging are left out."""
     merged = await client.ask(query)
     while merged.more:
         page = await client.ask(replace(query, last=merged.last, skip=len(merged.rows)))
@@ -70,7 +70,7 @@ async def ask_metrics(client: ControlClient, *, site: str = "") -> MetricReport:
     report = await client.ask(commands.ShowMetrics(site=site))
     while len(report.sites) < report.sites_total:
         sites = report.sites | (await client.ask(commands.ShowMetrics(skip=len(report.sites)))).sites
-        # A round that ended meanwhile may have fewer sites.
+        # Stop if a page adds no site: a round that ended meanwhile may have fewer sites.
         report = replace(report, sites=sites, sites_total=report.sites_total if sites != report.sites else len(sites))
     return report
 

@@ -1,7 +1,7 @@
 """Keep one of an operator's processes connected to the broker.
 
-The broker keeps no session for it, and a message is acknowledged on arrival. A lost message is requested again by the
-code that waits for it.
+The broker keeps no persistent session for the process, and messages are acknowledged on arrival. If a message is lost,
+the code that waits for it requests it again.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from fleetfed.shared.wire import limits, tasks
 _log = logging.getLogger(__name__)
 
 _DIAGNOSIS_STEP_SECONDS: Final = 1.5
-"""A diagnosis begins only after the caller's own timeout has passed."""
+"""The timeout of each diagnosis step. It is short, because the caller has already waited for its own timeout."""
 
 
 class OperatorSession:
-    """An MQTT session that reconnects; `run` it once. Topics are the fleet's, without ``topic_prefix``.
+    """An MQTT session that reconnects. Call `run` once. Topics are given without ``topic_prefix``.
 
     Args:
         config: the broker, and the operator's id as ``client_id``.
@@ -115,7 +115,7 @@ class OperatorSession:
             async with self._pacer.publishing(topic, len(payload)):
                 await connection.call(lambda client: client.publish(name, payload, qos=1))
         except SessionLostError:
-            # On a slow link the ping waits behind long messages, and paho-mqtt considers the connection dead.
+            # Raise the keep-alive: on a slow link a ping waits behind long messages, and paho-mqtt then disconnects.
             self._keepalive = max(self._keepalive, math.ceil(2 * limits.transfer_seconds(len(payload))))
             raise
 
@@ -225,13 +225,13 @@ class OperatorSession:
             message = await self._inbox.get()
             if (topic := self._addresses.config.from_broker(message.topic.value)) is not None:
                 task, topic, payload = tasks.from_wire(topic, message.payload)
-                # The responses to the operator's other processes arrive here too.
+                # Ignore other tasks' messages: the responses to the operator's other processes arrive here too.
                 if task == self._task or tasks.is_fleet_wide(topic):
                     await self._on_message(topic, payload, message.retain)
 
 
 def access_list_hint(config: ConnectionConfig) -> str:
-    """Return the advice for an operator whom the broker's access list may not name."""
+    """Return advice for an operator who may be missing from the broker's access list."""
     return (
         f"If the broker's ACL does not include {config.client_id}, run `fleetfed keys publish`. "
         "Without a hub, regenerate it with `fleetfed broker render`."

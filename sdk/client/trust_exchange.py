@@ -1,4 +1,4 @@
-"""Exchange revocation lists, trust metadata and quarantines with the coordinator, for the commands about members."""
+"""Send and fetch revocation lists, trust metadata and quarantine changes, for the commands that manage members."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def deliver_list(operator: Path | None, signed: bytes) -> str:
         signed: the list.
 
     Raises:
-        RejectedError: the coordinator rejected it.
+        RejectedError: the coordinator rejected the list.
     """
     if operator is None:
         return "The list was not sent, because no matching operator.toml was found. To send it, run: fleetfed revoke"
@@ -81,7 +81,7 @@ def deliver_bundle(operator: Path, bundle: bytes) -> None:
 
     Raises:
         NoAnswerError: the broker or the coordinator did not answer.
-        RejectedError: the coordinator rejected it.
+        RejectedError: the coordinator rejected the bundle.
     """
 
     async def send() -> None:

@@ -32,7 +32,7 @@ Stage = tuple[int, Training]
 
 
 def fedavg(devices: Devices, rounds: Iterable[Round]) -> Iterator[tuple[Floats, dict[str, int]]]:
-    """Average the participants' models by their numbers of examples (McMahan et al. 2017, algorithm 1).
+    """Run FedAvg: average the participants' models, weighted by example count (McMahan et al. 2017, algorithm 1).
 
     Yields:
         After each round, the weights, and the examples that each device processed. A device whose trainer declines or
@@ -59,7 +59,7 @@ def fedavg(devices: Devices, rounds: Iterable[Round]) -> Iterator[tuple[Floats, 
 
 
 def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed: int) -> Iterator[Model]:
-    """Train in one place, and yield the same interpreter after each stage.
+    """Train on one dataset without federation, and yield the same interpreter after each stage.
 
     The shuffled epochs and the optimizer's state continue from one stage to the next.
     """
@@ -82,7 +82,7 @@ def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed
 
 
 def pool(parts: Sequence[Dataset]) -> Dataset:
-    """Return the examples of several devices as one dataset. Those without sample weights get the weight 1.
+    """Return the examples of several devices as one dataset. If only some have sample weights, the rest get 1.
 
     Raises:
         ConfigError: The devices' targets or sample weights differ in shape.
@@ -95,7 +95,7 @@ def pool(parts: Sequence[Dataset]) -> Dataset:
         raise ConfigError(
             f"cannot pool the devices' data: {error}. Give targets and sample weights the same shape on all devices"
         ) from error
-    # Batches are scaled already, and a scale of 0 keeps integers.
+    # The batches are already scaled, so use a scale of 1. Keep a scale of 0, which marks an integer input.
     scales = tuple(1.0 if scale else 0.0 for scale in parts[0].scales)
     return Dataset(x, y, scales, w=w)
 

@@ -29,12 +29,12 @@ from fleetfed.shared.wire.metric import Score
 RUN_LABEL: Final = "FleetFed"
 INITIAL_MODEL_LABEL: Final = "initial model"
 _MAX_DEVICES_TRAINED_ALONE: Final = 50
-"""Measuring each device on the examples of all others takes quadratic time."""
+"""A limit is needed, because evaluating each device's model on all devices' examples takes quadratic time."""
 _PROGRESS_BAR_COLUMNS: Final = 30
 _T = TypeVar("_T")
 
 Progress = Callable[[str, int, int], object]
-"""Receives a baseline's name, and its finished and total steps, starting at 0."""
+"""Receives a baseline's name, its number of finished steps (0 at the start), and its total number of steps."""
 
 
 def print_bar(name: str, finished_steps: int, total: int) -> None:
@@ -87,7 +87,7 @@ def _trivial_baseline_name(card: ModelCard) -> str:
 
 
 class _Trials:
-    """Computes a comparison's rows. Call `fedavg` first: it determines the work of `central` and `alone`."""
+    """Computes a comparison's rows. Call `fedavg` first: it sets how many examples `central` and `alone` train on."""
 
     def __init__(self, devices: Devices, rounds: Sequence[Round], scorer: Scorer, progress: Progress) -> None:
         self._devices = devices
@@ -104,7 +104,7 @@ class _Trials:
         self.metric = str(next(name for name in preferred if name in self.initial.metrics))
 
     def run(self, model: bytes, rows: Sequence[Row], *, use_history: bool) -> Result:
-        """Measure the run's last version. Earlier ones keep the run's score if it used the same examples."""
+        """Measure the run's last version. With ``use_history``, earlier versions get their scores from the history."""
         earlier = []
         for score in self._earlier_scores(rows):
             if use_history and score is not None:
@@ -124,7 +124,7 @@ class _Trials:
         if self._experiment.validation is not None:
             return [row.get(self.metric) for row in rows[:-1]]
         scores = []
-        # Devices measure a version in the next round.
+        # Devices evaluate a version in the following round, so its score is in the next row.
         for row in rows[1:]:
             if row["contributors"] == len(self._experiment.devices):
                 scores.append(row.get(f"holdout_{self.metric}"))
@@ -138,14 +138,16 @@ class _Trials:
         for round_, (weights, examples_seen) in zip(self._rounds, trained, strict=True):
             self._examples_seen[round_.number] = examples_seen
             versions.append(self._measure(weights))
-        updates = sum(map(len, self._examples_seen.values()))
-        if lost := sum(len(round_.participants) for round_ in self._rounds) - updates:
+        update_count = sum(map(len, self._examples_seen.values()))
+        if lost := sum(len(round_.participants) for round_ in self._rounds) - update_count:
             self.notes.append(
                 f"Trainings that diverged or were declined in {FEDAVG_LABEL}, which the baselines lack: {lost}."
             )
-        models = updates + len(self._experiment.devices) * len(self._rounds)
+        transfer_count = update_count + len(self._experiment.devices) * len(self._rounds)
         return self._final_result(
-            versions, examples=self._count_examples(self._participants), traffic=4 * self._card.parameters * models
+            versions,
+            examples=self._count_examples(self._participants),
+            traffic=4 * self._card.parameters * transfer_count,
         )
 
     def central(self) -> Result:
@@ -196,7 +198,7 @@ class _Trials:
         return deque(versions, maxlen=1).pop()
 
     def _make_stage(self, examples: int, training: Training) -> Stage:
-        """Turn off the measures against client drift: FedProx, and freezing batch statistics midway."""
+        """Return a stage without the measures against client drift: FedProx, and freezing batch statistics midway."""
         return examples, replace(training, proximal=0.0, live_statistics=self._rounds[0].training.live_statistics)
 
     def _count_examples(self, names: Sequence[str]) -> int:

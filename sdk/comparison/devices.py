@@ -35,7 +35,7 @@ class Devices:
     def load(self, weights: Floats) -> None:
         """Set the weights that the following tasks start from."""
         self._weights = weights
-        # A trainer may still have the old file mapped.
+        # Unlink instead of overwriting, because a trainer may still have the old file memory-mapped.
         self._file.unlink(missing_ok=True)
         self._file.write_bytes(self.experiment.initial.file_with(weights))
 
@@ -44,7 +44,7 @@ class Devices:
         return self._data[name].read(self.experiment.initial.card)
 
     def trainer(self, name: str) -> Trainer:
-        """Return a device's trainer for one task."""
+        """Return a device's trainer, to be used for one `TrainingTask`."""
         experiment = self.experiment
         data = self._data[name]
         state = self._states[name]

@@ -62,8 +62,8 @@ class Experiment:
         config: The configuration of rounds.
         devices, labels: Each device's data and labels, by its id.
         validation, seed, trainer: As in `simulate`.
-        earlier_rows: The number of rows in the history that precede the initial model.
-        recorded: What a replayed fleet trained, by round. It takes precedence over ``config``.
+        earlier_rows: The number of history rows from before the initial model.
+        recorded: The training settings that a real fleet used, by round number. They take precedence over ``config``.
     """
 
     initial: InitialModel
@@ -87,7 +87,7 @@ class Experiment:
         return [row for row in history[self.earlier_rows :] if row["version"]]
 
     def round_of(self, row: Row) -> Round:
-        """Return who trained in one of `rows`, and how."""
+        """Return the participants and their training settings for one of the `rows`."""
         if recorded := self.recorded.get(row["round"]):
             common = recorded.training
             overrides = recorded.training_for

@@ -49,10 +49,21 @@ class Comparison:
 
     Attributes:
         rows: The results, under ``FleetFed``, ``float32 FedAvg``, ``central``, ``each device alone`` and
-            ``initial model``. A forecaster also has ``last value``, and another regression has ``mean``.
+            ``initial model``. A classifier also has ``most frequent class``, a forecaster has ``last value``, and
+            another regression has ``mean``.
         metric: The name of the main metric: the run's ``monitor``, or else the model's own.
         title: The number of rounds, and the examples on which all rows were measured.
         notes: What limits this comparison.
+
+    Examples:
+        The directory ``data`` has a file of digits for each of three devices.
+
+        >>> import fleetfed
+        >>> comparison = fleetfed.simulate("digits", "data", rounds=2, progress=False).compare(progress=False)
+        >>> comparison.metric
+        'accuracy'
+        >>> comparison.rows["FleetFed"].traffic < comparison.rows["float32 FedAvg"].traffic
+        True
     """
 
     rows: dict[str, Result]
@@ -111,7 +122,7 @@ class Comparison:
         for index, (name, row) in enumerate(self.rows.items()):
             style = {"color": f"C{index}", "label": name}
             if row.curve:
-                # The run's markers stay visible where FedAvg's line covers its own.
+                # Give the run's curve markers, so that it stays visible where FedAvg's line covers it.
                 axes.plot(row.curve, marker="" if index else "o", markersize=4, **style)
             else:
                 axes.axhline(row.metrics.get(self.metric, math.nan), linestyle="--", **style)

@@ -24,7 +24,7 @@ from fleetfed.shared.wire.messages import Training
 _log = logging.getLogger(__name__)
 
 Evaluate = Callable[[dict[str, Floats]], Mapping[str, float]]
-"""Returns metrics by name, for a model's tensors by name."""
+"""A user's function that takes a model's tensors by name, and returns metrics by name."""
 Scorer = Callable[[Floats], Measurement]
 """Measures weights of shape (parameters,)."""
 

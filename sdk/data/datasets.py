@@ -32,7 +32,7 @@ _VALIDATION_FRACTION: Final = 0.2
 _MNIST_EXAMPLES_PER_DEVICE: Final = 600
 """This matches FedKeeper, whose 100 clients shared 60,000 examples."""
 _MAX_FILE_MIB: Final = 4096
-"""The limit applies to a file with the examples of all devices."""
+"""The limit is high, because one file may hold the examples of all devices."""
 _DATA_FILE_SUFFIXES: Final = (".npz", ".csv", ".parquet", ".jsonl", ".ndjson")
 _MAX_FILES_PER_ERROR: Final = 10
 _VALIDATION_FILE_STEM: Final = "validation"
@@ -101,9 +101,9 @@ class Partition:
     Attributes:
         source: description of the examples.
         devices: one part per device.
-        validation: validation set of the coordinator, which may be empty; no device has any of it.
+        validation: the coordinator's validation set, which may be empty. No device has these examples.
         method: description of the partitioning.
-        owners: one name per device, where the examples have owners.
+        owners: the name of the person behind each device's examples; empty if the dataset does not record that.
         notes: notes for the user on skipped or suspicious data.
     """
 
@@ -121,7 +121,7 @@ class PartitionConfig:
 
     Attributes:
         devices: number of devices.
-        scheme: ``dirichlet``, ``shards`` or ``iid``; without effect where the examples have owners.
+        scheme: ``dirichlet``, ``shards`` or ``iid``. It is ignored if the dataset is already divided by person.
         alpha: concentration of the Dirichlet distribution.
         seed: seed of all randomness.
         per_device: maximum number of examples per device; 0 for the source's own limit.
@@ -142,11 +142,12 @@ def load(
     """Read a source and distribute its examples over devices.
 
     Args:
-        source: ``digits``, or the path of a file: an ``.npz`` in the form of ``mnist.npz`` or ``hmp.npz``, or what
-            devices read (docs/how-to/data.md). A directory may have a source for each device, see `device_files`.
+        source: ``digits``, or a path. A file is an ``.npz`` laid out like ``mnist.npz`` or ``hmp.npz``, or has any
+            format that devices read (docs/how-to/data.md). A directory may hold one source per device; see
+            `device_files`.
         partitioning: the partitioning settings.
         card: card of the model, which the examples must fit.
-        data_config: how to read custom files, such as the name of a table's label column; without a path.
+        data_config: how to read custom files, such as the name of a table's label column. Its path is ignored.
 
     Raises:
         ConfigError: the source is missing, does not fit the model, or is too small for this many devices.
@@ -156,7 +157,7 @@ def load(
     data_config = replace(data_config or DataConfig(), max_mib=_MAX_FILE_MIB)
     notes: list[str] = []
     if is_per_device(path):
-        # Pooled examples lack per-device statistics, and pooled windows would overlap the training windows.
+        # Do not pool a validation set if it would lack per-device statistics, or overlap the training windows.
         is_sensor_log = has_readings(first_source(source, data_config), card)
         may_pool = partitioning.pooling and not is_sensor_log and not (card and card.scales_on_device)
         return replace(_load_directory(path, rng if may_pool else None, card, data_config, notes), notes=tuple(notes))
@@ -180,7 +181,7 @@ def load(
 
 
 def name_columns(file: bytes, card: ModelCard, source: str, data_config: DataConfig | None) -> ModelCard:
-    """Return a model's card with the columns of a source's first table, or with the classes of its directories.
+    """Add names to a card: the column names of a source's first table, or the class names of its directories.
 
     Raises:
         ConfigError: as `sources.name_classes`.
@@ -190,7 +191,7 @@ def name_columns(file: bytes, card: ModelCard, source: str, data_config: DataCon
 
 
 def paths_of(source: str | Path) -> dict[str, Path]:
-    """Return the data of each device in a source by its name, or else the source itself."""
+    """Return the path of each device's data by device name. A single source gives one entry, named after its file."""
     path = Path(source)
     return device_files(path) if is_per_device(path) else {path.stem: path}
 
@@ -230,7 +231,7 @@ def _is_source(directory: Path) -> bool:
 
 
 def device_files(directory: Path) -> dict[str, Path]:
-    """Return the files or subdirectories of a directory that has one for each device, by the devices' names.
+    """Return each device's file or subdirectory in a directory, by device name.
 
     Raises:
         ConfigError: the directory has no such file, or two files give the same device name.
@@ -238,7 +239,7 @@ def device_files(directory: Path) -> dict[str, Path]:
     paths_by_device: dict[str, Path] = {}
     for path in _device_sources(directory):
         name = re.sub(r"[^a-z0-9_-]+", "-", path.stem.lower()).strip("-")[: limits.MAX_ID_CHARACTERS]
-        # Other members, and the directories next to the devices' directories, use these names.
+        # Avoid the names of other members, and of other directories in a local fleet's directory.
         if not name or name in _RESERVED_DEVICE_NAMES or name.startswith("g-"):
             name = f"device-{name}"[: limits.MAX_ID_CHARACTERS]
         if name in paths_by_device:
@@ -257,7 +258,7 @@ def device_files(directory: Path) -> dict[str, Path]:
 def _load_directory(
     directory: Path, rng: np.random.Generator | None, card: ModelCard | None, data_config: DataConfig, notes: list[str]
 ) -> Partition:
-    """Load one file per device. The validation set is a separate file, or a fifth drawn with ``rng``, if given."""
+    """Load one file per device. Without a validation file, hold out a fifth of each device's data if ``rng`` is set."""
     candidates = [directory / f"{_VALIDATION_FILE_STEM}{suffix}" for suffix in (*_DATA_FILE_SUFFIXES, "")]
     validation_files = [path for path in candidates if path.exists()][:1]
     parts = _read_files([*device_files(directory).values(), *validation_files], card, data_config, notes)
@@ -393,8 +394,8 @@ def partition_by_volunteer(
     """Assign one volunteer to each device. A fifth of the complete recordings is held out for validation.
 
     Args:
-        arrays: HMP's ``samples`` (n, 3) end to end; ``lengths``, ``activity`` and ``volunteer`` of each recording; and
-            the names of the ``partition_by_volunteer``.
+        arrays: the HMP dataset. ``samples`` (n, 3) holds all recordings end to end. ``lengths``, ``activity`` and
+            ``volunteer`` have one entry per recording. The optional ``volunteers`` holds their names.
         partitioning: the partitioning settings. With 0 devices, every volunteer with enough examples is used.
         rng: chooses the recordings for validation.
 

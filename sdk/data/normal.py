@@ -1,4 +1,4 @@
-"""Measure a machine's statistics for a classifier, as a device does at a release."""
+"""Measure a machine's statistics in normal operation for a classifier, as a device does for each release."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fleetfed.shared.model.card import ModelCard
 
 
 def measure_normal(normal: Data, card: ModelCard, machine: str) -> MachineStatistics:
-    """Return the statistics for the arguments of `Run.predict`. Raise `ConfigError` without a normal window."""
+    """Return the statistics for `Run.predict`'s ``normal`` and ``machine``. Raise `ConfigError` if none is normal."""
     if isinstance(normal, np.ndarray):
         normal = normal, np.full(len(normal), card.normal_class)
     source = DataSource.of(normal, DataConfig(), name="normal")

@@ -41,7 +41,7 @@ def dirichlet(
 
     Hsu, Qi, Brown 2019, "Measuring the Effects of Non-Identical Data Distribution for Federated Visual Classification",
     section 3. A small ``alpha`` gives each class to few devices, a large one approaches `iid`. Devices that end up with
-    fewer than ``minimum`` examples take some from the largest.
+    fewer than ``minimum`` examples take some from the device with the most.
 
     Args:
         labels: shape (n,).
@@ -79,7 +79,7 @@ def shards(
         labels: shape (n,).
         devices: number of devices.
         rng: source of randomness.
-        per_device: shards per device; about the number of its labels.
+        per_device: shards per device, which is roughly the number of distinct labels that a device gets.
         minimum: smallest number of examples per device.
 
     Raises:

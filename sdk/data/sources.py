@@ -56,7 +56,7 @@ class DataSource:
         settings = data if isinstance(data, Mapping) else {"path": data}
         table = {key: os.fspath(value) if isinstance(value, Path) else value for key, value in settings.items()}
         table = as_toml({"holdout": defaults.holdout} | table)
-        # Workers may have another working directory.
+        # Make paths absolute, because worker processes may have a different working directory.
         return cls(build(DataConfig, table, where=f"data of {name}", base=Path.cwd()))
 
 
@@ -65,7 +65,7 @@ def _is_array(value: object) -> bool:
 
 
 def _read_dataset(source: Any, config: DataConfig, name: str) -> tuple[Any, Any, Any]:
-    """Return a PyTorch dataset as ``(x, y, sample_weight)``. Arrays can be hashed and sent to any worker."""
+    """Return a PyTorch dataset as ``(x, y, sample_weight)`` arrays, which can be hashed and sent to any worker."""
     intake = Intake(config, f"the {type(source).__name__} of {name}")
     content = functions.read_dataset(source, intake, Targets())
     for note in intake.describe(files.count(content, intake.where)):
@@ -117,16 +117,18 @@ def partition(
     """Partition a dataset across devices, so that each example goes to exactly one device.
 
     Args:
-        x: The examples, with shape (n, ...), or a dictionary of such arrays for several inputs. Alternatively, a
-            PyTorch ``Dataset`` or ``DataLoader``, which also supplies ``y``, or the path of data that devices read.
-        y: The labels or regression targets, with shape (n, ...). For several outputs, a list or dictionary of such
-            arrays. None for an autoencoder. For an object detector, the boxes of each picture.
-        sample_weight: The sample weights, in the same form as ``y``.
+        x: The examples, with shape (n, ...) and any numeric dtype, or a dictionary of such arrays for several inputs.
+            Alternatively, a PyTorch ``Dataset`` or ``DataLoader``, which also supplies ``y``, or the path of data that
+            devices read.
+        y: The labels or regression targets, as integers, strings or floats of shape (n, ...). For several outputs, a
+            list or dictionary of such arrays. None for an autoencoder. For an object detector, the boxes of each
+            picture, as numbers of shape (k, 5).
+        sample_weight: The sample weights, as floats of shape (n,) or (n, ...). Several outputs are passed as in ``y``.
         devices: The number of devices. Omit it if ``by`` is a column.
         by: The partitioning scheme. ``dirichlet`` gives each device a skewed mix of classes (Hsu et al. 2019).
             ``shards`` gives each device about two classes (McMahan et al. 2017). ``iid`` gives all devices the same
             distribution. Regression targets are grouped by decile. Alternatively, pass a column of shape (n,) with each
-            example's device id.
+            example's device id, as a string or an integer.
         alpha: The Dirichlet concentration. Smaller values make the data more non-IID.
         seed: The random seed. The same seed gives the same partition.
         model: The result of `build`, if ``x`` is a path. It determines the size of pictures and the class numbers.
@@ -134,9 +136,18 @@ def partition(
     Returns:
         A dictionary that maps each device id to its ``(x, y)`` or ``(x, y, sample_weight)``. A dictionary of arrays
         becomes a structured array with the same names, and a list becomes one with the names ``0``, ``1`` and so on.
+        Each array keeps its dtype and its shape after the first axis. Lists of boxes are padded to one float32 array.
 
     Raises:
         ConfigError: The lengths differ, ``by`` is invalid, or there are too few examples.
+
+    Examples:
+        >>> import fleetfed
+        >>> import numpy as np
+        >>> x, y = np.zeros((100, 4), np.float32), np.arange(100) % 2
+        >>> devices = fleetfed.partition(x, y, devices=2, by="iid")
+        >>> {name: examples.shape for name, (examples, labels) in devices.items()}
+        {'d-01': (50, 4), 'd-02': (50, 4)}
     """
     if isinstance(x, str | Path) or is_dataset(x):
         x, y, weights = _read_all_examples(x, model)

@@ -68,7 +68,7 @@ class Recording:
                 compare, self._experiment(), self._model, self._history, progress=progress
             )
         finally:
-            # Ctrl-C cancels only this coroutine, and the process waits for the thread.
+            # Tell the thread to stop: Ctrl-C cancels only this coroutine, and the process would wait for the thread.
             stopped.set()
             screen.close()
         comparison.plot(Figure()).savefig(self.directory.path / "comparison.png", dpi=130)

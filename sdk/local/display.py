@@ -45,7 +45,7 @@ class Screen:
         )
 
     def progress(self, text: str) -> None:
-        """Replace the progress line. Logs and pipes have none."""
+        """Replace the progress line. Do nothing if the output is not a terminal."""
         if self._file.isatty():
             print(_CLEAR_LINE_ESCAPE + text, end="", file=self._file, flush=True)
 

@@ -22,7 +22,7 @@ STOP_TIMEOUT_SECONDS: Final = 10.0
 _EXTERNAL_STOP_EXIT_CODES: Final = frozenset({0, -signal.SIGTERM, -signal.SIGINT, -signal.SIGKILL})
 """A process that exits with one of these was stopped or killed externally, and did not fail."""
 _MAX_RESTARTS: Final = 20
-"""After this many restarts a process counts as failed, because the kernel also kills processes when memory is low."""
+"""After this many restarts a process counts as failed. Otherwise an out-of-memory kill would restart it forever."""
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform.startswith("linux") else None
 
@@ -105,12 +105,12 @@ class Supervisor:
     async def start(
         self, name: str, command: Sequence[str], *, environment: Mapping[str, str] | None = None, pipe: bool = False
     ) -> ChildProcess:
-        """Start a process; its stderr, and stdout where it is not piped, go to ``NAME.log``.
+        """Start a process. Its stderr goes to ``NAME.log``, and so does its stdout unless ``pipe`` is set.
 
         Args:
             name: name of the process and its log.
             command: program and arguments.
-            environment: variables to add to this process's.
+            environment: variables to set in addition to the current environment.
             pipe: whether to read stdout for `wait_line`.
         """
         self._logs.mkdir(parents=True, exist_ok=True)
@@ -208,6 +208,6 @@ def _die_with_parent(parent: int) -> None:
     """Have the kernel kill this child process when its parent dies (prctl(2), PR_SET_PDEATHSIG)."""
     if _libc is not None:
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        # The parent may have died already.
+        # If the parent died before the prctl call, no signal will come.
         if os.getppid() != parent:
             os._exit(1)

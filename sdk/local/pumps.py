@@ -1,4 +1,4 @@
-"""The plant of `fleetfed demo --sensors`: simulated pumps that publish to a broker of their own."""
+"""The simulated factory of `fleetfed demo --sensors`: pumps that publish to their own MQTT broker."""
 
 from __future__ import annotations
 

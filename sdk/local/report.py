@@ -24,17 +24,18 @@ class RoundSummary:
 
     Attributes:
         round, version: the round and version numbers. The version is 0 if the round made none.
-        outcome: value of `messages.Outcome`.
+        outcome: a value of `messages.Outcome`.
         metric: metric of the model.
         score: score of the version on the coordinator's validation set, or else of the previous version on the
             devices' held-out examples; None if there is neither.
         baseline: score of the trivial baseline on the same examples, or None.
         in_percent: as in `Score`.
-        participants: number of devices in the version.
-        update_bytes: size of all their updates.
+        participants: number of devices whose updates are in the version.
+        update_bytes: total size of the participants' updates.
         patch_bytes: size of the patch.
         opened, closed: when the round opened and closed, in Unix time.
-        wire_up, wire_down: bytes on all devices' connections since the start, as last reported when it closed.
+        wire_up, wire_down: total bytes that all devices have sent and received since the start of the run, as last
+            reported when the round closed.
     """
 
     round: int
@@ -101,7 +102,7 @@ class Report:
     """Content of ``report.json``; times in seconds, sizes in bytes.
 
     Attributes:
-        metric: metric of the model, which replaces ``score`` in the file's names, as in ``final_accuracy``.
+        metric: the model's metric. Its name replaces ``score`` in the JSON keys, as in ``final_accuracy``.
         final_score: score of the last version.
         score_by_round: score of each round that made a version.
         baseline_score: the trivial baseline of ``final_score``. The file has it only if it is known.
@@ -109,9 +110,10 @@ class Report:
         rounds: number of rounds that made a version.
         parameters: number of trainable values of the model.
         model_bytes: size of the .tflite.
-        update_bytes_mean, patch_bytes_mean: per update and per patch, as sent.
-        wire_bytes_up, wire_bytes_down: on the devices' MQTT connections, TLS and everything else included.
-        gateway_bytes_up, gateway_bytes_down: the same on the gateways' connections to the tier above and below.
+        update_bytes_mean, patch_bytes_mean: mean size of an update and of a patch, as sent.
+        wire_bytes_up, wire_bytes_down: bytes that the devices sent and received, including MQTT and TLS overhead.
+        gateway_bytes_up, gateway_bytes_down: bytes that the gateways sent and received on their upstream connections.
+            These include the site's traffic if a gateway has only one connection.
         float32_bytes_up, float32_bytes_down: traffic of the same rounds with uncompressed float32 updates and models.
         seconds_per_round_median: median time from a round's opening to its close.
         overhead_seconds_per_round_median: the part of that time in which no device was training.
@@ -199,8 +201,8 @@ def build(
 
     Args:
         rounds: the rounds in order.
-        devices, gateways: id to last ``status.json``.
-        coordinator: its last ``status.json``.
+        devices, gateways: each member's last ``status.json``, by id.
+        coordinator: the coordinator's last ``status.json``.
         run_attributes: further attributes, known from the run itself.
         parameters: number of model parameters.
     """

@@ -18,7 +18,7 @@ MAX_TIERS: Final = len(_SITE_PREFIX_BY_LEVEL)
 
 @dataclass(frozen=True, slots=True)
 class GatewaySpec:
-    """A gateway with the site that it serves and the site that it is a member of."""
+    """A gateway, the site that it serves, and the ``upstream`` site that it belongs to. Leaves have ``level`` 0."""
 
     id: str
     site: str
@@ -54,7 +54,8 @@ def build_topology(*, devices: int, gateways: int, tiers: int, names: Sequence[s
         devices: number of devices, distributed evenly over the leaf gateways.
         names: names of the devices; numbers by default.
         gateways: number of leaf gateways.
-        tiers: number of gateways between a device and the coordinator; each level above the leaves has half as many.
+        tiers: number of gateways between a device and the coordinator. Each tier above the leaves has half as many
+            gateways as the tier below it.
 
     Raises:
         ConfigError: fewer devices than gateways, or more tiers than a plan allows.

@@ -33,24 +33,24 @@ def fingerprint(arguments: object, sources: Iterable[DataSource] = ()) -> bytes:
     for source in sources:
         digest.update(repr(source.config).encode())
         for array in map(np.asarray, _leaves(source.arrays)):
-            # An array of objects holds their addresses, which differ from process to process.
+            # Hash an object array's strings: its raw bytes are addresses, which differ from process to process.
             digest.update((array.astype(str) if array.dtype == object else array).tobytes())
     return digest.digest()
 
 
 def _leaves(data: object) -> list[object]:
     parts = list(data.values()) if isinstance(data, dict) else data
-    nested = isinstance(data, tuple | dict) or (isinstance(data, list) and any(map(np.ndim, data[:2])))
-    return [leaf for part in parts for leaf in _leaves(part)] if nested and isinstance(parts, Iterable) else [data]
+    is_nested = isinstance(data, tuple | dict) or (isinstance(data, list) and any(map(np.ndim, data[:2])))
+    return [leaf for part in parts for leaf in _leaves(part)] if is_nested and isinstance(parts, Iterable) else [data]
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The file of one call of `simulate`: a SHA-256, and the msgpack map that it covers.
+    """The checkpoint file of one `simulate` call. It holds a SHA-256, followed by the msgpack map that was hashed.
 
     Attributes:
         path: the path of the file.
-        call: the `fingerprint` of each part of the call, by the name that errors give that part.
+        call: the `fingerprint` of each part of the call, such as "data". Error messages use these keys.
         rounds: the number of rounds requested. The next call may request more.
     """
 
@@ -63,7 +63,7 @@ class Checkpoint:
         return {"version of FleetFed": VERSION.encode(), **self.call}
 
     def store(self, run: Run, *, finished: bool) -> None:
-        """Replace the file; a crash leaves the old one.
+        """Replace the file atomically, so that a crash leaves the old one intact.
 
         Raises:
             ConfigError: it cannot be written.

@@ -39,7 +39,7 @@ def bytes_up(results: Sequence[TaskResult], config: RoundConfig, ring: Ring) -> 
 
 
 def gateways_add_noise(ring: Ring) -> bool:
-    """Return whether each site's sum gets its own noise, in which case no task may mix sites."""
+    """Return whether each site's sum gets its own noise. If so, a worker task must not mix devices of several sites."""
     return ring.noise is not None and ring.noise.reveal_std > 0
 
 
@@ -47,7 +47,7 @@ def noisy_site_sums(sums: Mapping[str, PartialSum], site_of: Mapping[str, str], 
     """Return each site's sum with its gateway's noise.
 
     Args:
-        sums: the sum of each task, keyed by one of its devices.
+        sums: the partial sum of each worker task, keyed by one of the task's devices.
         site_of: the site of each device.
         ring: the round's arithmetic.
     """

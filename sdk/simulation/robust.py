@@ -31,12 +31,12 @@ def by_site(results: Sequence[TaskResult], site_of: Mapping[str, str]) -> list[T
 
 
 def drop_outliers(results: Sequence[TaskResult], site_of: Mapping[str, str], plan: Plan, ring: Ring) -> None:
-    """Remove the updates that fail the norm check of their site's plain gateway from the results."""
+    """Remove from ``results`` the updates that their site's gateway would reject in its plain-mode norm check."""
     gateway = PlainSum(PlainRules(plan, ring))
     outliers = set[str]()
     for site in by_site(results, site_of):
-        lengths = {name: gateway.norm(decode_values(body, ring)) for name, body in site.bodies.items()}
-        outliers.update(gateway.rules.compare({name: length for name, length in lengths.items() if length}).outliers)
+        norms = {name: gateway.norm(decode_values(body, ring)) for name, body in site.bodies.items()}
+        outliers.update(gateway.rules.compare({name: norm for name, norm in norms.items() if norm}).outliers)
     for result in (result for result in results if not outliers.isdisjoint(result.bodies)):
         for name in outliers.intersection(result.bodies):
             del result.bodies[name], result.seconds[name]
@@ -46,7 +46,7 @@ def drop_outliers(results: Sequence[TaskResult], site_of: Mapping[str, str], pla
 
 
 def aggregate_site(site: TaskResult, rule: Robust, ring: Ring) -> None:
-    """Set the sum of a site's updates under the rule that its gateway applies."""
+    """Aggregate a site's updates with its gateway's rule, and store the sum in ``site.words``."""
     if site.bodies:
         values, metas = zip(*(decode_values(body, ring) for body in site.bodies.values()), strict=True)
         words = ring.layout.pack(robust_sum(np.stack(values), rule), np.sum(metas, axis=0))

@@ -44,7 +44,7 @@ from fleetfed.shared.wire.metric import Metric, holdout_name
 from fleetfed.shared.wire.selection import is_selected, site_fraction
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
-"""Returns the fleet's delta, shape (parameters,), from the weight and the delta of each device by its id."""
+"""Computes the fleet's delta, of shape (parameters,), from each device's (weight, delta) by device id."""
 _MAX_SELECTION_DRAWS = 100
 _MAX_WARNED_DEVICES = 3
 
@@ -83,7 +83,7 @@ class SimulatedRounds:
         return EligibleFleet(devices=len(device_sites), sites=len(set(device_sites)))
 
     def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
-        """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
+        """Run a plan's round, and return its history row. ``only`` replaces the plan's selection of devices."""
         start_time = time.perf_counter()
         config = self.config
         ring = ring_of(signed.plan, self.server.run.card)
@@ -151,7 +151,7 @@ class SimulatedRounds:
     def _without_small_sites(
         self, results: list[TaskResult], site_of: Mapping[str, str], missing: Counter[str]
     ) -> list[TaskResult]:
-        """Drop the sites below the minimum cohort, and count their devices in ``missing``. A sole site is kept."""
+        """Drop sites below the minimum cohort, unless there is just one site. Count their devices in ``missing``."""
         sizes: Counter[str] = Counter()
         for result in results:
             sizes.update(site_of[name] for name in result.seconds)
@@ -194,7 +194,7 @@ class SimulatedRounds:
                 warnings.warn(f"data of {device}: {note}", stacklevel=5)
 
     def _invite(self, signed: SignedPlan) -> set[str]:
-        """Return the devices that their sites invite. Like the coordinator, draw again if there are none."""
+        """Return the devices that their sites invite. Like the coordinator, redraw if no device is selected."""
         plan = with_masks(signed.plan, self.config, seal_key=b"")
         selection_seed = signed.hash
         sites: defaultdict[str, dict[str, str]] = defaultdict(dict)
@@ -206,7 +206,7 @@ class SimulatedRounds:
                 site: site_fraction(plan, selection_seed, site, ready=site_devices, others={})
                 for site, site_devices in sites.items()
             }
-            # At a site without matching labels, the devices' declines explain the empty round.
+            # A site without matching devices uses the plan's fraction, so that their declines explain an empty round.
             fraction_of = defaultdict(lambda: plan.eligibility.fraction, fractions)
             if invited := {
                 device.id
@@ -220,7 +220,7 @@ class SimulatedRounds:
     def _select_devices(
         self, signed: SignedPlan, only: Collection[str] | None
     ) -> tuple[list[SimulatedDevice], Counter[str]]:
-        """Return the devices that train, and how many selected ones do not, by reason."""
+        """Return the devices that train, and the number of invited devices that do not, by reason."""
         plan = signed.plan
         selected = list[SimulatedDevice]()
         missing = Counter[str]()
@@ -259,7 +259,7 @@ class SimulatedRounds:
             seed=self.seed,
             trainer=self.trainer,
             returns_bodies=self._checks_norms or self.combine is not None or signed.plan.robust is not Robust.NONE,
-            # Exact scores would escape a DP round's accounting.
+            # Collect no exact detection matches in a DP round, because the privacy accounting would not cover them.
             matches=self.evaluator is None and signed.plan.privacy is None,
         )
         device_groups: defaultdict[tuple[Executor, str], list[SimulatedDevice]] = defaultdict(list)
@@ -336,7 +336,7 @@ class SimulatedRounds:
 
 
 def _majority_baseline(results: Sequence[TaskResult], meta: MetaSum) -> dict[str, float]:
-    """Return the majority-class accuracy under its metric name, if all scored examples were counted."""
+    """Return the majority-class accuracy under its metric name, if class counts cover all held-out examples."""
     counted = {name: result.classes[name] for result in results for name in result.seconds if name in result.classes}
     if not counted:
         return {}

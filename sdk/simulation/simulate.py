@@ -50,7 +50,7 @@ from fleetfed.shared.wire.metric import BASELINE_WARNINGS, BestScore, Score
 _TASKS_PER_WORKER: Final = 4
 _MAX_CONSECUTIVE_ABORTS: Final = 10
 _Plans = Iterator[tuple[SignedPlan, Collection[str] | None]]
-"""The plan of each round with its devices. None stands for the devices that the plan selects."""
+"""Yields each round's plan and its devices. None means that the plan selects the devices."""
 
 
 def simulate(
@@ -87,15 +87,18 @@ def simulate(
 ) -> Run:
     """Train a model in a fleet of simulated devices.
 
-    See docs/how-to/python.md for examples.
+    See docs/how-to/python.md for a guide.
 
     Args:
         model: A Keras model or file, a PyTorch module, the name of a built-in model, the path of a .tflite or
-            .safetensors file with its card, or a `Run` to continue. An untrained Keras model is made to standardize
-            data that is far from 1, except with ``replay`` or ``trainer``. To prevent that, pass ``build(model)``.
+            .safetensors file with its card, or a `Run` to continue. If the data's scale is far from 1, an untrained
+            Keras model gets standardization, except with ``replay`` or ``trainer``. To prevent that, pass
+            ``build(model)``.
         data: The devices' data, as a list, a dictionary keyed by device id, or a directory with one file per device.
             Each entry is an ``(x, y)`` pair, a path, a ``[data]`` table, or a PyTorch ``Dataset`` or ``DataLoader``.
             For a model from `from_flower`, each entry is a ``ClientApp``, a ``NumPyClient`` or a `FlowerTrainer`.
+            ``x`` has shape (n, ...) and any numeric dtype. ``y`` has integer or string labels of shape (n,), or other
+            numeric targets of shape (n, ...).
         rounds: The number of rounds to complete. The run stops early if it reaches its ``target``, or after
             ``early_stopping`` rounds without a better score. It stops with a warning after ten aborted rounds in a row,
             or when the privacy budget is spent.
@@ -104,12 +107,13 @@ def simulate(
         optimizer: The devices' optimizer: ``sgd``, ``adam``, ``adamw`` or ``nadam``. Defaults to the model's.
         fraction: The fraction of the devices that each round selects. Defaults to all.
         mode: ``secure`` for secure aggregation, which is the default, or ``plain``.
-        validation: The examples on which every version is evaluated.
+        validation: The examples on which every version is evaluated, in the same form as an entry of ``data``.
         holdout: The fraction of each device's examples that is held out for evaluation.
         device_labels: Each device's labels, keyed by device id. The settings ``labels`` and ``training_for`` use them.
             The label ``site`` groups devices for cohorts, for the metrics per site, and for ``robust``.
         server: The server optimizer: a name, ``module:factory``, an ``[optimizer]`` table, or an object with a
             ``step(mean)`` method. It sees only the mean update, so it also works with secure aggregation.
+            ``mean`` is float64 of shape (parameters,), and the result is a float array of the same shape.
         clips: The ``[clips]`` table of ``coordinator.toml``.
         patch: The ``[patch]`` table of ``coordinator.toml``.
         policy: Overrides for the default policy, such as ``{"same_work": False}``. As in a real fleet, the policy
@@ -117,7 +121,7 @@ def simulate(
             ``minimum_cohort`` and ``weight_cap`` that you pass.
         combine: A function that computes the mean from the individual updates, ``{id: (weight, delta)}``. This works
             only in a simulation, because a real coordinator never sees individual updates. It needs 8 bytes per weight
-            and device.
+            and device. Each ``delta`` is float64 of shape (parameters,). The result is a float array of that shape.
         scaffold: Whether devices correct their gradients with SCAFFOLD's control variates. This works only in a
             simulation. It requires ``momentum=0`` and needs up to 12 bytes per weight and device.
         trainer: A function that takes a device id and its `TrainingData`, and returns a trainer to use instead of
@@ -149,6 +153,15 @@ def simulate(
         ConfigError: A setting is invalid or cannot be simulated, the data does not fit the model, or a trained head
             scores near chance.
         StepError: ``server`` or ``combine`` failed.
+
+    Examples:
+        >>> import fleetfed
+        >>> from sklearn.datasets import load_digits
+        >>> digits = load_digits()
+        >>> devices = fleetfed.partition(digits.images[..., None] / 16, digits.target, devices=5)
+        >>> run = fleetfed.simulate("digits", devices, rounds=3, progress=False)
+        >>> [row["contributors"] for row in run.history]
+        [5, 5, 5]
     """
     if seed < 1 or workers < 0:
         raise ConfigError("`seed` must be at least 1, and `workers` must be at least 0")
@@ -205,7 +218,7 @@ def simulate(
     _warn_of_small_sites(sites, configured.rounds.aggregation.minimum_cohort)
     check_sites(configured.rounds, len(sites))
     _check_executors(executor, devices)
-    # A custom trainer reads the data in its own way.
+    # Skip the preview for a custom trainer, which reads the data in its own way.
     if trainer is None and not start.history:
         _show_preview(start, devices, progress, allow_low_score)
     is_cohort_lowered = "minimum_cohort" in table["aggregation"].keys() - user_rounds.get("aggregation", {}).keys()
@@ -253,7 +266,7 @@ def simulate(
         if finished:
             return run
     workers = workers or os.cpu_count() or 1
-    # Each task opens the model file. With a frozen base, that takes longer than a device's training.
+    # Use fewer tasks with a frozen base: each task opens the model file, which then takes longer than training.
     if run.card.features and executor is None:
         tasks = workers
     else:
@@ -303,12 +316,12 @@ def simulate(
         run = simulated.finish()
         callback_list.result = run
         if checkpoint_file is not None:
-            # After aborted rounds, the next call tries again: their cause may have been fixed.
+            # If the last round was aborted, let the next call try again: the cause may have been fixed.
             checkpoint_file.store(run, finished=not run.history[-1]["reason"])
     for warning in run.warnings:
         if warning in BASELINE_WARNINGS.values():
             warnings.warn(warning, stacklevel=2)
-    # Exact held-out scores would escape a DP run's accounting.
+    # In a DP run, do not score the devices' held-out examples, because the privacy accounting would not cover that.
     if validation is not None or (configured.rounds.privacy is None and all(map(_is_locally_readable, sources))):
         for warning in degradation_warnings(experiment, run):
             warnings.warn(warning, stacklevel=2)
@@ -316,7 +329,7 @@ def simulate(
 
 
 def _is_locally_readable(source: DataSource) -> bool:
-    """Return whether this process can read a source. Calling a sensor's function would consume its examples."""
+    """Return whether this process can read a source. Function sources are excluded: a read consumes examples."""
     return source.arrays is not None or (source.config.path is not None and source.config.path.exists())
 
 
@@ -385,12 +398,12 @@ def _build_devices(
 
 
 def _with_cache(device: SimulatedDevice, file: Path) -> SimulatedDevice:
-    """Give a device a file for its features. A worker on another machine lacks the directory, and uses its memory."""
+    """Give a device a feature cache file. A worker on another machine lacks the directory, and caches in memory."""
     return replace(device, data=replace(device.data, config=replace(device.data.config, features=file)))
 
 
 def _check_simulatable(config: RoundConfig, *, combines: bool) -> None:
-    """Reject what a simulation would otherwise ignore, although it changes the model or its guarantee."""
+    """Reject settings that a simulation would otherwise ignore, although they change the model or its guarantee."""
     privacy = config.privacy
     if config.training.keep_state:
         raise ConfigError("keep_state cannot be simulated. Use `fleetfed quickstart` to run a real fleet locally")
@@ -445,7 +458,7 @@ def _run_rounds(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Ite
     config = simulated.config
     best = BestScore()
     committed_rounds = 0
-    aborts = 0
+    consecutive_aborts = 0
     for count, row in enumerate(server.run.history[first:], start=first + 1):
         best = best.after(Score.of(row), count)
         committed_rounds = committed_rounds + (not row["reason"])
@@ -460,7 +473,9 @@ def _run_rounds(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Ite
                 model = previous_model if score.held_out else server.run.model
                 server.run = replace(server.run, best_model=model, best_rounds=best.version)
             yield row
-            committed_rounds, aborts = (committed_rounds, aborts + 1) if row["reason"] else (committed_rounds + 1, 0)
+            committed_rounds, consecutive_aborts = (
+                (committed_rounds, consecutive_aborts + 1) if row["reason"] else (committed_rounds + 1, 0)
+            )
             if committed_rounds == config.rounds:
                 _warn_unmeasured(config, server.run.history[first:], best)
             if (
@@ -469,8 +484,10 @@ def _run_rounds(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Ite
                 or best.is_final(config.early_stopping)
             ):
                 return
-            if aborts == _MAX_CONSECUTIVE_ABORTS:
-                warnings.warn(f"the run stopped after {aborts} aborted rounds in a row: {row['reason']}", stacklevel=3)
+            if consecutive_aborts == _MAX_CONSECUTIVE_ABORTS:
+                warnings.warn(
+                    f"the run stopped after {consecutive_aborts} aborted rounds in a row: {row['reason']}", stacklevel=3
+                )
                 return
     except PrivacyBudgetError as error:
         warnings.warn(f"the run stopped after {committed_rounds} versions: {error}", stacklevel=3)

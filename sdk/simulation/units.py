@@ -18,24 +18,24 @@ _MIN_ACTIVE_DEVICE_FRACTION: Final = 0.75
 """A feature is compared only if it is mostly nonzero on at least this share of the devices."""
 _OUTLIER_MIN_FACTOR: Final = 2.5
 _INLIER_MAX_FACTOR: Final = 1.5
-"""A device is an outlier if it differs from the median by more than the first factor, and all others differ by less
-than the second."""
+"""A device is an outlier if it differs from the median by more than `_OUTLIER_MIN_FACTOR`, and all others differ by
+less than `_INLIER_MAX_FACTOR`."""
 
 
 def magnitudes(card: ModelCard, data: Dataset) -> tuple[float, ...]:
-    """Return the 90th percentile of each feature's absolute values. It is empty without enough rows or windows."""
+    """Return the 90th percentile of each feature's absolute values; empty if the data is too small or unsuitable."""
     if (
         [model_input.dtype for model_input in card.inputs] != [FLOAT32]
         or card.scales_on_device
         or len(data) < _SAMPLED_EXAMPLES
     ):
         return ()
-    features = card.input_shape[-1]
-    if len(card.input_shape) > 2 or features > MAX_CHANNELS:
+    feature_count = card.input_shape[-1]
+    if len(card.input_shape) > 2 or feature_count > MAX_CHANNELS:
         return ()
     x = data.batch(np.linspace(0, len(data) - 1, _SAMPLED_EXAMPLES, dtype=np.intp))[0]
-    medians, sizes = np.quantile(np.abs(x).reshape(-1, features), (0.5, 0.9), axis=0)
-    # The larger values of a feature that is mostly zero depend on the device's classes, not on its unit.
+    medians, sizes = np.quantile(np.abs(x).reshape(-1, feature_count), (0.5, 0.9), axis=0)
+    # Report 0 for a feature that is mostly zero: its magnitude depends on the device's classes, not on its unit.
     return tuple(np.where(medians > 0, sizes, 0).tolist())
 
 

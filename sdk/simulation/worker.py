@@ -66,7 +66,7 @@ class SimulatedDevice:
     Attributes:
         pace: seconds per batch in this round, or 0 for instant.
         correction: this round's `TrainingTask.correction`.
-        is_new: whether this is its first round.
+        is_new: whether this is the device's first round.
     """
 
     id: str
@@ -85,7 +85,7 @@ class RoundWork:
         plan, card, model: the round's plan, model card and model file.
         module: the PyTorch module, if the file has no graph.
         seed: the ``run.seed`` of every device.
-        trainer: makes trainers; None for TFLite.
+        trainer: creates each device's trainer. None selects the TFLite trainer.
         returns_bodies: whether to return each update in addition to the sum.
         matches: whether to return `TaskResult.matches`.
     """
@@ -107,12 +107,12 @@ class TaskResult:
     Attributes:
         words: the sum, as `encode_words` returns it; empty without updates.
         seconds: the simulated training time of each device in the sum.
-        declined: the reason for each other device.
-        size: bytes of all updates' bodies.
+        declined: for each device that is not in the sum, the reason why.
+        size: the total size of the updates' bodies, in bytes.
         bodies: the individual bodies, if `RoundWork.returns_bodies` is set.
         variates: the new control variate of each device in the sum that had a correction.
         reports: the meta words of each device in the sum that has a `SITE_LABEL` label.
-        notes: a remark on the data of each device that has one.
+        notes: remarks on the devices' data, by device id.
         magnitudes: the `magnitudes` of each new device's data.
         classes: the number of each device's held-out examples, and their `class_shares`. No real device sends these.
         matches: an object detector's matches on each device's held-out pictures. No real device sends these either.
@@ -132,7 +132,7 @@ class TaskResult:
 
 
 def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
-    """Train devices and add their updates. Any error but a decline ends the task, with the device's id as a note."""
+    """Train devices and add their updates. An error other than a decline is re-raised with the device's id."""
     ring = ring_of(work.plan, work.card)
     result = TaskResult()
     total = Accumulator(ring, capacity=work.plan.quorum.cohort_cap)
@@ -188,7 +188,7 @@ class _Workspace:
         self._file.write_bytes(work.model)
 
     def train(self, device: SimulatedDevice, result: TaskResult) -> tuple[PreparedUpdate, Floats | None]:
-        """Return a device's update, and its new control variate if it has one. Describe its data in ``result``."""
+        """Return a device's update, and its new control variate if it has one. Add facts on its data to ``result``."""
         on_note = partial(result.notes.__setitem__, device.id)
         work = self._work
         data = TrainingData(device.data.config, arrays=device.data.arrays, on_note=on_note)
@@ -206,7 +206,7 @@ class _Workspace:
         try:
             update = make_update(simulated, job, lambda: False)
         finally:
-            # A wrong unit may be why the training failed.
+            # Measure the magnitudes even after a failure, because a wrong unit may have caused it.
             if device.is_new:
                 parts = data.read_if_available(work.card) if work.trainer is None else None
                 result.magnitudes[device.id] = magnitudes(work.card, parts[0]) if parts else ()
@@ -231,7 +231,8 @@ class _Workspace:
 class _SimulatedTrainer:
     """Runs a trainer at the device's pace on a virtual clock, and with the device's correction.
 
-    With ``objects``, it also matches the detections of the round's first model on the held-out pictures.
+    With ``objects``, it also runs the round's starting model on the held-out pictures, and matches its detections with
+    the labels.
     """
 
     trainer: Trainer

@@ -7,9 +7,9 @@ These laws hold bit for bit for any contributions within the capacity. The tests
 - inverse: accumulate followed by subtract of the same contribution changes nothing, nor does merge followed by unmerge;
 - finality: `report` consumes the sum. Every later call raises, so one sum cannot be counted twice.
 
-They hold because a word is an integer modulo 2**64 and nothing is ever divided before the end. Memory use does not
-depend on the number of contributors. It is one vector of words, which may be a memory map. Byte-sized values also use a
-16-bit vector that buffers a few hundred contributions.
+The laws hold because a word is an integer modulo 2**64 and nothing is ever divided before the end. Memory use does not
+depend on the number of contributors. The sum is one vector of words, which may be a memory map. Byte-sized values also
+use a 16-bit vector that buffers a few hundred contributions.
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ from fleetfed.shared.wire.metric import Metric
 
 _INT16_MAX: Final = (1 << 15) - 1
 _MIN_BUFFERED_CONTRIBUTIONS: Final = 16
-"""The 16-bit buffer is used only if this many fit. Adding int8 values to it takes a tenth of the time of lanes."""
+"""The 16-bit buffer is used only if it can hold this many contributions. Adding int8 values to it is ten times faster
+than packing them into lanes."""
 _MAX_BUFFER_BYTES: Final = 8 << 20
 """The memory that the 16-bit buffer may use in addition to the words."""
 _MAX_FLEET_DEVICES: Final = 10_000_000
 _NOISE_HEADROOM_STDS: Final = 8
-"""A lane has room for this much noise. One coordinate in 10**15 exceeds it."""
+"""A lane has room for this many standard deviations of noise. One coordinate in 10**15 exceeds it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +46,7 @@ class RingNoise:
     Attributes:
         contribution_std: standard deviation of the noise in each contribution.
         reveal_std: standard deviation of the noise that a leaf gateway adds to each revealed sum.
-        sums: maximum number of such sums in a round.
+        sums: maximum number of revealed sums in a round.
     """
 
     contribution_std: float = 0.0
@@ -100,7 +101,7 @@ class Ring:
 
     @property
     def capacity(self) -> int:
-        """The maximum number of contributions in a sum. Only a checksum makes an overflow safe to risk."""
+        """The maximum number of contributions in a sum. It can exceed `safe_count` if a checksum detects overflow."""
         return _MAX_FLEET_DEVICES if self.layout.checksum and self.noise is None else self.safe_count
 
     @property
@@ -116,7 +117,7 @@ class Ring:
         return low
 
     def widened(self) -> Ring:
-        """Return the same arithmetic with a word for each value, in which the sums of any fleet can be added."""
+        """Return the same arithmetic with 64-bit lanes, which are wide enough for the sum of any fleet."""
         return replace(self, layout=replace(self.layout, lane_bits=WORD_BITS))
 
     @property
@@ -138,7 +139,7 @@ class PartialSum:
     Attributes:
         ring: the arithmetic of the sum.
         words: uint64, shape (ring.layout.n_words,); not to be changed.
-        count: contributions in it.
+        count: the number of contributions in the sum.
     """
 
     ring: Ring
@@ -170,8 +171,8 @@ class Accumulator:
     Args:
         ring: the plan's arithmetic.
         capacity: maximum number of contributions, which is the plan's cohort limit.
-        words: uint64, shape (ring.layout.n_words,), zeros or what an earlier run left: used in place (a memory map of a
-            large model). A fresh vector by default.
+        words: uint64, shape (ring.layout.n_words,), holding zeros or an earlier run's sum. It is updated in place, so
+            it may be a memory map. By default, a new vector is allocated.
         count: contributions already in ``words``.
 
     Raises:
@@ -203,8 +204,8 @@ class Accumulator:
         Args:
             values: signed integers, shape (dimension,).
             meta: uint64, shape (ring.meta.words,).
-            count: contributions in it, according to the signed list.
-            checked: whether values and meta are known to be in this ring's range; their shapes are checked anyway.
+            count: the number of contributions in ``values``, according to the signed list.
+            checked: whether the caller has checked the ranges of ``values`` and ``meta``. Shapes are always checked.
 
         Raises:
             RemoteProtocolError: COHORT_FULL, WRONG_SHAPE or OUT_OF_RANGE (a value, or a meta word); the sum is
@@ -223,11 +224,11 @@ class Accumulator:
     def subtract(self, values: Values, meta: Words, *, count: int = 1) -> None:
         """Subtract what `accumulate` added, since a commit may leave contributors out.
 
-        The caller must ensure that it was added. The sum cannot check that.
+        The caller must ensure that the same values were added before. The accumulator cannot check this.
 
         Raises:
             RemoteProtocolError: WRONG_SHAPE or OUT_OF_RANGE; the sum is unchanged.
-            LocalProtocolError: already reported, or fewer contributions are in the sum.
+            LocalProtocolError: already reported, or the sum has too few contributions.
         """
         words = self._unreported_words()
         if count > self._count:
@@ -241,7 +242,7 @@ class Accumulator:
     def merge(self, other: PartialSum) -> None:
         """Add a partial word by word.
 
-        The words may be masked, so only their number is checked here; `check_partial` looks inside plain ones.
+        The words may be masked, so their values are not checked here. `check_partial` checks a plain sum's values.
 
         Raises:
             RemoteProtocolError: COHORT_FULL, or WRONG_SHAPE for another ring; the sum is unchanged.
@@ -258,11 +259,11 @@ class Accumulator:
     def unmerge(self, other: PartialSum) -> None:
         """Subtract what `merge` added.
 
-        The caller must ensure that it was added. The sum cannot check that.
+        The caller must ensure that the same values were added before. The accumulator cannot check this.
 
         Raises:
             RemoteProtocolError: WRONG_SHAPE for another ring; the sum is unchanged.
-            LocalProtocolError: already reported, or fewer contributions are in the sum.
+            LocalProtocolError: already reported, or the sum has too few contributions.
         """
         words = self._unreported_words()
         self._check_partial(other)
@@ -293,7 +294,7 @@ class Accumulator:
         words = self._unreported_words()
         if self._buffer_bound:
             assert self._buffer is not None
-            # Wrap, because this is the change since the last flush, which may be larger than any sum.
+            # The buffer holds the change since the last flush, which may exceed a lane even if the sum fits. So wrap.
             self.ring.layout.add(words, self._buffer, np.zeros(self.ring.meta.words, dtype=np.uint64), wrap=True)
             self._buffer.fill(0)
             self._buffer_bound = 0
@@ -365,7 +366,7 @@ def check_partial(partial: PartialSum) -> MetaSum:
 
 
 def encode_words(partial: PartialSum, *, level: int | None = None) -> bytes:
-    """Return a plain partial's words as a body: unpacked sums compress, words do not.
+    """Return a plain partial's words as a body. The lanes are unpacked first, because packed words do not compress.
 
     Raises:
         ValueError: a lane's sum exceeds what the count allows.
@@ -397,7 +398,7 @@ def decode_words(body: bytes | bytearray | memoryview, ring: Ring, *, count: int
 
 
 def encode_masked(partial: PartialSum) -> memoryview:
-    """Return a masked partial's words in little-endian wire format. They are uniform, so they do not compress.
+    """Return a masked partial's words in little-endian wire format. They look random, so they do not compress.
 
     On a little-endian processor the bytes share the partial's memory, so a large sum is not copied.
     """

@@ -13,8 +13,8 @@ class AnswerFormat(NamedTuple):
 
     Attributes:
         words: Returns the number of words that answer a query.
-        check: Takes a query, summed words and the keyword ``count`` of devices. It raises `RemoteProtocolError` if that
-            many devices cannot have sent them.
+        check: Takes a query, summed words and the keyword ``count`` of devices. It raises `RemoteProtocolError` if the
+            words are impossible for that many devices.
     """
 
     words: Callable[[Any], int]

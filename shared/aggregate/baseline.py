@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def has_baseline(card: ModelCard) -> bool:
-    """Return whether a model's error has a baseline. Without inputs in the card, only the trainer knows its meaning."""
+    """Return whether a model's error has a baseline. A card without inputs has none: its trainer defines the error."""
     return bool(card.inputs) and card.task is Task.REGRESSION and card.metric is Metric.ERROR and not card.autoencoder
 
 
@@ -50,12 +50,12 @@ def has_majority(card: ModelCard) -> bool:
 
 
 def class_shares(card: ModelCard, data: Dataset) -> Numbers:
-    """Return each class's share of the targets that count, of shape (classes,).
+    """Return each class's share of the targets, without padding and ignored labels, of shape (classes,).
 
     For a multi-label model, the shape is (classes, 2): the shares of the targets without and with each class.
     """
     y = part_of(data.y, card.output.name)
-    # Only padding depends on the inputs, which are expensive to copy.
+    # The mask needs the inputs only to find padding. Otherwise, pass `y` as a stand-in and avoid copying them.
     x = data.x if card.output.padding else y
     targets = y[counted_mask(card, card.output, x, y)]
     if card.task is Task.MULTI_LABEL:

@@ -10,11 +10,10 @@
 The packing depends only on the peak:
 
 - peak 0: nothing at all;
-- peak up to 127: ``m`` values to a byte in base ``2 * peak + 1``, the first of them the lowest digit, each digit
-  ``value + peak``, with ``m`` as large as a byte allows (5 for peak 1, 3 for 2, 2 for 3 to 7, else 1); missing values
-  at the end are digit 0. zstd's entropy coder spends whole bits per byte, so joint symbols come closer to the entropy
-  than single ones;
-- above: ``(value << 1) ^ (value >> 63)`` (zigzag) as planes of bytes, lowest first, as many planes as the peak needs.
+- peak up to 127: each value becomes the digit ``value + peak`` in base ``2 * peak + 1``. A byte holds ``m`` digits,
+  lowest first, with ``m`` as large as possible (5 for peak 1, 3 for 2, 2 for 3 to 7, else 1). The last byte is padded
+  with the digit 0. Grouping compresses better, because zstd's entropy coder spends a whole number of bits per byte;
+- peak above 127: ``(value << 1) ^ (value >> 63)`` (zigzag), split into as many byte planes as needed, lowest first.
 """
 
 from __future__ import annotations
@@ -146,7 +145,7 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
         planes[:, : _plane_count(peak)] = packed.reshape(_plane_count(peak), dimension).T
         zigzag: Values = planes.view(np.dtype(int_type).newbyteorder("<")).reshape(-1).astype(int_type)
         sign = -(zigzag & int_type(1))
-        # The shift must bring in a zero for any top bit: zigzag is an unsigned number.
+        # Zigzag values are unsigned, but `>>` extends the sign of this dtype, so clear the top bit afterward.
         zigzag >>= int_type(1)
         zigzag &= int_type(np.iinfo(int_type).max)
         zigzag ^= sign
@@ -164,7 +163,7 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
     if padding and int(packed[-1]) >= base ** (m - padding):
         raise RemoteProtocolError(RejectReason.MALFORMED, "the body's padding is not zero")
     if m == 1:
-        # Modulo 256, as packing was.
+        # The subtraction wraps modulo 256, like the addition in `pack_symbols`.
         return (packed - np.uint8(peak)).view(np.int8)
     table = np.empty((256, m), dtype=np.int8)
     code = np.arange(256)
@@ -183,7 +182,7 @@ def _values_per_byte(peak: int) -> int:
 
 
 def _narrowest_int_type(peak: int) -> type[np.int16 | np.int32 | np.int64]:
-    """Return the narrowest type that holds plus and minus the peak; its zigzag needs no wider one."""
+    """Return the narrowest type that holds ``±peak``. The zigzag encoding of these values fits in it too."""
     return np.int16 if peak < 1 << 15 else np.int32 if peak < 1 << 31 else np.int64
 
 

@@ -1,7 +1,7 @@
 """The meta words that carry `Counts` in a round without differential privacy.
 
-The first word is 1 if the device counted; else all are 0. One word follows for each value. Counts are exact, and the
-cross-entropy is in units of 2**-16.
+The first word is 1 if the device counted its predictions. Otherwise, all words are 0. One word follows for each of
+`Counts.values`. Counts are exact, and the cross-entropy is in units of 2**-16.
 """
 
 from __future__ import annotations

@@ -6,14 +6,14 @@ works on contiguous slices. After the ``n_w`` value words come the meta words, e
 
 Adding two packed vectors word by word modulo 2**64 adds every lane and every meta word, whether the words are plain or
 masked. Unpacking is exact if and only if every lane's sum lies in ``[-2**(k-1), 2**(k-1) - 1]``; a lane that overflows
-wraps modulo ``2**k`` and moves only the next lane, by one. `choose_lane_bits` rules that out for a given cohort::
+wraps modulo ``2**k`` and moves only the next lane, by one. `choose_lane_bits` prevents overflows for a given cohort::
 
     layout = LaneLayout(dimension=10, lane_bits=16, meta_words=1)
     total = layout.pack(first, meta_a) + layout.pack(second, meta_b)
     values, meta = layout.unpack(total)  # first + second, meta_a + meta_b
 
-A layout with a checksum has one more value word, ``sum(r_j * v_j) mod 2**64`` for fixed pseudo-random ``r_j``. It is
-linear too, so `LaneLayout.unpack` detects a sum that wrapped. Such lanes need no guard bit.
+A layout with a checksum has one more value word, ``sum(r_j * v_j) mod 2**64`` for fixed pseudo-random ``r_j``. The
+checksum is linear too, so `LaneLayout.unpack` detects a sum that wrapped, and the lanes need no guard bit.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ def levels(bits: int) -> int:
 def choose_lane_bits(bits: int, cohort_cap: int, guard_bits: int = 1, *, noise: int = 0) -> int:
     """Return the widest lane of the cheapest layout in which a full cohort cannot overflow.
 
-    The rule is ``cohort_cap * (2**(bits-1) - 1) + noise <= 2**(k-1-guard_bits) - 1``. Among the widths with the same
-    number of lanes per word the widest costs nothing more, so that one is taken.
+    The rule is ``cohort_cap * (2**(bits-1) - 1) + noise <= 2**(k-1-guard_bits) - 1``. Widths with the same number of
+    lanes per word cost the same, so the widest of them is chosen.
 
     Args:
         bits: signed quantization bits, 2..16.
@@ -153,15 +153,15 @@ class LaneLayout:
         return words
 
     def add(self, words: Words, values: Values, meta: Words, *, negate: bool = False, wrap: bool = False) -> None:
-        """Add one contribution to ``words`` in place (or subtract it), with scratch of 128 KiB whatever the size.
+        """Add one contribution to ``words`` in place (or subtract it), using at most 128 KiB of scratch memory.
 
         Args:
             words: uint64, shape (n_words,); changed only if nothing is raised.
             values: signed integers, shape (dimension,).
             meta: uint64, shape (meta_words,).
             negate: subtract instead.
-            wrap: accept values of any size, and wrap them as the ring wraps sums, so that packing stays additive. This
-                is for noise, which must be added as drawn.
+            wrap: accept values of any size, and wrap them as the ring wraps sums, so that packing stays additive. Noise
+                needs this, because it must not be clipped.
 
         Raises:
             RemoteProtocolError: WRONG_SHAPE, or OUT_OF_RANGE if a value does not fit a lane.
@@ -182,7 +182,7 @@ class LaneLayout:
             stop = min(start + _CHUNK_WORDS, n)
             for i in range(self.lanes):
                 part = values[i * n + start : min(i * n + stop, self.dimension)]
-                # The sign of a lane borrows from the one above it, which is exactly what unpacking undoes.
+                # A negative value borrows 1 from the next higher lane. `unpack` undoes that.
                 lane = scratch[: part.size]
                 lane[:] = part
                 if i:

@@ -9,26 +9,27 @@ weight                w, 1..weight_cap
 examples              training examples seen, over all epochs
 training_loss         mean training loss times w, in units of 2**-16
 holdout_examples      examples held out
-holdout_score         sum of their metrics for the version that the round starts from, in units of 2**-16
+holdout_score         sum of their scores under the round's starting version, in units of 2**-16
 holdout_loss          sum of their losses, in units of 2**-16
 log2_work             log2 of w times examples, in units of 2**-8, within 0..64
 clipped  (T words)    per tensor, clipped coordinates
 log2_rms (T words)    per tensor, log2 of the weighted delta's rms plus 24, in units of 2**-8, within 0..32
 baseline (2 words)    if the plan's query asks for them: holdout_examples and holdout_score of the trivial baseline
-comparison (3 words)  if it asks for them: holdout_examples, and the summed scores of the plan's model and the release
-profile               the data profile, if it asks for one (`fleetfed.shared.aggregate.profile`)
+comparison (3 words)  if requested: holdout_examples, and the summed scores of the plan's model and the release
+profile               the data profile, if requested (`fleetfed.shared.aggregate.profile`)
 release_counts        the release's counts of predictions, instead of ``comparison`` if the metric needs them
 counts                the counts of predictions, if the query asks for them (`fleetfed.shared.aggregate.counts`)
 answer                the answer to a data query (`fleetfed.shared.aggregate.answers`)
 ====================  =========================================================================================
 
 One contribution's word is below 2**46, so that the sum over the largest cohort (100,000, below 2**17) stays below
-2**63; a loss or an error beyond it is clamped, and an accuracy or F1 above 1 rejected. Under differential privacy every
-number that leaves a device would have to be clipped, noised and charged to the budget, so only the count is left
-(`private_meta`). Who takes part is public.
+2**63. A larger loss or error is clamped. An accuracy or F1 above 1 is rejected.
 
-Every statistic is a ratio of two sums, so no tier ever averages averages. The mean of log2_rms is the log of the
-geometric mean. One outlier moves it little, and the range of 32 bounds that effect.
+Under differential privacy, every number that leaves a device would have to be clipped, noised and charged to the
+budget. So only the count is sent (`private_meta`). It needs no noise, because participation is public.
+
+Every statistic is a ratio of two sums, so no tier ever averages averages. Averaging log2_rms gives the logarithm of the
+geometric mean. One outlier moves it little, especially as each value is clamped to a range of 32.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ _LOG2_RMS_RANGE: Final = 32
 _MAX_WORD_VALUE: Final = (1 << 46) - 1
 _HOLDOUT_WORDS_SLICE: Final = slice(4, 7)
 _BLINDED_EXAMPLES_THRESHOLD: Final = 1 << 36
-"""No real sum has this many held-out examples. A random word has fewer with a probability of 2**-28."""
+"""No real sum has this many held-out examples. A blinded word is lower with a probability of 2**-28."""
 _SCALAR_WORDS: Final = 8
 _MAX_LOG2_WORK: Final = 64
 BASELINE_WORDS: Final = 2
@@ -90,9 +91,9 @@ class Contribution:
         examples: training examples seen, over all epochs.
         training_loss: mean loss over these examples.
         holdout_examples: examples held out; 0 for none.
-        holdout_score: mean of their metrics; 0 where there are none.
-        holdout_loss: mean over them; 0 where there are none.
-        holdout_baseline: the trivial baseline's mean error on them; None if it was not measured.
+        holdout_score: mean metric over the held-out examples; 0 if there are none.
+        holdout_loss: mean loss over the held-out examples; 0 if there are none.
+        holdout_baseline: the trivial baseline's mean error on the held-out examples; None if it was not measured.
         clipped: per tensor, from `quantize.Quantized`.
         log2_rms: per tensor, from `quantize.Quantized`.
         comparison: both scores of the plan's comparison; None if the device has neither.
@@ -130,14 +131,14 @@ class MetaSum:
     """The meta of ``count`` contributions, as means and totals.
 
     Attributes:
-        count: contributions.
+        count: the number of contributions.
         weight: summed weights.
         examples: total training examples seen.
-        training_loss: weighted mean of the devices' training losses; None under differential privacy, like all later
-            fields except ``counts``.
+        training_loss: weighted mean of the devices' training losses. Under differential privacy, this field and all
+            later ones except ``counts`` are None, 0 or empty.
         holdout_examples: total held-out examples.
         holdout_score: mean metric over all held-out examples; None if there are none.
-        holdout_loss: mean over all held-out examples; None if there are none.
+        holdout_loss: mean loss over all held-out examples; None if there are none.
         holdout_baseline: the trivial baseline's mean error; None unless it was measured on all held-out examples.
         clipped: per tensor, the fraction of the coordinates of all contributions that were clipped.
         log2_rms: per tensor, mean over the contributions.
@@ -182,7 +183,7 @@ class MetaLayout:
     """The number of a model's meta words, and their bounds.
 
     Attributes:
-        sizes: coordinates of each tensor; empty in a round without training.
+        sizes: the number of coordinates in each tensor; empty in a round without training.
         weight_cap: largest weight that the plan allows.
         private: whether the round is differentially private, so that the count is the only word.
         metric: the model's metric.
@@ -203,7 +204,7 @@ class MetaLayout:
 
     @property
     def words(self) -> int:
-        """M, meta words."""
+        """The number of meta words."""
         if self.private:
             return DP_META_WORDS
         return meta_words(len(self.sizes), self.analytics) + self._answer_words
@@ -224,7 +225,7 @@ class MetaLayout:
 
     @property
     def _holdout_groups(self) -> list[slice]:
-        """The groups of words that consist of a number of held-out examples, followed by sums over these."""
+        """The groups of words that consist of a number of held-out examples, followed by sums over those examples."""
         if self.private:
             return []
         sections = self._sections
@@ -289,7 +290,7 @@ class MetaLayout:
 
         Args:
             words: uint64, shape (words,).
-            count: the contributions that the signed list names; None takes the count word's.
+            count: the number of contributions according to the signed list. None trusts the count word.
 
         Raises:
             RemoteProtocolError: WRONG_SHAPE, BELOW_MINIMUM (no contribution at all) or OUT_OF_RANGE, naming the word.
@@ -348,9 +349,10 @@ class MetaLayout:
     def blind_missing_holdout(self, words: Words, randomness: Callable[[int], bytes]) -> Words:
         """Return a contribution's words for a masked sum, with random held-out words if it has no such examples.
 
-        Zeros would count toward the cohort, and expose the scores of the devices that have such examples. One uniform
-        word makes the sum's word uniform, so a sum shows held-out scores only if they come from all of its devices.
-        The baseline and the comparison are blinded separately, because some trainers have scores but lack these.
+        If such a device sent zeros, the sum would expose the scores of the remaining devices, which may be fewer than
+        the minimum cohort. One random word makes that word of the sum random, so a sum shows held-out scores only if
+        all of its devices contributed. The baseline and the comparison are blinded separately, because some trainers
+        report scores but no baseline or comparison.
 
         Args:
             words: uint64 of shape (words,). Not changed.
@@ -372,11 +374,11 @@ class MetaLayout:
         """Return summed words in which no contribution has more held-out examples than the median one.
 
         A device reports its own number of examples and correct predictions. With this cap, one false report among three
-        or more devices moves the accuracy by at most its share.
+        or more devices moves the accuracy by at most that device's share.
 
         Args:
             total: sum of the words, uint64 of shape (words,).
-            device_words: the words of every contribution in it.
+            device_words: the words of every contribution in ``total``.
         """
         capped = total.copy()
         for group in (self._sections.release_counts, self._sections.counts):
@@ -407,7 +409,7 @@ def private_meta(count: int = 1) -> Words:
 
 
 def meta_words(tensors: int, analytics: AnalyticsQuery | None = None) -> int:
-    """Return M for a model of this many tensors, in a plan with this analytics query."""
+    """Return the number of meta words for a model of this many tensors, in a plan with this analytics query."""
     words = _SCALAR_WORDS + 2 * tensors
     if analytics is not None:
         words += sum(_analytics_lengths(analytics))

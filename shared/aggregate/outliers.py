@@ -1,4 +1,4 @@
-"""Skip examples with outliers that the statistics excluded, if a model standardizes with these statistics.
+"""For a model that standardizes with federated statistics, skip examples with values that the statistics excluded.
 
 An error code can be thousands of standard deviations from the mean. It would dominate the error, and can make training
 diverge.
@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from fleetfed.shared.data.dataset import Dataset
 
 _OUTLIER_MARGIN_STDS: Final = 20
-"""How far outside its `plausible_range` a value may be. A peak that is rare on one device may be usual in the fleet."""
+"""How many standard deviations a value may lie outside its `plausible_range`. The margin is wide, because a peak that
+is rare on one device may be usual in the fleet."""
 
 
 def drop_outliers(data: Dataset, card: ModelCard | None) -> Dataset:

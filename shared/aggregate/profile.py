@@ -1,6 +1,6 @@
 """The meta words that carry a data profile. They are summed and masked like all others.
 
-There is one word and three more per feature:
+The first word is ``devices``. Three words follow for each feature:
 
 ==================  ===========================================================================
 devices             1 if the device made a profile; else all of these words are 0
@@ -31,7 +31,7 @@ class ProfileSum:
     """The data profiles of several devices; each device counts once.
 
     Attributes:
-        devices: how many there are.
+        devices: the number of devices that sent a profile.
         means, variances: the mean and variance of each feature over the devices, in the order of
             `AnalyticsQuery.features`.
     """

@@ -1,11 +1,14 @@
 """Quantize a device's float delta to the plan's scale, and turn the sum back into a mean.
 
-Every device of a round rounds to the same grid: for each tensor the plan fixes the clip ``v_max`` and, for the whole
-model, the bits ``b``; the scale is ``s = (2**(b-1) - 1) / v_max``. A device with weight ``w`` scales its delta by
-``w / weight_cap`` *before* clipping, so that the influence of one device is bounded whatever weight it claims, and
-sends ``v = floor(x * s + U)`` with ``U`` uniform in [0, 1) from its private generator: unbiased, and never outside
-``±(2**(b-1) - 1)``. The mean of the fleet is ``sum(v) / s / (sum(w) / weight_cap)``: both sums come out of the same
-addition, so no tier ever needs one device's values or weight.
+Every device of a round rounds to the same grid. The plan fixes the clip ``v_max`` for each tensor, and the bits ``b``
+for the whole model. The scale is ``s = (2**(b-1) - 1) / v_max``.
+
+A device with weight ``w`` scales its delta by ``w / weight_cap`` *before* clipping, so its influence is bounded
+whatever weight it claims. It sends ``v = floor(x * s + U)``, where ``U`` is uniform in [0, 1) and comes from its
+private generator. This stochastic rounding is unbiased, and stays within ``±(2**(b-1) - 1)``.
+
+The fleet's mean is ``sum(v) / s / (sum(w) / weight_cap)``. Values and weights are summed together, so no tier ever
+needs one device's values or weight.
 """
 
 from __future__ import annotations
@@ -44,9 +47,9 @@ class Grid:
     """The quantization grid: the integers that a round's plan lets a device send.
 
     Attributes:
-        sizes: coordinates of each tensor, in the weight table's order.
-        clips: ``v_max`` of each tensor, 1e-30 to 1e30, in units of the weights. Taken as float32, which is how a
-            plan carries them.
+        sizes: the number of coordinates in each tensor, in the weight table's order.
+        clips: ``v_max`` of each tensor, 1e-30 to 1e30, in units of the weights. They are rounded to float32, as in a
+            plan.
         bits: signed bits per coordinate, 2..16.
         weight_cap: largest weight that counts; 1 makes every device count the same.
     """
@@ -94,10 +97,10 @@ class Quantized:
 
     Attributes:
         values: int8 (up to 8 bits) or int16, shape (dimension,), within ``±grid.limit``.
-        clipped: per tensor, coordinates whose magnitude exceeded the clip.
+        clipped: per tensor, the number of coordinates whose magnitude exceeded the clip.
         log2_rms: per tensor, log2 of the root mean square of the weighted delta ``delta * w / weight_cap``, which the
-            clip has to fit. The RMS is at least an eighth of a level, so that half a fleet whose tensor does not move
-            cannot shrink the clip for the others.
+            clip has to fit. The RMS is at least an eighth of a quantization step. Otherwise, devices on which a tensor
+            does not change could shrink its clip for all others.
     """
 
     values: Values
@@ -109,7 +112,7 @@ def quantize(delta: Floats, grid: Grid, *, weight: int, rng: np.random.Generator
     """Round a delta to the plan's grid.
 
     Works through the tensors in steps of 32,768 coordinates; beyond its results it needs under 1 MB. Up to 8 bits it
-    computes in float32: ``x * s`` is below 2**7 and off by at most 2**-17 grid steps, which is all the bias there is.
+    computes in float32: ``x * s`` is below 2**7 and off by at most 2**-17 grid steps, which is the only bias.
     From 9 bits on it computes in float64.
 
     Args:
@@ -156,11 +159,11 @@ def quantize(delta: Floats, grid: Grid, *, weight: int, rng: np.random.Generator
             np.clip(x, -limit, limit, out=x)
             x += u
             np.floor(x, out=x)
-            # limit + U may round up to limit + 1.
+            # In floating point, `limit` plus a random number below 1 may equal `limit + 1`.
             np.minimum(x, work_dtype(limit), out=x)
             values[chunk_start:chunk_stop] = x
         clipped.append(clipped_count)
-        # In grid steps. The floor keeps a tensor that did not move from dragging the fleet's mean to nothing.
+        # The RMS is in grid steps. Without the floor, an unchanged tensor would drag the fleet's mean RMS toward 0.
         rms = max(math.sqrt(sum_of_squares / (stop - start)), _MIN_RMS_GRID_STEPS)
         log2_rms.append(math.log2(rms) - math.log2(scale))
     return Quantized(values=values, clipped=tuple(clipped), log2_rms=tuple(log2_rms))
@@ -169,11 +172,11 @@ def quantize(delta: Floats, grid: Grid, *, weight: int, rng: np.random.Generator
 def mean_delta(total: Values, grid: Grid, *, weight: int) -> NDArray[np.float64]:
     """Return the fleet's mean delta from the sum of its values: ``sum(v) / s / (sum(w) / weight_cap)``.
 
-    Elementwise float64 with correctly rounded operations: the same bits on every platform.
+    Only elementwise, correctly rounded float64 operations are used, so every platform gives the same bits.
 
     Args:
         total: summed values, signed integers of shape (dimension,).
-        grid: the grid they were quantized on.
+        grid: the grid on which the values were quantized.
         weight: the summed weights, at least 1.
 
     Raises:

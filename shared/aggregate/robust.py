@@ -1,11 +1,11 @@
 """Robust aggregation: the trimmed mean, the median and the norm check. Pure.
 
 Each party applies them to what it can see. A gateway sees the updates of a plain round (`robust_sum`). The coordinator
-sees the sum of each direct gateway (`RobustMean`). The simulator calls both.
+sees the sum of each of its child gateways (`RobustMean`). The simulator calls both.
 
 The trimmed mean leaves out the largest and the smallest values of each coordinate, and averages the rest. The median is
 the largest possible trim (Yin et al. 2018, "Byzantine-Robust Distributed Learning"). Values are added in sorted order,
-so the order of the inputs does not change a bit of the result.
+so the order of the inputs cannot change the result, even by rounding.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Matrix = NDArray[np.signedinteger[Any]]
 Vector = NDArray[np.float64]
 
 MIN_ROBUST_INPUTS: Final = 3
-"""If two inputs disagree, either may be the honest one."""
+"""Two inputs are too few: if they disagree, either may be the honest one."""
 UPDATE_OUTLIER_FACTOR: Final = 5.0
 """The multiple of its site's median norm above which an update is an outlier."""
 SUM_OUTLIER_FACTOR: Final = 3.0
@@ -37,7 +37,7 @@ _MAX_SORT_CELLS: Final = 1 << 22
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RobustMean:
-    """A rule with the checked sums that it combines. All sums count equally, because a weight is only a claim."""
+    """A rule with the checked sums that it combines. All sums count equally, because weights cannot be verified."""
 
     rule: Robust
     sums: tuple[PartialSum, ...]
@@ -52,7 +52,7 @@ class RobustMean:
 def robust_sum(updates: Matrix, rule: Robust) -> NDArray[np.int64]:
     """Return the rule's mean times the number of updates, rounded half up, of shape (dimension,).
 
-    The result adds to the sums of other sites like a sum of that many updates.
+    Scaled like this, the result can be added to other sites' sums as if it were an ordinary sum.
 
     Args:
         updates: Integers of shape (updates, dimension). It may be a memory map.
@@ -63,7 +63,7 @@ def robust_sum(updates: Matrix, rule: Robust) -> NDArray[np.int64]:
 
 
 def ratios_to_median(norms: Mapping[str, float]) -> dict[str, float]:
-    """Return each norm as a multiple of the median. The lower median is used, so that one of two can stand out."""
+    """Return each norm as a multiple of the median. With the lower median, an outlier shows even among two norms."""
     median = max(statistics.median_low(norms.values()), 1e-12)
     return {name: norm / median for name, norm in norms.items()}
 

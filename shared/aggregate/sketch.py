@@ -1,8 +1,9 @@
 """A count sketch with one row: a random linear map from a tensor's values to fewer slots.
 
-Value ``i`` is multiplied by a random sign ``s[i]`` and added to slot ``h(i)``. The map is linear, so it commutes with
-sums, masked or not. ``s[i] * slots[h(i)]`` is an unbiased estimate of value ``i``. Its error is the signed sum of the
-other values in that slot, and it averages out over rounds, because each round has a new seed.
+Value ``i`` is multiplied by a random sign ``s[i]`` and added to slot ``h(i)``. The map is linear, so the sum of
+sketches is the sketch of the sum, with or without masks. ``s[i] * slots[h(i)]`` is an unbiased estimate of value ``i``.
+Its error is the signed sum of the other values in that slot, and it averages out over rounds, because each round has a
+new seed.
 
 Sources: Charikar, Chen and Farach-Colton 2002, "Finding Frequent Items in Data Streams"; Weinberger et al. 2009,
 "Feature Hashing for Large Scale Multitask Learning"; Rothchild et al. 2020, "FetchSGD".

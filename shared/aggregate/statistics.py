@@ -7,7 +7,7 @@ width (24 words)            the binary digits of the device's number of features
 devices                     1; a query without features ends before this word
 examples                    the device's examples
 labels (257 words)          how often each class occurs, then the labels that are not one of these classes
-moments (8 per feature)     values, missing values, their sum as 2 digits and the sum of their squares as 4
+moments (8 per feature)     counts of valid and of missing values, the sum (2 digits), the sum of squares (4 digits)
 moments (8 per target)      the same for each value of a target, if the query has ``targets``
 histogram (bins per         values per bin; the first and last bins include all values beyond them
 feature)
@@ -68,10 +68,10 @@ class Statistics:
         class_counts: How often each class occurs, as int64 of shape (classes,).
         other_labels: The number of labels that are in no class, such as regression targets and unlisted names.
         count: The number of values of each feature, as int64 of shape (features,).
-        missing: The number of missing values of each feature, with the same shape. These are NaN, infinity, empty
-            cells, and rare values that are extremely far from all others on their device.
+        missing: The number of missing values of each feature, as int64 of shape (features,). These are NaN, infinity,
+            empty cells, and rare values that are extremely far from all others on their device.
         mean: The mean of each feature, as float64 of shape (features,). It is 0 for a feature without values.
-        variance: The population variance of each feature, with the same shape.
+        variance: The population variance of each feature, as float64 of shape (features,).
         histogram: The number of values in each bin, as int64 of shape (features, bins). The first and last bins include
             all values beyond them.
         edges: The edges of the bins, as float64 of shape (features, bins + 1).
@@ -144,7 +144,7 @@ def encode_statistics(query: StatisticsQuery, data: Dataset) -> tuple[int, ...]:
 
 def _count_labels(data: Dataset, class_names: Sequence[str]) -> Counts:
     class_index = {name.casefold(): number for number, name in enumerate(class_names)}
-    # Without a model, a device numbers its class names in their order of appearance.
+    # Without a model, a device numbers its classes in order of appearance, so map them to the query's indices.
     numbers = np.array([class_index.get(name.casefold(), MAX_LABELS) for name in data.names], dtype=np.intp)
     counts = np.zeros(MAX_LABELS + 1, dtype=np.int64)
     are_classes = data.batch(np.arange(1))[1].dtype.kind == "i"
@@ -159,14 +159,15 @@ def _count_labels(data: Dataset, class_names: Sequence[str]) -> Counts:
 def plausible_range(values: NDArray[Any]) -> tuple[float, float]:
     """Return the limits beyond which a value of one feature is an outlier. The values have shape (n, ...).
 
-    The usual range omits at most three distinct values at each end, and only rare ones. So it keeps the many different
-    peaks of a sparse feature such as rain, which a range between two quantiles would lose.
+    The limits are the range of usual values plus a margin. That range omits at most three distinct values at each end,
+    and only rare ones. A range between two quantiles would instead cut off the real peaks of a sparse feature such as
+    rain.
     """
     sample = values[:: 1 + values.size // _MAX_SAMPLED_VALUES]
     ordered = np.sort(sample[np.isfinite(sample)].astype(np.float64))
     if not ordered.size:
         return -math.inf, math.inf
-    # Overlapping windows repeat one reading as often as a window has rows.
+    # Overlapping windows repeat a reading once per window row, so a value with that many copies is still rare.
     rare_count = min(max(int(_RARE_VALUE_FRACTION * ordered.size), sample[0].size), ordered.size // 4)
     distinct = np.unique(ordered)
     code_count = min(_MAX_ERROR_CODES, len(distinct) - 1)
@@ -198,7 +199,7 @@ def _measure_feature(values: NDArray[Any], scale: float, edges: Floats) -> tuple
             if histogram.size:
                 histogram += np.histogram(valid_values.clip(edges[0], edges[-1]), edges)[0]
     if abs(total) >= _SIGN_OFFSET or squares >> (4 * _DIGIT_BITS):
-        # No word can hold such values, and clamped ones would falsify the fleet's mean.
+        # No word can hold such values, and clamped ones would distort the fleet's mean. Report them as missing.
         return [0, values.size, *_to_digits(_SIGN_OFFSET, 2), *_to_digits(0, 4)], np.zeros_like(histogram)
     return [count, values.size - count, *_to_digits(total + _SIGN_OFFSET, 2), *_to_digits(squares, 4)], histogram
 
@@ -218,7 +219,7 @@ def _from_digits(digits: Sequence[int]) -> int:
 
 
 def majority_width(words: Sequence[int], *, count: int) -> int:
-    """Return the number of features that more than half of ``count`` devices have, provided that there is one."""
+    """Return the number of features that more than half of ``count`` devices have, if such a majority exists."""
     return sum((2 * votes > count) << position for position, votes in enumerate(words[:_WIDTH_WORDS]))
 
 

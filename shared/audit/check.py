@@ -31,9 +31,9 @@ def read_logs(
 
     Args:
         path: the current log.
-        identity: the identity of the service that writes it, or an operator's for a coordinator's log. None leaves the
-            signers unchecked.
-        since: unix milliseconds before which a break or a missing earlier log is not a problem.
+        identity: the identity of the service that writes the log. For a coordinator's log, an operator's identity works
+            too. With None, the signers are not checked.
+        since: a time in unix milliseconds. Corruption or a missing log is reported only if it dates from then on.
         entry_filter: whether to return an entry.
 
     Returns:
@@ -71,7 +71,7 @@ def read_logs(
             break
         path = earlier_logs.pop(name)
         report = read_log(path, entry_filter=entry_filter)
-        # A corrupt log is referred to without its head. The entry that records the corruption fails the check.
+        # If the earlier log was corrupt, `begin` has no head to compare. The `BROKEN_EVENT` check above covers that.
         expected_head = begin.about.get("key"), begin.about.get("hash")
         if report.head is not None and "key" in begin.about and expected_head != (report.key, report.head.hash):
             report = _fail(report, "the log was replaced or truncated: the next log refers to a different last entry")
@@ -80,11 +80,11 @@ def read_logs(
 
 
 def check_anchor(path: Path, report: AuditReport, anchors: Path) -> AuditReport:
-    """Compare a log with the head that the last call saved in the directory ``anchors``; save its head if it passes.
+    """Compare a log with the head last saved in the directory ``anchors``. If the log passes, save its current head.
 
     Raises:
         ConfigError: the saved head is corrupt.
-        OSError: it cannot be read or written.
+        OSError: the saved head cannot be read or written.
     """
     if report.head is None:
         return report
@@ -103,7 +103,7 @@ def check_anchor(path: Path, report: AuditReport, anchors: Path) -> AuditReport:
 
 
 def _is_certified(head: Head, identity: Identity) -> bool:
-    """Return whether the authority issued a head's key to this service's role, even if it has expired since."""
+    """Return whether the authority certified a head's key for this service's role. The certificate may have expired."""
     own_certificate = identity.certificate
     role = Role.COORDINATOR if own_certificate.role in OPERATOR_ROLES else own_certificate.role
     if head.key == identity.key.public and role is own_certificate.role:

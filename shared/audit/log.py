@@ -5,17 +5,18 @@ The coordinator logs operators' commands, and the enrollment service logs enroll
 
     {"entry":7,"at":"2026-12-21T09:53:00.123Z","who":"alice","what":"round.start","about":{"rounds":5},"hash":"5f3c…"}
 
-``hash`` is the SHA-256 of the hash before it and of the line up to ``,"hash"``. ``audit.head`` next to the log has the
-number of entries and the last hash, signed with the service's own key, and the certificate of that key.
+``hash`` is the SHA-256 of the previous entry's hash and of this line up to ``,"hash"``. The *head*, in the file
+``audit.head`` next to the log, holds the number of entries and the last hash. It is signed with the service's own key,
+and includes that key's certificate.
 
 An old head is still validly signed, so a signature does not show that a log was truncated. An *anchor* does: a copy of
-a head that is kept outside the directory. A service has its last head in memory, the coordinator also has it in its
-retained status on the broker, and `fleetfed audit --anchors` keeps more. A service that finds missing entries logs
-`BROKEN_EVENT`.
+a head that is kept outside the directory. A service keeps its last head in memory. The coordinator also puts it in its
+retained status on the broker, and `fleetfed audit --anchors` saves further copies. A service that finds missing entries
+logs `BROKEN_EVENT`.
 
 An entry is durable before its action is confirmed. The head is written after the entry. So anything after the signed
 part was left by a crash and never confirmed, and the next `AuditLog.append` removes it. A crash just after an entry may
-also undo its action, which is logged again when it is repeated.
+also roll back the logged action. If the action is then repeated, it is logged twice.
 
 With a retention setting, the service logs `TRIM_EVENT` and then replaces the oldest entries by one line that states
 their number, size and last hash. Numbers and sizes still count from the first entry ever, so heads and anchors stay
@@ -55,7 +56,7 @@ BEGIN_EVENT: Final = "log.begin"
 BROKEN_EVENT: Final = "log.broken"
 """Records that the service found its log corrupt, or shorter than an anchor."""
 TRIM_EVENT: Final = "log.trim"
-"""This entry announces that the oldest entries are deleted. Without it, a log that lacks them fails the check."""
+"""This entry announces that the oldest entries are deleted. A trimmed log without this entry fails verification."""
 MAX_LINE_BYTES: Final = 8192
 _CHECK_INTERVAL_SECONDS: Final = 30.0
 _MAX_ABOUT_CHARS: Final = 2000
@@ -72,9 +73,10 @@ class AuditEntry:
     Attributes:
         who: an operator, a device, or the user who ran a command on the service's machine.
         what: the command or event, such as ``round.start``.
-        about: its arguments; bytes among them are logged as their length, and long ones are shortened.
-        rejected: why it was rejected; empty if it was done.
-        number, at: position in the log, from 1, and unix milliseconds; `AuditLog.append` sets both.
+        about: the command's arguments. A bytes value is logged as its length, and long arguments are shortened.
+        rejected: why the command was rejected; empty if it was executed.
+        number: the entry's position in the log, from 1. `AuditLog.append` sets it.
+        at: the time in unix milliseconds. `AuditLog.append` sets it.
     """
 
     who: str
@@ -90,8 +92,8 @@ class Head:
     """The signed part of a log.
 
     Attributes:
-        entries, size, hash: the number of entries, their bytes, and the last hash.
-        at: when it was signed, in unix milliseconds.
+        entries, size, hash: the number of entries, their size in bytes, and the last hash.
+        at: when the head was signed, in unix milliseconds.
         key, certificate: the signer's public key, and its encoded certificate, which is not verified here.
     """
 
@@ -130,7 +132,7 @@ class Head:
 
 @dataclass(frozen=True, slots=True)
 class Trimmed:
-    """The entries that retention has deleted from a log: their number, their bytes, and the last hash."""
+    """The entries that retention has deleted from a log: their count, their size in bytes, and the last hash."""
 
     entries: int = 0
     size: int = 0
@@ -172,9 +174,9 @@ class AuditLog:
 
     Args:
         directory: the service's state directory.
-        key: its signing key. A service with a new key begins a new log, and keeps the old one next to it.
-        certificate: the encoded certificate of that key, by which the log is verified once the key is replaced.
-        keep: the number of recent entries that remain once the log has twice as many. None keeps all.
+        key: the service's signing key. A service with a new key begins a new log, and keeps the old one next to it.
+        certificate: the encoded certificate of ``key``. It lets a reader verify the log after the key is replaced.
+        keep: once the log exceeds twice this many entries, it is trimmed to the latest ``keep``. None keeps all.
 
     Attributes:
         anchor: the content of the last head that this object read or wrote; empty before the first `append`.
@@ -250,7 +252,7 @@ class AuditLog:
         last_deleted, *retained_lines = self._path.read_bytes().splitlines(keepends=True)[count - head.entries - 1 :]
         trimmed = Trimmed(count, head.size - sum(map(len, retained_lines)), json.loads(last_deleted)["hash"])
         self._write(head, [AuditEntry(who="fleetfed", what=TRIM_EVENT, about=asdict(trimmed))], now)
-        # Earlier logs are older still, and only the first entry refers to them.
+        # Delete the earlier logs too: they are even older, and the only entry that refers to them is being trimmed.
         for path in self.files():
             if path.stem != self._path.stem:
                 path.unlink()
@@ -267,11 +269,11 @@ class AuditLog:
             raise RemoteProtocolError(RejectReason.WRONG_SENDER, "the anchor was signed with a different key")
 
     def _resume(self, now: Milliseconds, anchor: bytes) -> tuple[Head, list[AuditEntry]]:
-        """Return the head to continue from, and entries about a new log, or about what was wrong."""
+        """Return the head to continue from, and any entries that record a new log, a repair or tampering."""
         anchors = {self.anchor, anchor} - {b""}
         size = self._path.stat().st_size if self._path.exists() else 0
         if not size and not head_of(self._path).exists():
-            # The first head comes before the first entry, so that a log without one was tampered with.
+            # Write a head before the first entry. A log without a head is then a sure sign of tampering.
             self._sign(Head())
         try:
             head, head_bytes = _read_head(self._path)
@@ -279,13 +281,13 @@ class AuditLog:
             end = trimmed.offset(head.size)
             if size < end:
                 raise ConfigError(f"the log was truncated by {end - size} bytes")
-            # Otherwise a forged first line would make the repair below delete signed entries.
+            # Verify the trim line first. If it were forged, the repair below would delete signed entries.
             if trimmed.entries and size > end and missing_entries(self._path, head, head):
                 raise ConfigError("the log's first line was changed")
         except ConfigError as error:
             return self._start_new_log(now, problem=str(error))
         if head.key != self._key.public:
-            # Under a new key, this object has no anchor yet.
+            # After a real key change, this object has no anchor yet. If it has one, someone replaced the head.
             return self._start_new_log(
                 now, old=head, problem="the log's head was signed by another key" if self.anchor else ""
             )
@@ -298,8 +300,8 @@ class AuditLog:
             if (problem := missing_entries(self._path, head, earlier)) and not self._was_restored(since=earlier.at):
                 notes.append(self._report_tampering(problem))
         if not notes:
-            # Re-encode the head. Anyone could pad the file's bytes without the key, until they no longer fit in a
-            # status.
+            # Re-encode the head instead of using the file's bytes. Those could be padded without the key, until the
+            # anchor no longer fits in a status message.
             self.anchor = self._encode_head(head)
         return head, notes
 
@@ -392,9 +394,9 @@ class AuditReport:
         entries: the entries that passed the filter.
         count: number of all entries.
         head: the log's head, or None if it has no valid one.
-        problem: the first entry that was changed, removed or cut off, or what is wrong with the head; empty if the
-            log is as it was written.
-        gaps: numbers of the entries before which others may be missing, because a backup was restored.
+        problem: describes the first changed, removed or truncated entry, or an invalid head; empty if the log is
+            intact.
+        gaps: the entry numbers at which a backup was restored. Entries may be missing just before each.
         maintenance_entries: the entries `BEGIN_EVENT`, `BROKEN_EVENT`, `RESTORE_EVENT` and `TRIM_EVENT`, regardless of
             the filter.
         trimmed: number of the oldest entries that retention has deleted.
@@ -421,7 +423,7 @@ def read_log(
 
     Args:
         path: the log, with its head next to it.
-        key: public key of the service that wrote it; None for the key in the head, which the caller has to compare.
+        key: public key of the service that wrote the log. None accepts the head's key, which the caller must check.
         entry_filter: whether to return an entry.
 
     Raises:
@@ -458,7 +460,7 @@ def read_log(
                 problem = problem or line_problem
                 if entry is not None:
                     number = entry.number
-                    # An operator can send a command of any name, which is then logged as rejected.
+                    # An operator can send a command of any name, so a rejected entry must not count as an event.
                     event = "" if entry.rejected else entry.what
                     if event in (RESTORE_EVENT, CATCH_UP_EVENT) and previous_event not in (
                         RESTORE_EVENT,
@@ -550,7 +552,7 @@ def head_of(path: Path) -> Path:
 
 
 def signed_part(path: Path) -> dict[Path, bytes]:
-    """Return the content of a log's head, and of the log as far as that head signs it; nothing for an invalid head."""
+    """Return the bytes of a log's head and of the entries that it covers, by path; empty for an invalid head."""
     try:
         # The head is read first, since an entry may be added meanwhile.
         head = head_of(path).read_bytes()
@@ -572,7 +574,7 @@ def _read_head(path: Path) -> tuple[Head, bytes]:
     """Return the signed head of the log at ``path``, and the content of its file.
 
     Raises:
-        ConfigError: it is missing, or as `Head.decode`.
+        ConfigError: the head is missing, or `Head.decode` rejects it.
         OSError: it cannot be read at present.
     """
     file = head_of(path)

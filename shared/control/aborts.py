@@ -1,6 +1,6 @@
 """Explain to operators why rounds were aborted or cannot open, and what they can do. Pure.
 
-Gateways count the reasons. `RoundRecord.report` has already replaced unknown ones.
+The counts by reason come from gateways. `RoundRecord.report` has already replaced any unknown reason label.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _SHORTAGE_MESSAGES: Final = {
     RejectReason.BELOW_MINIMUM: "a site had fewer updates than minimum_cohort",
     RejectReason.BELOW_OWNERS: "a site had updates from fewer owners than minimum_owners",
 }
-"""Reasons to leave out a whole site, with the setting behind each."""
+"""The reasons to leave out a whole site. Each message names the setting that the site did not meet."""
 
 
 def explain(row: RoundRow) -> str:
@@ -82,11 +82,11 @@ def remedy(row: RoundRow, labels: Mapping[str, str]) -> str:
 
     Args:
         row: The aborted round.
-        labels: The labels that its plan required.
+        labels: The labels that the round's plan required.
     """
     declined = row.declined
     if not declined:
-        # They are silent or rejected, or have become not ready during the round.
+        # No device declined, so the missing ones were silent, were rejected, or stopped being ready during the round.
         hint = "`fleetfed fleet devices` lists these devices first"
         if silent_devices(row) or RejectReason.LATE in row.rejected:
             return f"{hint}; if they need more time, raise the deadline"
@@ -106,11 +106,11 @@ def remedy(row: RoundRow, labels: Mapping[str, str]) -> str:
 
 
 def persistent_failure(history: Iterable[RoundRow], *, failures: int) -> str:
-    """Return why rounds pause if every device declined all recent ones for persistent reasons, or else "".
+    """Return the reason to pause if every device declined all recent rounds for persistent reasons; otherwise "".
 
     Args:
         history: The last rounds, oldest first.
-        failures: The number of rounds without a version since an operator started or resumed them.
+        failures: The number of rounds without a version since an operator started or resumed the run.
     """
     recent = list(history)[-_ABORTED_ROUNDS_BEFORE_PAUSE:]
     if failures < _ABORTED_ROUNDS_BEFORE_PAUSE or not all(_is_persistently_declined(row) for row in recent):
@@ -119,12 +119,12 @@ def persistent_failure(history: Iterable[RoundRow], *, failures: int) -> str:
 
 
 def _is_persistently_declined(row: RoundRow) -> bool:
-    others = row.committed or row.excluded or row.rejected or silent_devices(row)
+    has_other_outcomes = row.committed or row.excluded or row.rejected or silent_devices(row)
     return (
         row.outcome == Outcome.ABORTED
         and bool(row.declined)
         and row.declined.keys() <= _PERSISTENT_DECLINE_REASONS
-        and not others
+        and not has_other_outcomes
     )
 
 

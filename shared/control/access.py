@@ -1,4 +1,4 @@
-"""Decide which commands a certificate allows. The rule follows a command's class, so a new command needs no entry.
+"""Decide which commands a certificate allows. The rules depend on a command's base class, so they cover new commands.
 
 =============  ==========================  ===============================================
 key publisher  `Role.KEY_PUBLISHER`        only ``keys.publish`` and ``keys.revoke``
@@ -44,7 +44,7 @@ def check_access(
     """Reject a command that the sender is not allowed to send.
 
     Args:
-        sender: The verified certificate of one of these roles.
+        sender: The verified certificate of an operator, a viewer or a key publisher.
         command: The decoded command.
         site_of: Returns a device's site, or None if the device is unknown.
         is_withdrawn: Returns whether `fleetfed fleet withdraw` has quarantined a device.
@@ -53,7 +53,7 @@ def check_access(
         CommandError: The sender's role does not allow the command.
     """
     if sender.role is Role.KEY_PUBLISHER:
-        # No owner signs the expiry dates, so a key publisher could hide or invent warnings with them.
+        # A key publisher may not set `expiries`: no owner signs them, so it could hide or invent warnings.
         if isinstance(command, PublishRevocations) or (isinstance(command, PublishTrust) and command.expiries is None):
             return
         raise _not_allowed(command, f"{sender.id} is a key publisher, and may only publish and revoke keys")

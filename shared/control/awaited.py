@@ -22,7 +22,7 @@ class Naming:
 
     Attributes:
         names: The result of `display_names`. A member without a name is shown by its ID.
-        sites: The fleet's sites, or none if they are unknown. A fleet's only site is not shown.
+        sites: The fleet's sites; empty if they are unknown. If the fleet has only one site, its name is omitted.
     """
 
     names: Mapping[str, str] = field(default_factory=dict)
@@ -37,8 +37,8 @@ def describe_awaited(status: Status, *, now: Milliseconds, naming: Naming = NAMI
     members = [missing for missing in status.missing if missing.until]
     if not members:
         return ""
-    unnamed = max(len(members), status.expected - status.accepted) - _MAX_NAMED_MEMBERS
-    others = f" and {unnamed} more" if unnamed > 0 else ""
+    unnamed_count = max(len(members), status.expected - status.accepted) - _MAX_NAMED_MEMBERS
+    others = f" and {unnamed_count} more" if unnamed_count > 0 else ""
     remaining_ms = max(0, max(missing.until for missing in members) - now)
     return (
         f"{_format_names(members[:_MAX_NAMED_MEMBERS], naming)}{others}, at most {format_countdown(remaining_ms)} more"
@@ -46,7 +46,7 @@ def describe_awaited(status: Status, *, now: Milliseconds, naming: Naming = NAMI
 
 
 def describe_absent(status: Status, *, naming: Naming = NAMING_BY_ID) -> str:
-    """Return the members that rounds do not wait for, since they missed the last ones; empty for none."""
+    """Return the members that rounds do not wait for, since they missed recent rounds; empty for none."""
     return _format_names([missing for missing in status.missing if not missing.until], naming)
 
 
@@ -60,5 +60,5 @@ def _format_names(members: Sequence[MissingAnswer], naming: Naming) -> str:
             texts.append(name)
         else:
             texts.append(f"{name} ({missing.site})")
-    # Gateways claim the IDs and sites, so they may contain control characters.
+    # The IDs and sites come unverified from gateways, so they may contain control characters.
     return printable(", ".join(sorted(texts, key=name_order)))

@@ -44,7 +44,7 @@ class Operation(Generic[R]):
     command: ClassVar[Command]
 
     def arguments(self) -> Table:
-        """Return the arguments for a request, without those that are None and the unused sparse ones."""
+        """Return the arguments for a request, omitting None values and sparse fields that have their defaults."""
         sent_fields = written_fields(self)
         unset = {name for name in vars(self) if sent_fields.get(name) is None}
         return {name: value for name, value in to_table(self).items() if name not in unset}
@@ -63,7 +63,7 @@ class Operation(Generic[R]):
                     argument.name == name or argument.metadata == schema.OTHER_KEYS_METADATA for argument in fields
                 ):
                     raise SchemaError("no such argument", name)
-                # Neither a path nor a PostgreSQL string can contain one.
+                # Neither a path nor a PostgreSQL string can contain a NUL character.
                 if isinstance(value, str) and "\0" in value:
                     raise SchemaError("the value must not contain a NUL character", name)
             return schema.build(cls, arguments)
@@ -319,7 +319,7 @@ class ListReleases(Query[replies.ReleaseList]):
 
 @dataclass(frozen=True, kw_only=True)
 class PromoteRelease(Change[replies.ReleaseList]):
-    """Release a version to some or all devices. Without a version, release the canary release to all."""
+    """Release a version to some or all devices. Without a version, extend the canary release to all devices."""
 
     command = Command.RELEASE_PROMOTE
     version: Count | None = None
@@ -362,10 +362,10 @@ class ListDevices(Query[replies.DevicePage]):
     """Return the devices that match all given filters.
 
     Attributes:
-        software: The software that a device last reported, or only its version.
+        software: The software string that a device last reported, or just the version number in it.
         behind: Whether to return only devices that have not received their release.
-        search: A part of a device's ID, site or ``label=value``, in any case.
-        named: Further devices that match ``search``. The coordinator does not know their names.
+        search: A part of a device's ID, site or ``label=value``. Case is ignored.
+        named: The IDs of devices whose names match ``search``. The client finds them, as the coordinator has no names.
         after: The ``next`` of the previous page.
     """
 
@@ -393,7 +393,7 @@ class ShowMember(Query[replies.GatewayDetails | replies.DeviceDetails]):
 
 @dataclass(frozen=True, kw_only=True)
 class QuarantineDevice(Change[replies.Quarantined]):
-    """Exclude a device from the next plan on."""
+    """Exclude a device from all future plans."""
 
     command = Command.FLEET_QUARANTINE
     id: Text
@@ -402,7 +402,7 @@ class QuarantineDevice(Change[replies.Quarantined]):
 
 @dataclass(frozen=True, kw_only=True)
 class UnquarantineDevice(Change[replies.QuarantineChange]):
-    """Let a quarantined device take part again from the next plan on."""
+    """Let a quarantined device take part again, starting with the next plan."""
 
     command = Command.FLEET_UNQUARANTINE
     id: Text
@@ -469,7 +469,7 @@ class PublishRevocations(Change[replies.RevocationSummary]):
 
 @dataclass(frozen=True, kw_only=True)
 class PublishTrust(Change[replies.TrustStatus]):
-    """Verify and publish signed trust metadata. ``expiries`` replaces the dates that the status warns of."""
+    """Verify and publish signed trust metadata. ``expiries`` replaces the expiry dates used for status warnings."""
 
     command = Command.KEYS_PUBLISH
     bundle: bytes

@@ -39,7 +39,7 @@ class JsonRequest:
     """A request to the coordinator.
 
     Attributes:
-        id: Printable ASCII, which the answer repeats. A change needs one, and is executed once per id.
+        id: Printable ASCII, which the answer repeats. All commands but ``round.status`` need one, and run once per id.
         task: The task that the command is for.
         expires: The time after which a change is rejected, in unix milliseconds. 0 means never.
         rounds: How many rounds ``round.start`` runs. By default, the coordinator's ``[rounds]`` table decides.
@@ -89,7 +89,7 @@ class JsonEvent(Reply):
 
     Attributes:
         event: The name of the field that has the content.
-        time: When it was published, in unix milliseconds.
+        time: When the event was published, in unix milliseconds.
     """
 
     event: EventKind

@@ -72,7 +72,7 @@ _WARNING_MESSAGES: Final = {
 
 
 def limit_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
-    """Return a warning, with the setting that lifts it, for each limit that applied in three of the last five rounds.
+    """Return a warning, with its remedy, for each limit that applied in three of the last five rounds.
 
     For the limits in `_IMMEDIATE_WARNING_LIMITS`, the last round is enough.
 
@@ -90,6 +90,6 @@ def limit_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
 
 
 def past_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
-    """Return every warning that `limit_warnings` gave after any of these rounds, once."""
+    """Return every warning that `limit_warnings` gave after any of these rounds, without duplicates."""
     windows = (rounds[max(end - _WINDOW_ROUNDS, 0) : end] for end, last in enumerate(rounds, start=1) if last)
     return list(dict.fromkeys(warning for window in windows for warning in limit_warnings(window)))

@@ -58,10 +58,10 @@ class TrustStatus(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class ComparisonRow(Reply):
-    """The scores of a version and of the release that was active, on the same examples.
+    """The scores of a version and of the then-active release, on the same examples.
 
     Attributes:
-        held_out: Whether these are the devices' held-out examples instead of the validation set.
+        held_out: Whether the scores come from the devices' held-out examples instead of the validation set.
     """
 
     metric: str
@@ -73,7 +73,7 @@ class ComparisonRow(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class DriftRow(Reply):
-    """The distances between the devices' labels and inputs in a round and those at a release."""
+    """How far the devices' labels and inputs in a round have drifted from the data profile at a release."""
 
     release: int
     labels: float
@@ -89,7 +89,9 @@ class RoundRow(Reply):
     Attributes:
         version: The version that the round produced, or 0.
         update_bytes: The mean size of an update as it was sent.
-        expected, committed, contributors: The devices that were invited, that a commit named, and that counted.
+        expected: The number of devices that were invited.
+        committed: The number of devices in the commit.
+        contributors: The number of devices whose updates were counted.
         reason, remedy: Why the round was aborted, and what an operator can do.
         declined, rejected, excluded, failed_reveals: Counts by reason.
         limits: What made the round differ from FedAvg (`Limit`).
@@ -136,7 +138,7 @@ class RoundRow(Reply):
 
     @property
     def scores(self) -> Table:
-        """The ``metrics`` together with the held-out loss, which may be the score."""
+        """The ``metrics`` plus the held-out loss, because some models are scored by their loss."""
         return self.metrics | {Metric.LOSS.of_holdout: self.holdout_loss}
 
 
@@ -157,7 +159,7 @@ class PrivacyStatement(Reply):
     """The privacy guarantee of all rounds so far, with everything that is needed to interpret it.
 
     Attributes:
-        epsilon: The epsilon of the model as a whole. There is none if any round had no noise.
+        epsilon: The epsilon of the model as a whole. It is None if any round had no noise.
         epsilon_spent: The part of the budget that the DP rounds have spent.
         epsilon_at_most: The epsilon of the DP rounds once a device has used all its participations.
         rounds: The number of rounds with noise.
@@ -214,7 +216,8 @@ class RoundStatus(RunSummary):
 
     Attributes:
         devices_not_ready, rejected: Counts of devices and of messages, by reason.
-        awaited, absent: The members that the open round waits for, and those that rounds no longer wait for.
+        awaited: The members that the open round waits for.
+        absent: The members that rounds no longer wait for.
         policy_gaps: The ways in which the policy allows less privacy than the rounds use.
         settings: The ``[rounds]`` table of the current run.
         privacy: The privacy statement about all rounds so far, if any of them was a DP round.
@@ -273,7 +276,7 @@ class CostRow(Reply):
 
     Attributes:
         unmeasured: The number of updates that reported no usage.
-        money: None if no price is set.
+        money: The monetary cost; None if no price is set.
         gain: The rise in accuracy or the fall in error; None if it is unknown.
     """
 
@@ -380,10 +383,10 @@ class MetricReport(Reply):
     """The metrics of the last round.
 
     Attributes:
-        class_names: The model's class names, or none.
+        class_names: The model's class names, if any.
         validation: The latest version on the validation set.
         holdout: The version that the round started from, on all devices' held-out examples.
-        sites: The same for each site with at least ``minimum_cohort`` devices. A reply has only their ``values``.
+        sites: ``holdout`` for each site with at least ``minimum_cohort`` devices. Only ``values`` is filled.
         sites_total: The number of these sites on all pages.
     """
 
@@ -395,7 +398,7 @@ class MetricReport(Reply):
 
     @property
     def main(self) -> Measurement | None:
-        """The measurement with metrics per class, or None. The validation set's comes first."""
+        """The measurement with metrics per class, or None. ``validation`` is preferred."""
         return next(
             (measurement for measurement in (self.validation, self.holdout) if measurement and measurement.per_class),
             None,
@@ -415,10 +418,10 @@ class Rollout(Reply):
     """The progress of a release across its devices.
 
     Attributes:
-        received: The number of devices that have received it. They may still hold it back.
-        devices: The number of devices that it is for, including those that are off.
-        behind: The IDs of the first few that have not received it.
-        truncated: Whether a gateway has more devices than it can list. Those are not counted.
+        received: The number of devices that have received the release, including those that hold it back.
+        devices: The number of devices that the release is for, including those that are switched off.
+        behind: The IDs of the first few devices that have not received the release.
+        truncated: Whether a gateway has more devices than it can list. The unlisted devices are not counted.
     """
 
     received: int
@@ -433,7 +436,8 @@ class ReleaseRow(Reply):
 
     Attributes:
         fraction, labels, sites: The devices that the release is for.
-        devices, held_back: For an active release, its number of devices, and how many hold it back, by reason.
+        devices: For an active release, its number of devices.
+        held_back: For an active release, the number of devices that hold it back, by reason.
         rollout: For an active release, its progress.
     """
 
@@ -517,8 +521,8 @@ class GatewayPage(Reply):
     """One page of gateways, and totals of the whole fleet.
 
     Attributes:
-        next: Empty on the last page.
-        status: On request, the status at the same moment, without its history.
+        next: The cursor of the next page; empty on the last page.
+        status: The coordinator's status without its history, if ``with_status`` was set.
     """
 
     gateways: tuple[GatewayRow, ...]
@@ -563,7 +567,7 @@ class DevicePage(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class GatewayDetails(GatewayRow):
-    """A gateway with its first devices."""
+    """A gateway with the first entries of its device list."""
 
     kind: str
     members: tuple[DeviceSummary, ...]
@@ -608,10 +612,10 @@ class Withdrawal(Reply):
     """A summary of a device's deleted record.
 
     Attributes:
-        contributions: The number of rounds in which its update went into a version; 0 if there was no record.
-        last_version_without: The last version before the first of these rounds; 0 if there was no record.
-        kept: Whether that version's file is still kept, so that a rollback to it is possible.
-        uncertain: Whether the records of earlier rounds were lost in a restore. The device may have been in them.
+        contributions: The number of rounds in which the device's update was counted; 0 if there was no record.
+        last_version_without: The last version before the device's first contribution; 0 if there was no record.
+        kept: Whether the file of ``last_version_without`` is still kept, so that a rollback to it is possible.
+        uncertain: Whether the records of earlier rounds were lost in a restore. The device may have contributed then.
     """
 
     device: str
@@ -633,8 +637,8 @@ class TaskRow(Reply):
     """The state of one task.
 
     Attributes:
-        version, released: Its latest version and its released version, or 0.
-        devices: Its devices that are ready or asleep.
+        version, released: The task's latest version and its released version, or 0.
+        devices: The number of the task's devices that are ready or asleep.
     """
 
     name: str

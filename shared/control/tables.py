@@ -33,7 +33,7 @@ def _default(field: dataclasses.Field[Any]) -> Any:
 
 
 def _to_plain(value: Any) -> Any:
-    # Most values are plain already, and the checks below are slow.
+    # Most values are plain already, so return them before the slow checks below.
     if type(value) in (int, float, str, bool):
         return value
     if dataclasses.is_dataclass(value):

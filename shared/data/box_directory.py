@@ -1,6 +1,6 @@
 """Read a directory of pictures with label files in YOLO's text format.
 
-Box coordinates are fractions of the upright picture, as labeling tools show it. The media reader rotates a picture
+Box coordinates are fractions of the upright picture, as labeling tools show it. The media reader only rotates a picture
 upright and stretches it, so the coordinates stay valid. Label files are small, and are not cached.
 """
 
@@ -43,7 +43,7 @@ def read_boxes(intake: Intake, directory: Path, targets: Targets) -> Content:
 
 
 class _Labels:
-    """Parses the label files of one load, and maps their classes to the model's numbers."""
+    """Parses the label files of one load, and maps their classes to the model's class indices."""
 
     def __init__(self, directory: Path, layout: Layout, targets: Targets) -> None:
         self._directory = directory
@@ -54,12 +54,12 @@ class _Labels:
         self._names = {parent: self._find_names(parent) for parent in sorted(parents)}
 
     def _find_names(self, parent: Path) -> Names | None:
-        """Return the names for the label files in a subdirectory."""
+        """Return the class names for the label files in a subdirectory."""
         paths = self._layout.name_files
         nearby = [
             path for path in paths if parent.is_relative_to(path.parent) or path.parent == parent.parent / "images"
         ]
-        # One split's list also applies to the others, which would otherwise get the model's numbers.
+        # A split without a list of names uses another split's. Otherwise, its indices would be read as the model's.
         names = (
             read_names(self._directory / path for path in nearby)
             or read_names(self._directory / path for path in paths)
@@ -74,7 +74,7 @@ class _Labels:
         return names
 
     def read(self, picture: media.Entry) -> tuple[Array, object]:
-        """Return a picture's target and its record; raise `ConfigError` or `OSError` if it is unusable."""
+        """Return a picture's target and its `Layout.record`; raise `ConfigError` or `OSError` if it is unusable."""
         file = self._layout.label_file(picture)
         path = self._directory / file
         box_rows = []
@@ -95,7 +95,7 @@ class _Labels:
         except ValueError:
             row = []
         if len(row) != 5:
-            # The number of columns does not tell a polygon from keypoints, or from a box with a track id.
+            # Extra columns could be a polygon, keypoints or a track id. They look alike, so reject them all.
             remedy = "Export without confidences, track ids, angles, keypoints or polygons"
             if len(row) < 5:
                 remedy = "Correct or remove the line"

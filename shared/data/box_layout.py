@@ -19,7 +19,7 @@ _PAIR_DIRECTORY_NAMES: Final = ("images", "labels")
 
 
 def is_export(directory: Path) -> bool:
-    """Return whether a directory is one set of pictures with label files, and not one for each device or class."""
+    """Return whether a directory is a single export of labeled pictures, not a parent of devices or classes."""
     if _is_unsplit_export(directory):
         return True
     parts = {path.name.lower() for path in directory.glob("[!.]*/") if _is_unsplit_export(path)}
@@ -32,11 +32,11 @@ def has_exports(directory: Path) -> bool:
 
 
 def _is_unsplit_export(directory: Path) -> bool:
-    # Unlike the methods of `Path`, these do not raise if access to the directory is denied.
+    # Unlike the methods of `Path`, the `os.path` functions do not raise if access to the directory is denied.
     if all(os.path.isdir(directory / name) for name in _PAIR_DIRECTORY_NAMES) or any(directory.glob("obj_*_data")):
         return True
     has_names = any(os.path.isfile(directory / name) for name in ("classes.txt", "obj.names", "_darknet.labels"))
-    # A classifier's directory may have a stray list too.
+    # A classifier's directory may have a stray list of names too, so also require a label file.
     pictures = filter(media.is_media, directory.glob("*"))
     return has_names and any(os.path.isfile(picture.with_suffix(".txt")) for picture in pictures)
 
@@ -79,7 +79,7 @@ class Layout:
         return sorted((entry for entries in self._pictures.values() for entry in entries), key=lambda entry: entry[2])
 
     def record(self, picture: Entry) -> tuple[Entry, ...]:
-        """Return a labeled picture and its label files. They identify the example, so an edited label makes it new."""
+        """Return a labeled picture and its label files. They identify the example, so relabeling makes it a new one."""
         return picture, *self._labels[_pairing_key(picture[0])]
 
     def label_file(self, picture: Entry) -> Path:

@@ -38,7 +38,7 @@ def may_have_names(path: Path) -> bool:
 
 
 def files_above(directory: Path) -> list[Path]:
-    """Return the lists next to a directory, which all splits of an export or all simulated devices share."""
+    """Return the class lists in a directory's parent. All splits of an export, or all simulated devices, share them."""
     paths = [directory.resolve().parent / name for name in ("classes.txt", "data.yaml", "obj.names")]
     return [path for path in paths if path.is_file()]
 

@@ -15,7 +15,7 @@ from fleetfed.shared.model.boxes import MAX_BOXES, MAX_CLASSES, Objects
 
 ROW_FORMAT: Final = "class, center x, center y, width, height"
 _MAX_OVERHANG_FRACTION: Final = 0.1
-"""A box that extends further beyond the picture's edge suggests another format, such as corners."""
+"""A box that extends further beyond the picture's edge is probably in another format, such as corner coordinates."""
 _ROUNDING_TOLERANCE: Final = 1e-3
 
 
@@ -35,7 +35,7 @@ def check_row(row: Sequence[float], classes: int = MAX_CLASSES) -> None:
 
 
 def as_target(rows: Sequence[Sequence[float]]) -> Array:
-    """Pad the rows of one picture. Raise `ValueError` for too many, since an omitted object would teach background."""
+    """Pad one picture's rows. Raise `ValueError` for too many: a dropped object would be learned as background."""
     if len(rows) > MAX_BOXES:
         raise ValueError(f"expected at most {MAX_BOXES} boxes, found {len(rows)}. Cut the picture into smaller ones")
     target = np.zeros((MAX_BOXES, 5), np.float32)
@@ -55,7 +55,7 @@ def stack(y: Any, where: str) -> Array:
     """Return the rows of each picture as one padded array, with at least `MAX_BOXES` rows for each.
 
     Raises:
-        DataError: they are not rows of five numbers.
+        DataError: the boxes are not rows of five numbers.
     """
     expected = f"{where}: an object detector needs boxes of shape (k, 5) for each picture"
     remedy = f"Give each box as five numbers: {ROW_FORMAT}"

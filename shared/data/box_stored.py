@@ -1,4 +1,4 @@
-"""Boxes in the example store. An application has no model card, so class names are kept until a device reads them."""
+"""Boxes in the example store. An application has no model card, so it stores class names, and the device maps them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fleetfed.shared.model.boxes import MAX_BOXES
 Boxes = Iterable[Iterable[Any]]
 """For each box of a picture: its class name or number, center x, center y, width and height."""
 _NAMES_ARRAY_KEY: Final = "box_class_names"
-"""The array with a name for each row of ``y``. Where it is empty, the row has the class number."""
+"""The array with the class name for each row of ``y``. If a name is empty, the row itself holds the class index."""
 
 
 def pack_boxes(boxes: Boxes) -> dict[str, Array]:
@@ -47,7 +47,7 @@ def _split(box: Iterable[Any]) -> tuple[str, list[float]]:
 
 
 def with_class_numbers(batches: Iterable[SourcedBatch], intake: Intake, targets: Targets) -> Iterator[SourcedBatch]:
-    """Replace the class names of boxes by the model's numbers, and skip the pictures with an unknown one."""
+    """Replace the class names of boxes with the model's class indices. Skip pictures with an unknown name."""
     for batch in batches:
         if _NAMES_ARRAY_KEY not in batch.arrays:
             yield batch

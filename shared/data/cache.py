@@ -1,7 +1,7 @@
 """Keep decoded images and audio on disk, because the training process ends between rounds.
 
 An entry is written once, when its file is first read. Each load deletes the entries that it did not use, so the memory
-limit bounds the cache too. A missing or corrupt entry only costs time, so nothing is synced.
+limit bounds the cache too. A missing or corrupt entry only costs time, so files are written without fsync.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ DISK_RESERVE_BYTES: Final = 256 << 20
 
 
 def key_of(value: object) -> str:
-    """Return a name that changes with a value, such as a file's path, size and modification time."""
+    """Return a short hash of a value, such as a file's path, size and modification time."""
     return hashlib.sha256(repr(value).encode()).hexdigest()[:24]
 
 
@@ -46,7 +46,7 @@ class Cache:
             self._unused = {path.name for path in root.glob(f"*.{use}")}
 
     def get(self, file: object, form: object, decode: Callable[[], dict[str, Array]]) -> dict[str, Array]:
-        """Return the arrays of a file in a form; call ``decode`` unless they are stored."""
+        """Return a file's arrays for the decoder settings ``form``. Call ``decode`` on a cache miss."""
         if self._root is None:
             return decode()
         path = self._root / f"{key_of(file)}.{key_of(form)}.{self._use}"
@@ -66,7 +66,7 @@ class Cache:
 
 
 def delete_orphans(root: Path, files: Iterable[object]) -> None:
-    """Delete the entries of all but these files. A listing that fails keeps only what it has found."""
+    """Delete the entries of files that are not in ``files``. If the listing fails midway, the rest count as absent."""
     names = [path.name for path in root.glob("*")]
     if not names:
         return

@@ -23,12 +23,13 @@ def class_weights(setting: Setting, card: ModelCard, data: Dataset | None = None
     """Return the weight of each class of the main output, shape (classes,); None without a setting.
 
     Args:
-        setting: the setting. A class that it does not name has the weight 1.
+        setting: the value of ``class_weight``. A class that it does not name has the weight 1.
         card: the model's card.
-        data: the examples whose classes ``balanced`` balances, as scikit-learn does. None only checks the setting.
+        data: the examples from which ``balanced`` computes its weights, as scikit-learn does. With None, the setting is
+            only validated.
 
     Raises:
-        ConfigError: the model has no classes that can be weighted, or not the one that is named.
+        ConfigError: the model has no classes that can be weighted, or lacks a class that the setting names.
     """
     if setting is None:
         return None
@@ -75,6 +76,6 @@ def apply_class_weights(
     main = card.output
     outputs = (main, *weight_feeds(card.outputs).values())
     parts = {output.name: weights_of(output, w, len(y)) for output in outputs}
-    # An ignored label may be any number, and its weight has no effect.
+    # An ignored label may be out of range. Its weight has no effect, so clamping the index is safe.
     parts[main.name] *= by_class.take(part_of(y, main.name), mode="clip")
     return join(parts) if len(parts) > 1 else parts[main.name]

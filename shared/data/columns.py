@@ -15,7 +15,7 @@ def in_model_order(names: Sequence[str], card: ModelCard | None, where: str, *, 
 
     Args:
         names: the table's columns, without its labels.
-        card: the model's card. If it names no columns, all are taken as they are.
+        card: the model's card. If it names no columns, all columns are used in the table's order.
         where: the source, for messages.
         processed: whether a processing function comes next. It may make the model's columns from other ones.
 
@@ -39,14 +39,14 @@ def in_model_order(names: Sequence[str], card: ModelCard | None, where: str, *, 
 
 
 def with_columns(card: ModelCard, names: Sequence[str]) -> ModelCard:
-    """Return the card with these columns, unless it names its own or they do not describe its only input."""
+    """Add these column names to a card, if it has a single input that they fit and that has no names yet."""
     if len(card.inputs) != 1 or card.inputs[0].columns or not card.inputs[0].takes_columns(names):
         return card
     return replace(card, inputs=(replace(card.inputs[0], columns=tuple(names)),))
 
 
 def note_unnamed(names: Sequence[str], card: ModelCard | None) -> tuple[str, ...]:
-    """Return a note if the order of these columns cannot be checked; numbered ones (p0, p1, …) have an order."""
+    """Return a note if the order of these columns cannot be checked. Numbered columns (p0, p1, …) need no note."""
     if card is None or with_columns(card, names) is card:
         return ()
     stems = {name.rstrip("0123456789") for name in names}

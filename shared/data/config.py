@@ -43,7 +43,7 @@ class DataConfig:
         processing: A preprocessing function ``(x, y) -> (x, y)``, as ``module:name``. It is applied once, after
             reading. For data with sample weights, it is ``(x, y, w) -> (x, y, w)``.
         max_examples: The maximum number of examples. This is a constant, not a setting.
-        allow_missing: Whether inputs may be NaN or empty, which statistics count. This is not a setting.
+        allow_missing: Whether inputs may be NaN or empty. Statistics count those. This is not a setting.
         cache: The directory for decoded files. This is not a setting.
         features: The file for the outputs of a frozen base. This is not a setting.
         readings: The file for readings from topics. This is not a setting.
@@ -96,7 +96,7 @@ class DataConfig:
 
     @property
     def readings_bytes(self) -> int:
-        """The limit on timed readings. Cutting them into windows takes several times their memory."""
+        """The memory limit for timed readings. Cutting them into windows takes several times their memory."""
         return (self.max_mib << 20) // 8
 
     @property

@@ -1,11 +1,13 @@
 """Load examples from files or a sensor, fit them to the model and split them by content.
 
-`docs/how-to/data.md` describes the data formats. Examples stay in their stored dtype, such as one byte per pixel. They
-become float32 batch by batch, times `Dataset.scale`. So a device holds one compact copy::
+`docs/how-to/data.md` describes the data formats. Examples stay in their stored dtype, such as one byte per pixel. Each
+batch is converted to float32 and multiplied by `Dataset.scales` when it is read. So a device holds one compact copy.
 
-    dataset = load(DataConfig(path=Path("digits.npz")), card)
-    training, holdout = split(dataset, holdout=0.2, seed=7)
-    x, y = training.batch(rng.permutation(len(training))[:16])
+>>> from pathlib import Path
+>>> training, holdout = split(load(DataConfig(path=Path("data/d-01.npz"))), holdout=0.2, seed=7)
+>>> x, y = training.batch(np.arange(16))
+>>> x.shape
+(16, 8, 8, 1)
 """
 
 from __future__ import annotations
@@ -47,11 +49,11 @@ class Dataset:
         names: the class names, if any.
         notes: notes for the user on skipped or suspicious data.
         columns: names of the table columns that the inputs were read from, in order.
-        target_dtype: the dtype in which a model takes ``y``; by default its own.
-        w: sample weights as `Model` takes them, or None.
+        target_dtype: the dtype in which a model takes ``y``; by default ``y.dtype``.
+        w: sample weights as `Model` takes them, float32 of shape (n, ...), or None.
         origins: as in `Content`.
-        pixels: by an input's name, the rule that replaces its scale if it holds the bytes of pictures. It adds
-            an offset, so only `batch` has the values that a model takes.
+        pixels: for each input that holds the bytes of pictures, the mapping that is used instead of its scale. The
+            mapping also adds an offset, so only `batch` returns the values that a model takes.
 
     Attributes:
         all_inputs, all_targets, all_weights: the arrays of the whole data set as they were stored, the inputs by name.
@@ -90,7 +92,7 @@ class Dataset:
 
     @classmethod
     def of_inputs(cls, fitted: Mapping[str, inputs.FittedInput], y: Array, **others: Any) -> Dataset:
-        """Return the data set for a result of `inputs.fit`. ``others`` are further arguments of the class."""
+        """Return the data set for a result of `inputs.fit`. ``others`` are passed to the constructor."""
         x = {name: fitted_input.x for name, fitted_input in fitted.items()}
         pixels = {name: fitted_input.pixels for name, fitted_input in fitted.items() if fitted_input.pixels is not None}
         return cls(x, y, tuple(fitted_input.scale for fitted_input in fitted.values()), pixels=pixels, **others)
@@ -111,8 +113,13 @@ class Dataset:
     def batch(self, indices: Indices) -> tuple[Array, Array]:
         """Copies of the chosen examples as a model takes them, and their targets.
 
-        Examples are scaled float32, or int32 for words and categories, shape (k, ...); a structured array for several
-        inputs.
+        Args:
+            indices: The positions of the examples, as integers of shape (k,).
+
+        Returns:
+            The examples and their targets, each of shape (k, ...). Examples are scaled float32, or int32 for words and
+            categories. Targets are int32 class indices or float32 numbers. Several inputs or outputs give a structured
+            array of shape (k,).
         """
         rows = self.rows(indices)
         x = self._inputs(rows, scaled=True)
@@ -144,7 +151,7 @@ class Dataset:
         return inliers
 
     def use_statistics(self, parts: Sequence[tuple[int, MachineStatistics]]) -> None:
-        """Make `batch` standardize consecutive parts of the whole data set. Each has a size and its statistics."""
+        """Make `batch` standardize consecutive parts of the whole data set. Each part is (size, statistics)."""
         self.statistics = [statistics for _, statistics in parts]
         self._machine_ends = np.cumsum([size for size, _ in parts])
 
@@ -239,7 +246,7 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
     Args:
         config: the source.
         card: the model's card. Without one, the data is only read, and labels may be strings, numbers or missing.
-        arrays: examples in memory, as a sensor's function returns them, in place of the source; None for none.
+        arrays: examples in memory, in the form that a data function returns. If given, they replace the source.
             A backtest passes a machine's `MachineExamples`.
 
     Raises:
@@ -277,7 +284,7 @@ def _measure_normal_class(dataset: Dataset, card: ModelCard) -> MachineStatistic
 def _load_readings(config: DataConfig, card: ModelCard | None) -> Dataset:
     if card is None:
         raise DataError(DataProblem.MISSING, "readings become examples only for a model that describes its channels")
-    # These counts do not go into `LOAD_STATS.left_out`, which the fleet may learn.
+    # These counts stay out of `LOAD_STATS.left_out`, because that value may be reported to the fleet.
     skipped = Skipped()
     machines = readings.read_machines(config, card, skipped)
     notes = readings.describe_skipped(skipped)
@@ -329,7 +336,7 @@ def _fit(content: files.Content, intake: Intake, targets: Targets) -> Dataset:
     where = intake.where
     card = targets.card
     examples = files.count(content, where)
-    # An application may record a new class long before the fleet's model has it.
+    # An application may record a new class long before the fleet's model has it, so such labels are excused.
     is_store = config.path is not None and store.is_store(config.path)
     excused = targets.unknown_class_count if is_store and examples else 0
     intake.check_unusable(examples, excused=excused)
@@ -364,7 +371,7 @@ def read_targets(config: DataConfig, *, arrays: object = None) -> Array:
     """Return the targets of a source as they were written, for building a model. The arguments are those of `load`.
 
     Returns:
-        Shape (n, ...); a structured array for several outputs; shape (n, 0) if there are none, or they are the input.
+        Shape (n, ...); a structured array for several outputs; shape (n, 0) if targets are absent or equal the input.
     """
     content, intake = _read(config, Targets(), arrays)
     examples = files.count(content, intake.where)
@@ -375,7 +382,7 @@ def read_targets(config: DataConfig, *, arrays: object = None) -> Array:
 
 
 def _read(config: DataConfig, targets: Targets, arrays: object) -> tuple[files.Content, Intake]:
-    """Return the content of a source, and what was left out."""
+    """Return the content of a source, and the `Intake` that counted the skipped examples."""
     source = config.function or str(config.path)
     intake = Intake(config, source if arrays is None else "the arrays")
     if arrays is not None:
@@ -397,7 +404,7 @@ def _read(config: DataConfig, targets: Targets, arrays: object) -> tuple[files.C
 
 
 def _repeats_input(content: files.Content, card: ModelCard | None) -> bool:
-    """Return whether an autoencoder was given its input as the target, as Keras's ``fit(x, x)`` needs it."""
+    """Return whether an autoencoder was given its input as the target, as in Keras's ``fit(x, x)``."""
     x, *others = content.x.values()
     if others or content.y is None or x[:1].size < 2:
         return False

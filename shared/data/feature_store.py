@@ -3,7 +3,7 @@
 An entry's *origin* is the fingerprint of the stored example or the media file that it comes from. So `sweep` finds the
 entries of deleted examples without loading any. An entry without an origin may depend on every example of the source.
 
-A lost entry only costs time. So nothing is synced, and any error deletes the file.
+A lost entry only costs time. So the file is written without fsync, and any error deletes the file.
 """
 
 from __future__ import annotations
@@ -54,14 +54,14 @@ class FeatureStore:
         return base  # noqa: RET504 - an error skips the assignment
 
     def claim(self, base: bytes, keys: Collection[bytes], stamp: object) -> bool:
-        """Delete all entries but those of this base and these keys; return whether the file can be used.
+        """Keep only the entries of this base that have one of these keys; return whether the file can be used.
 
         Args:
             base: the hash of the base.
-            keys: one for each example.
+            keys: the cache key of each example.
             stamp: `sources.stamp` from before the examples were read; None if each example has an origin.
         """
-        # The second attempt starts with a new file.
+        # An error deletes the file, so the second attempt starts with a new file.
         for _ in range(2):
             with self._delete_on_error():
                 with suppress(FileExistsError):
@@ -100,7 +100,7 @@ class FeatureStore:
         return values
 
     def free_bytes(self) -> int:
-        """Return the bytes that may be added. Nothing is evicted, since every epoch reads all entries equally often."""
+        """Return how many bytes still fit. Eviction would not help, since every epoch reads all entries once."""
         try:
             spare_bytes = shutil.disk_usage(self._file).free - DISK_RESERVE_BYTES
             return min(spare_bytes, (self._config.max_mib << 20) - self._file.stat().st_size)
@@ -114,10 +114,10 @@ class FeatureStore:
             connection.executemany("INSERT OR REPLACE INTO features (key, origin, value) VALUES (?, ?, ?)", rows)
 
     def sweep(self, *, check: bool) -> None:
-        """Overwrite the entries of examples that the source no longer has.
+        """Securely delete the entries of examples that the source no longer has.
 
         Args:
-            check: whether to read the whole file. After a power cut, it may hold entries that no query finds.
+            check: whether to run an integrity check. After a power cut, the file may hold entries that no query finds.
         """
         with self._delete_on_error(), self._open() as connection:
             if check and connection.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
@@ -152,7 +152,7 @@ class FeatureStore:
 
     @contextmanager
     def _open(self) -> Iterator[sqlite3.Connection]:
-        """Open the file for one transaction. It uses a rollback journal, so that no log retains a deleted entry."""
+        """Open the file for one transaction. It has no write-ahead log, which would retain deleted entries."""
         address = f"{self._file.absolute().as_uri()}?mode=rw"
         with closing(
             sqlite3.connect(address, uri=True, timeout=LOCK_TIMEOUT_SECONDS, isolation_level=None)

@@ -29,7 +29,7 @@ Batches = Callable[[Model, Dataset, Indices], tuple[Array, Array]]
 
 _MAX_MEMORY_STORE_BYTES: Final = 64 << 20
 _MAX_READ_CACHE_BYTES: Final = 4 << 20
-"""Entries stay in memory after a read from the store, because a read takes as long as a small head's step."""
+"""Entries stay in memory after a read from the store, because a read takes as long as training a small head on them."""
 _ENTRY_OVERHEAD_BYTES: Final = 200
 """An estimate of the space that an entry takes in addition to its value."""
 
@@ -40,10 +40,10 @@ def uncached(model: Model, data: Dataset, indices: Indices) -> tuple[Array, Arra
 
 
 class FeatureCache:
-    """The features of one data set at a time. For one thread at a time.
+    """Caches the features of one data set at a time. Not thread-safe.
 
     Args:
-        store: keeps them on disk. Without one, or if it cannot be written, up to 64 MiB are kept in memory.
+        store: keeps the features on disk. Without one, or if it cannot be written, up to 64 MiB are kept in memory.
     """
 
     def __init__(self, store: FeatureStore | None = None) -> None:
@@ -64,7 +64,8 @@ class FeatureCache:
             data: the data set, or any subset of it. Batches may come from all of its subsets.
             card: the model's card. A model without a frozen base gets the examples themselves.
             stamp: `sources.stamp` from before the examples were read.
-            evict: whether to delete the features of another base. Otherwise this model runs without the cache.
+            evict: whether to delete the stored features of another base. If False, such features stay, and this model
+                runs without the cache.
         """
         disk = self._disk
         base = card.features
@@ -123,10 +124,10 @@ class FeatureCache:
     def _compute(self, model: Model, data: Dataset, indices: Indices, entry_bytes: int) -> dict[bytes, bytes]:
         """Run the base on the chosen examples, and store as many of their features as fit."""
         free_entries = max(self._store.free_bytes(), 0) // entry_bytes
-        # Like decoding, this happens once. If it counted as training time, a new device would be a straggler in many
-        # rounds.
-        is_reading = free_entries > 0 and self._store is self._disk
-        with LOAD_STATS.timed() if is_reading else nullcontext():
+        # Features are computed only once, so count this as loading time. If it counted as training time, a new device
+        # would be a straggler in many rounds.
+        counts_as_loading = free_entries > 0 and self._store is self._disk
+        with LOAD_STATS.timed() if counts_as_loading else nullcontext():
             computed = model.features(data.batch(indices)[0])
         rows = data.rows(indices)
         values_by_key = {}

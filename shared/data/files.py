@@ -56,7 +56,7 @@ class Content(NamedTuple):
     """The examples and labels of one source.
 
     Attributes:
-        x: the examples along the first axis, one array for each input of the model. A single one has any name.
+        x: the examples along the first axis, one array for each input of the model. A single input may have any name.
         y: their labels, as they were written; a structured array for several outputs; None for none.
         columns: names of the table columns that the examples were read from, in order; empty for arrays.
         w: their sample weights; a structured array for weights by output; None for none.
@@ -90,7 +90,7 @@ class Content(NamedTuple):
 
 
 def count(content: Content, where: str) -> int:
-    """Return the number of examples, which each array has.
+    """Return the number of examples, and check that all arrays have that length.
 
     Raises:
         DataError: the arrays differ in length, or are not arrays of examples.
@@ -121,7 +121,7 @@ def read(intake: Intake, path: Path, targets: Targets) -> Content:
     """Read the examples of one file, or of a pair of files.
 
     Raises:
-        Exception: it is missing, corrupt or ambiguous. `data_errors` explains these errors.
+        Exception: a file is missing, corrupt or ambiguous. `data_errors` explains these errors.
     """
     return _reader(path)(intake, path, targets)
 
@@ -194,7 +194,7 @@ def _reader(path: Path) -> Callable[[Intake, Path, Targets], Content]:
     """Return the function that reads a file.
 
     Raises:
-        ConfigError, OSError: there is none.
+        ConfigError, OSError: the file is missing, empty or in an unsupported format.
     """
     # Reading a pipe would block this process until another one writes into it.
     if path.exists() and not path.is_file():
@@ -206,7 +206,7 @@ def _reader(path: Path) -> Callable[[Intake, Path, Targets], Content]:
         raise DataError(DataProblem.MISSING, f"{path}: the file is empty; add examples to it")
     if head.startswith(_ZIP_MAGICS):
         return _read_npz
-    # A file of only zeros, which a power cut may leave, also begins like IDX.
+    # A file of only zeros, which a power cut may leave, also begins like IDX, so check the type byte too.
     is_idx = head.startswith(_IDX_MAGIC) and len(head) > 2 and head[2] in _IDX_TYPES
     if is_idx or head.startswith(_NPY_MAGIC):
         return _read_pair
@@ -223,8 +223,8 @@ def _reader(path: Path) -> Callable[[Intake, Path, Targets], Content]:
 def _open_decompressed(path: Path) -> IO[bytes]:
     """Open a file for reading, and decompress it if it is gzipped."""
     with path.open("rb") as file:
-        compressed = file.read(2) == _GZIP_MAGIC
-    if compressed:
+        is_compressed = file.read(2) == _GZIP_MAGIC
+    if is_compressed:
         return cast("IO[bytes]", gzip.open(path))
     return path.open("rb")
 
@@ -261,7 +261,7 @@ def from_arrays(
     """Find the inputs, targets and sample weights among named arrays; ``get`` reads one by its name.
 
     Raises:
-        ConfigError: one is missing.
+        ConfigError: a required array is missing.
     """
     y = _arrays_with_stem(names, config.y)
     w = _arrays_with_stem(names, config.sample_weight)
@@ -293,7 +293,7 @@ def from_arrays(
 
 
 def _arrays_with_stem(names: Sequence[str], stem: str) -> dict[str, str]:
-    """Return the arrays named ``stem_<output>`` by their output, and the one named ``stem`` under the empty name."""
+    """Map each output to the array name ``stem_<output>``. The array named just ``stem`` gets the key ""."""
     by_output = {name.removeprefix(f"{stem}_"): name for name in names if name.startswith(f"{stem}_")}
     if plain := _find_name(names, stem):
         by_output[""] = plain
@@ -323,7 +323,7 @@ def _read_by_output(names: dict[str, str], get: Callable[[str], Array], where: s
 
 
 def objects_as_text(values: Array) -> Array:
-    """Return an array of objects, in which pandas keeps text, as strings. Any other array stays as it is."""
+    """Convert an object array, which is how pandas stores text, to strings. Return any other array unchanged."""
     return values.astype(str) if values.dtype.hasobject else values
 
 
@@ -342,7 +342,7 @@ def _target_name(where: str, names: Sequence[str], output: str, config: DataConf
 def _input_names(
     where: str, names: Sequence[str], config: DataConfig, targets: Targets, others: Sequence[str]
 ) -> dict[str, str]:
-    """Return the name of each input's array, by the input's name. ``others`` are neither targets nor weights."""
+    """Return the name of each input's array, by the input's name. ``others`` names all but targets and weights."""
     inputs = () if targets.card is None or len(targets.card.inputs) == 1 else targets.card.inputs
     array_names = {}
     for model_input in inputs:
@@ -432,7 +432,7 @@ def _read_newest(
 
 
 def _read_array(opened: IO[bytes], where: str, start: int) -> Array:
-    """Read an .npy or IDX array from the row ``start`` on, straight into its final memory, and close the file."""
+    """Read an .npy or IDX array from row ``start`` onward without an intermediate copy, and close the file."""
     with opened as file:
         shape, dtype, fortran_order = _array_header(file, where)
         tail_shape = (max(shape[0] - start, 0), *shape[1:]) if shape else ()
@@ -441,7 +441,7 @@ def _read_array(opened: IO[bytes], where: str, start: int) -> Array:
         data = np.empty(math.prod(tail_shape) * dtype.itemsize, dtype=np.uint8)
         runs = 1
         if fortran_order and start and size:
-            # In Fortran order, each column begins with old rows.
+            # In Fortran order, the rows to skip are at the start of each column, so read column by column.
             runs = math.prod(shape[1:])
         for run in data.reshape(runs, len(data) // runs):
             bytes_read += _read_tail(file, size // runs, run)
@@ -473,7 +473,8 @@ def _read_tail(file: IO[bytes], size: int, tail: Array) -> int:
 def _array_header(file: IO[bytes], where: str) -> tuple[tuple[int, ...], np.dtype[Any], bool]:
     """Read the header of an .npy or IDX file; return shape, dtype, and whether the values are in Fortran order.
 
-    IDX (Y. LeCun's format) has two zero bytes, type, dimensions, then their sizes and the values, big-endian.
+    An IDX file (Y. LeCun's format) has two zero bytes, a type byte and the number of dimensions. The size of each
+    dimension and the values follow, big-endian.
     """
     magic = file.read(4)
     if _NPY_MAGIC.startswith(magic) and magic:
@@ -500,7 +501,7 @@ def _read_table(intake: Intake, path: Path, targets: Targets) -> Content:
 
 
 def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
-    """Return the names of a table's input columns; empty for another file, or one that cannot be read."""
+    """Return the names of a table's input columns; empty if the file is not a readable table."""
     with suppress(ConfigError, OSError, EOFError, zlib.error):
         if config.path is not None and _reader(config.path) is _read_table:
             with _open_table(config, config.path, targets) as rows:
@@ -612,7 +613,7 @@ class _Rows:
                     column, reason = self._diagnose(line, cells)
                 else:
                     column, reason = self._label_error(line, error)
-                # Truncation affects only the end of a row. An earlier error was in the original data.
+                # Truncation affects only the end of a row. An error in an earlier column is a real error in the data.
                 if table.is_truncated and column == len(table.names) - 1:
                     table.drop_last_row()
                 else:
@@ -633,14 +634,14 @@ class _Rows:
         return Content({"x": rows[:, :inputs]}, y, self.names, w)
 
     def _with_decimal_points(self, cells: list[str]) -> list[str]:
-        """Return the numbers with decimal points. They may have decimal commas if the separator is not a comma."""
+        """Replace decimal commas with points. Raise `ValueError` if a row's decimal mark differs from most rows'."""
         text = "\n".join(cells)
-        commas = "," in text
-        points = "." in text
-        self._comma_surplus += commas - points
-        if (commas and self._comma_surplus <= 0) or (points and self._comma_surplus >= 0):
+        has_commas = "," in text
+        has_points = "." in text
+        self._comma_surplus += has_commas - has_points
+        if (has_commas and self._comma_surplus <= 0) or (has_points and self._comma_surplus >= 0):
             raise ValueError
-        if commas:
+        if has_commas:
             return [cell.replace(",", ".") for cell in cells]
         return cells
 
@@ -685,8 +686,8 @@ def _number_problem(cell: str, ignorable_column: str, *, decimal_commas: bool) -
     """Return why a cell is not a usable number, and what to do; empty if it is usable.
 
     Args:
-        cell: its text.
-        ignorable_column: the name of its column, if that column may be dropped because it is not a label.
+        cell: the cell's text.
+        ignorable_column: the name of the cell's column if it is an input, which the user could ignore; else empty.
         decimal_commas: whether numbers may have decimal commas.
     """
     if not cell.strip():

@@ -43,7 +43,7 @@ def _row_checksums(blocks: Iterable[Array]) -> Iterator[int]:
 
 
 def combine(parts: Iterable[Fingerprints]) -> Fingerprints:
-    """Return the fingerprints of examples from those of their parts, such as inputs."""
+    """Combine the fingerprints of each example's parts, such as its inputs, into one."""
     iterator = iter(parts)
     combined = next(iterator, np.empty(0, dtype=np.uint32))
     for part in iterator:
@@ -79,7 +79,7 @@ def count_new(current: Fingerprints, previous: Fingerprints) -> int:
 
 
 def _mix(values: Fingerprints) -> Fingerprints:
-    """Apply the finalizer of MurmurHash3: a CRC is linear, so similar examples have related ones."""
+    """Apply the finalizer of MurmurHash3: a CRC is linear, so similar examples have correlated CRCs."""
     mixed = values ^ (values >> np.uint32(16))
     for factor, shift in ((0x85EBCA6B, 13), (0xC2B2AE35, 16)):
         mixed *= np.uint32(factor)

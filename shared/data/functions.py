@@ -1,9 +1,9 @@
 """Load examples through custom functions: sensor sources and preprocessing.
 
 A function returns ``(x, y)``, ``(x, y, sample_weight)``, or a dict with the arrays that an ``.npz`` would have. As in
-Keras, each of the three may be a dict by input or output, and the last two a list by output. A sensor may also yield a
-sequence of such batches. For an autoencoder, ``x`` alone is enough. A PyTorch ``Dataset`` or ``DataLoader`` is read as
-such a sequence.
+Keras, ``x`` may be a dict by input, and ``y`` and ``sample_weight`` may be dicts or lists by output. For an
+autoencoder, ``x`` alone is enough. A sensor may also yield a sequence of such batches. A PyTorch ``Dataset`` or
+``DataLoader`` is read as a sequence of batches.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def read(intake: Intake, targets: Targets) -> Content:
     """Call the configured data function, and return its examples.
 
     Raises:
-        DataError: it fails, returns no examples, or never ends.
+        DataError: the function fails, returns no examples, or never ends.
         ConfigError: there is no such function.
     """
     config = intake.config
@@ -108,7 +108,8 @@ def join(values: Iterable[Any], intake: Intake, targets: Targets) -> Content:
     intake.skip(shape_error, total - largest.appended_count)
     content = largest.content().newest(intake)
     intake.owns_arrays = True
-    # Only the example store has named boxes. An application may record a class before the model has it.
+    # Excuse boxes with an unknown class name. They come only from the example store, where an application may record a
+    # class before the model has it.
     intake.check_unusable(
         largest.appended_count, final=intake.is_full, excused=targets.unknown_class_count if targets.objects else 0
     )
@@ -128,7 +129,7 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
     """Apply the configured preprocessing function to the loaded data.
 
     Raises:
-        DataError: it fails, or returns no examples.
+        DataError: the function fails, or returns no examples.
         ConfigError: there is no such function.
     """
     x: Any = content.x if len(content.x) > 1 else next(iter(content.x.values()))
@@ -149,10 +150,10 @@ def _wrap_errors(values: Iterator[Any], reference: str) -> Iterator[Any]:
 def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterator[Content]:
     config = intake.config
     where = intake.where
-    total_bytes = empty_batches = examples = 0
+    total_bytes = empty_streak = examples = 0
     for item in values:
         progress.advance()
-        empty_batches += 1
+        empty_streak += 1
         try:
             arrays, origins = item if isinstance(item, SourcedBatch) else (item, None)
             batch = as_content(arrays, config, targets, where)
@@ -160,21 +161,21 @@ def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterato
                 batch = batch._replace(origins=origins)
             examples = count(batch, where)
         except DataError as error:
-            # It probably has as many examples as the batch before it.
+            # The size of an unusable batch is unknown, so assume that it equals the previous batch's.
             intake.skip(error, examples or 1)
         else:
             if examples and not all(part.size for part in _parts(batch).values()):
                 intake.skip(ConfigError(f"{where}: an example has no values"), examples)
             elif examples:
-                empty_batches = 0
+                empty_streak = 0
                 total_bytes += batch.nbytes
                 yield batch.map(objects_as_text)
         if config.function and (
-            empty_batches > _MAX_EMPTY_BATCHES or total_bytes > _MAX_YIELD_FACTOR * config.max_mib * MIB
+            empty_streak > _MAX_EMPTY_BATCHES or total_bytes > _MAX_YIELD_FACTOR * config.max_mib * MIB
         ):
             if not total_bytes:
                 intake.check_unusable(0)
-            problem = "only empty batches" if empty_batches else f"more than {_MAX_YIELD_FACTOR} times data.max_mib"
+            problem = "only empty batches" if empty_streak else f"more than {_MAX_YIELD_FACTOR} times data.max_mib"
             raise DataError(DataProblem.MISSING, f"{where} yields {problem}; it must return when it has no more data")
 
 
@@ -190,7 +191,7 @@ def _parts(batch: Content) -> dict[tuple[str, str], Array]:
 
 
 class _Window:
-    """The newest examples of one shape. It changes in place, so that they are never in memory twice.
+    """The newest examples of one shape. The buffers change in place, so the examples are never in memory twice.
 
     Attributes:
         appended_count, retained_count: the number of examples that were appended, and that are still stored.
@@ -227,7 +228,7 @@ class _Window:
     def drop(self, count: int) -> None:
         for data, _, _ in self._parts.values():
             cut_bytes = len(data) // self.retained_count * count
-            # After `del data[:cut]`, Python would copy the rest when it grows.
+            # Shift the bytes in place. After `del data[:cut_bytes]`, the next append would copy the whole buffer.
             with memoryview(data) as view:
                 view[:-cut_bytes] = view[cut_bytes:]
             del data[-cut_bytes:]
@@ -289,7 +290,7 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
 
 
 def _as_triple(value: Any) -> tuple[Any, Any, Any]:
-    """Return the inputs, targets and sample weights in a function's result; None for those that it lacks."""
+    """Return the inputs, targets and sample weights in a function's result; None for a missing part."""
     if isinstance(value, tuple) and len(value) == 3:
         return value
     if isinstance(value, tuple) and len(value) == 2:
@@ -305,7 +306,7 @@ def _first_length(arrays: Iterable[Array]) -> int:
 
 
 def _with_configured_names(arrays: dict[str, Array], config: DataConfig, targets: Targets) -> dict[str, Array]:
-    """Rename a batch such as ``{"image": ..., "label": ...}``, and drop its text, which cannot be an input."""
+    """Rename the arrays of a batch such as ``{"image": ..., "label": ...}``, and drop unused text arrays."""
     non_inputs = {}
     inputs = {}
     for name, part in arrays.items():

@@ -47,7 +47,7 @@ def _text(file: IO[bytes]) -> Iterator[bytes]:
     start = 0
     size = file.seek(0, os.SEEK_END)
     while start < size:
-        # The checksum is at a member's end, and one wrong bit can turn all text after it into other plausible numbers.
+        # Verify a member before yielding its text: one wrong bit can turn the rest into plausible but wrong numbers.
         if end := _intact_end(file, start, size):
             yield from _inflate(file, start, end)
             start = _next_member(file, end, size)
@@ -58,14 +58,14 @@ def _text(file: IO[bytes]) -> Iterator[bytes]:
 
 
 def _salvage(file: IO[bytes], start: int, end: int, size: int) -> Iterator[bytes]:
-    """Yield the text of a truncated member, or a null byte for each line that a corrupt one is known to have."""
+    """Yield the text of a truncated member. For a corrupt member, yield a null byte for each line known to be lost."""
     data_end = _end_before_zeros(file, start, end)
-    lines = 0
+    line_count = 0
     try:
-        # Use small steps, because zlib returns no output from the step that fails.
+        # Use small steps to count as many lines as possible: zlib returns no output from the step that fails.
         step = _CHECKSUM_BYTES if data_end - start < _BLOCK_BYTES else _BLOCK_BYTES
         for part in _inflate(file, start, data_end, step):
-            lines += part.count(b"\n")
+            line_count += part.count(b"\n")
     except EOFError:
         with suppress(EOFError):
             yield from _inflate(file, start, data_end)
@@ -73,7 +73,7 @@ def _salvage(file: IO[bytes], start: int, end: int, size: int) -> Iterator[bytes
     except zlib.error:
         if end - start == size:
             raise
-        for _ in range(max(lines, 1)):
+        for _ in range(max(line_count, 1)):
             yield b"\0\n"
 
 
@@ -91,7 +91,7 @@ def _inflate(file: IO[bytes], start: int, end: int, step: int = _BLOCK_BYTES) ->
 
 
 def _intact_end(file: IO[bytes], start: int, size: int) -> int:
-    """Return where a member ends, or 0 if its checksum is wrong."""
+    """Return where a member ends, or 0 if it is truncated or corrupt."""
     try:
         for _ in _inflate(file, start, size):
             pass

@@ -21,13 +21,14 @@ _MAX_SAMPLED_VALUES: Final = 1 << 18
 _OUT_OF_RANGE_FACTOR: Final = 3.0
 """A value beyond this multiple of the model's largest expected value is a peak, or is in another unit."""
 _ERROR_CODE_FACTOR: Final = 100.0
-"""A value beyond this multiple of the model's largest is an error code or corrupt, and would dominate the gradient."""
+"""A value beyond this multiple of the largest expected value is an error code or corrupt. It would dominate
+training."""
 _MAX_PEAK_FRACTION: Final = 0.1
-"""This fraction of the nonzero values may be peaks. In another unit, nearly all of them would be that large."""
+"""At most this fraction of the nonzero values may be peaks. In another unit, nearly all of them would be that large."""
 _NEGATIVE_NOISE_FRACTION: Final = 0.25
 """If a range begins at 0, sensor noise may fall below it by this fraction of the range's maximum."""
 _MAX_NEGATIVE_VALUES_FRACTION: Final = 1 / 3
-"""This fraction of the values may be more negative than noise. Standardized or centered data has more."""
+"""At most this fraction of the values may be more negative than noise. More suggests standardized or centered data."""
 _MAX_DARK_BYTE_VALUE: Final = 32
 """Pixel values from 0 to 255 exceed this unless every picture is dark."""
 _MAX_INPUT_RMS: Final = 20.0
@@ -40,8 +41,8 @@ class FittedInput(NamedTuple):
     """The examples of one input.
 
     Attributes:
-        x: in the type that they were stored in, shape (n, ...).
-        scale: the factor to apply before they enter a model; 0 for integers, which become int32.
+        x: the examples in their stored dtype, shape (n, ...).
+        scale: the factor to apply before the examples enter a model; 0 for integers, which become int32.
         notes: notes for the user on suspicious data.
         pixels: the rule that replaces ``scale`` for the bytes of pictures; None for other data.
     """
@@ -59,7 +60,7 @@ def fit(
 
     Args:
         parts: one array for each input, by name. The name does not matter if there is only one input.
-        expected: the model's inputs, in whose order the examples are returned; none while there is no model.
+        expected: the model's inputs; empty if there is no model yet. The result has the same order.
         scale: the configured factor, or 0 to choose it automatically.
         where: the source of the examples, for messages.
         allow_missing: whether examples may contain NaN while there is no model.
@@ -121,14 +122,14 @@ def _fit_pictures(x: Array, expected: Input, pixels: Pixels, where: str) -> Fitt
         problem = f"{where}: the model is trained, but does not specify the range of its pixels"
         raise DataError(DataProblem.UNFIT, f"{problem}. {ask_for_range(expected.shape)}")
     black, white = pixels.range
-    # Only a range that begins at 0 can be reached with the factor that the error suggests.
+    # `_check_bytes` suggests a scale factor as the remedy, which works only for a range that begins at 0.
     if expected.range and black == 0 and pixels != BYTE_PIXEL_RANGE:
         _check_bytes(x, where, white)
     return FittedInput(x, (white - black) / 255, pixels=pixels)
 
 
 def takes_raw_bytes(limits: Sequence[float], scaling: str) -> bool:
-    """Return whether an input with this range and scaling takes bytes unchanged, if it has no `Input.pixel_rule`."""
+    """Return whether an input without an `Input.pixel_rule` takes bytes unchanged, given its range and scaling."""
     # A quantized range from 0 to 1 ends slightly above 1.
     return limits[1] > 1.01 if limits else scaling == Scaling.RAW
 
@@ -239,7 +240,7 @@ def _compare_range(signed: Array, expected: Input, where: str) -> tuple[str, ...
     """Compare values with the range that the model was built for, and return a note if they look wrong.
 
     Raises:
-        DataError: they are in another unit.
+        DataError: the values are in another unit.
     """
     low, high = expected.range
     largest = max(abs(low), abs(high))

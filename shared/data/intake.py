@@ -1,7 +1,7 @@
 """The rules that all readers follow, because a source grows without limit and nobody repairs it.
 
 1. An unusable example is skipped and counted.
-2. A source is rejected if more than a quarter of what was read is unusable. That is a wrong setup and not an accident.
+2. A source is rejected if more than a quarter of what was read is unusable. That indicates a wrong setup.
 3. A source that exceeds the memory limit yields its newest examples.
 """
 
@@ -23,7 +23,7 @@ _EXAMPLE_OVERHEAD_BYTES: Final = 32
 
 
 def most_frequent(forms: Iterable[_Form], default: _Form) -> _Form:
-    """Return the most frequent shape, rate or other form. The first example must not decide: it may be the bad one."""
+    """Return the most frequent shape, rate or other form. The first example is no guide: it may be the faulty one."""
     counts = Counter(forms)
     return max(counts, key=counts.__getitem__, default=default)
 
@@ -33,7 +33,7 @@ class Intake:
 
     Attributes:
         config: the source.
-        where: its name, for messages.
+        where: the source's name, for messages.
         unusable: the number of skipped examples.
         is_full: whether older examples were left out.
         owns_arrays: whether the examples are in memory that the user's code does not share.
@@ -54,7 +54,7 @@ class Intake:
     def skip(self, error: ConfigError, count: int = 1) -> None:
         """Count unusable examples."""
         self.unusable += count
-        # A majority vote (Boyer and Moore) finds the main cause. Messages of one cause end with the same remedy.
+        # A majority vote (Boyer and Moore) finds the main cause. Errors with the same ending count as one cause.
         if str(error)[-20:] == str(self._cause)[-20:]:
             self._cause_votes += count
         else:
@@ -67,7 +67,7 @@ class Intake:
         """Return how many of the oldest examples to leave out, if each takes ``size`` bytes.
 
         Raises:
-            DataError: not even one fits.
+            DataError: not even one example fits in memory.
         """
         max_examples = min(self.config.max_examples, self.config.max_mib * MIB // (size + _EXAMPLE_OVERHEAD_BYTES))
         if not max_examples:
@@ -79,8 +79,8 @@ class Intake:
     def check_unusable(self, usable: int, *, final: bool = False, excused: int = 0) -> None:
         """Raise `DataError` if too many examples were skipped for this many usable ones.
 
-        A ``final`` call starts a new count, for a step that changes the number of examples. ``excused`` is the number
-        of skipped examples that do not indicate a wrong setup.
+        A ``final`` call restarts the count. Use it before a step that changes the number of examples. ``excused`` is
+        the number of skipped examples that do not indicate a wrong setup.
         """
         cause = self._cause
         skipped = self.unusable - self._already_checked - excused

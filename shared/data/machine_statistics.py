@@ -1,6 +1,6 @@
 """Standardize each machine's examples by its own statistics, for a card with `Scaling.DEVICE`.
 
-A fleet's standard deviation is mostly the difference between its machines, and hides a fault of any one of them.
+A fleet's standard deviation is mostly the difference between its machines, so it would hide a single machine's fault.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _WINSORIZE_FRACTION: Final = 0.01
 _OUTLIER_STDS: Final = 20.0
 """A rare value beyond this many standard deviations is a sensor error."""
 _MAX_OUTLIER_FRACTION: Final = 0.25
-"""If a larger fraction of the examples has outliers, they are the machine's normal peaks."""
+"""If a larger fraction of the examples has outliers, these count as the machine's normal peaks."""
 _MIN_RECURRING_PEAKS: Final = 3
 
 
@@ -59,9 +59,9 @@ def measure(x: Array, series: Series | None) -> MachineStatistics:
 
 
 def measure_for_classes(normal: Array, series: Series) -> MachineStatistics:
-    """Return a classifier's statistics of normal windows of shape (n, rows, channels), which are in order of time.
+    """Return the statistics for a classifier, from normal windows of shape (n, rows, channels) in time order.
 
-    A drifting channel is scaled by its range. Otherwise, the classifier would learn that a fault is what comes later.
+    A drifting channel is scaled by its range. Otherwise, the classifier would mistake the drift for a fault.
     """
     mean, std = measure(normal, series)
     is_drifting = find_drifting(normal.mean(axis=1, dtype=np.float64) - mean, np.square(std, dtype=np.float64))
@@ -70,14 +70,14 @@ def measure_for_classes(normal: Array, series: Series) -> MachineStatistics:
 
 
 def find_drifting(levels: Array, variances: Array) -> NDArray[np.bool_]:
-    """Return for each channel whether it drifts, from its levels of shape (n, channels) in order of time."""
+    """Return for each channel whether it drifts, from centered means of shape (n, channels) in time order."""
     line = np.linspace(-1, 1, len(levels)) * math.sqrt(3)
     explained = np.square(line @ levels / len(levels))
     return np.asarray(explained > _DRIFT_VARIANCE_FRACTION * variances)
 
 
 def _moments(values: NDArray[np.float64]) -> tuple[float, float]:
-    # In a short history, one error code can be more than the clipped fraction.
+    # Remove a single far-off value first. In a short history, an error code can be too frequent for the clipping below.
     low, median, high = np.quantile(values, [0.05, 0.5, 0.95])
     is_far = np.abs(values - median) > _OUTLIER_STDS * (high - low)
     if high > low and len(np.unique(values[is_far])) == 1:

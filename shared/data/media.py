@@ -29,7 +29,7 @@ from fleetfed.shared.system import extras, progress
 IMAGE_SUFFIXES: Final = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".pgm", ".ppm")
 AUDIO_SUFFIXES: Final = (".wav", ".flac", ".ogg")
 _PILLOW_FORMATS: Final = ("PNG", "JPEG", "BMP", "GIF", "TIFF", "WEBP", "PPM")
-"""Pillow detects formats by content, and would run an external program for some others."""
+"""Pillow detects formats by content, and would run an external program for some formats that are not listed here."""
 _PILLOW_MODES_BY_CHANNELS: Final = {1: "L", 3: "RGB", 4: "RGBA"}
 _MAX_PREVIEW_SIDE_PIXELS: Final = 64
 """Without a model, images are limited to this height and width, so that photos fit in memory."""
@@ -96,7 +96,7 @@ def read(intake: Intake, directory: Path, targets: Targets) -> Content:
 def read_entries(
     intake: Intake, directory: Path, entries: list[Entry], targets: Targets, labels: Labels | None = None
 ) -> Content:
-    """Like `read`, for these files, listed oldest first. ``labels`` replaces the names of their subdirectories."""
+    """Like `read`, for these files, listed oldest first. ``labels`` supplies targets instead of subdirectory names."""
     reader = _Reader(directory, entries, intake, targets, labels)
     content = functions.join(reader.newest_first(), intake, targets)
     return content.map(lambda part: part[::-1])
@@ -123,29 +123,31 @@ class _Reader:
     def newest_first(self) -> Iterator[SourcedBatch]:
         """Yield examples until the memory is full, and count the files that cannot be used."""
         intake = self._intake
-        examples = files = padded = 0
+        example_count = file_count = padded_count = 0
         for entry in reversed(self._entries):
             try:
                 label, record = self._labels(entry)
                 for part in self._parts(entry):
-                    batch = self._batch(part["x"][::-1], label, record, loaded=examples)
-                    examples += len(batch.origins)
+                    batch = self._batch(part["x"][::-1], label, record, loaded=example_count)
+                    example_count += len(batch.origins)
                     if part.get("padded"):
-                        padded += 1
+                        padded_count += 1
                     yield batch
                     if intake.is_full:
                         break
-                files += 1
+                file_count += 1
             except (ConfigError, OSError) as error:
-                # A recording probably has as many clips as the others.
-                clips = max(examples // max(files, 1), 1)
+                # Assume that the unreadable file has the average number of clips.
+                clip_count = max(example_count // max(file_count, 1), 1)
                 cause = error if isinstance(error, ConfigError) else DataError(DataProblem.MISSING, str(error))
-                intake.skip(cause, clips)
+                intake.skip(cause, clip_count)
             if intake.is_full:
                 break
         self._cache.delete_unused()
-        if padded:
-            intake.notes.append(f"{padded} of {files} recordings are too short, and were padded with silence")
+        if padded_count:
+            intake.notes.append(
+                f"{padded_count} of {file_count} recordings are too short, and were padded with silence"
+            )
 
     def _class_of(self, entry: Entry) -> tuple[Array, object]:
         path = self._directory / entry[0]
@@ -184,7 +186,7 @@ class _Reader:
 
 def _choose_decoder(directory: Path, entries: list[Entry], config: DataConfig, targets: Targets) -> _Images | _Audio:
     recent = [path for path, _, _ in entries[-_RECENT_FILE_COUNT:]]
-    # A sample by hash rarely changes when a file is added.
+    # Sample by the hash of the path, so that adding a file rarely changes the sample.
     recent.sort(key=key_of)
     sample = [directory / path for path in recent[:_SAMPLED_HEADER_COUNT]]
     are_images = [path.suffix.lower() in IMAGE_SUFFIXES for path in sample]
@@ -195,7 +197,7 @@ def _choose_decoder(directory: Path, entries: list[Entry], config: DataConfig, t
 
 def _decode(decoder: _Images | _Audio, path: Path, number: int) -> dict[str, Array]:
     """Return a part of a file, or its ``error`` if the content is corrupt. Transient errors are raised."""
-    # The libraries do not distinguish a file that cannot be opened from a corrupt one.
+    # The libraries do not distinguish a file that cannot be opened from a corrupt one, so open it here first.
     path.open("rb").close()
     try:
         return decoder.decode(path, number)
@@ -220,7 +222,7 @@ def _most_frequent_header(read_header: Callable[[Path], Shape], sample: list[Pat
 
 
 def _required_shape(config: DataConfig, targets: Targets) -> Shape:
-    """Return the configured shape of an example, or else the model's; nothing if the files decide."""
+    """Return the configured shape of an example, or else the model's; empty if the files determine the shape."""
     if config.shape:
         return config.shape
     if targets.card and targets.card.inputs and not config.processing:
@@ -260,7 +262,7 @@ class _Images:
         from PIL import ExifTags, Image
 
         with Image.open(path, formats=_PILLOW_FORMATS) as image:
-            # A PNG image's own `getexif` would decode it.
+            # Call the base class's `getexif`, because the PNG override decodes the whole image.
             is_rotated = Image.Image.getexif(image).get(ExifTags.Base.Orientation, 1) > 4
             width, height = image.size
             if is_rotated:
@@ -274,15 +276,15 @@ class _Images:
         from PIL import Image, ImageOps
 
         with Image.open(path, formats=_PILLOW_FORMATS) as opened:
-            # Converting these to bytes would clip them at 255.
+            # Modes I and F stay floats, because converting them to bytes would clip them at 255.
             has_high_bit_depth = opened.mode[0] in "IF"
             if has_high_bit_depth != self._has_high_bit_depth:
                 raise ConfigError(f"{path} has a different bit depth than the other images. Convert them to one depth")
             image = ImageOps.exif_transpose(opened)
         height, width, channels = self._shape
-        # Without averaging, a preview has the same pixel statistics as the image.
+        # NEAREST does not average pixels, so a preview keeps the image's pixel statistics.
         resample = Image.Resampling.NEAREST if self._is_preview else Image.Resampling.BILINEAR
-        # Pillow warns if it drops a palette's transparency in one step.
+        # Convert through RGBA, because Pillow warns if a direct conversion drops a palette's transparency.
         if image.mode == "P":
             image = image.convert("RGBA")
         mode = "F" if has_high_bit_depth else _PILLOW_MODES_BY_CHANNELS[channels]

@@ -42,7 +42,7 @@ class _Column(NamedTuple):
     """Consecutive cells.
 
     Attributes:
-        values: shape (k, ...).
+        values: the cells' values, shape (k, ...).
         irregular_rows: the rows whose cell differs from most in shape or type. Their values are placeholders.
         is_stray: whether only a few rows have this key.
     """
@@ -107,7 +107,7 @@ def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
 
 
 def _fingerprints(column: Array) -> Fingerprints:
-    # The dtype of a column may differ between batches.
+    # Hash numbers as float64, because the dtype of a column may differ between batches.
     if column.dtype.kind in "biuf":
         return fingerprints.of_rows([column.astype(np.float64)])
     return np.fromiter((zlib.crc32(str(cell).encode()) for cell in column), dtype=np.uint32)
@@ -180,7 +180,7 @@ class _Layout:
             )
 
     def arrange(self, columns: _Columns, intake: Intake) -> dict[str, Array] | None:
-        """Return the usable rows of a batch by the names of an ``.npz``; None if there are none."""
+        """Return the usable rows of a batch as arrays named as in an ``.npz``; None if there are none."""
         names = (*self._inputs, *self._labels, *self._passthrough_columns)
         first = next(iter(columns.values()))
         is_valid = np.ones(len(first.values), dtype=np.bool_)
@@ -275,7 +275,7 @@ def _json_columns(rows: list[dict[str, Any]], ignored: set[str]) -> _Columns:
 
 def _stack(cells: list[Any], dtype: Any = None) -> _Column:
     """Return cells as one array of their most frequent shape and type."""
-    # No class name is longer, and one long text would widen all cells.
+    # Truncate strings: no class name exceeds 100 characters, and one long text would widen all cells of the array.
     cells = [cell[:101] if isinstance(cell, str) else cell for cell in cells]
     stacked = _to_array(cells, dtype)
     if stacked.dtype.kind in "biuf":

@@ -22,14 +22,15 @@ from fleetfed.shared.model.scores import answers_of, score_examples
 from fleetfed.shared.wire.metric import AGREEMENT_KEY
 
 _MIN_AGREEMENT_FRACTION: Final = 0.6
-"""Even a version that has kept its classes differs on about a fifth, where the original is unsure and often wrong."""
+"""The limit is low, because even a good version disagrees on about a fifth of the examples. These are the ones on which
+the original is unsure and often wrong."""
 
 
 def read_rehearsal(file: bytes | memoryview, card: ModelCard) -> tuple[Dataset, Dataset]:
     """Return the training and the held-out examples of a file whose card has a ``rehearsal``. See `Rehearsal.y`.
 
     Raises:
-        ConfigError: they do not fit the model.
+        ConfigError: the examples do not fit the model.
     """
     rehearsal = card.rehearsal
     assert rehearsal is not None

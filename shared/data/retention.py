@@ -1,10 +1,11 @@
 """The clock by which a store erases its rows. A board may boot with a wrong clock, and erasing is permanent.
 
-A store trusts a jump of the clock once that clock has advanced by another hour. A pause looks like a jump. The store
-remembers the jump, so on a board that is on for only minutes, a later boot confirms it. All times are Unix seconds.
+A store trusts a jump of the clock once the clock has advanced by another hour. Downtime also looks like a jump. The
+store remembers an unconfirmed jump, so a later boot can confirm it on a board that runs for only minutes at a time. All
+times are Unix seconds.
 """
 
-# The names in the statements are constants of the stores.
+# No SQL injection is possible: the table and column names are constants of the stores.
 # ruff: noqa: S608
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ CREATE TABLE clock (
     id INTEGER PRIMARY KEY, believed REAL NOT NULL, highest REAL NOT NULL, ahead REAL, behind REAL, last_dated INTEGER
 );
 """
-"""One row with a `RetentionClock`. While that is behind, the rows after the id ``last_dated`` have wrong times."""
+"""One row with a `RetentionClock`. While the clock is behind, the rows after the id ``last_dated`` have wrong times."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +83,7 @@ class DatedRows:
     """A table with increasing ids, in a database with `CLOCK_SCHEMA_SQL`. All methods raise `sqlite3.Error`.
 
     Attributes:
-        table: Its name.
+        table: The table's name.
         time: The SQL expression for the time from which a row's age counts.
         correction: The column that takes a corrected time.
     """
@@ -103,7 +104,7 @@ class DatedRows:
     def write_clock(self, db: sqlite3.Connection, clock: RetentionClock, now: float) -> None:
         """Store the clock. If it is behind, call this before adding rows, and again afterwards.
 
-        Rows from a clock that was behind would look expired. So their age counts from that clock's correction.
+        Rows written while the clock was behind would look expired. So their age counts from when it was corrected.
         """
         (last_dated,) = db.execute("SELECT max(last_dated) FROM clock").fetchone()
         if clock.behind is not None and last_dated is None:

@@ -137,12 +137,12 @@ class SensorConfig:
 
     @property
     def keeps_faults(self) -> bool:
-        """Whether labeled faults outlast `keep_seconds`. An owner's own retention applies to everything."""
+        """Whether labeled faults outlast `keep_seconds`. An explicit ``keep_days`` applies to faults too."""
         return self.keep_days is None
 
     def has_same_machines(self, other: SensorConfig) -> bool:
-        """Return whether a name means the same machine in both. Machines without a name must have a common source."""
-        # Otherwise, a publisher on one broker could erase the machines of another.
+        """Return whether machine names mean the same in both settings. Unnamed machines must share a source."""
+        # The brokers must be the same. Otherwise, a publisher on one could erase the machines of the other.
         if len({config.broker and (config.broker.host, config.broker.port) for config in (self, other)}) > 1:
             return False
         if self.has_wildcard or other.has_wildcard:

@@ -27,7 +27,7 @@ def read(intake: Intake, path: Path, targets: Targets) -> Content:
     """Read the examples at a path.
 
     Raises:
-        DataError: They are missing, corrupt or ambiguous.
+        DataError: The examples are missing, corrupt or ambiguous.
     """
     with files.data_errors(path):
         if store.is_store(path):
@@ -49,7 +49,7 @@ def _read_directory(intake: Intake, path: Path, targets: Targets) -> Content:
 
 
 def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
-    """Return the names of a table's input columns; empty for another source, or one that cannot be read."""
+    """Return the names of a table's input columns; empty if the source is not a readable table."""
     if config.path is not None:
         with suppress(DataError), files.data_errors(config.path):
             if records.is_records(config.path):
@@ -88,7 +88,7 @@ def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
     """Return a fingerprint of each example or media file, without holding the examples in memory.
 
     Raises:
-        ValueError: They are missing or corrupt.
+        ValueError: The examples are missing or corrupt.
     """
     try:
         with files.data_errors(path):

@@ -1,7 +1,7 @@
 """The example store: an SQLite database that an application writes while a device reads it.
 
-The database has a rollback journal and not a write-ahead log. So a reader needs no write access, and a deleted example
-stays in no log. A reader blocks writers, so it reads a few examples in each transaction.
+The database has a rollback journal and not a write-ahead log. So a reader needs no write access, and no log retains a
+deleted example. A reader blocks writers, so it reads a few examples in each transaction.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from fleetfed.shared.model.arrays import Array
 
 DATABASE_FILE_NAME: Final = "examples.db"
 SCHEMA_VERSION: Final = 1
-"""Additions to `SCHEMA_SQL` keep this number, because applications and devices are upgraded separately."""
+"""Do not increment this for additions to `SCHEMA_SQL`, because applications and devices are upgraded separately."""
 SCHEMA_SQL: Final = f"""
 CREATE TABLE examples (id INTEGER PRIMARY KEY AUTOINCREMENT, time REAL NOT NULL, class, arrays BLOB NOT NULL);
 CREATE INDEX by_time ON examples (time);
@@ -82,7 +82,7 @@ def keep_seconds(connection: sqlite3.Connection) -> float:
 
 
 def oldest_kept(connection: sqlite3.Connection) -> float:
-    """Return the unix time before which a device uses no example. This erases nothing, so it trusts any clock."""
+    """Return the unix time of the oldest usable examples. Nothing is erased here, so a wrong clock does no harm."""
     seconds = keep_seconds(connection)
     return time.time() - seconds if seconds else -math.inf
 
@@ -94,36 +94,36 @@ def batches(directory: Path, intake: Intake) -> Iterator[SourcedBatch]:
         DataError: The store is empty, corrupt or not readable.
     """
     with _connect_for_reading(directory) as connection:
-        # Examples that are added meanwhile are left for the next load, so that this one ends.
+        # Examples that are added meanwhile are left for the next load, so that this load terminates.
         oldest = oldest_kept(connection)
         [(end,)] = connection.execute("SELECT max(id) FROM examples WHERE +time >= ?", (oldest,)).fetchall()
         query = "SELECT id, time, arrays FROM examples WHERE id > ? AND id <= ? AND +time >= ? ORDER BY id LIMIT ?"
         last_id = 0
         last_intact_id = 0
-        count = 1
+        batch_size = 1
         corrupt_error = ConfigError(f"{directory}: an example is corrupt. If many are, rename the directory")
         while last_id < min(end or 0, last_intact_id + _MAX_ID_GAP):
             try:
-                rows = connection.execute(query, (last_id, end, oldest, count)).fetchall()
+                rows = connection.execute(query, (last_id, end, oldest, batch_size)).fetchall()
             except sqlite3.DatabaseError as error:
                 if getattr(error, "sqlite_errorname", "") != "SQLITE_CORRUPT":
                     raise
                 # Advance one id at a time to find the end of a corrupt page.
-                if count == 1:
+                if batch_size == 1:
                     last_id += 1
                     intake.skip(corrupt_error)
-                count = 1
+                batch_size = 1
                 continue
             if not rows:
-                # A corrupt id ends a query early.
+                # A corrupt id can end a query early, so step past it.
                 last_id += 1
             examples = []
-            for number, added_at, packed in rows:
-                last_id = max(number, last_id + 1)
+            for example_id, added_at, packed in rows:
+                last_id = max(example_id, last_id + 1)
                 try:
-                    examples.append(_Example(unpack(packed), (number, added_at)))
+                    examples.append(_Example(unpack(packed), (example_id, added_at)))
                     last_intact_id = last_id
-                    count = min(count + 1, 1 + _BATCH_BYTES // len(packed))
+                    batch_size = min(batch_size + 1, 1 + _BATCH_BYTES // len(packed))
                 except ValueError:
                     intake.skip(corrupt_error)
             for _, same_shape in itertools.groupby(examples, _Example.shapes):
@@ -166,7 +166,8 @@ def _select(directory: Path, columns: str) -> Fingerprints:
 
 @contextmanager
 def _connect_for_reading(directory: Path) -> Iterator[sqlite3.Connection]:
-    # With write access, a reader rolls back an interrupted transaction. Without it, SQLite opens the file read-only.
+    # `mode=rw` lets a reader roll back an interrupted transaction. Without write access, SQLite falls back to
+    # read-only.
     address = f"{(directory / DATABASE_FILE_NAME).absolute().as_uri()}?mode=rw"
     try:
         with closing(

@@ -32,7 +32,7 @@ class Targets:
 
     Args:
         card: the model's card. Without one, labels may be class indices, class names or other numbers, or be missing.
-        output: the one output whose labels are read; None for all.
+        output: the single output whose labels are read; None for all.
 
     Attributes:
         card: the model's card, or None.
@@ -41,7 +41,7 @@ class Targets:
         is_multi_output: whether targets are named by output, because the model has several outputs.
         names: the class names. Without a model, they are collected in order of appearance.
         notes: notes for the user on labels that `fit` did not use.
-        unknown_class_count: the number of labels so far that are names, but not of any of the model's classes.
+        unknown_class_count: the number of labels so far that name a class that the model does not have.
     """
 
     def __init__(self, card: ModelCard | None = None, output: Output | None = None) -> None:
@@ -85,7 +85,7 @@ class Targets:
     def number(self, label: object, *, remedy: str = "", count: int = 1) -> float:
         """Return the class of one label, which is an integer (possibly written as ``5.0``) or a class name.
 
-        Without a model it may be any other number too, which is returned as it is. ``remedy`` replaces the advice for
+        Without a model, any other number is allowed too, and is returned unchanged. ``remedy`` replaces the advice for
         an index that is out of range. ``count`` is the number of examples with this label.
 
         Raises:
@@ -145,13 +145,13 @@ class Targets:
 
         Args:
             y: labels along the first axis; None for none.
-            examples: how many there are.
+            examples: the number of examples.
             where: the source of the labels, for messages.
 
         Returns:
-            Class indices or other numbers, shape (examples, *target_shape); shape (examples, 0) for none. Targets with
-            several values each keep their dtype, since they may be as large as the examples; see `dtype_of`. Those
-            of several outputs are a structured array.
+            Class indices or other numbers, shape (examples, *target_shape); shape (examples, 0) for none. If an example
+            has several target values, they keep their dtype to save memory; see `dtype_of`. Several outputs give a
+            structured array.
 
         Raises:
             DataError: the labels do not fit the model's task.
@@ -186,7 +186,7 @@ class Targets:
         return self._as_numbers(y, where)
 
     def _uses_labels(self, y: Array, where: str) -> bool:
-        """Return whether labels are targets.
+        """Return whether the labels are used as training targets.
 
         An autoencoder's labels may only mark examples, for instance as anomalies.
         """
@@ -264,7 +264,7 @@ class Targets:
     def _check_first_class(self, y: Array, where: str) -> None:
         """Reject labels that start at 1.
 
-        Skipping only the highest would leave all other examples in the wrong class.
+        Merely skipping the examples with the out-of-range label would leave all other examples in the wrong class.
         """
         if self._off_by_one_count > max(1, y.size / self._classes / 4) and y.all():
             problem = f"the label {self._classes} is not one of the model's classes (0 to {self._classes - 1})"
@@ -311,7 +311,7 @@ class Targets:
 
 
 def _numbers_by_name(names: list[str]) -> dict[str, int]:
-    """Map each lowercase name to its class. A list of synonyms such as "tabby, cat" also matches its first."""
+    """Map each lowercase name to its class. A list of synonyms such as "tabby, cat" also matches "tabby"."""
     by_full_name: dict[str, int] = {}
     by_first_synonym: dict[str, int] = {}
     for number, name in enumerate(names):

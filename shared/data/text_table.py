@@ -92,9 +92,9 @@ class TextTable:
     Args:
         where: name of the file, for messages.
         text: the text, positioned at its start.
-        key: name of a column, which distinguishes a header from a comment.
-        remedy: what to do if the column has another name.
-        needed: whether the table must have the column.
+        key: name of an expected column. It distinguishes a header from a comment.
+        remedy: the advice in the error message if the ``key`` column is missing.
+        needed: whether the table must have the ``key`` column.
 
     Attributes:
         names: the column names, without surrounding whitespace.
@@ -102,7 +102,7 @@ class TextTable:
         notes: a note for the user if the last line is incomplete.
 
     Raises:
-        ConfigError: it is not text, or has no such column.
+        ConfigError: the file is not text, or lacks the ``key`` column.
     """
 
     def __init__(self, where: str, text: TextIO, *, key: str, remedy: str = "", needed: bool = True) -> None:
@@ -119,7 +119,7 @@ class TextTable:
         """Return the index of a column, ignoring case; None if there is no such column.
 
         Raises:
-            ConfigError: there are two.
+            ConfigError: several columns have this name.
         """
         matches = [index for index, column_name in enumerate(self.names) if column_name == name]
         if not matches:
@@ -134,7 +134,7 @@ class TextTable:
     def rows(
         self, on_error: Callable[[ConfigError], None] = _reject, start: int = 0
     ) -> Iterator[tuple[int, list[str]]]:
-        """Yield each row's line number and cells, as many as there are names.
+        """Yield each row's line number and cells, one cell per column.
 
         Args:
             on_error: called for a row that is truncated or has the wrong number of cells. By default, the error is
@@ -153,7 +153,7 @@ class TextTable:
             if len(cells) == len(self.names) + 1 and not cells[-1].strip():
                 # Some loggers end every line but the header with a separator.
                 del cells[-1]
-            # R writes the name of each row, in quotes, and no column name for it. It writes numbers without quotes.
+            # R starts each row with a quoted row name that has no column in the header. A majority vote detects this.
             extra = len(cells) - len(self.names)
             if extra == 0:
                 named_row_votes -= 1
@@ -176,7 +176,7 @@ class TextTable:
     ) -> Iterator[tuple[str, list[str]]]:
         """Yield each row's text and cells.
 
-        A cell may have line breaks, but a truncated one must not absorb other rows.
+        A quoted cell may contain line breaks. If its closing quote was lost, it must not swallow the following rows.
         """
         pushed_back: deque[tuple[int, str]] = deque()
         row_lines: list[tuple[int, str]] = []
@@ -204,7 +204,7 @@ class TextTable:
             text = "".join(line for _, line in row_lines)
             self._line, first_line = row_lines[0]
             self._line_is_complete = first_line.endswith("\n")
-            # After a power cut some file systems hold zeros where the last lines were to be.
+            # After a power cut some file systems hold zeros in place of the last lines.
             if "\0" in text:
                 problem = "the line is corrupt (null bytes) or too long"
             elif len(row_lines) > 1 and (
@@ -251,7 +251,7 @@ class TextTable:
     def _read_header(self, key: str, remedy: str, *, needed: bool) -> None:
         declared_separator = ""
         for number, line in self._lines:
-            # A logger whose first write was lost starts again after the zeros.
+            # A logger whose first write was lost continues after the zeros, so strip them.
             self._line = number
             text = line.lstrip("\0").strip()
             if text.startswith("PK\x03\x04"):

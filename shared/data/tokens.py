@@ -33,7 +33,7 @@ def next_tokens(inputs: Mapping[str, Array], labels: Array | None, where: str) -
 
     Args:
         inputs: The model's inputs by name.
-        labels: The tokens, with `IGNORED_LABEL` for those that are not learned. None learns all that are not masked.
+        labels: The tokens, with `IGNORED_LABEL` for those that are not learned. With None, all unmasked are learned.
         where: The source of the examples, for messages.
 
     Raises:

@@ -18,7 +18,7 @@ def is_dataset(value: object) -> bool:
 
 
 def from_tensor(value: Any) -> Any:
-    """Return a PyTorch tensor as an array, and any other value as it is."""
+    """Return a PyTorch tensor as an array, and any other value unchanged."""
     torch = sys.modules.get("torch")
     if torch is not None and torch.is_tensor(value):
         return value.numpy(force=True)
@@ -29,8 +29,8 @@ def from_tensor(value: Any) -> Any:
 def batches(source: Any, seed: int) -> Iterator[Iterator[Any]]:
     """Provide one pass over a dataset or loader.
 
-    Random transforms give the same result in every pass. Examples are held out by their content, so a held-out example
-    would otherwise be trained on in the next round.
+    The seed makes random transforms give the same result in every pass. Examples are held out by their content, so
+    without it a held-out example could be trained on in the next round.
     """
     from fleetfed.shared.model.torch_graph import seeded
 
@@ -42,9 +42,9 @@ def _read(source: Any) -> Iterator[Any]:
     from torch.utils import data
 
     if not isinstance(source, data.DataLoader):
-        indexed = isinstance(source, Sized) and not isinstance(source, data.IterableDataset)
+        is_indexable = isinstance(source, Sized) and not isinstance(source, data.IterableDataset)
         examples = source
-        if indexed:
+        if is_indexable:
             examples = (source[index] for index in range(len(source)))
         for example in examples:
             if isinstance(example, tuple | list):
@@ -52,7 +52,7 @@ def _read(source: Any) -> Iterator[Any]:
             else:
                 yield _with_batch_axis(example)
     elif source.batch_size and type(source.sampler) in (data.RandomSampler, data.SequentialSampler):
-        # The trainer shuffles, and `drop_last` would drop the same examples in every round.
+        # Rebuild the loader without options: the trainer shuffles, and `drop_last` would always drop the same examples.
         yield from data.DataLoader(source.dataset, source.batch_size, collate_fn=source.collate_fn)
     else:
         yield from source
@@ -67,7 +67,7 @@ def _with_batch_axis(value: Any) -> Any:
 def _as_batch(item: Any) -> Any:
     if not isinstance(item, tuple | list):
         return item
-    # A third value could be a mask, an index or a weight.
+    # A third value could be a mask, an index or a weight, so do not guess.
     if len(item) > 2:
         raise ValueError(
             f"an example has {len(item)} values, expected x or (x, y). Return a dictionary with the arguments of "

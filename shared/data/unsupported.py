@@ -74,7 +74,7 @@ def explain_file(path: Path, head: bytes) -> str:
 
     Args:
         path: the file's path.
-        head: its first `HEAD_BYTES` bytes, after gzip.
+        head: the file's first `HEAD_BYTES` bytes, after any gzip decompression.
     """
     for signature, name, remedy in _FORMAT_SIGNATURES:
         if re.match(signature, head, re.DOTALL):

@@ -15,7 +15,7 @@ def fit_weights(w: Array | None, card: ModelCard | None, where: str) -> Array | 
 
     Args:
         w: one weight per example, or per step of an example; a structured array for weights by output; or None.
-        card: the model's card. Without one, the weights are returned as they are.
+        card: the model's card. Without one, the weights are returned unchanged.
         where: the source of the weights, for messages.
 
     Raises:

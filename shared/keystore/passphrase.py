@@ -18,7 +18,7 @@ FILE_ENV_VARIABLE: Final = "FLEETFED_PASSPHRASE_FILE"
 """The environment variable that names a file with the passphrase, for scripts."""
 _ARGON2_PASSES = 3
 _ARGON2_MEMORY_BYTES = 256 << 20
-"""libsodium's moderate limits. They are part of the file format."""
+"""libsodium's moderate limits. Changing them would make existing key files unreadable."""
 
 
 def encrypt(seed: bytes, passphrase: str) -> bytes:
@@ -44,7 +44,7 @@ def choose(file: str | None) -> str:
     """Return a new passphrase, which is read from ``file`` or typed twice.
 
     Raises:
-        ConfigError: it is empty or unavailable, or the two entries differ.
+        ConfigError: the passphrase is empty or unavailable, or the two entries differ.
     """
     first, second = (
         ask(description, file, "pass it in a file") for description in ("a new passphrase", "the new passphrase again")

@@ -23,7 +23,7 @@ _KEY_ATTRIBUTES: Final = "fixedtpm|fixedparent|userwithauth|noda"
 _CREATE_PRIMARY_COMMAND: Final = (
     f"createprimary -C o -G ecc256:aes128cfb -a {_KEY_ATTRIBUTES}|sensitivedataorigin|restricted|decrypt -c parent"
 )
-"""The TPM derives the same key each time, so nothing has to be stored in it."""
+"""The TPM derives the same key each time, so no key has to be stored in the TPM."""
 _COMMAND_TIMEOUT_SECONDS: Final = 300
 
 
@@ -57,7 +57,7 @@ def describe() -> str:
         _run(directory, "read the endorsement certificate", *steps)
         name = (directory / "name").read_bytes()
         der = (directory / "certificate").read_bytes()
-        # Some manufacturers pad the certificate.
+        # Some manufacturers pad the certificate, so cut it to the length in its DER header.
         return f"{name.hex()}\n{ssl.DER_cert_to_PEM_cert(der[: 4 + int.from_bytes(der[2:4])])}"
 
 
@@ -103,7 +103,7 @@ def _run(directory: Path, action: str, *commands: str, data: bytes = b"") -> byt
         try:
             output = _call(directory, action, command, data)
         finally:
-            # A TPM holds as few as three objects. Without a resource manager, they outlive the program.
+            # Flush loaded objects: a TPM may hold only three, and without a resource manager they outlive the program.
             _call(directory, action, "flushcontext -t", check=False)
     return output
 

@@ -25,9 +25,9 @@ def name_arrays(arrays: Sequence[Array], variances: Collection[int] | None = Non
     """Return the arrays under their labels.
 
     Args:
-        arrays: The list.
+        arrays: The model's arrays, in Flower's order.
         variances: The indices of batch normalizations' variances, which compression must not make negative. Each
-            follows its mean. By default, they are recognized by their position.
+            directly follows its mean in the list. By default, variances are recognized by their position.
     """
     names = [f"{index:04}.{array.dtype.name}{'' if array.ndim else '.scalar'}" for index, array in enumerate(arrays)]
     if variances is None:
@@ -62,16 +62,16 @@ def _keras_variances(arrays: Sequence[Array]) -> set[int]:
 
 
 def _variances_in(run: Sequence[Array]) -> Iterator[int]:
-    """Read a run from its end. Keras lists a scale or an offset or both, then a mean and a positive variance."""
+    """Yield the variances' indices, last first. Keras lists a scale and/or an offset, a mean, and then a variance."""
 
     def is_variance(index: int) -> bool:
-        # Ones are the initial scale of another normalization, and never a mean.
+        # The preceding vector must be a mean. A vector of ones is instead the initial scale of another normalization.
         return index >= 2 and bool(run[index].min() > 0) and not np.all(run[index - 1] == 1)
 
     last = len(run) - 1
     # The run may end with the two vectors of a layer normalization.
     candidates = [last, last - 2]
-    # Or it ends with the slopes of a PReLU. Two layer normalizations would have a scale where the offset is.
+    # It may also end with a PReLU's slopes. Two layer normalizations look alike, but `run[last - 3]` is positive.
     if last >= 3 and run[last - 3].min() <= 0:
         candidates.append(last - 1)
     while variances := [index for index in candidates if is_variance(index)]:
@@ -117,7 +117,7 @@ def positions(count: int) -> list[str]:
 
 def _read_header(file: bytes) -> tuple[int, dict[str, Any], dict[str, str]]:
     """Return where the values start, the tensors' entries, and the names by label if the arrays have names."""
-    # Devices do not have the safetensors library.
+    # Parse the header by hand, because devices do not have the safetensors library.
     start = 8 + int.from_bytes(file[:8], "little")
     header = json.loads(file[8:start])
     metadata = header.pop("__metadata__", {})

@@ -58,9 +58,9 @@ def identifier(name: str) -> str:
 
 
 def by_position(values: Any, examples: int, outputs: int = 0) -> Any:
-    """Return a list with one array per output as a dict with the keys "0", "1" and so on, and anything else as it is.
+    """Convert a list with one array per output to a dict with the keys "0", "1" and so on. Pass anything else through.
 
-    A list with as many rows as columns has a row for each example, unless the model has that many ``outputs``.
+    A square list is ambiguous. It is read as one row per example, unless its length equals ``outputs``.
     """
     if not isinstance(values, list | tuple) or any(v is not None and np.shape(v)[:1] != (examples,) for v in values):
         return values
@@ -70,13 +70,13 @@ def by_position(values: Any, examples: int, outputs: int = 0) -> Any:
 
 
 def output_named(key: str, outputs: Sequence[str]) -> str:
-    """Return the name of the output that a key means: a name as Keras has it, or a position from `by_position`."""
+    """Return the name of the output for a key, which is either its Keras name or a position from `by_position`."""
     positions = {str(index): name for index, name in enumerate(outputs) if key not in outputs}
     return positions.get(key, identifier(key))
 
 
 def part_of(values: Array, name: str) -> Array:
-    """Return one field of a structured array. A plain array has only one part, and is returned as it is."""
+    """Return one field of a structured array. A plain array has only one part, and is returned unchanged."""
     return values[name] if values.dtype.names else values
 
 
@@ -94,7 +94,7 @@ def check_finite(values: Array, description: str) -> Array:
         description: a description of the values and their source, for messages.
 
     Raises:
-        DataError: they are not numbers, or one of them is NaN, infinite or too large.
+        DataError: the values are not numbers, or one of them is NaN, infinite or too large.
     """
     if values.dtype.kind not in "biuf":
         raise DataError(DataProblem.UNREADABLE, f"{description} has dtype {values.dtype}, expected numbers")

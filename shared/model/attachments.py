@@ -1,6 +1,7 @@
-"""What an import appends to a trainable file, as the card describes it: the original file, and examples to rehearse.
+"""Model card entries for the data appended to an imported model: the original file and the rehearsal examples.
 
-Runtimes ignore these bytes, and patches do not touch them. They are not weights, so the card's hash covers them.
+Runtimes ignore these bytes, and patches do not touch them. The card's `graph` hash covers every byte except the
+weights, so it covers these bytes too.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ MAX_REHEARSAL_EXAMPLES: Final = 256
 MAX_REHEARSAL_BYTES: Final = 16 * limits.MIB
 ORIGINAL_LOGITS_INPUT: Final = "original_logits"
 IS_REHEARSED_INPUT: Final = "is_rehearsed"
-"""Two further inputs of a training step with rehearsal. Where the second is 1, the first replaces the target."""
+"""Extra inputs of a training step. For examples with ``is_rehearsed`` = 1, ``original_logits`` replaces the target."""
 
 _Tensor = Annotated[int, Range(0, 1 << 24)]
 _Scale = Annotated[float, Range(1e-6, 1e6)]
@@ -23,18 +24,18 @@ _Scale = Annotated[float, Range(1e-6, 1e6)]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Span:
-    """Some bytes of the trainable file, after its last weight.
+    """A byte range in the trainable file, after its last weight.
 
     Attributes:
-        offset: the position of the first one.
-        size: their number.
+        offset: the position of the first byte.
+        size: the number of bytes.
     """
 
     offset: Annotated[int, Range(0, limits.MAX_BLOB_BYTES)]
     size: Annotated[int, Range(1, limits.MAX_BLOB_BYTES)]
 
     def read(self, file: bytes | memoryview) -> bytes:
-        """Return a copy of them."""
+        """Return a copy of these bytes."""
         return bytes(file[self.offset : self.offset + self.size])
 
 
@@ -43,11 +44,11 @@ class OriginLayer:
     """The location of a trained layer in the original file.
 
     Attributes:
-        name: the prefix of its weights' names in the card.
-        weights: the number of each weight's tensor in the original, by its role, such as ``kernel``.
+        name: the prefix of the layer's weight names in the card.
+        weights: maps each weight's role, such as ``kernel``, to its tensor index in the original file.
         is_depthwise: whether the kernel's last axis indexes its filters, instead of the first.
-        keeps_scales: whether its scales must not change, because other operators depend on them.
-        filters: the filters that learn, in order; empty if all do. The card's weights have only those.
+        keeps_scales: whether the layer's quantization scales must not change, because other operators depend on them.
+        filters: the indices of the trained filters; empty if all are trained. The card's weights hold only these.
     """
 
     name: Annotated[str, Length(1, 100)]
@@ -62,13 +63,14 @@ class Origin:
     """The ordinary .tflite that a model was imported from, and into which its weights are written back.
 
     Attributes:
-        file: its bytes.
+        file: the location of the original's bytes in the trainable file.
         first_weights: the SHA-256 of the flat vector of weights right after the import.
         layers: the layers that learn.
-        inputs, outputs: the numbers of its tensors for the card's inputs and outputs. An SSD has three for its output:
-            the offsets, the probabilities and the anchors that its post-processing operator takes.
-        box_scales: what the four values of an object detector's boxes or offsets are divided by.
-        is_runnable: whether a plain runtime runs it on the card's inputs. A vendor's operator may follow the outputs.
+        inputs, outputs: the tensor indices in the original file of the card's inputs and outputs. An SSD detector has
+            three output tensors: the offsets, the probabilities and the anchors that its post-processing takes.
+        box_scales: the divisors for the four values of an object detector's boxes or offsets.
+        is_runnable: whether a standard TFLite runtime can run the original on the card's inputs. It cannot, for
+            example, if the file ends with a vendor's custom operator.
     """
 
     file: Span
@@ -85,9 +87,10 @@ class Rehearsal:
     """Examples on which every device trains too, with the original's answers as targets.
 
     Attributes:
-        x: their inputs, in the shape of the model's only input.
-        y: the original's logits for them, as float32 in the shape of the only output. For those that are held
-            out, only the order and the signs count. An object detector has its detections instead, as targets.
+        x: the examples' inputs, in the shape of the model's only input.
+        y: the original's logits, as float32 in the shape of the only output. For held-out examples, only the ranking
+            and the signs of the logits are used. For an object detector, ``y`` holds the original's detections in the
+            format of targets.
         dtype: the dtype of ``x``, which is the input's dtype, or ``uint8`` for bytes that devices scale.
         training: the number of examples that are trained on. These come first.
         held_out: the number of examples that only measure a version's agreement with the original.

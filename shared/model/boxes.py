@@ -1,6 +1,6 @@
 """A model card's description of an object detector.
 
-A *box* is its center x, its center y, its width and its height, as fractions of the picture from 0 to 1.
+A *box* is four numbers: center x, center y, width and height, as fractions of the picture from 0 to 1.
 
 - The output has the shape (candidates, 4 + classes): a box, and the probability of each class.
 - A target has the shape (`MAX_BOXES`, 5): a class and a box, as in a YOLO label file. Rows of zeros pad it.
@@ -14,7 +14,7 @@ from typing import Annotated, Final
 from fleetfed.shared.schema import Length, Range
 
 MAX_BOXES: Final = 64
-"""The limit on the labeled boxes of one picture."""
+"""The maximum number of labeled boxes in one picture."""
 MAX_CLASSES: Final = 4096
 MAX_DETECTIONS: Final = 300
 
@@ -24,14 +24,15 @@ class Objects:
     """The classes of an object detector, and how its candidates become detections.
 
     Attributes:
-        classes: their number, without a class for the background.
-        names: one per class, or none at all.
-        trained: the classes that learn, in order. The fleet labels all their objects.
-        trains_hidden_layers: whether layers that all classes share learn too.
-        threshold: the confidence from which the application uses a detection.
-        most_detections, min_score: the limits on a picture's detections.
+        classes: the number of classes, not counting the background.
+        names: the name of each class; empty if the classes have no names.
+        trained: the sorted indices of the classes that learn. Every object of these classes must be labeled.
+        trains_hidden_layers: whether the layers that all classes share are trained too.
+        threshold: the minimum score at which the application uses a detection.
+        most_detections: the maximum number of detections per picture.
+        min_score: candidates below this score are always dropped, whatever ``threshold`` is.
         most_overlap: the intersection over union above which a better detection suppresses another.
-        suppresses_across_classes: whether it also suppresses those of other classes.
+        suppresses_across_classes: whether a detection also suppresses overlapping detections of other classes.
     """
 
     classes: Annotated[int, Range(1, MAX_CLASSES)]
@@ -45,7 +46,7 @@ class Objects:
     suppresses_across_classes: bool = False
 
     def name_of(self, number: int) -> str:
-        """Return a class's name, or else its number."""
+        """Return a class's name, or else its index."""
         return self.names[number] if self.names else str(number)
 
     def fits(self, shape: tuple[int, ...]) -> bool:

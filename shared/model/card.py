@@ -37,11 +37,11 @@ TRAINABLE_SIGNATURES = (
     "train_adam",
     "train_sgd",
 )
-"""Every trainable file has these."""
+"""Every trainable file has these signatures."""
 INFERENCE_SIGNATURES = ("infer",)
-"""A file without the training functions has these; see `fleetfed model export`."""
+"""A file without the training functions has only these signatures; see `fleetfed model export`."""
 BASE_SIGNATURES = ("base", "head")
-"""A file with `Features` has these too."""
+"""A file with `Features` has these signatures too."""
 FEATURES_NAME = "base_features"
 """The name of a frozen base's outputs, in signatures and in structured arrays of examples."""
 MAX_FEATURE_VALUES = 1 << 22
@@ -56,7 +56,7 @@ class Task(StrEnum):
     """The kind of task that a model learns. It determines the targets and the metric."""
 
     CLASSIFICATION = "classification"
-    """One of several classes. A target is the number of a class, even if the model has a single sigmoid."""
+    """One of several classes. A target is a class index, even if the model has a single sigmoid."""
     MULTI_LABEL = "multi_label"
     """Any number of the classes; a target holds 0 or 1 for each."""
     REGRESSION = "regression"
@@ -86,13 +86,14 @@ class Scaling(StrEnum):
     """What a model does with the values of an input before its first layer with weights."""
 
     NONE = "none"
-    """Little or nothing: it needs values around 1."""
+    """Little or nothing: the model needs values around 1."""
     RAW = "raw"
-    """It takes large values as they are measured, such as pixels from 0 to 255, and scales them down itself."""
+    """The model takes large raw values, such as pixels from 0 to 255, and scales them down itself."""
     OTHER = "other"
-    """It normalizes them in another way."""
+    """The model normalizes the values in another way."""
     DEVICE = "device"
-    """Nothing: each device standardizes them first, with statistics of its own machines that never leave it."""
+    """Nothing: each device first standardizes the values with its own machines' statistics, which stay on the
+    device."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +101,7 @@ class Input:
     """One input of a model.
 
     Attributes:
-        name: the model's name for it. Data with several inputs uses this name too.
+        name: the input's name in the model. Data with several inputs uses this name too.
         shape: the shape of one example, without the batch axis.
         dtype: ``float32``, or ``int32`` for tokens and categories.
         range: the smallest and largest value of typical examples; empty if it is unknown.
@@ -111,7 +112,7 @@ class Input:
             A forecaster subtracts the window's last row instead of the mean.
         pixels: the values of black and white in a picture, if ``range`` and ``scaling`` do not give them.
         infers_pixels: whether ``pixels`` comes from an imported file, and not from the user.
-        quantized_range: the values that an imported 8-bit input for pictures can hold; else empty.
+        quantized_range: the range that an imported model's 8-bit picture input can hold; empty for other inputs.
     """
 
     name: Annotated[str, Length(1, 100)] = "x"
@@ -141,9 +142,9 @@ class Input:
 
     def takes_columns(self, names: Sequence[str]) -> bool:
         """Return whether these can be the `columns`: one distinct name for each value, and few enough for a card."""
-        distinct = {name.casefold() for name in names if 0 < len(name) <= 100}
+        distinct_names = {name.casefold() for name in names if 0 < len(name) <= 100}
         fits = len(names) <= _MAX_COLUMNS and len("".join(names).encode()) <= limits.MAX_MANIFEST_BYTES // 4
-        return fits and len(names) == len(distinct) == math.prod(self.shape)
+        return fits and len(names) == len(distinct_names) == math.prod(self.shape)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,14 +167,14 @@ class Output:
     """One output of a model, and its targets.
 
     Attributes:
-        name: the model's name for it, or ``y`` for the only one. Data with several targets uses this name too.
+        name: the output's name in the model, or ``y`` if it is the only one. Data with several targets uses it too.
         shape: the shape of one example, without the batch axis.
         task: what the output learns.
         loss: Keras's name of the training loss, for display.
         custom_loss: whether the loss is the user's own code.
         classes: number of classes; 0 if the task has none.
-        class_names: one per class, or none at all.
-        probabilities: whether it holds probabilities (else logits); False where there are no classes.
+        class_names: the name of each class; empty if the classes have no names.
+        probabilities: whether the output holds probabilities instead of logits; False if there are no classes.
         ignore_class: a label that counts neither in the loss nor in a metric, or None.
         padding: the steps that count neither in the loss nor in a metric, or None.
         autoencodes: whether the input is the target if the data has none.
@@ -181,8 +182,9 @@ class Output:
         next_token: whether each step's target is the following token of the input; see `fleetfed.shared.data.tokens`.
         custom_target: shape of one example's target if the task is `Task.CUSTOM`.
         steps: shape of one example's losses, such as one for each word or pixel. Each may have its own weight.
-        mean, std: constants with which the file scales back each value of a flattened regression output, or nothing.
-        objects: the classes of an object detector, or None. Its ``classes`` is 0, because it is not a classifier.
+        mean, std: constants with which the file unstandardizes each value of a flattened regression output; may be
+            empty.
+        objects: the classes of an object detector, or None. For such an output, ``classes`` is 0.
     """
 
     name: Annotated[str, Length(1, 100)] = field(default="y", metadata=codec.SPARSE)
@@ -216,7 +218,7 @@ class Output:
             case Task.RECONSTRUCTION | Task.NONE:
                 return None
             case Task.CLASSIFICATION:
-                # A score per class, or a sigmoid's single score, becomes the number of a class.
+                # A score per class, or a sigmoid's single score, corresponds to one class index.
                 return self.shape[:-1]
             case Task.MULTI_LABEL | Task.REGRESSION:
                 return self.shape
@@ -302,7 +304,7 @@ def main_output(outputs: Sequence[Output]) -> Output:
 
 
 def metric_of(outputs: Sequence[Output]) -> Metric:
-    """Return the metric that judges a model: its loss if that is custom or the sum of several."""
+    """Return the metric that judges a model: the loss itself if it is custom or the sum of several losses."""
     learning = [output for output in outputs if output.task is not Task.NONE]
     if len(learning) != 1 or learning[0].custom_loss or learning[0].task is Task.CUSTOM:
         return Metric.LOSS
@@ -319,7 +321,7 @@ def target_feeds(outputs: Sequence[Output]) -> dict[str, Output]:
 
 
 def weight_feeds(outputs: Sequence[Output]) -> dict[str, Output]:
-    """Return the outputs that take weights in addition to those of the examples, by the signatures' name for them."""
+    """Return the outputs that take their own sample weights, by the name of the signature input for those weights."""
     return {f"w_{output.name}": output for output in target_feeds(outputs).values() if output.steps or len(outputs) > 1}
 
 
@@ -351,9 +353,9 @@ class ModelCard:
         file_bytes: length of the file.
         inputs: at least one where there are signatures.
         outputs: what the model returns and learns.
-        series: the timed readings that make up its input, or None.
+        series: the timed readings that make up the input, or None.
         features: the outputs of its frozen base, if devices cache them.
-        is_pretrained: whether an import has kept a trained head. For other models, only the weights show that.
+        is_pretrained: whether an import has kept a trained head. Other models may be trained even if this is false.
         may_have_trained_base: whether a Keras model has a kernel whose training the weight table would not show,
             because the kernel is frozen or has no bias.
         added_classes: how many of the last classes the import has added to that head.
@@ -365,14 +367,20 @@ class ModelCard:
             padding.
         tensors: the weight table.
         kinds: how each tensor changes; empty where all are trained.
-        always_live: whether the trainer cannot freeze batch statistics, so that every round must average them.
+        always_live: whether batch statistics cannot be frozen, in which case every round must average them.
         local_base: SHA-256 of the frozen PyTorch tensors that the file leaves out; empty if it has all tensors.
-        clips: whether its training signatures can clip gradients (`optimizers`).
-        optimizer: what the model was compiled with, or None.
+        clips: whether the training signatures can clip gradients (`optimizers`).
+        optimizer: the optimizer that the model was compiled with, or None.
         signatures: names of the .tflite's signatures, sorted: `TRAINABLE_SIGNATURES` and any more, or
             `INFERENCE_SIGNATURES` alone; empty for a ``.safetensors``.
         layout: `WeightTable.layout_hash` of the tensors.
         graph: `WeightTable.graph_hash` of the file.
+
+    Examples:
+        >>> import fleetfed
+        >>> card = fleetfed.simulate("digits", "data", rounds=1, progress=False).card
+        >>> card.name, card.input_shape, card.classes
+        ('digits', (8, 8, 1), 10)
     """
 
     format: Annotated[int, Range(CARD_FORMAT_VERSION, CARD_FORMAT_VERSION)] = CARD_FORMAT_VERSION
@@ -458,7 +466,7 @@ class ModelCard:
 
     @property
     def is_detector(self) -> bool:
-        """Whether the only output reconstructs the only input. With a custom loss, it may hold something else."""
+        """Whether this is an anomaly detector: an autoencoder whose only output has the size of its only input."""
         sizes = [math.prod(model_input.shape) for model_input in self.inputs]
         return self.autoencoder and len(self.outputs) == 1 and sizes == [math.prod(self.output.shape)]
 
@@ -474,7 +482,7 @@ class ModelCard:
 
     @property
     def names_faults(self) -> bool:
-        """Whether this is a classifier that sees each machine relative to its normal readings."""
+        """Whether this is a fault classifier whose inputs are standardized by each machine's normal readings."""
         return self.scales_on_device and self.normal_class is not None
 
     @property
@@ -533,16 +541,15 @@ class ModelCard:
         """Read a card from bytes of a peer or a file.
 
         Raises:
-            RemoteProtocolError: `PACKET_TOO_LARGE_CODE`, `MALFORMED`, `UNKNOWN_VERSION` or `OUT_OF_RANGE`, and nothing
-                else.
+            RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, `UNKNOWN_VERSION` or `OUT_OF_RANGE`, and nothing else.
         """
         return _decode(bytes(data))
 
     def validate(self) -> None:
-        """Check what the fields' own bounds cannot: that they agree with each other.
+        """Check that the fields agree with each other. The schema checks only each field's own bounds.
 
         Raises:
-            RemoteProtocolError: `MALFORMED`, or `PACKET_TOO_LARGE_CODE` from `WeightTable.validate`.
+            RemoteProtocolError: `MALFORMED`, or `TOO_LARGE` from `WeightTable.validate`.
         """
         if not set(self.name) <= set("abcdefghijklmnopqrstuvwxyz0123456789_-"):
             raise _malformed(f"the name {self.name!r} is invalid")
@@ -678,7 +685,7 @@ class ModelCard:
         raise ConfigError(f"model {self.name}: {problem}. Use a model and a card from the same build")
 
 
-# A device reads the same card six times in a round.
+# Cached, because a device reads the same card six times in a round.
 @lru_cache(maxsize=2)
 def _decode(data: bytes) -> ModelCard:
     codec.check_format(

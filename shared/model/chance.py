@@ -1,4 +1,4 @@
-"""Detect a trained classifier at chance level, which means its input differs from its training input. Pure."""
+"""Detect a trained classifier that scores at chance level, a sign of inputs unlike its training data. Pure."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def has_trained_head(file: bytes, card: ModelCard) -> bool:
 
 
 def tags_sound(card: ModelCard) -> bool:
-    """Return whether a model is a trained one that gives a clip several labels, as YAMNet does."""
+    """Return whether a model is a pretrained multi-label audio classifier, such as YAMNet."""
     return card.is_pretrained and _takes_sound(card) and len(card.outputs) == 1 and card.task is Task.MULTI_LABEL
 
 

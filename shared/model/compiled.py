@@ -12,7 +12,7 @@ from fleetfed.shared.wire.messages import Optimizer, Training
 
 Rate = Annotated[float, Range(1e-9, 1e3)]
 Schedule = Annotated[dict[str, Rate], Length(1, 1000)]
-"""The learning rate from each of these rounds on. The keys are strings, as in TOML."""
+"""Maps a round to the learning rate that applies from that round on. The keys are strings, as in TOML."""
 
 _DEFAULT_ADAM_LEARNING_RATE: Final = 0.001
 _SCHEDULE_SAMPLE_ROUNDS: Final = (*range(1, 500), *(round(500 * 1.02**step) for step in range(385)))
@@ -88,7 +88,7 @@ def as_schedule(function: Callable[[int], Any]) -> dict[str, float]:
     schedule: dict[str, float] = {}
     last_rate = None
     for round_ in _SCHEDULE_SAMPLE_ROUNDS:
-        # A decay ends at 0, which is not a valid learning rate.
+        # Clamp the rate: a decay may end at 0, which is not a valid learning rate.
         if (rate := max(float(function(round_ - first_round_offset)), 1e-9)) != last_rate:
             schedule[str(round_)] = last_rate = rate
     return schedule

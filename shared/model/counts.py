@@ -3,7 +3,7 @@
 A `CountQuery` fixes the layout of the vector. In order:
 
 ==========================  ===================================================================================
-targets                     targets that count: examples, or their pixels or tokens without the padding
+targets                     the number of targets: examples, or their pixels or tokens without the padding
 log_loss                    sum of the targets' cross-entropy, in nats
 cells (classes, classes)    the confusion matrix, with a row for each true class; or else
 cells (classes, 2, 2)       each class's confusion matrix against all others, ``[[tn, fp], [fn, tp]]``
@@ -46,11 +46,11 @@ class Counts:
     """The counts of one device or of many.
 
     Attributes:
-        query: Their layout.
+        query: The layout of ``values``.
         values: The counts, of shape (query.size,).
         devices: The number of devices that counted, or 0 for a validation set.
-        noise: The standard deviation of the DP noise on each value, or 0. Values with noise have no unit, and may be
-            negative.
+        noise: The standard deviation of the DP noise on each value, or 0. Noisy values are meaningful only as ratios,
+            and may be negative.
     """
 
     query: CountQuery
@@ -87,7 +87,7 @@ def check_metrics(card: ModelCard, metrics: Iterable[Metric]) -> None:
     """Reject metrics that a model does not have.
 
     Raises:
-        ConfigError: It lacks one of them.
+        ConfigError: The model lacks one of the metrics.
     """
     available = dict.fromkeys((card.metric, Metric.LOSS, *countable(card.output)))
     for metric in metrics:
@@ -181,8 +181,9 @@ def _probabilities(scores: Numbers, card: ModelCard) -> Numbers:
 def _bins(probabilities: Numbers, query: CountQuery) -> NDArray[np.intp]:
     """Return the bin of each probability.
 
-    Evenly spaced bins would put all scores of a confident model into two. These are evenly spaced in the inverse
-    hyperbolic sine of the logit, so they are narrow around chance level and still separate 0.999 from 0.9999.
+    Evenly spaced bins would put all scores of a confident model into two bins. So the bins are evenly spaced in the
+    inverse hyperbolic sine of the logit instead. They are narrow around chance level and still separate 0.999 from
+    0.9999.
     """
     odds = probabilities / (1 - probabilities) * (1 if query.multi_label else query.classes - 1)
     position: Numbers = np.arcsinh(np.log(odds) / _LINEAR_LOGIT_RANGE) / math.asinh(MAX_LOG_LOSS / _LINEAR_LOGIT_RANGE)

@@ -1,7 +1,7 @@
 """Match an object detector's detections with labels, and compute F1, AP50, precision and recall. Pure.
 
-AP50 is COCO's average precision at an intersection over union of 0.5. Only the trained classes count, because the
-objects of the others may lack labels.
+AP50 is COCO's average precision at an intersection over union of 0.5. Only the trained classes count, because objects
+of other classes may lack labels.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ def _count(picture: Matches, objects: Objects) -> BoxCounts:
     detections = picture.detections
     reported = detections[(detections["score"] >= objects.threshold) & np.isin(detections["label"], objects.trained)]
     true_positives = int(reported["is_right"].sum())
-    labels = int(np.isin(picture.labels, objects.trained).sum())
-    return BoxCounts(true_positives, len(reported) - true_positives, labels - true_positives)
+    label_count = int(np.isin(picture.labels, objects.trained).sum())
+    return BoxCounts(true_positives, len(reported) - true_positives, label_count - true_positives)
 
 
 def f1_score(pictures: Sequence[BoxCounts] | Array) -> float:
@@ -100,7 +100,7 @@ def _match(detected: Array, labels: Array) -> Matches:
 
 
 def measure_matches(pictures: Sequence[Matches], objects: Objects) -> Measurement:
-    """Return the scores of each trained class, and their unweighted means over the classes that have them.
+    """Return the scores of each trained class, and their unweighted means over the classes where they are defined.
 
     The overall F1 is `f1_score` instead of a mean. All scores except AP50 use the model's threshold. A class without
     labels has no AP50 and no recall.
@@ -136,7 +136,7 @@ def _score_class(detections: Array, labels: int, threshold: float) -> dict[str, 
 
 
 def _average_precision(is_right: Array, labels: int) -> float:
-    """Return the mean, over 101 recalls, of the best precision with at least that recall."""
+    """Return the mean, over 101 recall levels, of the best precision with at least that recall."""
     true_positives = np.cumsum(is_right)
     precisions = np.append(true_positives / np.arange(1, len(true_positives) + 1), 0.0)
     best = np.maximum.accumulate(precisions[::-1])[::-1]

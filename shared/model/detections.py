@@ -17,7 +17,7 @@ SAME_OBJECT_MIN_IOU: Final = 0.5
 
 
 def decode(tensors: Sequence[Array], scales: Sequence[float], classes: int) -> NDArray[np.float32]:
-    """Return one picture's candidates, from the real values of the tensors in `Origin.outputs`.
+    """Return one picture's candidates, from the dequantized values of the tensors in `Origin.outputs`.
 
     Raises:
         ValueError: the tensors have other shapes.
@@ -83,7 +83,7 @@ def as_target(candidates: Array, objects: Objects) -> NDArray[np.float32]:
 
 
 def agreement(outputs: Array, targets: Array, objects: Objects) -> float:
-    """Return the fraction of two models' detections that both have. ``targets`` come from `as_target`."""
+    """Return the fraction of detections on which two models agree. ``targets`` come from `as_target`."""
     has_partner: list[bool] = []
     for candidates, target in zip(outputs, targets, strict=True):
         new = labeled(as_target(candidates, objects))

@@ -31,7 +31,7 @@ def check_examples(card: ModelCard, x: Array) -> None:
     """Check that there are examples, and that they have the shape and dtype of the model's inputs.
 
     Raises:
-        ConfigError: they do not.
+        ConfigError: there are no examples, or they do not fit the inputs.
     """
     inputs = _inputs(card, x)
     if len(inputs) > 1 or has_features(card, x):
@@ -77,7 +77,7 @@ def _check_target(output: Output, y: Array, count: int) -> None:
     if not fits or not np.issubdtype(y.dtype, np.integer):
         raise ConfigError(f"expected {count} integer labels, got {y.dtype} of shape {y.shape}")
     labels = y if output.ignore_class is None else y[y != output.ignore_class]
-    # A label outside the classes would count as an example without a class: loss 0, a wrong gradient.
+    # The model file would silently accept an out-of-range label, with a loss of 0 and a wrong gradient.
     if labels.size and (labels.min() < 0 or labels.max() >= output.classes):
         raise ConfigError(f"labels must be between 0 and {output.classes - 1}, got {labels.min()} to {labels.max()}")
 

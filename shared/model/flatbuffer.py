@@ -1,7 +1,7 @@
 """Read the tables of an untrusted FlatBuffer, and check every offset.
 
-The ``flatbuffers`` package checks none, and tflite-runtime does not install it. A field's number is its position in the
-schema's table, where a union takes two. See https://flatbuffers.dev/internals/.
+The ``flatbuffers`` package checks no offsets, and tflite-runtime does not install it. A field's number is its position
+in the schema's table, where a union takes two positions. See https://flatbuffers.dev/internals/.
 """
 
 from __future__ import annotations

@@ -36,7 +36,8 @@ Floats = NDArray[np.float32]
 Array = NDArray[Any]
 
 _MIN_SAMPLE_WEIGHT: Final = np.float32(1e-20)
-"""Replaces a weight of 0, which marks padding. A real example still counts in batch statistics, as it does in Keras."""
+"""Replaces a sample weight of 0, since 0 marks padding. The example then still counts in batch statistics, as in
+Keras."""
 
 
 class Evaluation(NamedTuple):
@@ -46,8 +47,8 @@ class Evaluation(NamedTuple):
         loss_sum: the sum of the examples' losses.
         score_sum: the sum of the examples' metrics (see `Metric`).
         examples: number of examples.
-        steps: mean number of steps per example that count in the metric; 1 for a model that masks none.
-        boxes: an object detector's counts for each picture. Its ``score_sum`` is their F1 times ``examples``.
+        steps: mean number of unmasked steps (such as tokens) per example; 1 for a model without masking.
+        boxes: an object detector's counts for each picture. ``score_sum`` is then the overall F1 times ``examples``.
     """
 
     loss_sum: float
@@ -72,17 +73,20 @@ class Evaluation(NamedTuple):
 class Model:
     """One model file in one interpreter: weights, anchor and the optimizer's slots live in it.
 
-    The initial weights and the anchor, toward which `Optimizer.proximal` pulls, are the weights in the file or the last
-    ones passed to `set_weights`. The class is not thread-safe.
+    The *anchor* is the set of weights toward which `Optimizer.proximal` pulls. The weights and the anchor start from
+    the file's weights, and `set_weights` replaces both. The class is not thread-safe.
 
     Examples ``x`` are an array of shape (n, *shape) for a model with one input, float32 or int32 as the card specifies.
-    For several inputs they are a structured array of shape (n,) with a field per input. Targets ``y`` are class indices
-    [n, *target_shape] for classification, else float32 [n, *target_shape]; those of a reconstruction have the shape (n,
-    0), as the target is the input. For several outputs they are a structured array with a field per output.
-    To rehearse in training, such an array also has the fields `ORIGINAL_LOGITS_INPUT` and `IS_REHEARSED_INPUT`.
+    For several inputs they are a structured array of shape (n,) with a field per input.
 
-    If the card has `Features`, ``x`` may instead be a structured array with the inputs that these name, followed by the
-    field `FEATURES_NAME` with the result of `features`. The frozen base then does not run.
+    Targets ``y`` have the shape (n, *target_shape). They are class indices for classification, and otherwise float32.
+    For a reconstruction, ``y`` has the shape (n, 0), because the target is the input. For several outputs, ``y`` is a
+    structured array with a field per output.
+    To rehearse in training, ``y`` is structured and also has the fields `ORIGINAL_LOGITS_INPUT` and
+    `IS_REHEARSED_INPUT`.
+
+    If the card has `Features`, ``x`` may instead be a structured array with the inputs in `Features.inputs`, followed
+    by the field `FEATURES_NAME`, which holds the result of `features`. The frozen base then does not run.
 
     Sample weights ``w`` are float32 of shape (n,) or [n, *steps] (see `Output`), or a structured array of these with a
     field for some of the outputs. As in Keras, a batch's loss is the weighted sum divided by the number of examples.
@@ -92,13 +96,13 @@ class Model:
 
     Args:
         source: path of the .tflite (mapped, not read), or its bytes.
-        card: its card.
+        card: the file's card.
         num_threads: the runtime's thread count. More than one rarely helps models of this size.
         delegate: whether the runtime may use XNNPACK, which is faster but needs more memory.
         module: the PyTorch module that runs a file without a graph (see `torch_graph`); None for none.
 
     Raises:
-        ConfigError: no runtime is installed, or the file is not the card's.
+        ConfigError: no runtime is installed, or the file does not match the card.
     """
 
     def __init__(
@@ -138,7 +142,7 @@ class Model:
                 slots.
             order: indices into ``x`` in the order of training, usually a permutation; may leave some out. The last
                 batch may be short: it is padded with examples of weight 0, which change nothing.
-            w: sample weights, see `Model`; None for equal ones.
+            w: sample weights, see `Model`; None for equal weights.
 
         Returns:
             Mean loss over ``order``. Each example's loss is taken before its step. It is not finite if training
@@ -179,7 +183,7 @@ class Model:
             parts.append(Evaluation(float(result["loss"]), float(result["score"]), batch.examples, steps, boxes))
         total = Evaluation.total(parts)
         if self.card.has_error_in_percent and len(x):
-            # Only the card knows the ranges. The file's own score adds up the channels' units.
+            # The file's own score mixes the channels' units. Recompute it in percent of the ranges in the card.
             errors = score_examples(self.card, self.infer(x, chunk=chunk), x, y)
             return total._replace(score_sum=float(errors.sum()))
         return total
@@ -210,7 +214,7 @@ class Model:
     def features(self, x: Array) -> Floats:
         """Run the frozen base of a model whose card has `Features`.
 
-        It takes one example at a time. That needs little memory, and no bit of a result depends on another example.
+        It takes one example at a time. That needs little memory, and makes each result independent of the batch.
 
         Args:
             x: examples, see `Model`.
@@ -226,15 +230,15 @@ class Model:
         return np.concatenate([self._run("base", **feed)[FEATURES_NAME] for feed in feeds])
 
     def after_base(self, x: Array) -> Array:
-        """Return examples with their `features` as `Model` describes it, or unchanged if the card has none."""
+        """Return the examples with their `features` (see `Model`), or unchanged if the model has no frozen base."""
         if self.card.features is None or has_features(self.card, x):
             return x
         return join({name: part_of(x, name) for name in self.card.features.inputs} | {FEATURES_NAME: self.features(x)})
 
     def gradients(self, x: Array, y: Array, w: Array, *, optimizer: Optimizer | None = None) -> tuple[float, Floats]:
-        """Return the loss and gradient of one training batch. The weights stay, and anchor and slots are reset.
+        """Return the loss and gradient of one training batch. This keeps the weights, but resets anchor and slots.
 
-        After the first step of plain descent at the rate 1, the optimizer's slots are the gradients, so no separate
+        After one step of plain SGD with learning rate 1, the optimizer's slots are the gradients, so no separate
         signature is needed.
 
         Args:
@@ -296,7 +300,7 @@ class Model:
         Args:
             optimizer: the optimizer that the state belongs to.
             flat: what `get_slots` returned.
-            steps: how many steps it has seen.
+            steps: the number of training steps that led to this state.
 
         Raises:
             ConfigError: ``flat`` has another shape or dtype.
@@ -340,7 +344,7 @@ class Model:
 
     def _run(self, signature: str, **inputs: Array) -> dict[str, Any]:
         # LiteRT's aarch64 wheels (1.4 to 2.4) overwrite the heap when an input has no axis. Other wheels do not, so
-        # without this line only a 64-bit ARM device would show the mistake.
+        # without this assertion only a 64-bit ARM device would reveal a scalar input.
         assert all(value.ndim for value in inputs.values()), f"{signature} was given a scalar"
         result: dict[str, Any] = self._runner(signature)(**inputs)
         return result

@@ -19,8 +19,8 @@ class Measurement:
     Attributes:
         version: The version.
         devices: The number of devices whose held-out examples were used, or 0 for a validation set.
-        values: The metrics by name. For two classes, they are those of class 1. For more, they are the unweighted mean
-            over the classes that occur or are predicted (macro average). An undefined metric is missing.
+        values: The metrics by name. A binary classifier reports the metrics of class 1. Others report the macro average
+            over the classes that occur or are predicted. An undefined metric is missing.
         per_class: For each metric and for ``support``, one value per class, or None where it is undefined.
         matrix: The confusion matrix, with a row for each true class. It is empty for a multi-label model and for more
             than 32 classes.
@@ -43,8 +43,8 @@ class Measurement:
     def by_class(self, names: Sequence[str]) -> dict[str, dict[str, float | None]]:
         """Return `per_class` as a row for each class, under its name, or its index if there are no names."""
         rows = [dict(zip(self.per_class, row, strict=True)) for row in zip(*self.per_class.values(), strict=True)]
-        distinct = len(set(names)) == len(rows)
-        return {names[index] if distinct else str(index): row for index, row in enumerate(rows)}
+        has_unique_names = len(set(names)) == len(rows)
+        return {names[index] if has_unique_names else str(index): row for index, row in enumerate(rows)}
 
 
 def measure(counts: Counts) -> Measurement:
@@ -61,7 +61,7 @@ def measure(counts: Counts) -> Measurement:
 def _measure_classes(counts: Counts) -> Measurement:
     query = counts.query
     cells = counts.cells
-    # Noisy counts are added before they are limited to 0. Otherwise, the noise in empty cells would not cancel out.
+    # Sum the noisy counts first, and only then clamp negative sums to 0, so that the noise in empty cells cancels out.
     if query.has_matrix:
         sums = cells.diagonal(), cells.sum(axis=1), cells.sum(axis=0)
     else:
@@ -116,5 +116,5 @@ def _areas(histograms: Numbers) -> Numbers:
 
 
 def _ratio(part: Numbers, total: Numbers) -> Numbers:
-    """Divide, and limit the result to 0 to 1. It is NaN where the total is not positive."""
+    """Divide, and clamp the result to [0, 1]. It is NaN where the total is not positive."""
     return (part / np.where(total > 0, total, np.nan)).clip(0, 1)

@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 Floats = NDArray[np.float32]
 
 NOISE_PERIOD_STEPS: Final = 4091
-"""Dropout's noise repeats with this period. It is a prime, and products in float32 stay exact (see the file's noise).
+"""Dropout's noise repeats with this period. It is a prime, small enough that the file's float32 products stay exact.
 """
 
 MOVING_STATISTIC_MOMENTUM: Final = 0.9
@@ -37,10 +37,11 @@ device takes few steps in a round, so `estimate_statistic` then removes what rem
 
 COMMON_CONSTANT_NAMES: Final = ("mu", "step", "rate", "fresh", "decay", "keep", "take")
 ADAM_CONSTANT_NAMES: Final = ("keep2", "take2", "floor")
-"""The numbers that both training signatures take, and those that only Adam's takes. See `step_constants`."""
+"""The constants that both training signatures take, and those that only ``train_adam`` takes. See `step_constants`."""
 
 _NADAM_DECAY: Final = 0.96
-# Nadam's momentum is beta1 times a factor that grows toward 1. These are its running products, constant after the last.
+# Nadam's momentum is beta1 times a factor that grows toward 1. The factor's running products converge within 1,000
+# steps.
 _NADAM_FACTOR_PRODUCTS: Final = tuple(
     accumulate((1 - 0.5 * _NADAM_DECAY**t for t in range(1, 1000)), operator.mul, initial=1.0)
 )
@@ -56,7 +57,7 @@ class _CommonSettings:
         proximal: FedProx's mu: adds ``mu * (w - anchor)`` to the gradient.
         live_statistics: whether batch normalization uses and learns the statistics of each batch. Otherwise, the stored
             statistics do not change.
-        noise: the seed of dropout's noise. Another number gives other masks.
+        noise: the seed of dropout's noise. A different seed gives different masks.
     """
 
     weight_decay: float = 0.0
@@ -85,7 +86,7 @@ class Sgd(_CommonSettings):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Adam(_CommonSettings):
-    """Adam, with epsilon outside the root; AdamW with a weight decay, Nadam with Nesterov's momentum.
+    """Adam, with epsilon outside the square root. ``weight_decay`` makes it AdamW, and ``nesterov`` makes it Nadam.
 
     Attributes:
         lr: learning rate.
@@ -115,7 +116,7 @@ def step_constants(optimizer: Optimizer, step: int) -> dict[str, np.float32]:
 
     Args:
         optimizer: rule and settings.
-        step: steps that the slots have seen; 0 for the first, which ignores what they hold.
+        step: the number of steps taken so far. At 0, the previous content of the slots is ignored.
 
     Returns:
         Every number that `training_signature` may take, by name; a file without batch normalization has no ``live``,
@@ -136,8 +137,8 @@ def estimate_statistic(start: Floats, moved: Floats, steps: int) -> Floats:
     """Return the mean of a moving statistic's inputs over this many steps, weighted toward the last ones.
 
     Args:
-        start, moved: its values before and after; of one shape.
-        steps: at least one.
+        start, moved: the statistic's values before and after the steps, in the same shape.
+        steps: the number of steps, at least 1.
     """
     return start + (moved - start) / np.float32(1 - MOVING_STATISTIC_MOMENTUM**steps)
 

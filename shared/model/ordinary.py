@@ -33,7 +33,7 @@ class OrdinaryModel:
         self._box_scales = origin.box_scales
         interpreter = make_interpreter(model_content=file, num_threads=num_threads)
         if not set(origin.outputs) <= {detail["index"] for detail in interpreter.get_output_details()}:
-            # The runtime would reuse the memory of an inner tensor.
+            # An output is an intermediate tensor, whose memory the runtime would reuse unless told to preserve it.
             interpreter = make_interpreter(model_content=file, delegate=False, experimental_preserve_all_tensors=True)
         details = {detail["index"]: detail for detail in interpreter.get_tensor_details()}
         inputs = {detail["index"] for detail in interpreter.get_input_details()}
@@ -57,7 +57,7 @@ class OrdinaryModel:
         count = len(inputs[self.card.inputs[0].name])
         outputs = {output.name: np.empty((count, *output.shape), np.float32) for output in self.card.outputs}
         for example in range(count):
-            # An LSTM keeps its state between calls.
+            # An LSTM would otherwise carry its state over from the previous example.
             interpreter.reset_all_variables()
             for name, detail in self._inputs.items():
                 interpreter.set_tensor(

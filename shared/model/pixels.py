@@ -77,7 +77,7 @@ class Pixels:
         )
 
     def is_clipped_by(self, limits: tuple[float, ...]) -> bool:
-        """Return whether much of the range lies outside an input's quantized range, which may be empty for none."""
+        """Return whether much of the range lies outside an input's quantized range ``limits``, if it has one."""
         if not limits:
             return False
         black, white = self.range

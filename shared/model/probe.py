@@ -1,6 +1,7 @@
 """Run every signature of a model file on random inputs, to detect files that crash the TFLite runtime.
 
-A model file is a program, and the runtime does not check all of it. Call `probe` only in a process that may crash.
+A model file is a program, and the runtime does not check all of it. Call `probe` only in a process that is allowed to
+crash.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def probe(file: Path, card: ModelCard) -> None:
         calls["base or head"] = lambda model: model.infer(model.after_base(x))
     names = INFERENCE_SIGNATURES if card.signatures == INFERENCE_SIGNATURES else tuple(calls)
     for name in names:
-        # An interpreter keeps memory for every graph that it ran.
+        # Use a new interpreter for each call, because one keeps the memory of every graph that it has run.
         with Model(file, card) as model:
             try:
                 calls[name](model)

@@ -19,11 +19,11 @@ def make_interpreter(*, num_threads: int = 1, delegate: bool = True, **source: A
 
     Args:
         num_threads: the runtime's thread count.
-        delegate: whether it may use XNNPACK.
+        delegate: whether the runtime may use XNNPACK.
         source: ``model_path`` or ``model_content``, and any further argument of the runtime's ``Interpreter``.
 
     Raises:
-        ConfigError: neither loads.
+        ConfigError: neither runtime can be imported.
         ValueError, RuntimeError: the runtime rejects the file.
     """
     runtime = load_runtime()
@@ -38,7 +38,7 @@ def load_runtime() -> Any:
     """Import and return the interpreter module of LiteRT, or else of tflite-runtime.
 
     Raises:
-        ConfigError: neither loads.
+        ConfigError: neither runtime can be imported.
     """
     problem = ""
     for package in ("ai_edge_litert", "tflite_runtime"):

@@ -22,7 +22,7 @@ class OutputComparison(NamedTuple):
         output: the output.
         predicted: float32, shape (n, *output.shape).
         target: shape (n, *output.target_shape); the input for an autoencoder.
-        counted: see `counted`.
+        counted: the result of `counted_mask`.
     """
 
     output: Output
@@ -58,7 +58,7 @@ def last_row(x: Array, output: Output) -> Array:
 
 
 def output_moments(first_input: Input, output: Output) -> tuple[Array, Array] | None:
-    """Return the mean and the standard deviation with which a file scales an output back, or None if it does not.
+    """Return the mean and the standard deviation with which a file unstandardizes an output, or None if it does not.
 
     Both broadcast to the output. A forecaster adds the `last_row` instead of the mean.
     """
@@ -100,7 +100,7 @@ def answers_of(output: Output, predicted: Array) -> Array:
 
 
 def score_examples(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArray[np.float64]:
-    """Return each example's correct fraction or absolute error in the main output, shape (n,).
+    """Return each example's accuracy or mean absolute error in the main output, shape (n,).
 
     This is for inference-only files. Trainable ones have an ``evaluate`` signature. The arguments are those of
     `compare_outputs`. The main output must not have the task `Task.CUSTOM` or `Task.NONE`.

@@ -15,11 +15,11 @@ from fleetfed.shared.wire import codec
 
 MAX_CHANNELS: Final = 64
 MAX_ROWS: Final = 4096
-"""The limit on a window, on a horizon and on a gap, in periods."""
+"""The maximum length of a window, a horizon or a gap, in periods."""
 DEFAULT_ANOMALY_MARGIN_FACTOR: Final = 1.4
 """The default of ``release.anomaly_margin``."""
 MIN_NORMAL_WINDOWS: Final = 200
-"""A machine needs this many before its statistics are used for results."""
+"""A machine needs this many normal windows before its statistics are used for results."""
 EARLIER_DAY_ROWS: Final = 6
 """The rows that `Series.earlier_days` puts before a window."""
 _NORMAL_CLASS_NAMES: Final = ("normal", "ok", "good", "healthy")
@@ -49,11 +49,12 @@ class Series:
     """The time series that a model takes. The input has the shape (`day_rows` + window, channels).
 
     Attributes:
-        period: the seconds from one row to the next. Rows are at its multiples in Unix time.
+        period: the seconds from one row to the next. Each row's Unix time is a multiple of the period.
         horizon: the rows from a window's last row to a forecaster's target; 0 for other models.
         channels: the columns of a row, in order.
-        earlier_days: whether six rows precede a forecaster's window. For its last row and then for the target, they
-            hold the value a day earlier, the value a week earlier, and the median of seven days.
+        earlier_days: whether six rows precede a forecaster's window. They hold the value a day earlier, the value a
+            week earlier, and the median of seven days. The first three rows are for the time of the window's last row,
+            and the other three are for the target's time.
     """
 
     period: Period
@@ -95,6 +96,6 @@ class Series:
 
 
 def find_normal_class(names: Sequence[str]) -> int | None:
-    """Return the number of the class that means a healthy machine, or None."""
+    """Return the index of the class that means a healthy machine, or None."""
     lowered = [name.lower() for name in names]
     return next((lowered.index(name) for name in _NORMAL_CLASS_NAMES if name in lowered), None)

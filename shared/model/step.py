@@ -3,8 +3,8 @@
 The bound is a root mean square over all values. The moving statistics of normalization layers count as unchanged,
 because only the data determines their size. The bound holds for every step of a chain of patches. It also holds for the
 total distance from the member's current version: by the triangle inequality, n versions may move at most n times the
-bound. At most `MAX_STEPS` versions count, because the signer of manifests chooses their numbers, and one number far
-ahead must not permit an arbitrary model.
+bound. At most `MAX_STEPS` versions count, because the signer of manifests chooses the version numbers. Otherwise, a
+large jump in the number would permit an arbitrary model.
 
 A rollback skips as many version numbers as its distance needs. The bound does not apply to a file that the owners name
 (`Policy.models`), to another architecture that they allow, or on a device that has no model yet.
@@ -25,7 +25,7 @@ from fleetfed.shared.model.table import WeightTable
 from fleetfed.shared.trust.policy import Policy
 
 MAX_STEPS: Final = 256
-"""A difference of version numbers counts as at most this many steps. A device that slept through more has drifted less.
+"""A difference of version numbers counts as at most this many steps. Real training moves less, even over more versions.
 """
 _ROUNDING_TOLERANCE_FACTOR: Final = 1 + 1e-9
 """Sums of squares differ in the last digits between linear algebra libraries."""
@@ -88,12 +88,11 @@ def step_rms(before: Data, after: Data, table: WeightTable, statistics: Collecti
         statistics: indices of the tensors that are moving statistics.
 
     Returns:
-        Root mean square over all values, in float64; NaN where a value of either file is not finite.
+        Root mean square over all values, in float64; NaN if a value of either file is not finite.
 
     Raises:
-        RemoteProtocolError: `LARGE_STEP` where the files are not versions of one model: the bytes around the weights
-            differ, which could change anything; `MALFORMED`, `PACKET_TOO_LARGE_CODE` where the table does not fit the
-            files.
+        RemoteProtocolError: `LARGE_STEP` if bytes other than the weights differ, which could change the model
+            arbitrarily. `MALFORMED` or `TOO_LARGE` if the table does not fit the files.
     """
     table.validate(len(before))
     if len(before) != len(after) or not table.same_graph(before, after):
@@ -108,7 +107,7 @@ def step_rms(before: Data, after: Data, table: WeightTable, statistics: Collecti
             for start in range(0, slot.size, _CHUNK_VALUES):
                 change = new[start : start + _CHUNK_VALUES].astype(np.float64)
                 change -= old[start : start + _CHUNK_VALUES]
-                # Unlike a skip, the factor 0 keeps NaN and infinity.
+                # Multiply moving statistics by 0 instead of skipping them, so that NaN and infinity are still detected.
                 total += float(np.dot(change, change)) * (index not in statistics)
     return math.sqrt(total / table.parameters) if math.isfinite(total) else math.nan
 
@@ -119,7 +118,7 @@ class VersionPath:
     Args:
         bound: the step bound of the current policy.
         current_version: the latest version that the member has. With None, no limit applies.
-        files: SHA-256 of the files that it has.
+        files: SHA-256 of the files that the member has.
         start: SHA-256 of the file at which the chain starts.
         statistics: as for `step_rms`.
     """
@@ -137,8 +136,7 @@ class VersionPath:
         self._bound = bound
         self._current_version = current_version if bound.max_rms else None
         self._trusted_hashes = files | bound.models
-        # If the chain starts at a file that the member accepted or the owners named, bounded steps need no overall
-        # check.
+        # If the chain starts at a file that the member accepted or the owners named, checking each step is enough.
         self._anchored = start in self._trusted_hashes
         self._highest_version = current_version or 0
 
@@ -161,7 +159,7 @@ class VersionPath:
         elif self._anchored or base >= self._current_version:
             rms = step_rms(before, after, table, self._statistics)
             self._bound.check(rms, versions=target - base, description=f"version {target}")
-            # The signer chooses the numbers of patches too, and each version may be counted only once.
+            # The signer numbers the patches too. If one goes back, versions would count twice, so check the total.
             self._anchored &= base >= self._highest_version
         self._highest_version = max(self._highest_version, target)
 
@@ -178,7 +176,8 @@ class VersionPath:
             or sha256 in self._trusted_hashes
         ):
             return False
-        # Only a version from a coordinator that is no longer trusted can be higher, so there is no baseline.
+        # The member's version can be higher only if it came from a coordinator that is no longer trusted. Such a
+        # version is no basis for a comparison.
         return version >= self._current_version
 
     def check_total(self, before: Data, before_layout: bytes, after: Data, table: WeightTable, *, version: int) -> None:

@@ -73,7 +73,7 @@ class StoredTensor:
         return float(low.min()), float(high.max())
 
     def values(self) -> NDArray[Any]:
-        """Return the values of a constant, as float32 if they are real numbers."""
+        """Return the values of a constant, as float32 if they are float or quantized."""
         assert self.raw is not None
         if self.grid is not None:
             return np.asarray((self.raw - self.grid.zero) * self.grid.scale, np.float32)
@@ -91,7 +91,7 @@ def make_grid(scale: NDArray[np.float32], zero: NDArray[np.int64], axis: int, sh
         return None
     sizes = [1] * len(shape)
     if len(scale) > 1:
-        # Old converters give a bias the axis of its kernel.
+        # Old converters give a bias the quantization axis of its kernel, which may be out of range for the bias.
         axis = min(axis, len(shape) - 1)
         if axis < 0:
             raise ValueError("the quantization scales belong to no axis")

@@ -1,7 +1,7 @@
 """The weight table: the location of each trainable tensor in a .tflite file.
 
 The builder finds the offsets once. From then on a new global model is the same file with those bytes replaced, which
-needs no TensorFlow, and every file that came from one table has the same length and differs in weights alone.
+needs no TensorFlow. All versions of a model have the same length, and differ only in their weights.
 
 A *flat* vector is every tensor's values in table order, each tensor in row-major order, float32.
 
@@ -131,8 +131,8 @@ class WeightTable:
         """Check the table against a file's length.
 
         Raises:
-            RemoteProtocolError: `PACKET_TOO_LARGE_CODE` where a bound is exceeded, `MALFORMED` where a tensor has
-                another dtype than float32, is not aligned, lies outside the file, overlaps another, or shares its name.
+            RemoteProtocolError: `TOO_LARGE` if a size limit is exceeded. `MALFORMED` if a tensor is not float32, is not
+                aligned, lies outside the file, overlaps another, or shares its name.
         """
         if not 1 <= len(self.tensors) <= limits.MAX_TENSORS:
             raise RemoteProtocolError(
@@ -208,7 +208,7 @@ def split_weights(flat: NDArray[np.float32], table: WeightTable) -> list[NDArray
 
 
 def check_flat(flat: NDArray[np.float32], table: WeightTable) -> None:
-    """Reject a vector that is not the table's.
+    """Reject a flat vector that does not match the table.
 
     Raises:
         ConfigError: ``flat`` has another shape or dtype.

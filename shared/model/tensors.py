@@ -2,10 +2,6 @@
 
 A model file is a .tflite, or a ``.safetensors`` file without a graph, for models that only their own code can run. Both
 have a weight table, so sums, patches and versions are the same for them.
-
->>> weights = read_tensors(Path("model.safetensors"), card)     # doctest: +SKIP
->>> weights["coef"].shape                                        # doctest: +SKIP
-(10, 64)
 """
 
 from __future__ import annotations
@@ -32,10 +28,18 @@ def read_tensors(file: Path | bytes, card: ModelCard) -> dict[str, Floats]:
         card: its card.
 
     Returns:
-        Each tensor by its name in the card, float32; copies that may be changed.
+        Each tensor by its name in the card, as float32 in its shape in the model. They are copies that may be changed.
 
     Raises:
         RemoteProtocolError: the card does not fit the file.
+
+    Examples:
+        >>> import fleetfed
+        >>> from fleetfed.device import read_tensors
+        >>> run = fleetfed.simulate("digits", "data", rounds=1, progress=False)
+        >>> weights = read_tensors(run.model, run.card)
+        >>> weights["scores/bias"].shape
+        (10,)
     """
     data = file.read_bytes() if isinstance(file, Path) else file
     values = split_weights(read_weights(data, card.table), card.table)

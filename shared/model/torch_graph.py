@@ -55,7 +55,7 @@ def normalizations(module: Any) -> dict[str, Any]:
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Make the block's random numbers reproducible, and leave those of the caller as they are."""
+    """Make the block's random numbers reproducible, and restore the caller's random state afterward."""
     with _TORCH_LOCK, torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(seed)
         yield
@@ -106,7 +106,7 @@ class TorchGraph:
         self._slots: dict[str, Any] = {}
 
     def get_signature_list(self) -> dict[str, dict[str, list[str]]]:
-        """Return the signatures, with those inputs that `Model` asks for: the optimizer's constants and its slots."""
+        """Return the signatures, listing only the inputs that `Model` must look up: the optimizer's constants."""
         input_names: dict[str, list[str]] = {name: [] for name in TRAINABLE_SIGNATURES}
         for rule in (optimizers.Sgd(), optimizers.Adam()):
             input_names[optimizers.training_signature(rule)] = list(optimizers.step_constants(rule, 0))
@@ -244,7 +244,7 @@ class TorchGraph:
             logits = scores.clamp(min=_PROBABILITY_EPSILON).log() if output.probabilities else scores
             losses = functional.cross_entropy(logits.flatten(0, -2), y.flatten(), reduction="none").reshape(y.shape)
             if output.ignore_class is not None:
-                # PyTorch's mean is over the labels that are not ignored.
+                # Rescale, so that the mean below covers only the labels that are not ignored, as in PyTorch.
                 losses = losses * (y.numel() / (y != output.ignore_class).sum().clamp(min=1))
         elif output.classes:
             logits = scores.logit(_PROBABILITY_EPSILON) if output.probabilities else scores
@@ -262,7 +262,7 @@ def load_module(reference: str, threads: int) -> Any:
     """Return what the local class or function ``module:name`` returns, and set this process's number of threads.
 
     Raises:
-        ConfigError: It cannot be imported, fails, or does not return a ``torch.nn.Module``.
+        ConfigError: The class or function cannot be imported, fails, or does not return a ``torch.nn.Module``.
     """
     factory = load_function(reference)
     torch.set_num_threads(threads)

@@ -26,7 +26,7 @@ def main_tensor(outputs: Any) -> Any:
 
 
 def select_example(outputs: Any, index: int, examples: int) -> Any:
-    """Return the outputs of a batch as those of one of its examples. Tensors without a batch axis stay whole."""
+    """Slice one example out of a batch's outputs, keeping their structure. Tensors without a batch axis stay whole."""
     if torch.is_tensor(outputs):
         return outputs[index : index + 1] if outputs.shape[:1] == (examples,) else outputs
     parts = {name: select_example(part, index, examples) for name, part in _parts(outputs).items()}

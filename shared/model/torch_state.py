@@ -17,7 +17,8 @@ from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.card import ModelCard
 
 _PEFT_ORIGINAL_MODULE_NAME: Final = "original_module"
-"""Where peft keeps a layer whose copy it trains. That layer never runs, and a new head differs on every machine."""
+"""The name under which peft keeps the original of a layer whose copy it trains. The original is not hashed: it never
+runs, and a new head has different random weights on every machine."""
 _BASE_HASH_CACHE: Final[WeakKeyDictionary[Any, tuple[object, bytes]]] = WeakKeyDictionary()
 
 
@@ -36,7 +37,7 @@ def find_base(module: Any, trained: Collection[str]) -> dict[str, Any]:
 def hash_base(module: Any, base: Mapping[str, Any]) -> bytes:
     """Return the SHA-256 of the names, dtypes, shapes and values of a module's base."""
     tensors = {name: base[name].detach() for name in sorted(base) if _PEFT_ORIGINAL_MODULE_NAME not in name.split(".")}
-    # A round opens the model several times. Sums reveal a changed base much faster than hashing it again.
+    # A round opens the model several times, so cache the hash. Tensor sums detect a change much faster than rehashing.
     stamp = [(name, tensor.data_ptr(), tensor.sum(dtype=torch.float32).item()) for name, tensor in tensors.items()]
     if (cached := _BASE_HASH_CACHE.get(module)) and cached[0] == stamp:
         return cached[1]
@@ -52,7 +53,7 @@ def check_base(module: Any, card: ModelCard) -> dict[str, Any]:
     """Return the module's tensors that the model file leaves out, by name.
 
     Raises:
-        DataError: They do not have the hash in the card.
+        DataError: The hash of these tensors differs from the card's.
     """
     if not card.local_base:
         return {}
@@ -70,7 +71,7 @@ def check_base(module: Any, card: ModelCard) -> dict[str, Any]:
 
 def copy_module(module: Any, base: Mapping[str, Any]) -> Any:
     """Return a copy of a module that shares the memory of the base's parameters. Training it leaves them unchanged."""
-    # An embedding with `max_norm` rescales its weight in place, even if that is frozen.
+    # An embedding with `max_norm` rescales its weight in place, even if it is frozen, so it must not be shared.
     mutated_ids = {
         id(parameter) for part in module.modules() if getattr(part, "max_norm", None) for parameter in part.parameters()
     }
@@ -100,7 +101,7 @@ def load_state(module: Any, file: bytes, base: Collection[str]) -> None:
     """Copy a model file's tensors into a module. The file must have exactly the tensors that are not in the base.
 
     Raises:
-        ConfigError: They differ in their names or shapes.
+        ConfigError: The file's tensors differ from the module's in their names or shapes.
     """
     state = read_state(file)
     mismatch = "the PyTorch module does not match the model"

@@ -1,9 +1,10 @@
 """Write trained weights into the file that a model was imported from.
 
 Only weights and their quantization scales change, in place. The ranges of all activations stay valid, because training
-clipped to them. So no calibration data is needed, and the operators, the length and the metadata of the file stay.
+clipped the activations to those ranges. So no calibration data is needed, and the operators, the length and the
+metadata of the file do not change.
 
-The card names tensors, not offsets. Those come from the original's own tables, and each is checked.
+The card names tensors, not offsets. The offsets come from the original's own tables, and each is checked.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ def write_back(trained: bytes | memoryview, card: ModelCard) -> WrittenBack:
     """Return the file that a model was imported from, with the model's weights.
 
     Args:
-        trained: any version of the trainable file. The first one gives the original, byte for byte.
+        trained: any version of the trainable file. The first version gives the original, byte for byte.
         card: that file's card.
 
     Raises:
@@ -82,7 +83,7 @@ def write_back(trained: bytes | memoryview, card: ModelCard) -> WrittenBack:
     clipped = []
     try:
         layer_tensors = _find_layer_tensors(content, layers, weights)
-        # float32 holds neither a large int32 bias nor a restored normalization exactly.
+        # Return an untrained original unchanged: float32 would round a large int32 bias or a restored normalization.
         if hash_weights(flat) == card.origin.first_weights:
             return WrittenBack(bytes(content), "")
         if not np.isfinite(flat).all():
@@ -109,16 +110,16 @@ def hash_weights(flat: Floats) -> bytes:
 
 
 def filter_gains(kernel: Floats, *, is_depthwise: bool) -> Floats:
-    """Return the divisor of each filter of an original's kernel for training, which is about the filter's norm.
+    """Return the gain by which each filter of an original kernel is divided for training: about the filter's norm.
 
-    A converter folds batch normalization into the kernels. Their filters then differ in length by a factor of 1,000 or
-    more, and no learning rate suits them all. The factors are powers of two, so dividing loses nothing, and every
-    machine computes the same ones. `write_back` computes them again, so this rule must never change.
+    A converter folds batch normalization into the kernels. Their filters then differ in norm by a factor of 1,000 or
+    more, and no learning rate suits them all. The gains are powers of two, so dividing is exact, and every machine
+    computes the same gains. `write_back` computes them again, so this rule must never change.
     """
-    lengths = np.sqrt(np.square(kernel, dtype=np.float64).sum(_filter_axes(kernel, is_depthwise), keepdims=True))
-    # A dead filter can become active again.
-    lengths = np.maximum(lengths, max(np.median(lengths) / 10, 1e-6))
-    gains: Floats = np.ldexp(np.ones(lengths.shape, np.float32), np.frexp(lengths / math.sqrt(2))[1])
+    norms = np.sqrt(np.square(kernel, dtype=np.float64).sum(_filter_axes(kernel, is_depthwise), keepdims=True))
+    # Give near-zero filters a minimum gain, so that training can revive them.
+    norms = np.maximum(norms, max(np.median(norms) / 10, 1e-6))
+    gains: Floats = np.ldexp(np.ones(norms.shape, np.float32), np.frexp(norms / math.sqrt(2))[1])
     return gains
 
 
@@ -187,7 +188,7 @@ def _trained_values(
         gamma, beta, mean, variance = (weights[f"{layer.name}/{role}"].ravel() for role in BATCH_NORM_ROLES)
         if (variance <= -BATCH_NORM_EPSILON).any():
             raise ValueError(f"layer {layer.name} has a negative variance")
-        # On armv7, NumPy only estimates a float32 square root, which would give other bytes.
+        # Use float64: on armv7, NumPy only approximates a float32 square root, so the file would differ by platform.
         factor = (gamma / np.sqrt(variance.astype(np.float64) + BATCH_NORM_EPSILON)).astype(np.float32)
         values[KERNEL_ROLE] *= np.expand_dims(factor, _filter_axes(values[KERNEL_ROLE], layer.is_depthwise))
         values[BIAS_ROLE] = ((tensors[BIAS_ROLE].values().ravel() - mean) * factor + beta).reshape(
@@ -275,7 +276,7 @@ def _store(tensor: StoredTensor, values: Floats, filter_axes: tuple[int, ...]) -
 
 
 def _keep_sums(rounded: Array, exact: Array, axes: tuple[int, ...]) -> Array:
-    """Round the values nearest a tie the other way, until errors along some axes cancel (SQuant, Guo et al. 2022).
+    """Flip the rounding of the values nearest a tie, until the errors along ``axes`` cancel (SQuant, Guo et al. 2022).
 
     Fine-tuning moves most weights by less than half a step, so plain rounding would undo it. A filter's inputs are
     correlated, so its output depends mostly on the sums of its weights.

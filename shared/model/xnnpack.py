@@ -23,7 +23,7 @@ _PROBE_MODEL: Final = base64.b64decode(
 """A .tflite of two LOGISTIC operators in a row, on one float32. Its tensors are numbered 0, 1 and 2."""
 _INNER_TENSOR_INDEX: Final = 1
 _STARTED_MESSAGE_PATTERN: Final = re.compile(r"^INFO: Created TensorFlow Lite XNNPACK delegate for CPU\.$")
-"""The runtime prints this once per process. So after the probe, its output needs no filter."""
+"""The runtime prints this once per process. Filtering it during the probe is therefore enough."""
 
 
 class Xnnpack(StrEnum):

@@ -20,14 +20,14 @@ from fleetfed.shared.version import VERSION
 
 
 def add_identity(samples: Samples, certificate: Certificate, *, ready: str) -> None:
-    """Add id, readiness (``ready`` is the reason if it is not ready) and the certificate's expiry."""
+    """Add the id, readiness and certificate expiry. ``ready`` is empty if the role is ready, or else the reason."""
     samples.set("fleetfed_build_info", 1, samples.role, certificate.id, certificate.fleet, certificate.site, VERSION)
     samples.set("fleetfed_ready", not ready)
     samples.set("fleetfed_certificate_expiry_timestamp_seconds", certificate.not_after / 1000, "identity")
 
 
 def add_connection(samples: Samples, side: str, statistics: SessionStatistics, wire: ByteCount) -> Counter[Failure]:
-    """Add one MQTT connection; return its failures by failure mode."""
+    """Add the metrics of one MQTT connection; return its failures by failure mode."""
     samples.set("fleetfed_connects_total", statistics.connects, side)
     samples.set("fleetfed_network_bytes_total", wire.sent, side, "sent")
     samples.set("fleetfed_network_bytes_total", wire.received, side, "received")
@@ -39,12 +39,12 @@ def add_connection(samples: Samples, side: str, statistics: SessionStatistics, w
 
 
 def add_rejections(samples: Samples, counts: Mapping[str, int]) -> Counter[Failure]:
-    """Add rejected messages by reason; return them by failure mode."""
+    """Add the counts of rejected messages by reason; return the totals by failure mode."""
     return add_by_reason(samples, "fleetfed_rejected_total", counts)
 
 
 def add_by_reason(samples: Samples, name: str, counts: Mapping[str, int], *, always: bool = False) -> Counter[Failure]:
-    """Add a counter with the labels ``reason`` and ``failure``; return it by failure mode.
+    """Add a counter with the labels ``reason`` and ``failure``; return its totals by failure mode.
 
     Args:
         samples: the samples to add to.
@@ -65,7 +65,7 @@ def add_by_reason(samples: Samples, name: str, counts: Mapping[str, int], *, alw
 
 
 def add_failures(samples: Samples, counts: Mapping[Failure, int]) -> None:
-    """Add the counter of failure modes, with zeros for those that never happened: alerts need them."""
+    """Add the count of every failure mode. Zeros are included, so that alerts detect the first failure."""
     for mode in COUNTED_MODES:
         samples.set("fleetfed_failures_total", counts.get(mode, 0), mode)
 
@@ -78,7 +78,7 @@ def add_trust(samples: Samples, status: TrustFacts) -> None:
 
 
 def add_files(samples: Samples, state: Path, identity: Path) -> None:
-    """Add free space on the disk of the state directory, and the expiry of the TLS certificate; both are read later."""
+    """Add the state directory's disk space and the TLS certificate's expiry. The reads are deferred."""
 
     def read() -> None:
         with suppress(OSError):

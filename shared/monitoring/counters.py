@@ -9,7 +9,7 @@ _OVERFLOW_LABEL: Final = "other"
 
 
 class Counters:
-    """Counts by label; safe from any thread. Labels beyond the bound are counted together as ``other``.
+    """Thread-safe counts by label. Once there are ``bound`` labels, further ones are counted together as ``other``.
 
     >>> counters = Counters(bound=2)
     >>> for label in ("late", "late", "revoked", "expired"):

@@ -62,7 +62,7 @@ MODE_BY_REJECT_REASON: Final[dict[R, Failure]] = {
     R.NOT_SELECTED: _F.VERSION_SKEW,
     R.LATE: _F.DROPOUT,
     R.EXPIRED: _F.DROPOUT,
-    # A device whose receipt was lost sends again; at QoS 1 the broker may, too.
+    # A device whose receipt was lost sends its update again. At QoS 1, the broker may also deliver it twice.
     R.DUPLICATE: _F.NONE,
     R.REPLAYED: _F.COMMUNICATION,
     R.COHORT_FULL: _F.OVERLOAD,
@@ -141,7 +141,7 @@ def of_abort(reason: str, *, step: bool) -> tuple[str, Failure]:
     """Return a label and a mode for an aborted round.
 
     Args:
-        reason: the reason in its record: a reject reason with details, or an operator's or an error's text.
+        reason: the reason in the round's record: a reject reason with details, or text from an operator or an error.
         step: whether the sum could not be applied.
     """
     if step:
@@ -151,6 +151,6 @@ def of_abort(reason: str, *, step: bool) -> tuple[str, Failure]:
 
 
 def _look_up(label: str, table: Mapping[R, Failure] | Mapping[D, Failure]) -> tuple[str, Failure]:
-    # A reason equals its label, and has its hash.
+    # Reasons are `StrEnum` members, so a plain string finds them in the table.
     mode = cast("Mapping[str, Failure]", table).get(label)
     return (OTHER_LABEL, Failure.NONE) if mode is None else (label, mode)

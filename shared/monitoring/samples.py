@@ -37,7 +37,7 @@ def make_histogram(name: str) -> Histogram:
 class Samples(Collector):
     """The values of one scrape.
 
-    A metric that the catalog does not list for the role, or that has other labels there, is an `AssertionError`.
+    Adding a metric raises `AssertionError` unless the catalog lists it for this role, with the same number of labels.
 
     Args:
         role: the role that is scraped.
@@ -68,7 +68,7 @@ class Samples(Collector):
         series[labels] = series.get(labels, 0.0) + value
 
     def add_histogram(self, name: str, histogram: Histogram) -> None:
-        """Add a histogram of `make_histogram`."""
+        """Add a histogram that `make_histogram` created."""
         assert self.role in CATALOG[name].roles, f"{name} is not {self.role}'s"
         self._histograms[name] = histogram
 

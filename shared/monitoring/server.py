@@ -6,9 +6,9 @@ reported as unhealthy. The server is the standard library's, so that a gateway n
     ========  ============================================  =====================================================
     path      200                                           503
     ========  ============================================  =====================================================
-    /healthz  the loop turns                                it has not turned for some seconds
-    /readyz   connected and able to work                    why not, in one line
-    /metrics  Prometheus' text format                       as /healthz
+    /healthz  the event loop responds                       the loop has not responded for some seconds
+    /readyz   connected and able to work                    a one-line reason why the role is not ready
+    /metrics  Prometheus' text format                       same as /healthz
     ========  ============================================  =====================================================
 """
 
@@ -56,7 +56,7 @@ class MonitoredRole(Protocol):
         """Return why the role cannot work now, in one line; empty if it can."""
 
     def collect_all(self) -> Samples:
-        """Collect what is in memory. This must be quick; `Samples.defer` takes the rest."""
+        """Collect the metrics that are in memory. This must be quick, so pass slow work to `Samples.defer`."""
 
 
 class MonitoringServer:
@@ -64,11 +64,11 @@ class MonitoringServer:
 
     Args:
         config: where to listen.
-        role: the role.
+        role: the role whose metrics and readiness are served.
         timeout_seconds: seconds within which the loop has to answer.
 
     Attributes:
-        port: where it listens; 0 where it does not.
+        port: the listening port; 0 if the server is disabled.
 
     Raises:
         ConfigError: the address cannot be listened on.
@@ -97,7 +97,7 @@ class MonitoringServer:
         _log.info("metrics on http://%s:%d/metrics", config.listen.rpartition(":")[0], self.port)
 
     def close(self) -> None:
-        """Stop listening; may be called again."""
+        """Stop listening. Repeated calls are harmless."""
         if self._http is not None:
             self._http.shutdown()
             self._http.server_close()
@@ -165,7 +165,8 @@ class _Handler(BaseHTTPRequestHandler):
     server: _Server
 
     def handle(self) -> None:
-        # The standard library would accept megabytes of headers, however slowly they arrive.
+        # Limit the request's size and duration. The standard library would accept megabytes of headers, however slowly
+        # they arrive.
         request = b""
         deadline = time.monotonic() + _REQUEST_TIMEOUT_SECONDS
         self.connection.settimeout(_REQUEST_TIMEOUT_SECONDS)

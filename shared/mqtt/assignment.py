@@ -21,7 +21,7 @@ def assign_broker(identity: Path, host: str, port: int) -> None:
     Raises:
         RemoteProtocolError: `MALFORMED`: ``host`` is not a host name or an IP address.
     """
-    # With any other text, the device could neither start nor ask the hub for another address.
+    # If an invalid host were stored, the device could neither start nor ask the hub for another address.
     if not _HOST_PATTERN.fullmatch(host):
         raise RemoteProtocolError(RejectReason.MALFORMED, f"the hub assigned the invalid broker host {host!r}")
     path = identity / ASSIGNMENT_FILE

@@ -33,8 +33,9 @@ _WARNING_REPEAT_SECONDS: Final = 3600.0
 """After this time, the same reason is logged as a warning again."""
 _SUSPICIOUS_SHORT_CONNECTIONS: Final = 4
 _SHORT_CONNECTION_SECONDS: Final = 90.0
-"""That many short connections in a row suggest that another process uses the same identity. Mosquitto 2.0.11 does not
-report that a session was taken over, and no MQTT 3.1.1 broker can."""
+"""Several connections in a row that are shorter than this suggest that another process uses the same identity.
+This guess is needed because Mosquitto 2.0.11 does not report that a session was taken over, and no MQTT 3.1.1 broker
+can."""
 _RENEW_REMEDY: Final = (
     "renew it with `fleetfed-device renew` if it was enrolled, or with `fleetfed keys renew-certificates` otherwise"
 )
@@ -77,7 +78,7 @@ def find_local_problem(connection: ConnectionConfig, *, now: Milliseconds) -> st
 
 
 def _certificates(connection: ConnectionConfig) -> tuple[list[ValidityPeriod], list[ValidityPeriod]]:
-    """Return the client's certificate and the authorities, as far as the connection uses their files."""
+    """Return the client's certificate and the CA certificates. A list is empty if the connection does not use it."""
     if (files := connection.tls) is None:
         return [], []
     client_certificates = x509.read(files.cert)[:1] if connection.client_certificate else []
@@ -115,7 +116,7 @@ class ConnectionFailureLog:
         on_change: called when the cause changes, on the thread that found it.
 
     Attributes:
-        cause: why there is no connection; empty while there is one.
+        cause: why there is no connection; empty while connected.
     """
 
     def __init__(self, on_change: Callable[[], None] | None = None) -> None:
@@ -141,12 +142,13 @@ class ConnectionFailureLog:
         Args:
             connection: the broker's address and the client's identity.
             reason: the library's error message.
-            probe: whether to find the cause with another attempt, unless that was done for this reason and outage.
+            probe: whether to find the cause with a test connection. It is skipped if the same ``reason`` was diagnosed
+                in this outage, within the last hour.
         """
         diagnosis = find_local_problem(connection, now=unix_ms())
         now = time.monotonic()
         is_warning_due = reason != self._last_logged or now - self._last_logged_at >= _WARNING_REPEAT_SECONDS
-        # A cause that was found in the local files has gone if they no longer show it.
+        # Reuse the earlier diagnosis, unless it came from the local files, which were just checked again.
         earlier = self.cause if reason == self._last_logged and not self._was_local else ""
         self._was_local = bool(diagnosis)
         if not diagnosis and (is_warning_due or not earlier) and probe and connection.tls is not None:
@@ -166,7 +168,7 @@ class ConnectionFailureLog:
             connection: the broker's address and the client's identity.
             duration_seconds: how long the connection lasted, in seconds.
             code: the MQTT 5 reason code of the broker's DISCONNECT, or `NOT_AUTHORIZED` if the client may not even
-                publish its presence. An MQTT 3.1.1 broker just closes.
+                publish its presence. None if the broker just closed the connection, as in MQTT 3.1.1.
         """
         if code == ReasonCode.NOT_AUTHORIZED:
             self._log_error(
@@ -202,7 +204,7 @@ class ConnectionFailureLog:
             f"the broker at {connection.host}:{connection.port} rejected the subscription to {error.topic} "
             f"(reason code 0x{error.code:02x}). Check that its access list includes {connection.client_id}. "
             f"{CLUSTER_HINT}",
-            # The node and the filter may differ with each attempt.
+            # The node and the filter may differ with each attempt, which must not cause a new log entry.
             key=f"subscription {error.code}",
         )
 
@@ -236,7 +238,7 @@ class CertificateWatch:
         self._warnings: list[str] = []
 
     def check(self, own_certificate: Certificate) -> list[str]:
-        """Return a warning for each certificate that expires soon. They are read and logged once a day.
+        """Return a warning for each certificate that expires soon. The check and its log entries run once a day.
 
         Args:
             own_certificate: the certificate that the client signs with.

@@ -21,7 +21,7 @@ from fleetfed.shared.wire.messages import BlobRef
 from fleetfed.shared.wire.progress import Progress
 
 WINDOW_CHUNKS: Final = 2
-"""A member's other subscriptions leave this many of `limits.MAX_SUBSCRIPTIONS` for chunks."""
+"""The number of chunks subscribed to at once: what a member's other topics leave of `limits.MAX_SUBSCRIPTIONS`."""
 INITIAL_CHUNK_TIMEOUT_MS: Final = 5_000
 """After this long without a chunk, the link is probed. The timeout doubles after each probe, up to a minute."""
 _SLOW_LINK_CHUNK_INTERVAL_MS: Final = 2_000
@@ -38,7 +38,7 @@ class ChunkLink(Protocol):
     """The requests of a download. None of them waits for the broker's answer."""
 
     def subscribe_chunk(self, digest: bytes, index: int) -> None:
-        """Subscribe to a chunk, even if there is a subscription: the broker then sends it again."""
+        """Subscribe to a chunk, even if already subscribed: the broker then sends the chunk again."""
 
     def unsubscribe_chunk(self, digest: bytes, index: int) -> None:
         """End the subscription to a chunk."""
@@ -47,7 +47,7 @@ class ChunkLink(Protocol):
         """Ask the site's node to publish chunks again."""
 
     def probe(self, sent: Milliseconds) -> None:
-        """Probe the link, and pass ``sent`` to `Download.probed` with the answer."""
+        """Probe the link, and call `Download.probed` with ``sent`` when the answer arrives."""
 
 
 class Download:
@@ -75,7 +75,7 @@ class Download:
         self._link = link
         self._on_progress = on_progress
         self._missing = set(range(part_count(ref))) - set(store.find_chunks(ref))
-        self._window = self._largest_window = window
+        self._window = self._max_window = window
         self._chunk_timeout_ms = INITIAL_CHUNK_TIMEOUT_MS
         self._subscribed: set[int] = set()
         self._unanswered_retries = 0
@@ -99,7 +99,8 @@ class Download:
         if self._progress is None:
             missing = sum(part_size(self.ref, index) for index in self._missing)
             self._progress = Progress(self.ref.size, done=self.ref.size - missing, now=now)
-        # A broker that kept the session resends unacknowledged chunks. A slow link must not get them twice.
+        # A broker that kept the session resends unacknowledged chunks. On a slow link, do not subscribe again, because
+        # the chunks would then be sent twice.
         slow = self._slow or self._probed_at is not None
         self._last_chunk_ms = now
         self._restart_timer(now)
@@ -138,7 +139,7 @@ class Download:
         interval_ms = max(1, now - self._last_chunk_ms)
         self._last_chunk_ms = now
         self._slow = interval_ms > _SLOW_LINK_CHUNK_INTERVAL_MS
-        self._window = max(1, min(_MAX_WINDOW_TRANSFER_MS // interval_ms, self._largest_window))
+        self._window = max(1, min(_MAX_WINDOW_TRANSFER_MS // interval_ms, self._max_window))
         self._report(len(data), now)
         if index in self._subscribed:
             self._subscribed.discard(index)
@@ -154,7 +155,7 @@ class Download:
             self._report(0, now)
 
     def probed(self, sent: Milliseconds, now: Milliseconds) -> None:
-        """Handle a probe's answer. On an idle link, resubscribe, and the second time also request the chunks."""
+        """Handle a probe's answer. If the link is idle, resubscribe. From the second retry, also request the chunks."""
         if sent != self._probed_at:
             return
         idle = now - sent <= self._chunk_timeout_ms // 2

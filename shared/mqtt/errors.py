@@ -3,8 +3,8 @@
 ::
 
     FleetFedError
-    ├── SessionLostError         the connection ended before the broker confirmed; say it again if it still matters
-    └── BrokerRejectedError       the broker said no; carries its reason code
+    ├── SessionLostError         the connection ended before the broker confirmed; repeat the request if still needed
+    └── BrokerRejectedError       the broker rejected the request; has the reason code
         ├── PublishRejectedError
         │   └── MessageTooLargeError
         └── SubscribeRejectedError
@@ -57,8 +57,9 @@ class MessageTooLargeError(PublishRejectedError):
 
     Args:
         topic: the topic of the message.
-        size, max_size: bytes of its payload, and of the largest one that is allowed.
-        limit_source: the source of the limit.
+        size: the payload size in bytes.
+        max_size: the largest allowed payload size in bytes.
+        limit_source: what imposes the limit, such as the profile.
     """
 
     def __init__(self, topic: str, size: int, max_size: int, limit_source: str) -> None:
@@ -70,4 +71,7 @@ class MessageTooLargeError(PublishRejectedError):
 
 
 class SubscribeRejectedError(BrokerRejectedError):
-    """The broker rejected this filter. Many grant all filters and deliver nothing, so success proves little."""
+    """The broker rejected this filter.
+
+    Many brokers accept a forbidden filter and then deliver nothing, so the absence of this error does not prove access.
+    """

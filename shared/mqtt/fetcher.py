@@ -31,7 +31,7 @@ class Fetcher:
     """Downloads one object at a time. An interrupted download still accepts the chunks in flight.
 
     Args:
-        connection: subscribes to chunks. Its owner passes those that arrive to `chunk`.
+        connection: subscribes to chunks. The caller passes each received chunk to `chunk`.
         topics: the topics of the site that has the objects.
         store: receives the chunks.
         on_progress: called during a long download.
@@ -85,7 +85,7 @@ class Fetcher:
         return True
 
     def wake(self) -> None:
-        """Make `fetch` check its condition."""
+        """Make `fetch` call ``unless`` again."""
         self._changed.set()
 
     def chunk(self, topic: BlobTopic, payload: bytes) -> None:
@@ -114,7 +114,7 @@ class Fetcher:
             download.begin(steady_ms())
 
     def keep_only(self, digests: Collection[bytes]) -> None:
-        """Cancel the downloads of all other objects."""
+        """Cancel every download whose digest is not in ``digests``."""
         for key in [key for key, download in self._downloads.items() if download.ref.digest not in digests]:
             self._downloads.pop(key).cancel()
 

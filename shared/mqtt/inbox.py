@@ -21,8 +21,8 @@ class Inbox:
     """The messages of the current connection that are not handled yet.
 
     Args:
-        config: has the limits of the queue.
-        counts: the session's counters. The inbox updates those of received messages and of the queue.
+        config: provides the queue's limits.
+        counts: the session's counters. The inbox updates the counters for received messages and for the queue.
     """
 
     def __init__(self, config: ConnectionConfig, counts: SessionStatistics) -> None:
@@ -42,7 +42,7 @@ class Inbox:
         self._counts.queue_bytes = 0
 
     def connected(self, connection: BrokerConnection) -> None:
-        """Control the reading of this connection from now on."""
+        """Set the connection that is paused when the queue is full."""
         self._connection = connection
 
     def lost(self) -> None:
@@ -52,7 +52,7 @@ class Inbox:
         self._queue.put_nowait(None)
 
     def put(self, message: Message) -> None:
-        """Queue a message. One with QoS 0 is dropped and counted if the queue is full."""
+        """Queue a message. A QoS 0 message is dropped and counted if the queue is full."""
         counts = self._counts
         if self._is_full() and not message.packet_id:
             counts.dropped_qos0 += 1
@@ -77,7 +77,7 @@ class Inbox:
 
     @contextmanager
     def awaiting_acknowledgment(self) -> Iterator[None]:
-        """Count a call that waits for the broker. A handler that made such a call would deadlock if reading paused."""
+        """Mark a call that waits for the broker, so that reading resumes if the handler is stuck in that call."""
         self._pending_calls += 1
         self._apply_backpressure()
         try:

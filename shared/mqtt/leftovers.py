@@ -1,8 +1,9 @@
 """Remember a process's temporary subscriptions, so that the next process can end them.
 
 The broker keeps a session's subscriptions when its process dies during a download, and MQTT cannot list them. They
-would count against `limits.MAX_SUBSCRIPTIONS`. The file exists only while there are some, and is not synced. Without
-it, `Session` falls back to a clean start once the broker rejects a subscription.
+would count against `limits.MAX_SUBSCRIPTIONS`. The file exists only while there are temporary subscriptions, and is
+written without fsync. If the file is lost, `Session` falls back to a clean start once the broker rejects a
+subscription.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def read(directory: Path | None) -> set[str]:
 
 
 def write(directory: Path | None, topics: set[str]) -> None:
-    """Replace the topics in this state directory, if that is possible."""
+    """Replace the topics stored in this state directory. A failure to write is only logged."""
     if directory is None:
         return
     try:

@@ -12,7 +12,7 @@ from fleetfed.shared.errors import LocalProtocolError
 class Message(NamedTuple):
     """A received message; ``packet_id`` is 0 at QoS 0.
 
-    Only an MQTT 5 request has ``response_topic``, which includes any ``topic_prefix``, and ``correlation``.
+    Only an MQTT 5 request has ``response_topic`` and ``correlation``. ``response_topic`` includes any ``topic_prefix``.
     """
 
     topic: str
@@ -28,7 +28,7 @@ class WillMessage:
     """The message that the broker publishes when a client's connection is lost.
 
     Attributes:
-        payload: the message, or a function that is called once for each connection attempt.
+        payload: the message, or a function that returns it and is called once for each connection attempt.
     """
 
     topic: str

@@ -1,7 +1,7 @@
 """Count the bytes that a client sends and receives.
 
-The kernel counts what it carries for each TCP connection, TLS handshake and records included. Its counters cost nothing
-until they are read. If they are unavailable, a connection counts the bytes inside TLS instead.
+The kernel counts the bytes of each TCP connection, including the TLS overhead. Its counters cost nothing
+until they are read. If they are unavailable, a connection counts its topics and payloads instead.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def kernel_count(sock: socket.socket) -> ByteCount | None:
 
 
 class ByteMeter:
-    """Counts over all connections of one client, across reconnects; safe to read from any thread."""
+    """Counts the bytes of all connections of one client, across reconnects; safe to read from any thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

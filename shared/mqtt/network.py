@@ -63,13 +63,13 @@ def password(config: ConnectionConfig) -> str | None:
 def proxy_options(config: ProxyConfig) -> dict[str, Any]:
     """Return the proxy as keyword arguments of paho's ``proxy_set`` and of ``socks.create_connection``; empty for none.
 
-    The proxy resolves the broker's name: behind a firewall, a device often cannot.
+    The proxy resolves the broker's name, because a device behind a firewall often cannot.
 
     Raises:
         ConfigError: PySocks is not installed, the password file is invalid, or the environment names a proxy.
     """
     if not config.proxy:
-        # paho would use this proxy silently, and the diagnosis of a failed connection would not.
+        # paho would silently use the proxy in `mqtt_proxy`, but the diagnosis of a failed connection would bypass it.
         variables = [name for name, value in os.environ.items() if name.lower() == "mqtt_proxy" and value]
         if variables and importlib.util.find_spec("socks"):
             raise ConfigError(
@@ -143,7 +143,7 @@ def check_files(config: ConnectionConfig) -> None:
     """Read every file that a connection needs.
 
     Raises:
-        ConfigError: one is missing or invalid.
+        ConfigError: a file is missing or invalid.
     """
     tls_context(config)
     password(config)
@@ -156,7 +156,7 @@ def _read_secret(path: Path, setting: str) -> str:
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}. Check [broker] {setting}") from error
     except UnicodeDecodeError:
-        # The decoder's error holds the file's bytes.
+        # Discard the decoder's error, because it contains the secret.
         secret = ""
     if not 0 < len(secret.encode()) < 1 << 16:
         raise ConfigError(f"{path} ([broker] {setting}) must contain the secret as UTF-8 text of 1 to 65,535 bytes")

@@ -45,9 +45,9 @@ _original_unpack: Final[Callable[[Properties, bytes], tuple[Properties, int]]] =
 def read(client: Client) -> None:
     """Call ``client.loop_read``, parsing only the response topic and the correlation data of received messages.
 
-    The fleet uses no other property, but any member can attach some, and brokers forward them. One message with
-    U+FEFF in a property would end every connection of its receiver, and one with 50,000 properties would block it for
-    seconds. Other paho clients in this process are not affected.
+    The fleet uses no other property, but any member can attach properties, and brokers forward them. One message with
+    U+FEFF in a property would end every connection of its receiver, and one with 50,000 properties would block the
+    receiver for seconds. Other paho clients in this process are not affected.
     """
     token = _skip_properties.set(True)
     try:
@@ -78,7 +78,7 @@ def _unpack_or_skip(self: Properties, buffer: bytes) -> tuple[Properties, int]:
 Properties.unpack = _unpack_or_skip  # type: ignore[method-assign]
 Properties.__init__ = _init_or_share  # type: ignore[method-assign]
 
-# A quota's reason code must be readable in every answer.
+# Make paho accept the quota reason codes in every type of acknowledgment.
 for _code in QUOTA_CODES:
     for _packets in ReasonCode.names[_code].values():
         _packets.extend(
@@ -144,7 +144,7 @@ class _WebSocketStream(_Stream):
 
 
 def _mask(frame: bytes) -> bytes:
-    """Return a control frame with a mask. Its payload has at most 125 bytes, so its header has two."""
+    """Return a control frame with a mask. Its payload has at most 125 bytes, so its header is two bytes long."""
     key = os.urandom(4)
     return bytes(
         [frame[0], frame[1] | _WEBSOCKET_MASK_FLAG, *key, *(a ^ b for a, b in zip(frame[2:], itertools.cycle(key)))]

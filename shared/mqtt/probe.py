@@ -36,7 +36,10 @@ async def probe(link: Link) -> None:
 
 
 async def wait_while_busy(link: Link, futures: Collection[asyncio.Future[Any]], seconds: float) -> bool:
-    """Wait until one of the futures is done; return False if none is after ``seconds`` and the link is idle or lost."""
+    """Wait until one of the futures is done; return whether one is.
+
+    The link is probed every ``seconds``, and the wait ends early if the link is idle or lost.
+    """
     idle_response_seconds = _IDLE_RESPONSE_SECONDS
     while not (await asyncio.wait(futures, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]:
         began = time.monotonic()

@@ -29,18 +29,18 @@ class Quotas:
     """A broker's limits for one connection. The defaults are unlimited.
 
     Attributes:
-        chunk: bytes of data in a chunk. It leaves room for the frame, and fits a retained message.
-        message: bytes of a payload.
-        retained: bytes of a retained payload.
+        chunk: maximum bytes of data in a chunk. A chunk of this size, with its framing, fits in a retained message.
+        message: maximum payload size in bytes.
+        retained: maximum payload size of a retained message, in bytes.
         publishes: messages per second.
         bandwidth: payload bytes per second.
         unconfirmed: payload bytes that may wait for the broker's acknowledgment.
         retained_per_topic: retained messages per second on one topic.
         subscribes: SUBSCRIBE and UNSUBSCRIBE packets per second.
         connects: connections per second with one client id.
-        levels: levels of a topic.
-        min_keepalive: seconds; a shorter keep-alive is raised to it.
-        max_session_expiry: seconds; a longer session expiry is lowered to it.
+        levels: maximum number of levels in a topic.
+        min_keepalive: minimum keepalive in seconds. A shorter setting is clamped.
+        max_session_expiry: maximum session expiry in seconds. A longer setting is clamped.
     """
 
     chunk: int = limits.CHUNK_DATA_BYTES
@@ -86,7 +86,8 @@ QUOTAS: Final = {
         levels=8,
         max_session_expiry=8 * 3600,
     ),
-    # https://docs.emqx.com/en/cloud/latest/create/restriction.html: the size is Premium's, the rest is Serverless's.
+    # https://docs.emqx.com/en/cloud/latest/create/restriction.html: the size limit is from the Premium plan, and the
+    # other limits are from the Serverless plan.
     Profile.EMQX: Quotas(chunk=96 * limits.KIB, message=100_000, publishes=10, levels=10),
     # https://www.hivemq.com/pricing/
     Profile.HIVEMQ: Quotas(message=5_000_000),

@@ -1,4 +1,4 @@
-"""Read the two properties of an MQTT 5 request, in bounded time. `paho_fixes` explains why paho must not."""
+"""Parse the two properties of an MQTT 5 request in bounded time. `paho_fixes` explains why paho's parser is unsafe."""
 
 from __future__ import annotations
 

@@ -18,15 +18,16 @@ from fleetfed.shared.mqtt.errors import PACKET_TOO_LARGE_CODE, QUOTA_CODES, Brok
 _log = logging.getLogger(__name__)
 
 _USED_QUOTA_FRACTION: Final = 0.75
-"""The rest of a rate quota is for packets that the network delivers in bursts, and for the client's probes."""
+"""The client uses this share of a rate quota. The rest is headroom for packets that the network delivers in bursts, and
+for the client's probes."""
 MAX_REQUEST_ATTEMPTS: Final = 5
 """These attempts take 15 seconds. After them, the sender's own timer repeats the request."""
 MAX_RETRY_PAUSE_SECONDS: Final = 8.0
-"""Applies to requests that are rejected because of a rate or a count."""
+"""The longest pause before retrying a request that exceeded a rate or count quota."""
 _MAX_TOO_LARGE_PAUSE_SECONDS: Final = 60.0
 _MAX_REQUESTS_AWAITING_RETRY: Final = 32
-"""A broker may also reject a message because its receiver's queue is full. The messages to one stalled member must not
-fill their sender's window."""
+"""A broker may also reject a message because its receiver's queue is full. This limit keeps the retries to one stalled
+member from filling the sender's window."""
 _LOG_REPEAT_SECONDS: Final = 60.0
 """A rejection with the same reason code is logged at most this often."""
 
@@ -37,13 +38,15 @@ def interval_for_rate(rate: float) -> float:
 
 
 def reconnect_pause(config: ConnectionConfig) -> float:
-    """Return the minimum seconds between two connections. A broker's rates span the connections of a session."""
+    """Return the minimum seconds between two connections. A broker's rate limits carry over across reconnects."""
     quotas = config.quotas
     return interval_for_rate(min(quotas.connects, quotas.subscribes, quotas.publishes))
 
 
 def retry_pause(code: int, rejections: int) -> float:
-    """Return the seconds until the next attempt. A size limit rarely changes, and each attempt costs the whole message.
+    """Return the seconds until the next attempt.
+
+    The pause grows longer for a size limit, because that rarely changes and each attempt sends the whole message.
 
     >>> [retry_pause(0x97, count) for count in (1, 2, 9)], retry_pause(0x95, 9)
     ([1.0, 2.0, 8.0], 60.0)
@@ -63,13 +66,13 @@ def remedy(config: ConnectionConfig, code: int) -> str:
 
 
 class Pacer:
-    """Delays the packets of one client, so that they stay within the quotas. Each kind is sent in order.
+    """Delays the packets of one client, so that they stay within the quotas. Each kind of packet keeps its order.
 
     Without a profile nothing waits, and no call yields to the event loop.
 
     Args:
         config: the configuration that names the profile.
-        lost: ends all waiting when it is done, since the connection is gone.
+        lost: a future that completes when the connection is gone, which ends all delays.
     """
 
     def __init__(self, config: ConnectionConfig, lost: asyncio.Future[str] | None = None) -> None:
@@ -87,7 +90,7 @@ class Pacer:
         """Wait until a payload of ``size`` bytes may be sent. Publish and await the acknowledgment in the block.
 
         Raises:
-            MessageTooLargeError: the profile does not allow it.
+            MessageTooLargeError: the payload exceeds the profile's size limit.
         """
         quotas = self._quotas
         if size > (max_bytes := quotas.max_payload_bytes(retain=retain)):
@@ -165,7 +168,7 @@ class QuotaRejections:
         *,
         attempts: float = MAX_REQUEST_ATTEMPTS,
     ) -> None:
-        """Make a request, and retry after a pause while a quota rejects it. ``lost`` ends a pause.
+        """Make a request, and retry after a pause while a quota rejects it. A pause ends early if ``lost`` completes.
 
         Raises:
             BrokerRejectedError: the last of the ``attempts`` was rejected, or another attempt cannot succeed.

@@ -12,7 +12,7 @@ from fleetfed.shared.mqtt.config import ConnectionConfig, Protocol, split_addres
 from fleetfed.shared.mqtt.reasons import ReasonCode
 
 FIRST_RETRY_MAX_SECONDS: Final = 0.2
-"""It is short, so that the client recovers from a brief interruption almost at once."""
+"""The first delay is short, so that the client recovers from a brief interruption almost at once."""
 
 STABLE_CONNECTION_SECONDS: Final = 10.0
 """A connection that lasts this long resets the backoff."""
@@ -72,7 +72,8 @@ class Backoff:
     def delay_after_refusal(self) -> float:
         """Return a delay that grows with the time for which the broker has refused the client, up to 15 minutes.
 
-        Each attempt costs a TLS handshake, and a refusal that has lasted a minute rarely ends soon.
+        Retries slow down because each attempt costs a TLS handshake, and a refusal that has lasted a minute rarely ends
+        soon.
         """
         delay = self.delay()
         if self._refused_seconds >= _BRIEF_REFUSAL_SECONDS:
@@ -89,8 +90,9 @@ class Backoff:
         """Record the end of a connection.
 
         Args:
-            seconds: how long it lasted.
-            taken_over: whether another process with the same identity ended it. Reconnecting would evict that one.
+            seconds: how long the connection lasted.
+            taken_over: whether another process with the same identity ended the connection. Reconnecting would evict
+                that process, so the next delay is long.
         """
         if seconds >= _TAKEOVER_RESET_SECONDS:
             self._takeovers = 0
@@ -125,23 +127,23 @@ class Addresses:
         addresses = [(config.host, config.port), *(split_address(address, config.port) for address in config.others)]
         self._nodes = [dataclasses.replace(config, host=host, port=port) for host, port in addresses]
         self._node_index = zlib.crc32(config.client_id.encode()) % len(self._nodes)
-        self._failed_nodes = 0
+        self._failed_node_count = 0
         self.config = self._nodes[self._node_index]
 
     def failed(self) -> bool:
         """Record a failed attempt at this node. Return whether to try the next one without a pause."""
         self._node_index = (self._node_index + 1) % len(self._nodes)
         self.config = self._nodes[self._node_index]
-        self._failed_nodes += 1
-        if self._failed_nodes < len(self._nodes):
+        self._failed_node_count += 1
+        if self._failed_node_count < len(self._nodes):
             return True
-        self._failed_nodes = 0
+        self._failed_node_count = 0
         return False
 
     def lost(self, seconds: float) -> bool:
         """Record a lost connection that lasted ``seconds``. Return whether to try the next node without a pause."""
         if seconds >= STABLE_CONNECTION_SECONDS:
-            self._failed_nodes = 0
+            self._failed_node_count = 0
             return False
         return self.failed()
 

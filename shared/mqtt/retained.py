@@ -4,15 +4,13 @@ Rules:
 
 - `RetainedMessages.put` sets a topic's retained message, with or without a connection. While connected, every message
   that the broker is not known to hold is published, in the order of the calls.
-- An acknowledged message counts as held until the broker may have lost it: a connection begins without the session that
-  the broker had kept, or the connection breaks within `BROKER_SAVE_SECONDS` seconds after the acknowledgment. MQTT 5
-  section 4.3.2 makes the broker a message's owner with its PUBACK, but Mosquitto writes to its disk only periodically.
-  After a kill,
-  it restarts with its state and sessions from some seconds earlier.
+- An acknowledged message counts as held until the broker may have lost it. That is the case if the broker has not kept
+  the session, or if the connection breaks within `BROKER_SAVE_SECONDS` of the acknowledgment. By MQTT 5 section 4.3.2,
+  a PUBACK makes the broker responsible for the message, but Mosquitto writes to disk only periodically. If it is
+  killed, it restarts with its state and sessions from some seconds earlier.
 - A new process does not know what the broker holds, and publishes everything once.
-- A message that the broker rejects is retried every `REJECTED_RETRY_SECONDS` seconds, since its access list may change.
-One that
-  exceeds a quota is retried within seconds.
+- A message that the broker rejects is retried every `REJECTED_RETRY_SECONDS`, since the access list may change. A
+  message that exceeds a quota is retried within seconds.
 """
 
 from __future__ import annotations
@@ -36,7 +34,7 @@ BROKER_SAVE_SECONDS: Final = 10.0
 """The time that a broker needs to persist an acknowledged message: its save interval, plus time for a slow disk."""
 REJECTED_RETRY_SECONDS: Final = 60.0
 _MAX_MESSAGES_IN_FLIGHT: Final = 8
-"""More would keep model chunks in memory, and delay the messages that are not retained."""
+"""A higher limit would keep more model chunks in memory, and delay the messages that are not retained."""
 
 Payload = bytes | Callable[[], bytes]
 """A retained message, or a function that reads it when it is sent; empty bytes clear the topic."""
@@ -54,12 +52,12 @@ class _Message:
 
     Attributes:
         payload: see `Payload`.
-        later: whether to publish it after all others.
+        later: whether to publish the message after all others.
         done: called when the broker has acknowledged it for the first time.
         acknowledged_at: when the broker acknowledged it, or None if the broker is not known to hold it.
-        retry: the time of the next attempt, after a rejection.
+        retry: the timer for the next attempt after a rejection.
         rejections: attempts in a row that were rejected for a quota.
-        due: earliest time to publish it, after the topic's last message.
+        due: the earliest time to publish, which keeps ``spacing`` after the topic's previous message.
     """
 
     payload: Payload
@@ -86,7 +84,7 @@ class RetainedMessages:
         self._spacing = spacing
         self._publish = publish
         self._clock = clock
-        # In the order in which they were put.
+        # Ordered by the calls to `put`.
         self._messages: dict[str, _Message] = {}
         self._queue: dict[str, None] = {}
         self._low_priority_queue: dict[str, None] = {}
@@ -124,7 +122,7 @@ class RetainedMessages:
         self._low_priority_queue.clear()
         for topic, message in self._messages.items():
             if message.acknowledged_at is None:
-                # After a loss, the few small messages take priority over the many large ones between them.
+                # After a loss, the few small messages go before the many large ones, whose payloads are functions.
                 is_low_priority = message.later or callable(message.payload)
                 (self._low_priority_queue if is_low_priority else self._queue)[topic] = None
         self._online = True
@@ -134,8 +132,8 @@ class RetainedMessages:
         """Handle a lost connection.
 
         Args:
-            will: a topic on which the broker may have published the client's will. Its owner must put the current state
-                there after the next connect.
+            will: a topic on which the broker may have published the client's will. The caller must `put` the current
+                state there after the next connect.
         """
         self._online = False
         now = self._clock()
@@ -185,7 +183,7 @@ class RetainedMessages:
                     message.retry.cancel()
 
     async def _next_topic(self) -> str:
-        """Take the next topic whose message the broker lacks, as soon as there is one and a connection."""
+        """Wait for a connection and for a queued topic that is due, then dequeue and return that topic."""
         while True:
             queue = self._queue or self._low_priority_queue
             wait = None
@@ -227,7 +225,8 @@ class RetainedMessages:
             message.rejections += 1
             wait = retry_pause(error.code, message.rejections)
         elif topic not in self._rejected_topics:
-            # Once per topic: a connection may end with the rejection, and the next one begins with the same message.
+            # Log only once per topic: a connection may end with the rejection, and the next one begins with the same
+            # message.
             self._rejected_topics.add(topic)
             _log.error("%s; is this member in the broker's access list? Trying again every minute", error)
         if message.retry is not None:
@@ -250,12 +249,12 @@ class RetainedMessages:
             _log.info("the broker now accepts %s", topic)
         if empty:
             self._cleared.append((topic, message))
-        # A cleared topic needs no more tracking once the broker cannot lose the clearing.
+        # A cleared topic needs no more tracking once the broker has had time to persist the empty message.
         while (
             self._cleared and (self._cleared[0][1].acknowledged_at or 0) < message.acknowledged_at - BROKER_SAVE_SECONDS
         ):
             self._drop(*self._cleared.popleft())
-        # Call it only once, although the message is published again after a connection is lost.
+        # Call `done` only once, although the message is published again after a connection is lost.
         callback = message.done
         message.done = None
         if callback is not None:

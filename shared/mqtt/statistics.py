@@ -11,17 +11,19 @@ class SessionStatistics:
 
     Attributes:
         connected: whether there is a connection now.
-        version5: whether it uses MQTT 5.
+        version5: whether the connection uses MQTT 5.
         connects: connections made.
         failed_connects: attempts that failed.
         received: messages handled.
-        dropped_qos0: QoS 0 messages that found the queue full.
+        dropped_qos0: QoS 0 messages dropped because the queue was full.
         malformed: messages whose topic is not text, or is outside of ``topic_prefix``.
         published: messages acknowledged by the broker.
         rejected: messages rejected by the broker.
         lost: publishes that ended in `SessionLostError`.
         pauses: times that reading stopped because the queue was full.
-        queue_messages: messages waiting now; ``queue_bytes``: their payload; ``*_high``: the most ever.
+        queue_messages: messages waiting now.
+        queue_bytes: payload bytes waiting now.
+        queue_messages_high, queue_bytes_high: the peak values of ``queue_messages`` and ``queue_bytes``.
         awaiting: this client's messages that the broker has not acknowledged yet.
     """
 

@@ -1,8 +1,8 @@
 """Send a SUBSCRIBE, check the broker's SUBACK, and retry the filters that timed out inside the broker.
 
-MQTT 3.1.1 has one code for every failure. An access list denies a filter at once. A NATS cluster that has lost a node
-fails some filters at random, after a timeout of four seconds. Reconnecting does not help, because a new connection
-needs all of its filters to succeed together.
+MQTT 3.1.1 reports all failures with the same code, so only the timing tells them apart. An access list denies a filter
+at once. A NATS cluster that has lost a node fails some filters at random, after a timeout of four seconds. Reconnecting
+does not help, because a new connection needs all of its filters to succeed together.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from fleetfed.shared.mqtt.reasons import ReasonCode
 _log = logging.getLogger(__name__)
 
 SLOW_FAILURE_SECONDS: Final = 2.0
-"""A failure without a reason that takes this long counts as a timeout. This also spaces the attempts. On a slow link, a
-denial can take as long, and is retried too."""
+"""A failure without a reason that takes this long counts as a timeout. Retries are therefore at least this far apart.
+On a slow link, a denial can take as long, and is retried too."""
 MAX_ATTEMPTS_PER_FILTER: Final = 8
 
 
@@ -35,10 +35,10 @@ async def subscribe_with_retries(
 
     Args:
         send: sends one SUBSCRIBE, and returns the reason codes of its SUBACK.
-        filters: as many as fit into one SUBSCRIBE.
+        filters: the topic filters, which must fit into one SUBSCRIBE.
         pacer: delays each attempt.
         is_wanted: checked before each attempt, so that a retry does not undo an UNSUBSCRIBE.
-        attempts: the limit for each filter.
+        attempts: the maximum number of attempts for each filter.
 
     Raises:
         SubscribeRejectedError: the broker denied a filter, or the last attempt failed.

@@ -17,7 +17,7 @@ class Subscriptions:
 
     Attributes:
         wanted: the filters to subscribe to on every connect, in order.
-        unwanted: filters that the broker may still have.
+        unwanted: dropped filters that the broker may still have, and that must be unsubscribed.
     """
 
     def __init__(self, permanent: Sequence[str], state: Path | None) -> None:

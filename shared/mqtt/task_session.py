@@ -1,11 +1,12 @@
-"""Share one MQTT session between the tasks of a process, with the translation of `fleetfed.shared.wire.tasks`.
+"""Share one MQTT session between the tasks of a process, translating topics with `fleetfed.shared.wire.tasks`.
 
 Rules, in addition to those of `fleetfed.shared.mqtt.session`:
 
 - With several tasks, each has its own queue, so a slow handler delays the others only once its queue is full. A message
   is then acknowledged when it is queued.
 - A member's message for a task that this process does not run goes to the first task, which rejects it.
-- A broadcast of such a task ends its subscription, which the broker has kept since the process left the task.
+- A broadcast for such a task makes the process unsubscribe from its topic. The subscription is left over from when the
+  process ran the task.
 - The connection closes gracefully after the last task's goodbye.
 """
 
@@ -34,7 +35,7 @@ _MAX_QUEUED_EVENTS_PER_TASK: Final = 256
 
 
 class TaskSession:
-    """One task's use of a `Session`, with the same methods. Create those of all tasks before any of them runs.
+    """One task's use of a `Session`, with the same methods. Create every task's `TaskSession` before running any.
 
     Args:
         config, subscriptions, on_connect, on_message, on_disconnect, on_trouble, will, state: as for `Session`. The
@@ -112,7 +113,7 @@ class TaskSession:
                 group.create_task(self._session.run())
             while True:
                 handle = await self._events.get()
-                # The event of the lost connection is behind this one in the queue.
+                # The error can be ignored: the task's `on_disconnect` event follows in the queue.
                 with contextlib.suppress(SessionLostError):
                     await handle()
 
@@ -134,7 +135,7 @@ class TaskSession:
     def retain(
         self, topic: str, payload: Payload, *, later: bool = False, done: Callable[[], None] | None = None
     ) -> None:
-        """Retain a message as `Session.retain` does. On a fleet-wide topic, only that of the default task counts."""
+        """Retain a message as `Session.retain` does. Only the default task can retain on a fleet-wide topic."""
         if self.task and tasks.is_fleet_wide(topic):
             return
         if tasks.is_bundled(topic) and self.connection.tasks.keys() != {""}:
@@ -222,12 +223,12 @@ class SharedConnection:
     def bundle(self, task: str, topic: str, payload: Payload) -> Callable[[], bytes]:
         """Set a task's part of a topic, and return a function that builds the whole message."""
         parts = self._sent.setdefault(topic, {})
-        # A part is built once, so that receivers see which one is new.
+        # Build each part only once. Receivers detect a new part by a change in its bytes.
         parts[task] = cache(payload) if callable(payload) else payload
         return lambda: tasks.bundle({name: _read(parts.get(name)) for name in self.tasks})
 
     def _build_will(self) -> bytes:
-        """Return the will of a new connection. Each running task announces itself again on it."""
+        """Return the will of a new connection. Each running task announces itself again on that connection."""
         wills = {name: task.will for name, task in self.tasks.items() if task.will and not task.has_left}
         parts: dict[str, Payload] = {}
         for name, will in wills.items():
@@ -257,7 +258,8 @@ class SharedConnection:
 
     def _route(self, topic: str, payload: bytes, retained: bool) -> list[tuple[TaskSession, str, bytes]]:
         if tasks.is_fleet_wide(topic):
-            # A site's node gets its members' topics through a wildcard.
+            # A site's node gets its members' topics through a wildcard, so no filter equals the topic. All tasks then
+            # receive the message.
             readers = [reader for reader in self.tasks.values() if topic in reader.filters] or self.tasks.values()
             return [(reader, topic, payload) for reader in readers]
         if not tasks.is_bundled(topic):
@@ -272,7 +274,7 @@ class SharedConnection:
         return [(self.tasks[name], topic, part) for name, part in parts.items()]
 
     def _new_parts(self, topic: str, parts: tasks.Parts, retained: bool) -> dict[str, bytes]:
-        """Return the parts that changed. A task that the member has left gets an empty one, as if it was cleared."""
+        """Return the parts that changed. A task that the member has left gets an empty part, like a cleared topic."""
         before = self._received.pop(topic, {})
         new = dict.fromkeys(before.keys() - parts.keys(), b"")
         served_parts = {name: part for name, part in parts.items() if name in self.tasks}

@@ -66,14 +66,14 @@ def client_context(files: TlsFiles, *, system_ca: bool = False, client_certifica
 
 
 def allow_unset_clock(context: ssl.SSLContext, cert: Path) -> None:
-    """Ignore the server's dates if this machine's clock is behind the time at which its own ``cert`` was issued.
+    """Ignore the server certificate's validity period if this machine's clock is earlier than ``cert``'s issue time.
 
     Otherwise a device without a battery-backed clock could never connect, and never learn the time.
     """
     issue_times = [0]
     with contextlib.suppress(OSError, ValueError):
         issue_times += [certificate.begins for certificate in x509.read(cert)[:1]]
-        # The fleet's TLS certificates are backdated. The certificate of the same identity has the true date.
+        # The fleet's TLS certificates are backdated. The identity certificate has the true issue time.
         issue_times.append(claimed_start((cert.parent.parent / CERTIFICATE_FILE).read_bytes()))
     if unix_ms() < max(issue_times):
         context.verify_flags |= NO_CHECK_TIME_FLAG
@@ -83,7 +83,7 @@ def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:
     """Trust the certificates in ``ca``.
 
     Raises:
-        ConfigError: the file is missing, unreadable or holds none.
+        ConfigError: the file is missing, unreadable or holds no certificate.
     """
     _check_readable(ca, "the CA bundle (ca)")
     try:
@@ -96,7 +96,7 @@ def _load_identity(context: ssl.SSLContext, cert: Path, key: Path) -> None:
     """Present ``cert`` with ``key``. Warn if anyone but the owner can read the key.
 
     Raises:
-        ConfigError: a file is missing or unreadable, or they do not match.
+        ConfigError: a file is missing or unreadable, or the key does not match the certificate.
     """
     _check_readable(cert, "the certificate (cert)")
     _check_readable(key, "the private key (key)")

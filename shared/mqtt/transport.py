@@ -53,7 +53,7 @@ class Transport:
         )
         self.client.enable_logger(LIBRARY_LOG)
         self.client.connect_timeout = config.connect_timeout
-        # paho's window cannot follow the broker's Receive Maximum, so `BrokerConnection` keeps the window.
+        # Disable paho's in-flight limit, which ignores the broker's Receive Maximum. `BrokerConnection` enforces it.
         self.client.max_inflight_messages = 0
         # With this callback even CONNECT is only queued, so an attempt that was abandoned never takes over the session.
         self.client.on_socket_register_write = lambda *_: self._write_soon()
@@ -69,8 +69,8 @@ class Transport:
         self._tls: ssl.SSLSocket | None = None
         # A duplicate of paho's descriptor: paho closes its own before the last bytes can be counted.
         self._socket: socket.socket | None = None
-        self._watched: socket.socket | None = None
-        self._blocked = False
+        self._watched_socket: socket.socket | None = None
+        self._is_write_blocked = False
         self._estimate = ByteCount()
 
     async def open(self) -> None:
@@ -80,10 +80,10 @@ class Transport:
             OSError, ValueError: a step failed.
             ConfigError: a TLS file or password file is missing or invalid.
         """
-        # Not the loop's executor, because an exiting process would wait for an unresponsive broker.
+        # Use a daemon thread. With the loop's executor, an exiting process would wait for an unresponsive broker.
         threading.Thread(target=self._connect, name="mqtt-connect", daemon=True).start()
         await asyncio.wrap_future(self._connected)
-        self._watched = self._socket
+        self._watched_socket = self._socket
         self.resume_reading()
         self._write()
 
@@ -128,10 +128,10 @@ class Transport:
 
     def linger(self) -> None:
         """After DISCONNECT, discard what arrives until the broker closes: an early close could reset the connection."""
-        if self._watched is not None:
+        if self._watched_socket is not None:
             with contextlib.suppress(OSError):
-                self._watched.shutdown(socket.SHUT_WR)
-            self._loop.add_reader(self._watched, self._discard, self._watched)
+                self._watched_socket.shutdown(socket.SHUT_WR)
+            self._loop.add_reader(self._watched_socket, self._discard, self._watched_socket)
 
     def _discard(self, stream: socket.socket) -> None:
         with contextlib.suppress(OSError):
@@ -141,10 +141,10 @@ class Transport:
 
     def close(self) -> None:
         """Close the socket: now, or as soon as the connecting thread has finished. Call this once."""
-        if self._watched is not None:
-            self._loop.remove_reader(self._watched)
-            self._loop.remove_writer(self._watched)
-            self._watched = None
+        if self._watched_socket is not None:
+            self._loop.remove_reader(self._watched_socket)
+            self._loop.remove_writer(self._watched_socket)
+            self._watched_socket = None
         self._connected.add_done_callback(lambda _: self._close_sockets())
 
     def _close_sockets(self) -> None:
@@ -166,19 +166,19 @@ class Transport:
     def pause_reading(self) -> None:
         """Leave what the broker sends in the kernel's buffer."""
         self.paused = True
-        if self._watched is not None:
-            self._loop.remove_reader(self._watched)
+        if self._watched_socket is not None:
+            self._loop.remove_reader(self._watched_socket)
 
     def resume_reading(self) -> None:
         """Resume reading."""
         self.paused = False
         self.received_at = self._loop.time()
-        if self._watched is not None and self.client.socket() is not None:
-            self._loop.add_reader(self._watched, self._read)
+        if self._watched_socket is not None and self.client.socket() is not None:
+            self._loop.add_reader(self._watched_socket, self._read)
             self._read_decrypted()
 
     def _read(self) -> None:
-        if self._watched is None or self.paused:
+        if self._watched_socket is None or self.paused:
             return
         try:
             paho_fixes.read(self.client)
@@ -191,15 +191,15 @@ class Transport:
 
     def _read_decrypted(self) -> None:
         # Bytes that TLS has decrypted already do not make the socket readable.
-        if self._watched is not None and self._tls is not None and self._tls.pending():
+        if self._watched_socket is not None and self._tls is not None and self._tls.pending():
             self._loop.call_soon(self._read)
 
     def _write_soon(self) -> None:
-        if self._watched is not None and not self.writing:
+        if self._watched_socket is not None and not self.writing:
             self._loop.call_soon(self._write)
 
     def _write(self) -> None:
-        if self._watched is None:
+        if self._watched_socket is None:
             return
         self.writing = True
         try:
@@ -207,9 +207,9 @@ class Transport:
         finally:
             self.writing = False
         self.sent_at = self._loop.time()
-        if self._watched is not None and self.client.want_write() != self._blocked:
-            self._blocked = not self._blocked
-            if self._blocked:
-                self._loop.add_writer(self._watched, self._write)
+        if self._watched_socket is not None and self.client.want_write() != self._is_write_blocked:
+            self._is_write_blocked = not self._is_write_blocked
+            if self._is_write_blocked:
+                self._loop.add_writer(self._watched_socket, self._write)
             else:
-                self._loop.remove_writer(self._watched)
+                self._loop.remove_writer(self._watched_socket)

@@ -1,12 +1,13 @@
 """Decide which members a round waits for: absent ones are still invited, but no longer awaited. No I/O.
 
-Every tier uses the same rule for the members that it serves: a gateway for its devices and for the gateways below it,
-the coordinator for its gateways. After n rounds that waited for a member in vain, the next 2^(n-1) - 1 do not wait for
-it (0, 1, 3, 7 ... 63): one that never answers is awaited in rounds 1, 2, 4, 8, 16 and 32 of the first 32.
+Every tier uses the same rule for the members that it serves: a gateway for its devices and for its child gateways,
+the coordinator for its gateways. After a member has missed n rounds that waited for it, the next 2^(n-1) - 1 rounds (0,
+1, 3, 7 ... 63) do not wait for it. So a member that never answers is awaited in rounds 1, 2, 4, 8, 16 and 32 of the
+first 32.
 
 One answer makes a member awaited again at once, and after five in a row its misses no longer count. A member that
 misses another round before that is unsteady: one answer is then not enough, because a member that answers every second
-round would hold up all the others.
+round would delay the rounds in between.
 
 The record is in memory only. A node that restarts waits for each absent member once more.
 """
@@ -23,7 +24,7 @@ from fleetfed.shared.wire.messages import DeviceCount, MissingAnswer
 _MAX_COUNTED_MISSED_ROUNDS: Final = 7
 """A member that has missed this many rounds is awaited in every 64th round."""
 _ANSWERS_TO_CLEAR_ABSENCE: Final = 5
-"""The answers must be in consecutive rounds."""
+"""After answering this many rounds in a row, a member's earlier misses no longer count."""
 
 
 @dataclass(slots=True)
@@ -31,9 +32,9 @@ class _Absence:
     """A member that missed a round and has not answered `_ANSWERS_TO_CLEAR_ABSENCE` rounds in a row since.
 
     Attributes:
-        missed: number of rounds that waited for it in vain.
+        missed: number of rounds that waited for the member and got no answer.
         rounds_to_skip: number of upcoming rounds that do not wait for it.
-        answers: how many rounds in a row it has answered since.
+        answers: how many rounds in a row the member has answered since its last miss.
         unsteady: whether it missed a round after it had answered one.
         was_recalled: whether its presence has already made rounds wait for it again.
     """
@@ -68,7 +69,8 @@ class AbsenceTracker:
     def member_returned(self, member: str) -> None:
         """Await a member again after it has reported that it is ready.
 
-        Presence is unsigned and free to send, so this works once per absence. After that, only answers do.
+        Presence is unsigned and free to send, so this works once per absence. After that, the member must answer a
+        round.
         """
         absence = self._absences.get(member)
         if absence is not None and absence.rounds_to_skip and not absence.was_recalled:
@@ -85,12 +87,12 @@ class AbsenceTracker:
 
         Args:
             answered: members that sent an update, a decline or a proposal in time.
-            silent: all others that were invited.
-            missed: those of them that the round waited for until its deadline.
+            silent: invited members that did not answer.
+            missed: the silent members that the round waited for until its deadline.
         """
-        # More members are missing than answered, so the site or its broker is at fault and no member is marked. If this
-        # persists, they become absent anyway.
-        outage = len(missed - self._absences.keys()) > len(answered)
+        # If more members are newly missing than answered, the site or its broker is probably at fault, so no miss is
+        # counted. If the outage persists, the members are no longer newly missing, and their misses count.
+        is_outage = len(missed - self._absences.keys()) > len(answered)
         for member, absence in list(self._absences.items()):
             absence.rounds_to_skip = max(0, absence.rounds_to_skip - 1)
             if member in answered:
@@ -99,7 +101,7 @@ class AbsenceTracker:
                 absence.unsteady |= absence.answers > 0
                 absence.answers = 0
         for member in sorted(missed):
-            self._record_miss(member, excused=outage)
+            self._record_miss(member, excused=is_outage)
 
     def _record_answer(self, member: str, absence: _Absence) -> None:
         absence.answers += 1
@@ -120,7 +122,7 @@ class AbsenceTracker:
 def max_absence_ms(deadline_ms: float) -> float:
     """Return how long a device may be away before rounds stop expecting it.
 
-    Two deadlines let a device skip one round, and let a dead site delay only two.
+    With twice the deadline, a device can skip one round, and a dead site delays only two rounds.
     """
     return 2 * deadline_ms
 
@@ -137,7 +139,7 @@ def missing_below(
 
     Args:
         local: the missing members of the node's own site.
-        below: the last device count of each gateway there that is ready. A gateway that is itself waiting is replaced
+        below: the last device count of each child gateway that is ready. A gateway that is itself waiting is replaced
             by the members that it waits for.
         round: the open round; 0 for none.
     """

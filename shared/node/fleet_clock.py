@@ -1,16 +1,16 @@
 """Clock synchronization: a member times rounds by its own clock, or by the fleet's if its own is wrong. No I/O.
 
 Rounds have deadlines, and a member whose clock is off by minutes would miss them all, or hold everybody up. So a node
-compares the time in each live presence of its members with its own. Where they differ it answers with a signed receipt
-of that presence, and the member uses the receipt's time from then on. The coordinator's clock is the fleet's: every
-tier follows the one above.
+compares the time in each live presence of its members with its own. If the times differ, the node answers with a signed
+receipt for that presence, and the member uses the receipt's time from then on. The coordinator's clock is the fleet's:
+every tier follows its upstream node.
 
 1. A receipt counts only as the answer to the last presence, so that the fleet cannot be sent back in time by replaying
    an old one.
-2. The next answer replaces the one before, in either direction. So a coordinator whose clock was wrong for a moment has
-   no lasting effect.
-3. Certificates and trust metadata are still checked against the member's own clock, if that was ever set, so no node
-can undo an expiry.
+2. Each receipt replaces the previous one, whether it moves the time forward or back. So a coordinator whose clock was
+   wrong for a moment has no lasting effect.
+3. Certificates and trust metadata are still checked against the member's own clock, if that was ever set. So no node
+   can undo an expiry.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _COMPARE_INTERVAL_MS: Final = 86_400_000
 
 
 def clock_answer(payload: bytes, presence: Presence, *, now: Milliseconds) -> tuple[MessageId, Digest] | None:
-    """Return the hash for a receipt that tells a member the time; None if its clock agrees or it is not ready.
+    """Return the id and hash for a receipt that tells a member the time; None if its clock agrees or it is not ready.
 
     Args:
         payload: the presence as it was received, not a retained copy.
@@ -47,7 +47,7 @@ class FleetClock:
     """The fleet's time; call it to get unix milliseconds.
 
     Args:
-        certificate: the member's certificate. A clock that is earlier than its start was never set.
+        certificate: the member's certificate. A clock earlier than its ``not_before`` counts as never set.
         wall_clock: the wall clock, in unix milliseconds.
         steady: a monotonic clock, in milliseconds.
         last: a time that has certainly passed, used as the start if this machine's clock was never set.
@@ -68,7 +68,7 @@ class FleetClock:
         self._wall_clock = wall_clock
         self._steady = steady
         self._wall_minus_steady_ms = wall_clock() - steady()
-        self._presence = Digest(b"")
+        self._presence_hash = Digest(b"")
         self._asked_at = steady()
         self._is_guessed = not self.is_set
         self._fleet_minus_steady_ms = max(certificate.not_before, last) - steady() if self._is_guessed else None
@@ -92,12 +92,12 @@ class FleetClock:
 
     @property
     def expiry_lead(self) -> Milliseconds:
-        """Milliseconds to add to this time before checking the expiry of certificates and metadata (rule 3)."""
+        """Milliseconds to add to the fleet's time before checking the expiry of certificates and metadata (rule 3)."""
         return self.offset if self.is_set else 0
 
     def presence_sent(self, presence: bytes) -> None:
         """Remember the presence that is being published, so that its receipt can be matched."""
-        self._presence, self._asked_at = digest(presence), self._steady()
+        self._presence_hash, self._asked_at = digest(presence), self._steady()
 
     @property
     def due(self) -> bool:
@@ -105,7 +105,7 @@ class FleetClock:
         return self._steady() - self._asked_at >= _COMPARE_INTERVAL_MS
 
     def detect_jump(self) -> bool:
-        """Detect that the wall clock was set; return whether the fleet's time changed with it."""
+        """Detect a jump of the wall clock; return whether the fleet's time changed with it."""
         steady = self._steady()
         gap = self._wall_clock() - steady
         jumped = abs(gap - self._wall_minus_steady_ms) > CLOCK_TOLERANCE_MS
@@ -125,10 +125,10 @@ class FleetClock:
             header: the hash that the receipt refers to.
             issued_at: when its sender signed it.
         """
-        if header != self._presence:
+        if header != self._presence_hash:
             return False
-        self._presence = Digest(b"")
-        # A node that is wrong by years may not make this member's own certificate invalid.
+        self._presence_hash = Digest(b"")
+        # Ignore a node whose clock is so far ahead that this member's own certificate would appear expired.
         if issued_at > self.certificate.not_after:
             return False
         steady = self._steady()
@@ -142,7 +142,7 @@ class FleetClock:
         return True
 
     def describe(self) -> str:
-        """Return both times and what to do; empty where the clocks agree."""
+        """Return a warning with this machine's time, the fleet's time and the remedy; empty if the clocks agree."""
         if not self.offset:
             return ""
         wall_time = self._wall_clock()

@@ -57,7 +57,7 @@ class HubClient:
 
     Attributes:
         url: ``https://host:port``.
-        context: Verifies the service.
+        context: The TLS context that verifies the service's certificate.
         via: The settings that name a proxy.
         timeout: Seconds for each network operation.
     """
@@ -112,7 +112,7 @@ class HubClient:
 
     def ask(self, operation: HubOperation, key: SigningKey, certificate: bytes = b"") -> HubReply:
         """Sign and send a command. The errors are those of `request`."""
-        # The service does not wait for a passphrase.
+        # Unlock the key before connecting, because the service would time out while the user types a passphrase.
         key.unlock()
 
         def seal(server: bytes) -> bytes:
@@ -139,7 +139,7 @@ class HubClient:
 
 
 def fetch_ca(url: str, expected_pin: bytes, *, via: network.ProxyConfig | None = None) -> bytes:
-    """Download the fleet's CA certificate, in PEM. The pin authenticates it, so the connection need not.
+    """Download the fleet's CA certificate, in PEM. The pin authenticates it, so TLS verification is off.
 
     Raises:
         ConfigError: The service has another CA.

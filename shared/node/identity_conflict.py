@@ -10,7 +10,7 @@ from fleetfed.shared.clock import Milliseconds
 _MIN_RETURNS_FOR_CONFLICT: Final = 3
 """A replaced process must come back this often to prove that two processes share an identity.
 
-A broker that redelivers unacknowledged messages shows each of two processes once more, not three times.
+A lower number would give false alarms: redelivered presences can make each of two processes appear to return once.
 """
 
 
@@ -35,5 +35,5 @@ class IdentityConflict:
         if session == self.session:
             return self
         returns = self.returns + (session == self.replaced)
-        certain = returns >= _MIN_RETURNS_FOR_CONFLICT and returns > self.returns
-        return IdentityConflict(session, self.session, returns, now if certain else self.at)
+        is_conflict = returns >= _MIN_RETURNS_FOR_CONFLICT and returns > self.returns
+        return IdentityConflict(session, self.session, returns, now if is_conflict else self.at)

@@ -24,12 +24,12 @@ class OwnPresence:
         software: name and version of its software.
         labels: the device's labels.
         redact: removes from each presence what the member may not reveal.
-        unknown: the fields for which the member is too old.
+        unknown: tracks the message fields that the member's software is too old to understand.
 
     Attributes:
         certificate: the current certificate. Replace it when it is renewed.
-        problem: why the member takes no part at present, although it is connected; no round waits for it then.
-        resting: the condition for which a device rests; empty if it does not.
+        problem: why the member cannot take part although it is connected. Rounds do not wait for such a member.
+        resting: the unmet condition that makes a device rest; empty if it is not resting.
         held_back: why applications on a device do not get its latest model.
         failure, failure_round, work_time, transfer, transfer_percent, skipped, unusable, release: as in `MemberStatus`.
         node_serial, on_demand, tasks: as in `Presence`.
@@ -66,11 +66,11 @@ class OwnPresence:
         self._software = software[:100]
         self._labels = dict(labels or {})
         self._session = secrets.randbits(62)
-        self._connection = 0
+        self._connection_number = 0
 
     def will(self) -> bytes:
         """Return the last will for the next connection attempt. Later presences make earlier wills stale."""
-        self._connection += 1
+        self._connection_number += 1
         return self._encode(MemberState.LOST, since=0)
 
     def ready(self) -> bytes:
@@ -85,7 +85,7 @@ class OwnPresence:
         return self._encode(state, since=self._clock())
 
     def content(self) -> Presence:
-        """Return a value that changes only with what others can read in the presence."""
+        """Return the presence with a fixed state and time, so that callers can compare it to detect changes."""
         return self._build(MemberState.READY, since=0, problem=self._problem or self.resting)
 
     @property
@@ -100,7 +100,7 @@ class OwnPresence:
         presence = Presence(
             state=state,
             session=self._session,
-            connection=self._connection,
+            connection=self._connection_number,
             since=since,
             software=self._software,
             labels=self._labels,
@@ -125,6 +125,6 @@ class OwnPresence:
         if not connected:
             presence = replace(presence, transfer="", transfer_percent=0)
         if state is MemberState.LOST:
-            # A will is fixed when the connection begins, so these could be outdated.
+            # A will is fixed when the connection begins, so these fields could be outdated when it is published.
             presence = replace(presence, held_back="", release=0, skipped="", unusable=0)
         return self._redact(presence)

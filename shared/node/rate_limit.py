@@ -35,10 +35,11 @@ class RateLimiter:
         return max(0.0, (level - self._burst) / self._rate)
 
     def allows(self, sender: str, *, now: float, cost: float = 1.0) -> bool:
-        """Charge ``sender`` if it is within its limit; return whether it is. What is rejected costs nothing."""
+        """Charge ``sender`` if it is within its limit; return whether it is. A rejected call is not charged."""
         level = self._level(sender, now)
         if level > self._burst:
-            # An active sender is not forgotten. After a clock was set back, time counts from now on.
+            # Move the sender to the end, so that it is not evicted. Store `now`, so that the bucket keeps draining
+            # after the clock was set back.
             del self._levels[sender]
             self._levels[sender] = level, now
             return False

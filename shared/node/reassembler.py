@@ -1,8 +1,8 @@
 """Reassemble the chunks of many members into verified messages, in bounded memory.
 
 The first chunk has the whole header, which is verified and admitted before memory is reserved for the rest. Each member
-can send one message at a time. All together reserve at most a budget; beyond it, new messages are rejected as
-`OVERLOADED`, and their senders try again later.
+can send one message at a time. All incomplete messages share a memory budget. Once it is used up, new messages are
+rejected as `OVERLOADED`, and their senders try again later.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class RepeatedMessage:
 
 @dataclass(frozen=True, slots=True)
 class IncompleteMessage:
-    """An inquiry about a message that would be admitted. Its first ``received_bytes`` have arrived."""
+    """An inquiry about a message that would be admitted. The message's first ``received_bytes`` have arrived."""
 
     header: SignedHeader
     received_bytes: int
@@ -78,7 +78,7 @@ class _Sender:
         assembler: holds the message's chunks.
         last_chunk_at: time of the last chunk.
         certificate: the member's certificate, once the message is admitted.
-        rejected: the header, while it may still be rejected and its sender is authenticated.
+        rejected: the authenticated header while it is being admitted, so that a rejection can get a receipt.
     """
 
     assembler: Assembler
@@ -95,7 +95,7 @@ class MessageReassembler:
         verifier: checks signatures and certificates.
         admit: accepts or rejects a verified header.
         budget_bytes: maximum bytes that all incomplete messages may reserve together.
-        recall: returns whether an expired message of a member was accepted before; None if that is unknown.
+        recall: returns whether an expired message of a member was accepted before, or None if it cannot tell.
     """
 
     def __init__(
@@ -148,7 +148,7 @@ class MessageReassembler:
         except RemoteProtocolError as error:
             return RejectedMessage(error.reason, error.detail, sender.rejected)
         finally:
-            # An inquiry about an older message leaves the one in progress as it is.
+            # An inquiry about an older message must not discard the message in progress.
             if not sender.assembler.reserved:
                 del self._senders[member]
         if complete is None:
@@ -190,7 +190,7 @@ class MessageReassembler:
         if self.reserved + size <= self._budget_bytes:
             return
         for member, sender in list(self._senders.items()):
-            # The last chunk lies in the future if the clock was set back.
+            # If the clock was set back, `last_chunk_at` is in the future. That message also counts as stale.
             if not 0 <= now - sender.last_chunk_at <= STALE_MESSAGE_MS:
                 del self._senders[member]
         if self.reserved + size > self._budget_bytes:

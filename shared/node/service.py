@@ -5,7 +5,7 @@ fails with one error that names the remedy. `Service` is the base class of a fle
 checks, feeds systemd's watchdog, and writes ``status.json``. With `Service.once` it also stops automatically.
 
 A service is the default task of its process. It runs one more instance of its class for each named task, and restarts
-within the process when the names change.
+within the process when the task names change.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def run_program(
     """Run a service until SIGTERM or SIGINT.
 
     Args:
-        state: its directory, which no second process may use meanwhile.
+        state: the service's state directory, which no second process may use meanwhile.
         make: creates the service, on its event loop.
         replaceable: as for `check_format`. Such a file is also deleted if it is corrupt, and the service starts again.
         make_waiting: creates a substitute for a service that cannot read its state; None to raise that error.
@@ -117,9 +117,9 @@ class Service(ABC):
     Attributes:
         systemd: the notifier through which the service reports that it is ready.
         idle_watch: decides when a service that runs on demand stops; None for one that runs until `stop`.
-        asleep: whether it stops because it is idle. It begins no more work then, since it could not finish it.
+        asleep: whether the service is stopping because it is idle or restarts. It then starts no new work.
         task_names: the named tasks that the process serves. The default task sets them before `run`.
-        tasks: the services of those tasks, by name, while `run` runs.
+        tasks: the service of each named task, by name, while `run` runs.
     """
 
     def __init__(self, role: str, certificate: Certificate, state: Path, monitoring: MonitoringConfig) -> None:
@@ -213,11 +213,11 @@ class Service(ABC):
             for name in self.task_names:
                 self.tasks[name] = cast("Self", in_task(name).run(self.make_task, name))
                 self.tasks[name].idle_watch = self.idle_watch
-                # A task can be added after the process has marked its directories.
+                # A task can be added after `run_program` has checked the directories, so check its directory here.
                 check_format(task_directory(self._state, name), replaceable=None)
             monitoring = MonitoringServer(self._monitoring, self)
             async with asyncio.TaskGroup() as group:
-                # Starting may take long, and systemd wants signs of life meanwhile.
+                # Starting may take long, and systemd's watchdog must be fed meanwhile.
                 running = [group.create_task(run_watchdog(self.systemd))]
                 work = {
                     name: [*await group.create_task(service.start(), context=in_task(name)), service._keep_status()]
@@ -245,7 +245,7 @@ class Service(ABC):
 
     @property
     def every_task(self) -> dict[str, Self]:
-        """This service under the empty name, and those of the named tasks."""
+        """The services of all tasks by name. This one, the default task, has the empty name."""
         return {"": self, **self.tasks}
 
     def collect_all(self) -> Samples:
@@ -309,7 +309,8 @@ class Service(ABC):
             await asyncio.get_running_loop().run_in_executor(self._status_thread, write)
             self._written_status = content
         except OSError as error:
-            # A full disk also stops the database, whose error ends the process. This file alone must not.
+            # A full disk also stops the database, whose error ends the process. A missing status file is no reason to
+            # exit.
             _log.warning("cannot write %s: %s", path, error)
 
     def _status(self) -> dict[str, object]:

@@ -50,7 +50,7 @@ class SiteServer:
     def presence(self, topic: MemberTopic, payload: bytes, *, live: bool) -> Presence | None:
         """Return a member's presence; None if it is cleared or outdated.
 
-        Only a ``live`` message, which the broker has not retained, shows whether the member's clock is wrong.
+        Only a ``live`` message, not a retained copy, shows whether the member's clock is wrong.
         """
         now = self._clock()
         presence = read_presence(payload) if payload else None

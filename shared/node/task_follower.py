@@ -1,4 +1,4 @@
-"""Make a gateway serve the tasks that the node above names in its presence."""
+"""Make a gateway serve the tasks that its upstream node names in its presence."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def stored_tasks(state: Path) -> tuple[str, ...]:
 
 
 def follow_tasks(service: Service, state: Path, node: Presence | None) -> None:
-    """Restart the default task's service if the node above serves other tasks than it does."""
+    """Restart the default task's service if its tasks differ from the upstream node's."""
     if node is None or node.state is not MemberState.READY or node.tasks == service.task_names:
         return
     names = tuple(dict.fromkeys(filter(tasks.is_name, node.tasks)))

@@ -1,4 +1,4 @@
-"""Track what a member must understand and does not, so that operators see it as too old. No I/O."""
+"""Track the must-understand fields that a member does not know, so that operators see it as too old. No I/O."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class UnknownFields:
     """The must-understand fields in the latest message of each source that this version does not know.
 
     Attributes:
-        in_plan: Such a field in the last plan, or empty. It does not block the member after that round. Otherwise, no
-            round could open after the operator has turned the new feature off.
-        in_release: Such a field in the card of a device's release, or empty. The device still trains.
+        in_plan: An unknown field in the last plan, or empty. It does not block the member after that round. Otherwise,
+            no round could open after the operator has turned the new feature off.
+        in_release: An unknown field in the card of a device's release, or empty. The device still trains.
     """
 
     def __init__(self, verifier: Verifier) -> None:
@@ -35,7 +35,8 @@ class UnknownFields:
         try:
             yield
         except TooOldError as error:
-            # A setting of the policy lasts as long as the policy, whichever message it caused to be rejected.
+            # The verifier itself tracks an unknown policy setting until the policy changes. Do not attribute that
+            # setting to this source.
             if error.unknown != self._verifier.too_old:
                 self.record(source, error.unknown)
             raise

@@ -1,7 +1,7 @@
-"""Stand in for a service that cannot read a file which it must not discard, until that file changes.
+"""Run in place of a service whose essential state file is unreadable, until that file changes.
 
-Nothing is verified, signed or sent meanwhile, except for a member's presence. That is unsigned, and needs only the TLS
-files of the identity.
+Nothing is verified, signed or sent meanwhile, except for a member's presence. A presence is unsigned, and needs only
+the TLS files of the identity.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ STATE_UNREADABLE: Final = "state_unreadable"
 """The problem that a member's presence reports if a state file is corrupt, missing or not accessible."""
 _FILE_POLL_SECONDS: Final = 0.5
 _RETRY_INTERVAL_MS: Final = 600_000
-"""The service tries again after this time even if no file changed. A database has no file to watch."""
+"""The service tries again after this time even if no file changed. This covers errors without a file to watch, such as
+those of a database."""
 _COMMON_STATUS_KEYS: Final = ("role", "id", "software", "pid", "updated", "not_ready_reason", "rss_mb_max")
 
 
@@ -112,7 +113,7 @@ class WaitingService(Service):
         return task
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
-        """Return the tasks that watch the files and keep the connection."""
+        """Return the coroutines that watch the files and keep the connection."""
         if self._is_task:
             return []
         _log.error("%s", self.not_ready_reason())
@@ -128,7 +129,7 @@ class WaitingService(Service):
         self.restart()
 
     async def say_goodbye(self) -> None:
-        """Replace the will. The member stays not ready during a new try, so that no round waits for it."""
+        """Replace the will. The member stays not ready while it retries, so that no round waits for it."""
         last = self._presence.ready() if self.asleep else self._presence.for_state(self.last_state)
         for session in self._sessions.values():
             with contextlib.suppress(TimeoutError, SessionLostError, PublishRejectedError):

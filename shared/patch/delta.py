@@ -45,18 +45,18 @@ from fleetfed.shared.patch.rounding import round_balanced
 from fleetfed.shared.wire.compression import compress, decompress_within
 
 _FIXED_BITS_CLIP_RMS_FACTOR: Final = 14.0
-"""The largest difference in a patch with a fixed bit width below 16, in units of the step's rms."""
+"""With a fixed bit width below 16, differences are clipped at this multiple of the step's rms."""
 _MIN_KEPT_VARIANCE_FRACTION: Final = 0.001
 _MIN_DEFAULT_BUDGET_BYTES: Final = 40_000
 _DEFAULT_BITS_PER_WEIGHT: Final = 3.0
 _COARSENESS_FACTORS: Final = tuple(2 ** (step / 8) for step in range(57))
-"""The factors by which all levels may grow to meet the budget."""
+"""The factors by which the spacing of all quantization levels may grow to meet the budget."""
 _FINEST_LEVEL_RMS_FRACTION: Final = 0.25
-"""The finest level of the largest layer, in units of its step's rms."""
+"""The smallest level spacing of the largest layer, in units of its step's rms."""
 _LARGE_LAYER_WEIGHTS: Final = 4096
 """A layer with fewer weights has finer levels even if it is the largest, because its errors do not average out."""
 _SKETCH_LEVEL_RMS_FRACTION: Final = 0.5
-"""The finest level of a sketch, in units of its rms. Rounding then adds 4 % to the sketch's own noise."""
+"""The smallest level spacing of a sketch, in units of its rms. Rounding then adds 4 % to the sketch's own noise."""
 
 _HEADER_STRUCT: Final = struct.Struct("<4sH4s32s")
 _TENSOR_ENTRY_STRUCT: Final = struct.Struct("<fI")
@@ -89,9 +89,9 @@ class _Change:
     """The target change of one tensor.
 
     Attributes:
-        target: the step with the residual, in the tensor's shape; or the sketch whose lift is the step, (slots,).
-        rms: the size of the step, which sets the levels.
-        level: the finest level, in units of ``rms``.
+        target: the step plus the residual, in the tensor's shape. For a sketched step, the sketch, of shape (slots,).
+        rms: the root mean square of the step, which determines the spacing of the quantization levels.
+        level: the smallest allowed level spacing, in units of ``rms``.
         kind: how the tensor changes.
         dither: for a sketch, uniform numbers in [0, 1) that make the rounding error independent of the step.
     """
@@ -134,14 +134,14 @@ def make_patch(
 ) -> PatchResult:
     """Return the patch that moves the base by about ``step``, and the file that it makes.
 
-    The quantization level is a multiple of the step's rms, so a single outlier does not determine it. It is as fine as
-    the budget allows, down to a quarter of the rms. Without ``bits``, three rules keep the rounding from harming the
-    model:
+    The spacing of the quantization levels is a multiple of the step's rms, so a single outlier does not determine it.
+    It is as fine as the budget allows, down to a quarter of the rms. Without ``bits``, three rules keep the rounding
+    from harming the model:
 
     - A tensor whose step is the lift of a sketch is sent as that sketch, so it is not compressed a second time.
     - Small layers get finer levels, because they cost few bytes and affect the output most.
-    - The errors of each unit cancel (`round_balanced`). Otherwise small steps in the same direction would all round to
-      zero, and the residual would later release them all at once.
+    - The rounding errors of each output unit cancel (`round_balanced`). Otherwise small steps in the same direction
+      would all round to zero, and the residual would later release them all at once.
 
     Moving statistics are few and soon frozen, so they get 16 bits, and the largest difference sets their scale. A
     variance keeps at least a thousandth of its value despite noise and rounding, so it never reaches zero.
@@ -149,14 +149,15 @@ def make_patch(
     Args:
         base: the model file that devices hold.
         step: the target weights minus the base's, shape (dimension,), finite; float32 or float64.
-        table: where the weights sit in it.
+        table: where the weights are in ``base``.
         residual: the residual of the previous patch, or None to start without one.
-        bits: 2..8 or 16 to round every weight to the nearest of that many levels, regardless of ``budget``.
+        bits: a fixed bit width of 2..8 or 16, with rounding to the nearest level and no ``budget``; 0 to fit the
+            budget.
         budget: the maximum size of the patch in bytes, unless even the coarsest levels exceed it. 0 allows 40,000 bytes
             or 3 bits per weight, whichever is more.
         sketches: the round's sketch of each tensor, if it had any. Their seed is the SHA-256 of ``base``.
         kinds: how each tensor changes; empty where all are trained.
-        frozen: whether moving statistics stay as they are, regardless of ``step`` and ``residual``.
+        frozen: whether moving statistics stay unchanged, regardless of ``step`` and ``residual``.
 
     Raises:
         ValueError: wrong shape or bits, or a step that is not finite.
@@ -180,7 +181,7 @@ def make_patch(
         kind = kinds[i] if kinds else TensorKind.TRAINED
         part = target_step[span].reshape(slot.shape)
         # The rms mostly ignores the residual. The residual grows with the scale, so a scale that followed it in full
-        # would grow without bound once a level exceeds 3.5 rms.
+        # would grow without bound once the level spacing exceeds 3.5 rms.
         dither = None
         step_rms = max(rms(step[span]), rms(residual[span]) / 4)
         finest = _finest_level(layers[i], layers)
@@ -189,7 +190,8 @@ def make_patch(
                 part = sketch.astype(np.float64)
                 step_rms = rms(sketch)
                 finest = _SKETCH_LEVEL_RMS_FRACTION
-                # A sketch cannot carry the last error, because the last sketch had another seed.
+                # Drop the previous residual. This sketch cannot represent it, because the previous sketch had another
+                # seed.
                 target_step[span] = step[span]
                 dither = np.random.default_rng([i, *sketches[i].seed]).random(part.size)
         elif frozen:
@@ -206,12 +208,12 @@ def make_patch(
     max_body_bytes = (
         budget or max(_MIN_DEFAULT_BUDGET_BYTES, _DEFAULT_BITS_PER_WEIGHT * dimension / 8)
     ) - _HEADER_STRUCT.size
-    chosen = 0
+    coarseness_index = 0
     if not bits and len(encode(_COARSENESS_FACTORS[0])) > max_body_bytes:
-        chosen = bisect.bisect_left(
+        coarseness_index = bisect.bisect_left(
             _COARSENESS_FACTORS[:-1], True, key=lambda coarseness: len(encode(coarseness)) <= max_body_bytes
         )
-    body = encode(_COARSENESS_FACTORS[chosen])
+    body = encode(_COARSENESS_FACTORS[coarseness_index])
     seed = hashlib.sha256(base).digest()
     new = _apply_body(base, table, memoryview(body), seed)
     for slot, span in zip(table.tensors, table.splits(), strict=True):
@@ -228,7 +230,8 @@ def assemble_patch(
 ) -> tuple[bytes, bytearray]:
     """Return the patch with this scale and these integers for each tensor, and the file that it makes.
 
-    Fewer integers than weights are a sketch. This needs a fraction of the memory of `make_patch`.
+    If a tensor has fewer integers than weights, they are a count sketch. This needs a fraction of the memory of
+    `make_patch`.
     """
     body = _encode(tensors)
     seed = hashlib.sha256(base).digest()
@@ -245,12 +248,12 @@ def apply_patch(
 ) -> bytearray:
     """Return the new model file.
 
-    Everything is checked before it is used, sizes before anything is allocated; the result is exactly the file whose
-    hash the patch names, or there is no result.
+    Every field is validated before use, and sizes are validated before any allocation. The result is returned only if
+    it has the hash that the patch names.
 
     Args:
         base: the model file that the device holds; not changed. May be a memory map's view.
-        table: where the weights sit in it.
+        table: where the weights are in ``base``.
         patch: what `make_patch` or `file_patch.make_file_patch` made.
         base_sha256: the hash of ``base``, if it is known. A corrupt base then fails the check of the result.
 
@@ -290,7 +293,7 @@ def target_of(patch: bytes | bytearray | memoryview) -> bytes:
 
 
 def _finest_level(layer: int, layers: Sequence[int]) -> float:
-    """Return the finest level of a layer with this many weights, in units of its step's rms."""
+    """Return the smallest level spacing of a layer with this many weights, in units of its step's rms."""
     return _FINEST_LEVEL_RMS_FRACTION * math.pow(layer / max(*layers, _LARGE_LAYER_WEIGHTS), 0.75)
 
 
@@ -341,5 +344,5 @@ def _weights(file: bytes | bytearray, slot: TensorSlot) -> Weights:
 
 def rms(part: NDArray[np.floating[Any]]) -> float:
     """Return the root mean square, with the same bits on every platform."""
-    # This is not `dot`, whose order of additions depends on the library and the number of threads.
+    # Avoid `dot`, whose order of additions depends on the library and the number of threads.
     return float(np.sqrt(np.square(part, dtype=np.float64).sum() / part.size))

@@ -12,7 +12,7 @@ Layout, all little-endian::
     32s  target            SHA-256 of the file that results
     zstd frame of the file's length
         u8 x 4 x N         differences modulo 2**32, zigzag, as four planes of bytes, lowest first
-        u8 x 0..3          the file's last bytes, as they are, where no whole word is left
+        u8 x 0..3          the file's trailing bytes that do not fill a word, unchanged
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def make_file_patch(base: bytes, target: bytes) -> bytes:
     """Return the patch that turns ``base`` into ``target``.
 
     Raises:
-        ValueError: they differ in length.
+        ValueError: the files differ in length.
     """
     if len(base) != len(target):
         raise ValueError(

@@ -30,7 +30,7 @@ _MAX_UNARY_BITS_PER_VALUE: Final = 3
 
 
 def max_size(count: int) -> int:
-    """Return the most bytes that ``count`` values can take."""
+    """Return the maximum number of bytes that ``count`` values can take."""
     return (_VALUE_BITS + 1) * count // 8 + 2 * -(-count // _VALUES_PER_PARTITION)
 
 

@@ -2,7 +2,7 @@
 
 A layer's inputs are mostly positive, so the sum of a unit's errors shifts its output. Rounding to the nearest integer
 can make that sum large, because many small steps in the same direction all round to zero. Here, the values with the
-largest remainders round up, until the sum is right.
+largest remainders round up, until the rounded sum matches the exact sum.
 
 Source: Guo et al. 2022, "SQuant: On-the-Fly Data-Free Quantization via Diagonal Hessian Approximation".
 
@@ -21,9 +21,9 @@ Floats = NDArray[np.float64]
 def round_balanced(values: Floats) -> Floats:
     """Return each value rounded up or down, in the same shape.
 
-    For a kernel of shape (..., inputs, units), each unit's errors add up to at most 0.5. In a convolution, its errors
-    for one input channel add up to at most 1. A vector counts as one unit. If the units are on the first axis, as in
-    PyTorch, most of their errors cancel.
+    For a kernel of shape (..., inputs, units), each unit's errors add up to at most 0.5. In a convolution, a unit's
+    errors for one input channel add up to at most 1. A vector counts as one unit. If the units are on the first axis,
+    as in PyTorch, most of their errors cancel.
     """
     low = np.floor(values)
     remainders = values - low
@@ -46,6 +46,6 @@ def _mark_largest(scores: Floats, counts: Floats) -> NDArray[np.bool_]:
     rows = len(scores)
     # No two keys of a column are equal, so a threshold selects an exact number.
     keys = (scores.T * 2**24).astype(np.int64, order="C") * rows + np.arange(rows)
-    below = rows - counts.astype(np.intp)[:, None]
-    threshold = np.take_along_axis(np.sort(keys), np.minimum(below, rows - 1), axis=1)
-    return np.asarray((keys >= threshold) & (below < rows)).T
+    unmarked_counts = rows - counts.astype(np.intp)[:, None]
+    threshold = np.take_along_axis(np.sort(keys), np.minimum(unmarked_counts, rows - 1), axis=1)
+    return np.asarray((keys >= threshold) & (unmarked_counts < rows)).T

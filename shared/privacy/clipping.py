@@ -4,7 +4,7 @@ The noise is calibrated to the norm of what is *sent*: integers on the plan's gr
 vector, with no useful worst-case bound. So the device first scales to a smaller norm. It then rounds, checks the norm
 in integer arithmetic, and rounds again until the bound holds (Kairouz et al. 2021, "The Distributed Discrete Gaussian
 Mechanism", section 4.1). The smaller norm depends only on the number of coordinates. The rounded vector meets the bound
-with probability at least 1 - exp(-1/2), and nearly always if a level is small relative to a coordinate.
+with probability at least 1 - exp(-1/2), and nearly always if the quantization step is small relative to the values.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Clipped:
 def rounded_norm(norm: float, dimension: int) -> float:
     """Return the bound that a rounded vector meets with probability 1 - exp(-1/2) if it was within ``norm`` before.
 
-    Kairouz et al. 2021, theorem 1, with ``beta = exp(-1/2)``; all in levels.
+    Kairouz et al. 2021, theorem 1, with ``beta = exp(-1/2)``. All norms are in quantization steps.
     """
     root = math.sqrt(dimension)
     return min(norm + root, math.sqrt(norm * norm + dimension / 4 + norm + root / 2))
@@ -51,7 +51,7 @@ def unrounded_norm(clip: float, dimension: int) -> float:
     """Return the largest norm that can still be rounded within ``clip``: the inverse of `rounded_norm`.
 
     Raises:
-        ValueError: the levels are too coarse for this many coordinates.
+        ValueError: the quantization is too coarse for this many coordinates.
     """
     root = math.sqrt(dimension)
     inner = clip * clip + 0.25 - dimension / 4 - root / 2
@@ -69,35 +69,35 @@ def clip_and_round(delta: Floats, grid: Grid, *, clip: float, rng: np.random.Gen
     Args:
         delta: float32 or float64, shape (dimension,). Not changed.
         grid: the plan's grid.
-        clip: L2 bound of the result, in levels.
+        clip: L2 bound of the result, in quantization steps.
         rng: randomness for the rounding. The guarantee does not depend on it.
 
     Raises:
         NonFiniteDeltaError: NaN or infinity in the delta.
         ValueError: wrong shape, or a clip that rounding alone would exceed.
-        LocalProtocolError: the bound cannot be met, which is mathematically impossible.
+        LocalProtocolError: even rounding toward zero exceeded the bound. This indicates a bug.
     """
     if delta.shape != (grid.dimension,) or delta.dtype.kind != "f":
         raise ValueError(
             f"`delta` has dtype {delta.dtype} and shape {delta.shape}; expected floats with shape ({grid.dimension},)"
         )
     max_norm = unrounded_norm(clip, grid.dimension)
-    square = 0.0
+    delta_squared_norm = 0.0
     for start, stop, v_max in grid.spans():
         for offset in range(start, stop, _VALUES_PER_BLOCK):
             part = delta[offset : min(offset + _VALUES_PER_BLOCK, stop)].astype(np.float64) * (grid.limit / v_max)
-            square += float(np.dot(part, part))
-    if not math.isfinite(square):
+            delta_squared_norm += float(np.dot(part, part))
+    if not math.isfinite(delta_squared_norm):
         raise NonFiniteDeltaError("the delta contains NaN or infinity")
-    norm = math.sqrt(square)
+    norm = math.sqrt(delta_squared_norm)
     scale = min(1.0, max_norm / norm) if norm else 1.0
     values = np.empty(grid.dimension, dtype=np.int16)
     max_squared_norm = math.floor(Fraction(clip) ** 2)
     for _ in range(_MAX_ROUNDING_ATTEMPTS):
         if _round(delta, grid, scale, values, rng) <= max_squared_norm:
             return Clipped(values=values, was_clipped=norm > max_norm)
-    # Rounding toward zero never increases the norm. It is biased, but only one device in 10**14 gets here. This is not
-    # an assertion, because `python -O` would remove the call.
+    # Rounding toward zero never increases the norm. It is biased, but only one device in 10**14 gets here. Do not use
+    # `assert` here: `_round` fills `values`, and `python -O` would remove the call.
     if _round(delta, grid, scale, values, None) > max_squared_norm:
         raise LocalProtocolError(
             f"the rounded delta exceeds the clipping norm ({clip:g}) even when scaled to norm {max_norm:g}"
@@ -115,7 +115,7 @@ def squared_norm(values: Values) -> int:
 
 
 def _round(delta: Floats, grid: Grid, scale: float, values: NDArray[np.int16], rng: np.random.Generator | None) -> int:
-    """Round into ``values``; return their squared norm."""
+    """Round into ``values``, stochastically or, without ``rng``, toward zero. Return the squared norm of the result."""
     limit = grid.limit
     for start, stop, v_max in grid.spans():
         factor = limit / v_max * scale
@@ -128,7 +128,7 @@ def _round(delta: Floats, grid: Grid, scale: float, values: NDArray[np.int16], r
             else:
                 x += rng.random(end - offset)
                 np.floor(x, out=x)
-                # limit + U may round up to limit + 1.
+                # In floating point, `limit` plus a random number below 1 may equal `limit` + 1.
                 np.minimum(x, limit, out=x)
             values[offset:end] = x
     return squared_norm(values)

@@ -1,8 +1,8 @@
 """A lower bound on the privacy cost of a plan's noise, to detect a claimed epsilon that is too small.
 
 The coordinator's accountant (dp-accounting, with SciPy) computes the epsilon that a plan promises. Devices and gateways
-have neither library, and cannot trust the coordinator that the noise protects them from. So they check the claim in
-pure Python. `docs/reference/privacy.md` ("Accounting") has the arguments.
+have neither library, and cannot trust the coordinator, since the noise is meant to protect them from it. So they check
+the claim in pure Python. `docs/reference/privacy.md` ("Accounting") explains the bounds.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ RENYI_ORDERS: Final = (*range(2, 513), 1024, 2048, 4096)
 _DISCRETIZATION_SIGMA_LEVELS: Final = 2.5
 """The standard deviation of the rounding that turns a continuous Gaussian into a discrete one."""
 _EPSILON_TOLERANCE_FRACTION: Final = 1e-4
-"""A promised epsilon may be this much too small, because an accountant's root finding is not exact."""
+"""A promised epsilon may be too small by this fraction, because an accountant's root finding is not exact."""
 _TAIL_SERIES_MIN_SIGMAS: Final = 30.0
-"""From this many standard deviations on, the tail of a Gaussian is computed from its asymptotic series."""
+"""Beyond this many standard deviations, the tail of a Gaussian is computed from its asymptotic series."""
 
 
 class Parameters(Protocol):
@@ -53,9 +53,9 @@ def skellam_bounds(l2: float, dimension: int, variance: float) -> tuple[tuple[fl
     Theorem 3.5, for integer vectors.
 
     Args:
-        l2: the L2 sensitivity, in levels.
+        l2: the L2 sensitivity, in quantization steps.
         dimension: the number of coordinates.
-        variance: the variance of the guaranteed noise, in squared levels.
+        variance: the variance of the guaranteed noise, in squared quantization steps.
 
     Returns:
         Two pairs ``(rho, xi)``. The divergence of integer order ``a`` is at most ``rho * a + xi``.
@@ -90,7 +90,7 @@ def participation_cost(privacy: Privacy, dimension: int) -> Cost:
 
 
 def add_costs(*costs: Cost) -> Cost:
-    """Return the composed cost of all of these."""
+    """Return the composition of the costs, which is their element-wise sum."""
     return tuple(math.fsum(terms) for terms in zip(*(cost for cost in costs if cost), strict=True))
 
 
@@ -132,7 +132,7 @@ def check_promise(privacy: Privacy, dimension: int) -> None:
 
 
 def gaussian_delta(ratio: float, epsilon: float) -> float:
-    """Return the delta of a Gaussian with this ratio of sensitivity to deviation (Balle and Wang 2018, theorem 8)."""
+    """Return the delta of a Gaussian with this ratio of sensitivity to sigma (Balle and Wang 2018, theorem 8)."""
     near = epsilon / ratio - ratio / 2
     far = epsilon / ratio + ratio / 2
     return math.exp(_log_tail(near)) - math.exp(epsilon + _log_tail(far))

@@ -16,11 +16,12 @@ from fleetfed.shared.aggregate.quantize import Floats
 from fleetfed.shared.wire.analytics import CountQuery
 
 COUNTS_NORM_FRACTION: Final = 0.3
-"""The L2 norm of a device's counts, as a fraction of the clipping norm. It leaves 0.95 for the delta."""
+"""The L2 norm of a device's counts, as a fraction of the clipping norm. Squared norms add, so the delta may use 0.95 of
+the clipping norm."""
 
 
 def append_counts(delta: Floats, query: CountQuery, values: Sequence[float], *, norm: float) -> tuple[Floats, bool]:
-    """Return a delta followed by the counts, within an L2 norm, and whether the delta had to be scaled down.
+    """Return the delta and the counts as one vector within ``norm``, and whether the delta had to be scaled down.
 
     The counts of every device get the same norm, so their sum does not reveal how many examples there are.
 
@@ -31,7 +32,7 @@ def append_counts(delta: Floats, query: CountQuery, values: Sequence[float], *, 
         norm: The clipping norm, in the units of ``delta``.
     """
     counts = np.array(values or np.zeros(query.size), dtype=np.float64)
-    # Only perplexity needs the number of targets, which would take most of the norm.
+    # The first count, the number of targets, would take most of the norm. Zero it unless perplexity needs it.
     counts[0] *= query.log_loss
     counts *= COUNTS_NORM_FRACTION * norm / max(float(np.linalg.norm(counts)), 1.0)
     delta_norm = float(np.linalg.norm(delta.astype(np.float64)))

@@ -8,9 +8,9 @@ gateways         -                       discrete Gaussian           discrete Ga
 devices          a share, Skellam        -                           -
 ===============  ======================  ==========================  ======================================
 
-All noise is integer, in levels, and drawn from a key (`noise`). A device uses a fresh key for its one update per round,
-and stores the update before sending it. Gateways and the coordinator derive their keys from a stored round secret and
-from the sum itself (`key_for`).
+All noise is integer, measured in quantization steps, and drawn from a key (`noise`). A device uses a fresh key for its
+one update per round, and stores the update before sending it. Gateways and the coordinator derive their keys from a
+stored round secret and from the sum itself (`key_for`).
 """
 
 from __future__ import annotations
@@ -38,24 +38,24 @@ MIN_SIGMA_LEVELS: Final = 4.0
 
 
 def device_sigma(privacy: Privacy) -> float:
-    """Return the deviation of a device's share of the noise, in levels; 0 for none."""
+    """Return the standard deviation of a device's share of the noise, in quantization steps; 0 for none."""
     if privacy.mechanism is not Mechanism.DEVICES:
         return 0.0
     return privacy.noise_multiplier * privacy.clip / math.sqrt(privacy.honest)
 
 
 def gateway_sigma(privacy: Privacy) -> float:
-    """Return the deviation of the noise that a leaf gateway adds to the sum that it reveals, in levels; 0 for none."""
+    """Return the standard deviation of a leaf gateway's noise on its sum, in quantization steps; 0 for none."""
     return privacy.noise_multiplier * privacy.clip if privacy.mechanism is Mechanism.GATEWAYS else 0.0
 
 
 def coordinator_sigma(privacy: Privacy) -> float:
-    """Return the deviation of the noise that the coordinator adds to the total, in levels; 0 for none."""
+    """Return the standard deviation of the coordinator's noise on the total, in quantization steps; 0 for none."""
     return 0.0 if privacy.mechanism is Mechanism.DEVICES else privacy.noise_multiplier * privacy.clip
 
 
 def total_sigma(privacy: Privacy, count: int, *, sites: int) -> float:
-    """Return the deviation of all noise on a value in the total of ``count`` devices at ``sites`` sites, in levels."""
+    """Return the standard deviation of all noise on a sum over ``count`` devices and ``sites`` sites, in grid steps."""
     devices = math.sqrt(count) * device_sigma(privacy)
     gateways = math.sqrt(sites) * gateway_sigma(privacy)
     return math.hypot(devices, gateways, coordinator_sigma(privacy))
@@ -116,7 +116,7 @@ def key_for(secret: bytes, *content: bytes | memoryview) -> bytes:
     be averaged. A different sum gets independent noise, since shared noise reveals the difference.
 
     Args:
-        secret: the stored round secret. Only the party that adds the noise knows it, until the round ends.
+        secret: the stored round secret. Only the party that adds the noise knows it, and keeps it until the round ends.
         content: all relevant bytes of the sum that the noise is added to.
     """
     hasher = hashlib.sha256()
@@ -129,7 +129,7 @@ def add_gateway_noise(partial: PartialSum, secret: bytes) -> PartialSum:
     """Return a sum, masked or not, with a leaf gateway's noise; unchanged if the mechanism adds none here.
 
     Args:
-        partial: the sum, which must not be revealed without noise. Its ring specifies the amount.
+        partial: the sum, which must not be revealed without noise. Its ring specifies the amount of noise.
         secret: the round's secret (`key_for`).
 
     Raises:
@@ -152,7 +152,8 @@ def add_gateway_noise(partial: PartialSum, secret: bytes) -> PartialSum:
 def add_device_noise(values: Values, privacy: Privacy, key: bytes) -> Integers:
     """Return a contribution with the device's share of the noise added; unchanged if it adds none.
 
-    With noise it is packed as it is (``wrap=True``): a value that exceeds its lane costs accuracy, never privacy.
+    A noisy contribution is packed without clamping (``wrap=True``). A value that exceeds its lane costs accuracy, never
+    privacy.
 
     Args:
         values: the clipped and rounded values, shape (dimension,).

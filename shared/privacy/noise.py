@@ -5,7 +5,7 @@ point, so there are no gaps between representable numbers that could distinguish
 2012).
 
 A discrete Gaussian wider than a table is the sum ``x + k y`` of two narrower ones. With ``s = 1 / hypot(k / sx, 1 /
-sy)`` its probabilities are those of the wide one times a factor within ``1 +- 2 exp(-2 pi**2 s**2)`` (Poisson
+sy)`` the sum's probabilities equal the wide Gaussian's times a factor within ``1 +- 2 exp(-2 pi**2 s**2)`` (Poisson
 summation). Here ``s`` is at least 3.4, so the factor is within 2**-300 of one.
 """
 
@@ -25,7 +25,7 @@ from fleetfed.shared.secure.prg import add_mask
 MIN_SIGMA: Final = tables.MIN_SIGMA
 MAX_SIGMA: Final = float(1 << 40)
 MAX_SKELLAM_SIGMA: Final = 4 * tables.MAX_SIGMA
-"""This is the sum of sixteen draws from the widest table, since their variances add."""
+"""The sigma of a sum of sixteen draws from the widest table. Variances add, so it is four times the table's sigma."""
 
 _NARROW_DRAW_SIGMA: Final = 4096.0
 _WIDE_DRAW_FACTOR: Final = 1024
@@ -41,7 +41,7 @@ def discrete_gaussian(count: int, sigma: float, key: bytes) -> Integers:
 
     Args:
         count: the number of samples.
-        sigma: their parameter, 0.05 to 2**40. From 2 upward, it equals their standard deviation to many digits.
+        sigma: the scale parameter, 0.05 to 2**40. From 2 upward, it equals the standard deviation to many digits.
         key: 32 bytes, secret, used for nothing else.
 
     Raises:
@@ -105,7 +105,7 @@ def _add_samples(total: Integers, table: ThresholdTable, key: bytes, factor: int
 
 
 def magnitudes(table: ThresholdTable, uniform: NDArray[np.uint64]) -> tuple[Integers, NDArray[np.int64]]:
-    """Count the thresholds whose upper halves each number reaches, and report the ties.
+    """For each number, count the thresholds that are at most that number in the upper 64 bits, and report ties.
 
     Args:
         table: the distribution's table.
@@ -119,13 +119,13 @@ def magnitudes(table: ThresholdTable, uniform: NDArray[np.uint64]) -> tuple[Inte
     counts = table.guide[uniform >> _GUIDE_SHIFT_BITS]
     pending = np.flatnonzero(high[counts] <= uniform)
     for _ in range(_MAX_LINEAR_SEARCH_STEPS):
-        # Most stop after a step or two.
+        # Most searches end after a step or two.
         counts[pending] += counts[pending] < table.length
         pending = pending[high[counts[pending]] <= uniform[pending]]
         if not pending.size:
             break
     else:
-        # The tails crowd into the last bins.
+        # The guide's last bins hold many thresholds of the tail, so finish with a binary search.
         counts[pending] = np.searchsorted(high[:-1], uniform[pending], side="right")
     ties = np.flatnonzero(high[np.maximum(counts - 1, 0)] == uniform)
     return counts.astype(np.int64), ties

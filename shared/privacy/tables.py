@@ -1,10 +1,10 @@
 """Cumulative distribution tables with 128-bit precision, computed with integer arithmetic only.
 
-A table holds, for each magnitude ``m``, the threshold ``round(2**128 * P(|X| <= m))``. Sampling is counting the
-thresholds that a uniform 128-bit number reaches (`noise`); the sign is one more fair bit. So a sample's distribution is
-within ``length * 2**-129`` of the exact one in total variation: for a vector of 2**20 coordinates about 2**-95, far
-below any delta in use. 64 bits are not enough: 5e-11 per vector, multiplied by ``1 + exp(epsilon)`` and the number of
-devices, exceeds a delta of 1e-6 within the first round.
+A table holds, for each magnitude ``m``, the threshold ``round(2**128 * P(|X| <= m))``. To sample a magnitude, `noise`
+counts the thresholds at or below a uniform 128-bit number. One more random bit gives the sign. So a sample's
+distribution is within ``length * 2**-129`` of the exact one in total variation: for a vector of 2**20 coordinates about
+2**-95, far below any delta in use. 64 bits are not enough: their error of 5e-11 per vector, multiplied by ``1 +
+exp(epsilon)`` and the number of devices, exceeds a delta of 1e-6 within the first round.
 
 Both distributions come from recurrences on scaled integers, which need nothing but Python: a device has no mpmath.
 """
@@ -24,7 +24,7 @@ UNIFORM_BITS: Final = 128
 GUIDE_BITS: Final = 16
 MIN_SIGMA: Final = 0.05
 MAX_SIGMA: Final = 8192.0
-"""The table of this widest distribution has 1.2e5 thresholds and takes 2 MB."""
+"""A table with this sigma has 1.2e5 thresholds and takes 2 MB."""
 _FIXED_POINT_BITS: Final = 256
 _TAIL_CUTOFF_BITS: Final = 140
 """A tail is cut this many bits below the largest probability, where 128 bits can no longer represent it."""
@@ -37,9 +37,10 @@ class ThresholdTable:
     """Thresholds of one distribution's magnitudes.
 
     Attributes:
-        high: upper 64 bits of each threshold in ascending order, uint64, with a last one that is never passed.
+        high: upper 64 bits of each threshold in ascending order, uint64, followed by a sentinel.
         low: lower 64 bits, uint64, of the same length.
-        guide: how many thresholds lie wholly below each number of `GUIDE_BITS` bits, int32.
+        guide: for each prefix of `GUIDE_BITS` bits, the number of thresholds with a smaller prefix, int32. A search
+            starts at that index.
     """
 
     high: NDArray[np.uint64]

@@ -15,8 +15,8 @@ class Label(StrEnum):
     """The purpose of a derived key. A label is never reused for another purpose."""
 
     SEED = "S/seed"
-    """A mask's seed, derived from fresh randomness and the device's hedge secret. A cloned card with a stuck random
-    generator still gets a different seed for every header."""
+    """A mask's seed, derived from fresh randomness and the device's hedge secret. A device on a cloned SD card with a
+    stuck random generator still gets a different seed for every header."""
     BODY_KEY = "S/body-key"
     """The key of an update's body."""
     MASK = "S/mask"

@@ -7,7 +7,7 @@ Who holds what::
     coordinator   seed of every member -> sum of masks
 
 Every key is bound to the update's header (`binding`), and every mask is ChaCha20 under a key derived from seed and
-binding. So a box or a body that was moved to another header does not open.
+binding. So a box or a body that was moved to another header cannot be decrypted.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ def body_size(n_words: int) -> int:
 
 def binding(fields: HeaderFields, fixed: bytes) -> Digest:
     """Return the binding of an update's keys and masks: its header without the body's hash, and its fixed extension."""
-    # The body's hash is the last field. Copying the dataclass without it would take longer than the digest.
+    # The body's hash is the last field. Zero it in the encoded bytes, because copying the dataclass would take longer
+    # than the digest.
     without_hash = fields.encode()[: -len(_ZERO_HASH)] + _ZERO_HASH
     return digest(b"ff-binding" + without_hash + fixed)
 
@@ -81,11 +82,11 @@ def mask(
 
 
 def open_words(header: SignedHeader, body: bytes | memoryview, *, secret: SealSecret, n_words: int) -> Words:
-    """Return the masked words of one update, as its gateway sees them: uniform for any data. Read-only.
+    """Return the masked words of one update, read-only. They are uniformly distributed whatever the data.
 
     Args:
         header: the verified and admitted header.
-        body: as received.
+        body: the encrypted body.
         secret: the gateway's key of the round.
         n_words: the number of words in the plan's layout.
 

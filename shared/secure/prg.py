@@ -32,11 +32,11 @@ def add_masks(words: Words, keys: Iterable[bytes], *, negate: bool = False) -> N
 
     Args:
         words: uint64, any length; changed.
-        keys: 32 bytes each, used for this one stream.
-        negate: subtract.
+        keys: 32 bytes each, each used for only one stream.
+        negate: whether to subtract instead of adding.
 
     Raises:
-        ValueError: a key has another length (it is never shortened), or the vector is longer than the stream.
+        ValueError: a key is not 32 bytes long (keys are never truncated), or the vector is longer than the stream.
     """
     combine = np.subtract if negate else np.add
     remaining_keys = iter(keys)

@@ -8,7 +8,7 @@ complete. Objects never change, so writing twice is harmless and readers need no
     assert store.get(name) == data
     store.collect({name})
 
-A download writes its chunks directly into the object's file, without a sync. `BlobStore.find_chunks` finds the intact
+A download writes its chunks directly into the object's file, without fsync. `BlobStore.find_chunks` finds the intact
 chunks by their hashes. Chunks that a power cut corrupted are downloaded again.
 """
 
@@ -43,7 +43,7 @@ class BlobStore:
         disk: writes the files; tests pass one that fails.
 
     Raises:
-        StorageError: it cannot be created.
+        StorageError: the directory cannot be created.
     """
 
     def __init__(self, root: Path, *, disk: Disk | None = None) -> None:
@@ -61,7 +61,7 @@ class BlobStore:
     def put(self, *objects: bytes | memoryview) -> list[Digest]:
         """Store objects durably; return their names, BLAKE2b-256 of the content, in order.
 
-        Several at once are hashed and written in parallel, and share the sync of the directory.
+        Several objects are hashed and written in parallel, and share one fsync of the directory.
 
         Raises:
             StorageError: the disk is full, or cannot be written.
@@ -81,7 +81,7 @@ class BlobStore:
         return [name for _, name in staged]
 
     def _stage(self, data: bytes | memoryview) -> tuple[Path | None, Digest]:
-        """Return the temporary file with an object, or None if the object exists, and its name."""
+        """Write an object to a temporary file. Return that path (None if the object exists) and the object's name."""
         name = digest(data)
         if self.has(name):
             return None, name
@@ -113,7 +113,7 @@ class BlobStore:
         return data
 
     def chunk(self, ref: BlobRef, index: int) -> bytes:
-        """Read chunk ``index`` as it is published, without checking its hash, which the receiver does.
+        """Read chunk ``index`` as it is published, without checking its hash. The receiver checks it.
 
         Raises:
             StorageError: the object is missing.
@@ -131,7 +131,7 @@ class BlobStore:
         self._disk.remove(self.path(name))
 
     def collect(self, keep: Iterable[bytes]) -> int:
-        """Delete every object that is not in ``keep``, and temporary files of crashed writes; return their number.
+        """Delete all objects not in ``keep`` and the temporary files of crashed writes; return how many files that was.
 
         Do not call it while another thread stores an object that ``keep`` does not have.
         """

@@ -55,7 +55,7 @@ def print_error(program: str, error: object) -> None:
 
 
 def to_json(value: Any, **options: Any) -> str:
-    """Return JSON in printable ASCII; takes the options of `json.dumps`, which leaves DEL as it is."""
+    """Return JSON in printable ASCII; takes the options of `json.dumps`, and also escapes DEL."""
     return json.dumps(value, **options).replace("\x7f", "\\u007f")
 
 
@@ -71,12 +71,13 @@ def exit_quietly(main: Callable[P, int]) -> Callable[P, int]:
             try:
                 return main(*args, **kwargs)
             finally:
-                # Flushes stdout where there is one; also after `SystemExit`, with which argparse ends `--help`.
+                # Flush stdout here, so that a broken pipe is caught below. This also runs after the `SystemExit` of
+                # `--help`.
                 print(end="", flush=True)
         except KeyboardInterrupt:
             return EXIT_INTERRUPTED
         except BrokenPipeError:
-            # The interpreter flushes both streams again at exit, and would complain.
+            # The interpreter flushes both streams again at exit, which would print another error.
             devnull = os.open(os.devnull, os.O_WRONLY)
             for descriptor in (1, 2):
                 os.dup2(devnull, descriptor)

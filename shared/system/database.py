@@ -44,10 +44,11 @@ def open_database(
     Args:
         path: The database file.
         schema: The script that creates the tables. Missing parts are added, as in `add_missing`.
-        version: The version of that schema. Additions keep it, so that older releases can still use the file.
+        version: The version of that schema. Adding tables or columns does not change it, so that older releases can
+            still use the file.
         pragmas: Further settings, such as ``"secure_delete = ON"``.
         timeout: Seconds to wait for another process that is writing.
-        prepare: Called last with the connection, for further checks. Its errors are handled like those of opening.
+        prepare: Called last with the connection, for further checks. Its errors are also raised as `StorageError`.
 
     Raises:
         StorageError: The file cannot be used. This is a `CorruptStateError` if its content is invalid.
@@ -106,8 +107,8 @@ def wrong_type_condition(connection: sqlite3.Connection, table: str) -> str:
 def add_missing(connection: sqlite3.Connection, schema: str) -> None:
     """Create the tables, columns and indexes of a schema that a database lacks, in the surrounding transaction.
 
-    Those that only a newer release knows stay. An added column gets its type, ``NOT NULL`` and its default, but no
-    other constraint.
+    Extra ones, which a newer release may have added, are kept. An added column gets its type, ``NOT NULL`` and its
+    default, but no other constraint.
 
     Raises:
         sqlite3.Error: The database cannot be written, or an added column is ``NOT NULL`` and has no default.
@@ -115,7 +116,7 @@ def add_missing(connection: sqlite3.Connection, schema: str) -> None:
     existing = {name for (name,) in connection.execute("SELECT name FROM sqlite_master")}
     with closing(sqlite3.connect(":memory:")) as reference:
         reference.executescript(schema)
-        # SQLite creates its own tables and indexes. A table comes before its indexes, which may need a new column.
+        # Skip SQLite's internal objects. Rowid order handles a table before its indexes, which may need a new column.
         query = "SELECT name, sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*' ORDER BY rowid"
         for name, statement in reference.execute(query).fetchall():
             if name not in existing:

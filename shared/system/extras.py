@@ -35,9 +35,9 @@ def require(extra: str, *modules: str, purpose: str) -> None:
     """Check that libraries are installed, without importing them.
 
     Args:
-        extra: the extra of the package that brings them.
-        modules: top-level modules.
-        purpose: what needs them, as the subject of the message: "the demo".
+        extra: the FleetFed extra that installs the libraries.
+        modules: the libraries' top-level module names.
+        purpose: the feature that needs the libraries, as the subject of the message, such as "the demo".
 
     Raises:
         ConfigError: with the missing modules and the command that installs them.
@@ -51,13 +51,13 @@ def require_version(library: str, installed: str, tested: Sequence[str], *, reme
     """Check the version of a library whose internals FleetFed uses.
 
     Args:
-        library: its name, for the message.
+        library: the library's name, for the message.
         installed: the version that was imported, such as "3.16.1".
         tested: the minor versions that work, such as "3.16".
-        remedy: how to install one of them.
+        remedy: how to install a tested version.
 
     Raises:
-        ConfigError: it is another version. The message names both.
+        ConfigError: the installed version is not a tested one.
     """
     minor = ".".join(installed.split(".")[:2])
     if minor not in tested:

@@ -36,12 +36,13 @@ _MESSAGE_BY_SQLITE_CODE: Final = {
 _CORRUPTION_SQLITE_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 """SQLITE_ERROR means a missing table or column. The statements are constant, so the stored schema has changed."""
 _MIN_FREE_BYTES: Final = 1 << 20
-"""With less free space, an SQLite I/O error means that the disk is full. SQLite maps files into memory."""
+"""With less free space, the disk counts as full. SQLite may report a full disk as an I/O error, because it maps files
+into memory."""
 
 
 @contextmanager
 def single_error(state: Path) -> Iterator[None]:
-    """Raise one error in place of a group of them; a disk that fails becomes a `StorageError`.
+    """Reduce an exception group to a single error, and turn a disk failure into a `StorageError`.
 
     Args:
         state: the directory that the process writes to.
@@ -81,7 +82,7 @@ def disk_remedy(error: BaseException, directory: Path) -> str:
 
 
 def find_disk_problem(directory: Path) -> str:
-    """Return a message if a directory's disk is full or read-only. A status file cannot report that."""
+    """Return a message if a directory's disk is full or read-only. The service cannot write its status file then."""
     try:
         disk = os.statvfs(directory)
     except OSError:

@@ -104,9 +104,10 @@ def write_unsynced(path: Path, data: bytes) -> None:
 
 
 def overwrite(path: Path, data: bytes) -> None:
-    """Write a small file in place, without a sync. A crash may leave it unreadable.
+    """Write a small file in place, without fsync. A crash may leave it unreadable.
 
-    Emptying or replacing a file makes ext4 write it at once and free its old block, which can take milliseconds.
+    This is faster than emptying or replacing the file, which makes ext4 flush it at once and free its old block. That
+    can take milliseconds.
     """
     with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o644), "wb") as file:
         file.write(data)
@@ -141,7 +142,7 @@ def lock_file(path: Path, *, wait: bool = False, create: bool = True) -> Iterato
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT if create else os.O_RDONLY, 0o600)
         stack.callback(os.close, descriptor)
         fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # Closing alone would leave the lock to a child that was forked in the meantime.
+        # Unlock explicitly. After a mere close, a child that was forked in the meantime would still hold the lock.
         stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
         yield
 
@@ -151,8 +152,8 @@ def lock_directory(directory: Path, *, may_be_read_only: bool = False) -> Iterat
     """Lock a state directory against other processes, and create it if it is missing; a crash frees the lock.
 
     Raises:
-        DirectoryInUseError: another process uses it.
-        ConfigError: it cannot be written. With ``may_be_read_only``, an existing lock file is enough.
+        DirectoryInUseError: another process uses the directory.
+        ConfigError: the directory cannot be written. With ``may_be_read_only``, an existing lock file is enough.
     """
     with ExitStack() as stack:
         try:
@@ -181,7 +182,7 @@ def reject_root(directory: Path, action: str) -> None:
 
 
 def other_owner(directory: Path) -> os.stat_result | None:
-    """If this process is root, return the status of the directory or its parent that another account owns."""
+    """Return the ``stat`` of the directory or its parent if this process is root and another account owns it."""
     if os.geteuid():
         return None
     # The parent's owner can replace the directory.

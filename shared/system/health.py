@@ -1,7 +1,7 @@
 """Health checks for containers, systemd and operators, based on each service's status file.
 
 A running service touches its file every `HEARTBEAT_SECONDS` seconds from its event loop. So a stale file means that the
-loop hangs or the service is down. Its ``not_ready_reason`` explains why a running service cannot work.
+loop hangs or the service is down. The file's ``not_ready_reason`` explains why a running service cannot work.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from fleetfed.shared.system import console
 HEARTBEAT_SECONDS: Final = 20.0
 """An idle service touches its status file this often."""
 MIN_WRITE_INTERVAL_SECONDS: Final = 0.25
-"""A burst of changes then causes only one write of the status file."""
+"""With this delay, a burst of changes causes only one write of the status file."""
 STALE_STATUS_SECONDS: Final = 60.0
 """An older status file means that the process is dead or hangs."""
 _MAX_TOUCH_SECONDS: Final = 90.0
-"""A running device touches its file every minute."""
+"""A file touched within this time shows a running service. Even a device touches its file every minute."""
 WAITING_MESSAGE: Final = "takes part in no round:"
 """Marks the problem of a service that runs only to report that it cannot read its state."""
 
@@ -59,11 +59,11 @@ def pid_namespace() -> str:
 
 
 def find_dead_process(status: Mapping[str, Any]) -> str:
-    """Return a line if the process has ended without reporting it. A device's status stays fresh for long."""
+    """Return a message if the process has died. The age of a device's status would show that only much later."""
     if status.get("state") == "stopped":
         return ""
     pid = status.get("pid")
-    # The number means nothing in another container.
+    # A PID is meaningless outside its PID namespace, such as in another container.
     if not isinstance(pid, int) or status.get("pid_namespace") != pid_namespace():
         return ""
     try:
@@ -82,7 +82,8 @@ def touch(path: Path) -> None:
     Raises:
         OSError: the file is missing or not writable.
     """
-    # Readers compare the time with this machine's clock, which a network file system would not use.
+    # Readers compare the time with this machine's clock, so pass it explicitly. A network file system would use its
+    # server's clock.
     os.utime(path, (unix_ms() / 1000,) * 2)
 
 
@@ -90,8 +91,8 @@ def read(path: Path) -> dict[str, Any]:
     """Read a status file. ``updated`` is the time when it was last written or touched.
 
     Raises:
-        ConfigError: there is none yet.
-        StorageError: it is corrupt.
+        ConfigError: the file does not exist yet.
+        StorageError: the file is corrupt.
     """
     try:
         table = json.loads(path.read_text())

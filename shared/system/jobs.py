@@ -1,4 +1,4 @@
-"""The jobs of a device. It is healthy only while it does all of its jobs, and an upgrade checks each one."""
+"""The jobs of a device. A device is healthy only while it does all of its jobs, and an upgrade checks each one."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ class Job(StrEnum):
     SERVING = "serving"
     """Check a released model, and provide it to applications."""
     SENSORS = "sensors"
-    """Store readings and labels from topics. Only a device with ``data.sensors.broker`` has this job and the next."""
+    """Store readings and labels from topics. Only a device with ``data.sensors.broker`` has this job and `RESULTS`."""
     RESULTS = "results"
     """Publish the released model's result for each machine."""

@@ -28,7 +28,7 @@ _MAX_REJECTIONS_PER_WINDOW: Final = 10
 """Further rejections of the same kind are only counted."""
 _WINDOW_SECONDS: Final = 60.0
 _MAX_REJECTION_KINDS: Final = 1000
-"""All further kinds are counted as one."""
+"""A kind is a combination of logger, reason and sender. Kinds beyond this limit are counted together."""
 
 
 class LogLevel(StrEnum):
@@ -50,13 +50,13 @@ class LogFormat(StrEnum):
 LOG_LEVELS: Final = tuple(str(level) for level in LogLevel)
 LOG_FORMATS: Final = tuple(str(log_format) for log_format in LogFormat)
 CURRENT_MEMBER: Final = contextvars.ContextVar("member", default=("", ""))
-"""Id and site of the member that this thread works for, in a process that runs several; its log lines name it."""
+"""Id and site of the member that this thread works for, if a process runs several. Log lines include them."""
 CURRENT_TASK: Final = contextvars.ContextVar("task", default="")
-"""The named task that this thread or coroutine works for; its log lines name it."""
+"""The named task that this thread or coroutine works for. Log lines include it."""
 
 
 def in_task(name: str) -> contextvars.Context:
-    """Return a copy of this context that works for a `CURRENT_TASK`."""
+    """Return a copy of the current context with `CURRENT_TASK` set to ``name``."""
     context = contextvars.copy_context()
     context.run(CURRENT_TASK.set, name)
     return context
@@ -171,7 +171,7 @@ class RejectionLimit(logging.Filter):
     def _take_ended(self, now: float) -> list[tuple[tuple[str, str, str], _Window]]:
         """Remove the windows that have ended, and return those that suppressed a record."""
         with self._lock:
-            # In the order in which they began.
+            # Windows are ordered by start time, so stop at the first one that is still open.
             ended = []
             for key, window in self._windows.items():
                 if 0 <= now - window.since < _WINDOW_SECONDS:

@@ -27,14 +27,14 @@ _MADV_DONTNEED: Final = 4
 _MIN_PARAMETERS_TO_TRIM: Final = 250_000
 """For a model of at least this size, `trim` frees enough memory to be worth its 20 ms."""
 _SMALL_MODEL_CALLS_PER_TRIM: Final = 50
-"""Without any garbage collection, Python's free lists grow by 2 kB per round."""
+"""Even a small model needs an occasional trim, because Python's free lists otherwise grow by 2 kB per round."""
 _trim_calls = itertools.count(1)
 
 
 def peak_mb() -> float:
     """Return the peak resident memory of this process, in MB (10**6 bytes).
 
-    ``ru_maxrss`` is the fallback only: it begins with the size of the parent process.
+    ``ru_maxrss`` is only a fallback, because it starts at the size of the parent process.
     """
     peak_bytes = _status_bytes(b"VmHWM:")
     if peak_bytes is not None:
@@ -70,11 +70,12 @@ def configure_allocator(*, reuse: bool = False) -> None:
     """Configure malloc to save memory, and let `trim` work. Call this once, before numpy is imported.
 
     All threads share one heap, and large blocks return to the system when they are freed: by default, glibc makes a
-    heap per thread and keeps large blocks. The linear algebra library starts no threads, which a device does not need.
+    heap per thread and keeps large blocks. The linear algebra library is limited to one thread, which is enough for a
+    device.
 
     Args:
         reuse: whether to keep freed blocks below 1 MiB, and up to 2 MiB of free heap. A round copies a small model many
-            times, and fresh pages for each copy cost more than the work on it.
+            times, and fresh pages for each copy would cost more time than the computation.
     """
     _is_saving_memory.set()
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -143,7 +144,7 @@ def _is_code_or_file(line: str) -> bool:
 
 
 def _unmodified_mappings(smaps: str) -> Iterator[str]:
-    """Yield the mappings without changed pages, which would be lost if they were dropped."""
+    """Yield the mappings without modified pages. Dropping a modified page would lose its changes."""
     mapping = ""
     for line in smaps.splitlines():
         key, _, value = line.partition(" ")

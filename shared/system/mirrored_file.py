@@ -1,8 +1,8 @@
 """A small durable value that changes often, stored as two copies that are overwritten in place.
 
-Replacing a file takes two syncs, and allocates and frees an inode and a block. Here a write takes one sync of one
-block. Each write syncs one copy and then updates the other without a sync. The copies take turns, so a power cut always
-leaves an intact copy of the last completed write. Either copy also replaces the other if that becomes corrupt.
+Replacing a file takes two fsyncs, and allocates and frees an inode and a block. Here a write takes one fsync of one
+block. Each write fsyncs one copy and then updates the other without fsync. The copies take turns, so a power cut always
+leaves an intact copy of the last completed write. If one copy becomes corrupt, it is restored from the other.
 
 ::
 
@@ -57,7 +57,8 @@ class MirroredFile:
         data = add_checksum(_PREFIX_STRUCT.pack(self._sequence, len(content)) + content)
         first = self.paths[self._sequence % 2]
         second = self.paths[1 - self._sequence % 2]
-        # After a start or an error, it is unknown which copy is durable. So neither may be torn.
+        # After a start or an error, it is unknown which copy is durable. So replace both atomically, to avoid a torn
+        # write.
         in_place = self._in_place
         self._in_place = False
         if in_place:

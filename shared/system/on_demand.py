@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fleetfed.shared.wire.messages import Presence
 
 IDLE_EXIT_SECONDS = 3.0
-"""A process exits after this time without work. After a connect, retained messages arrive one by one."""
+"""A process exits after this time without work. The delay lets the retained messages arrive after a connect."""
 POLL_SECONDS: Final = 0.1
 """The interval between two calls of `IdleWatch.is_over`."""
 DEFAULT_WAIT_SECONDS: Final = 60.0
@@ -41,7 +41,7 @@ class IdleWatch:
         now: milliseconds of a monotonic clock.
 
     Attributes:
-        wait_ms: ``wait_ms`` in milliseconds.
+        wait_ms: ``wait`` in milliseconds.
     """
 
     def __init__(self, wait: float, *, now: Milliseconds) -> None:
@@ -55,11 +55,11 @@ class IdleWatch:
 
         if node is None:
             return Workload.EXPECTED
-        # A node that runs all the time has published its plan, if it has one.
+        # A node that runs all the time has already published any plan, so there is nothing to wait for.
         is_always_on = node.state is MemberState.READY and not node.on_demand
         # A goodbye from before this process's start belongs to the timer's last run.
-        finished = node.state is MemberState.SLEEPING and fleet_time - node.since <= now - self._started_at
-        return Workload.NONE if is_always_on or finished else Workload.EXPECTED
+        has_finished = node.state is MemberState.SLEEPING and fleet_time - node.since <= now - self._started_at
+        return Workload.NONE if is_always_on or has_finished else Workload.EXPECTED
 
     def record_activity(self, now: Milliseconds) -> None:
         """Record work that may be over before the next call of `is_over`."""
@@ -69,12 +69,12 @@ class IdleWatch:
         """Return whether the process should exit now.
 
         Args:
-            workload: what it has to do.
-            not_ready_reason: why it cannot work, such as a missing connection; empty if it can.
+            workload: the process's pending work.
+            not_ready_reason: why the process cannot work, such as a missing connection; empty if it can.
             now: milliseconds of a monotonic clock.
 
         Raises:
-            NotReadyError: the not ready reason has lasted for the whole wait, and no work is unfinished.
+            NotReadyError: the process was not ready for the whole wait, and no work is unfinished.
         """
         if not not_ready_reason:
             self._ready_at = now

@@ -15,7 +15,8 @@ from fleetfed.shared.system.files import DISK
 
 _MAX_ROWID: Final = 1 << 40
 _EXACT_SEARCH_ROWS: Final = 1000
-"""After this many unreadable row IDs, the steps grow. A corrupt last page covers all IDs up to the largest."""
+"""After this many unreadable row IDs, the search takes growing steps. Otherwise a corrupt last page would make it try
+every ID up to `_MAX_ROWID`."""
 
 
 def open_read_only(path: Path) -> sqlite3.Connection:
@@ -30,14 +31,14 @@ def open_read_only(path: Path) -> sqlite3.Connection:
     with ExitStack() as cleanup:
         connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
         cleanup.callback(connection.close)
-        # Reading the log then needs no -shm file.
+        # In this mode, reading the write-ahead log needs no -shm file.
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         cleanup.pop_all()
     return connection
 
 
 def copy_readable_rows(path: Path, target: sqlite3.Connection, tables: Iterable[str]) -> None:
-    """Copy the valid rows of some tables to a database that has them too.
+    """Copy the valid rows of some tables to a database that has the same tables.
 
     Raises:
         sqlite3.Error, OSError: Reading or writing has failed for another reason than corruption.
@@ -52,7 +53,8 @@ def copy_readable_rows(path: Path, target: sqlite3.Connection, tables: Iterable[
             rowids = {*_find_rowids(source, path, table, step=1), *_find_rowids(source, path, table, step=-1)}
             for rowid in sorted(rowids):
                 for row in _try_query(source, path, select, rowid) or []:
-                    # A column's name may be corrupt, and another release may have more or fewer columns.
+                    # A column's name may be corrupt, and another release may have more or fewer columns. So copy by
+                    # position, and pad or truncate the row.
                     target.execute(insert, (row + (None,) * width)[:width])
             target.execute(f"DELETE FROM {table} WHERE {wrong_type_condition(target, table)}")  # noqa: S608
 
@@ -92,7 +94,7 @@ def rebuild(path: Path, schema: str, final_statement: str) -> None:
         final_statement: Makes the copied rows consistent with each other.
 
     Raises:
-        sqlite3.Error, OSError: As `copy_readable_rows`. No row is lost by that.
+        sqlite3.Error, OSError: As `copy_readable_rows`. The original file then keeps all its rows.
     """
     partial = Path(f"{path}-partial")
     try:
@@ -112,7 +114,8 @@ def finish_rebuild(path: Path) -> None:
     Path(f"{path}-partial").unlink(missing_ok=True)
     rebuilt = Path(f"{path}-rebuilt")
     if rebuilt.exists():
-        # The old log has rows that only the copy keeps, and it would corrupt the new file. So each step is synced.
+        # Sync after each step. The copy must be durable before the old write-ahead log is deleted, or the log's rows
+        # could be lost. The log must be gone before the rename, or it would corrupt the new file.
         DISK.sync(path.parent)
         for suffix in ("-wal", "-shm"):
             Path(f"{path}{suffix}").unlink(missing_ok=True)

@@ -75,9 +75,9 @@ def _read_marker(path: Path) -> tuple[int, str] | None:
 
 
 def _predates_marker(directory: Path) -> bool:
-    """Return whether a build without markers wrote the directory. One that has only lost its marker stays usable."""
+    """Return whether a build without markers wrote the directory. A directory that lost its marker does not count."""
     try:
-        # The file also has the versions that other members claim, which must not count.
+        # Read only this field: the file also lists the versions that other members report.
         software = json.loads((directory / "status.json").read_bytes())["software"]
         return re.match(r"fleetfed-\w+ 0\.1\.", software) is not None
     except (OSError, ValueError, KeyError, TypeError):
@@ -90,11 +90,11 @@ def task_directory(state: Path, task: str) -> Path:
 
 
 def member_directory(state: Path, task: str) -> Path:
-    """Undo `task_directory`. Trust metadata and revocations are kept there, so that no task accepts older ones."""
+    """Undo `task_directory`. All tasks share the trust metadata and revocations there, so none accepts older ones."""
     return state.parents[1] if task else state
 
 
 def make_task_directory(directory: Path) -> None:
-    """Create a named task's state directory. Applications may pass through its parent, to reach the task's release."""
+    """Create a named task's state directory. Applications may traverse its parent to reach the task's release."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     directory.parent.chmod(0o711)

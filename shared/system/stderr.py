@@ -1,4 +1,4 @@
-"""Filter what native libraries write to stderr. They use the file descriptor, and have no switch for a message."""
+"""Filter what native libraries write to stderr. They write to the descriptor, and cannot be silenced."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from typing import IO, Final
 
 _STDERR_DESCRIPTOR: Final = 2
 _REDIRECT_LOCK: Final = threading.RLock()
-"""Without it, a second thread would mistake the first one's buffer for stderr, and restore that last."""
+"""Without this lock, a second thread would save the first thread's buffer as the original stderr, and restore it."""
 
 
 @contextmanager
 def filtered_stderr(harmless: re.Pattern[str]) -> Iterator[list[str]]:
-    """Hold stderr back during a block. Then pass on every line in which ``harmless`` finds no match.
+    """Buffer stderr during a block. Then forward every line that does not match ``harmless``.
 
     A crash in the block loses its lines. With FLEETFED_RUNTIME_LOG set, nothing is held back or dropped.
 
@@ -27,7 +27,7 @@ def filtered_stderr(harmless: re.Pattern[str]) -> Iterator[list[str]]:
     forwarded_lines: list[str] = []
     with _REDIRECT_LOCK, ExitStack() as stack:
         if not os.environ.get("FLEETFED_RUNTIME_LOG"):
-            # Without a buffer, all lines are shown. A daemon may also run without stderr.
+            # If no buffer can be opened, or a daemon runs without stderr, skip the filtering.
             with suppress(OSError):
                 original = os.dup(_STDERR_DESCRIPTOR)
                 stack.callback(os.close, original)
@@ -39,7 +39,7 @@ def filtered_stderr(harmless: re.Pattern[str]) -> Iterator[list[str]]:
 
 
 def _open_buffer() -> IO[bytes]:
-    # A container may have no writable directory.
+    # Prefer a file in memory, because a container may have no writable directory.
     if hasattr(os, "memfd_create"):
         return open(os.memfd_create("stderr"), "a+b")
     return tempfile.TemporaryFile()
@@ -49,6 +49,6 @@ def _forward_lines(buffer: IO[bytes], harmless: re.Pattern[str], forwarded_lines
     buffer.seek(0)
     lines = buffer.read().decode(errors="replace").splitlines()
     forwarded_lines.extend(line for line in lines if not harmless.search(line))
-    # A reader of stderr that has gone must not fail the work.
+    # Ignore errors, so that a closed stderr pipe does not fail the caller.
     with suppress(OSError), open(_STDERR_DESCRIPTOR, "w", encoding="utf-8", closefd=False) as stderr:
         stderr.writelines(f"{line}\n" for line in forwarded_lines)

@@ -27,7 +27,7 @@ from typing import Final
 _log = logging.getLogger(__name__)
 
 _HEARTBEATS_PER_WATCHDOG_TIMEOUT: Final = 3
-"""One may be late, and one may be lost."""
+"""With three heartbeats per timeout, one may be late and one may be lost."""
 _MAX_STATUS_CHARACTERS: Final = 200
 
 
@@ -35,7 +35,7 @@ class Notifier:
     """Sender of notifications to systemd.
 
     Args:
-        environ: has ``NOTIFY_SOCKET``, ``WATCHDOG_USEC`` and ``WATCHDOG_PID`` where systemd started us.
+        environ: the environment, in which systemd sets ``NOTIFY_SOCKET``, ``WATCHDOG_USEC`` and ``WATCHDOG_PID``.
 
     Attributes:
         interval: seconds between two calls of `alive`; None if systemd does not expect them.
@@ -99,7 +99,7 @@ def _watchdog_usec(environ: Mapping[str, str]) -> int:
     """Return systemd's watchdog timeout in microseconds, or 0 if there is none."""
     text = environ.get("WATCHDOG_USEC", "")
     pid = environ.get("WATCHDOG_PID", "")
-    # Child processes inherit the watchdog variables of their parent.
+    # Child processes inherit the watchdog variables of their parent, so ignore them if the PID differs.
     if not text.isdecimal() or (pid and pid != str(os.getpid())):
         return 0
     return int(text)

@@ -30,17 +30,17 @@ _LABEL_PATTERN: Final = re.compile(r"i-([0-9a-f]{8})[0-9a-f]{2}")
 
 
 def invitation_key(secret: bytes) -> SigningKey:
-    """Return the private key that an invitation's secret stands for."""
+    """Return the private key that is derived from an invitation's secret."""
     return SigningKey.from_seed(hashlib.blake2b(secret, digest_size=32, person=b"ff-admission").digest())
 
 
 def new_number() -> int:
-    """Return a number for an invitation. It is random, so that a restored key directory repeats none."""
+    """Return a number for an invitation. It is random, so that a restored key directory reuses no number."""
     return secrets.randbelow(MAX_INVITATION_NUMBER) + 1
 
 
 def label_of(number: int) -> str:
-    """Return the name of an invitation for people: its number in hex, and two check digits."""
+    """Return an invitation's human-readable label: its number in hex, and two check digits."""
     digits = f"{number:08x}"
     return f"i-{digits}{hashlib.blake2b(digits.encode(), digest_size=1).hexdigest()}"
 

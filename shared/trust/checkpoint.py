@@ -18,8 +18,8 @@ class TargetsFloor:
     Attributes:
         version: The version of the last accepted targets; 0 before the first.
         keys: The IDs of all targets keys at that time, in hex.
-        signers: Those of them that signed it.
-        threshold: The number of signatures that it needed.
+        signers: The IDs of the keys that signed that version.
+        threshold: The number of signatures that the version needed.
     """
 
     version: int = 0
@@ -30,8 +30,9 @@ class TargetsFloor:
     def holds_under(self, targets_keys: Collection[str]) -> bool:
         """Return whether the floor still applies when the root lists these key IDs for the targets.
 
-        A thief needs a threshold of keys to inflate the version, so a reset needs that many replaced signers.
-        Older targets may have other signers, so it also needs too few remaining keys to keep any of them valid.
+        A thief needs a threshold of keys to inflate the version, so the floor is reset only if at least that many
+        signers were replaced. In addition, fewer than a threshold of the old keys may remain. Otherwise older targets
+        with other signers could still be valid.
         """
         replaced = set(self.signers).difference(targets_keys)
         remaining = set(self.keys).intersection(targets_keys)
@@ -44,7 +45,7 @@ class TrustCheckpoint:
 
     Attributes:
         root: The latest root.
-        known_roots: The digests of the signed content of all known roots. The last one is that of ``root``.
+        known_roots: The digests of the signed content of all known roots. The last digest belongs to ``root``.
         floor: The lowest acceptable targets.
         bundle: The last accepted bundle; empty for none. A later root may have replaced its keys.
     """

@@ -41,7 +41,7 @@ def with_name(device: str, names: Mapping[str, str]) -> str:
 
 
 def display_names(names: Mapping[str, str]) -> dict[str, str]:
-    """Return what to call each device: its name, followed by its ID if another device has that name in any case.
+    """Return what to call each device: its name, followed by its ID if another device has that name, ignoring case.
 
     >>> display_names({"d-1": "pump", "d-2": "Pi", "d-3": "pi"})
     {'d-1': 'pump', 'd-2': 'Pi (d-2)', 'd-3': 'pi (d-3)'}

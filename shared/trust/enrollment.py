@@ -4,7 +4,7 @@ A sealed message names the key that signed it, and the signature covers all of i
 
     magic (4) ‖ public key (32) ‖ signature (64) ‖ body (msgpack)
 
-So a request proves that the device has the key to be certified, before anything of it is parsed.
+So a request proves that the device has the key to be certified, before its body is parsed.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class Seal(Generic[T]):
     """One kind of sealed message.
 
     Attributes:
-        magic: its first 4 bytes.
-        cls: type of its body.
+        magic: the first 4 bytes of each message.
+        cls: the type of the body.
         limit: largest message in bytes.
     """
 
@@ -70,7 +70,7 @@ class Seal(Generic[T]):
                 check.
 
         Raises:
-            RemoteProtocolError: `PACKET_TOO_LARGE_CODE`, `TRUNCATED`, `UNKNOWN_VERSION`, `BAD_CERTIFICATE` (signed by
+            RemoteProtocolError: `TOO_LARGE`, `TRUNCATED`, `UNKNOWN_VERSION`, `BAD_CERTIFICATE` (signed by
                 another key), `BAD_SIGNATURE`, or as `codec.decode`.
         """
         if len(data) > self.limit:

@@ -12,11 +12,11 @@ from fleetfed.shared.wire.fields import Count, Id, Millis
 UNLIMITED_LIFETIME_DAYS: Final = 36_500
 """The lifetime of authorities, and of certificates that their owners do not limit."""
 METADATA_LIFETIME_DAYS: Final = 425
-"""Trust metadata that people sign lasts a year without a warning, and then for `EXPIRY_NOTICE_MS`."""
+"""The lifetime of the trust metadata that the owners sign: one year, plus the warning period `EXPIRY_NOTICE_MS`."""
 EXPIRY_NOTICE_MS: Final = 60 * DAY_MS
 """Warnings begin this long before an expiry."""
 MAX_EXPIRIES: Final = 100
-"""The coordinator is told this many of the earliest dates."""
+"""The maximum number of expiry dates that are sent to the coordinator. The earliest ones are sent."""
 
 
 def is_limited(not_before: Milliseconds, not_after: Milliseconds) -> bool:
@@ -42,7 +42,7 @@ class Expiry:
 
     @property
     def command(self) -> str:
-        """The command that postpones it."""
+        """The command that postpones the expiry."""
         if self.listener:
             return f"fleetfed keys add-ca {self.name} --listener {self.listener} --chain FILE --crl FILE"
         return f"fleetfed keys renew-certificates {self.name}"

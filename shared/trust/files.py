@@ -55,7 +55,7 @@ def build_policy(table: dict[str, Any], *, where: str) -> Policy:
     cards = _hashes(table.pop("cards", []), f"{where}: cards")
     models = _hashes(table.pop("models", []), f"{where}: models")
     if cards:
-        # With trust on first use, the list would not bind a new device.
+        # The usual default, trust on first use, would let a new device run a card that is not in the list.
         table.setdefault("other_cards", OtherCards.NONE.value)
     return dataclasses.replace(config.build(Policy, table, where=where), cards=cards, models=models)
 

@@ -51,12 +51,12 @@ class Identity:
         key: the signing key.
         certificate, encoded_certificate: the key's certificate, parsed and encoded.
         authority_key: the offline authority's public key.
-        issuer_key: who issued the certificate, where it was an enrollment service; else empty.
+        issuer_key: the public key of the enrollment service that issued the certificate; empty if the authority did.
         spent: participations with which this member's privacy ledger begins (docs/how-to/enrollment.md).
         root: the pinned root of the fleet's trust metadata; empty only while the identity is being issued.
         bundle: what the owners had signed when the identity was issued.
         revocations: the signed revocation list at that time (in its short form for a device); empty for none.
-        task: the task for which it signs and verifies; empty for the default task. It is not on disk.
+        task: the task for which the identity signs and verifies; empty for the default task. It is not saved.
     """
 
     key: SigningKey
@@ -121,8 +121,9 @@ class Identity:
         """Write the identity directory, except its TLS files.
 
         Args:
-            directory: made where it is missing.
-            next_issuer: the key of a new hub. Saved before its certificate, it makes a power cut in between harmless.
+            directory: the identity directory; created if missing.
+            next_issuer: the key of a new hub. Save it before the certificate from that hub, so that the identity still
+                loads after a power cut in between.
         """
         certificate = self.certificate
         self.key.save(directory / KEY_FILE)
@@ -170,7 +171,7 @@ class Identity:
 
 
 def issuer_of(certificate: bytes, fleet: dict[str, Any]) -> bytes:
-    """Return the hub's key that the table of ``fleet.toml`` has for a certificate; empty for the authority's own.
+    """Return the key of the hub that issued a certificate, from ``fleet.toml``; empty if the authority issued it.
 
     Raises:
         ValueError, TypeError: a key is not in hex.

@@ -1,8 +1,8 @@
 """Invitations, which `fleetfed invite` writes and `fleetfed join` reads.
 
 An invitation is one word: ``ff1.`` and the URL-safe Base64 of a msgpack map followed by its CRC-32. It is a secret.
-The authority signs those of servers and operators. A machine learns that key from its first invitation, so it trusts
-the person who sent that one.
+The authority signs the invitations of servers and operators. A machine learns the authority's key from its first
+invitation, so it must trust the sender of that invitation.
 """
 
 from __future__ import annotations
@@ -64,11 +64,11 @@ class Invitation:
         ca: The `pin` of the CA certificate that servers are verified with, in PEM.
         expires: Unix milliseconds.
         hub: The URL at which a device enrolls.
-        token: The secret of the invitation's key, in URL-safe Base64. After a mark, it is encrypted for one TPM.
+        token: The secret of the invitation's key, in URL-safe Base64. After ``.tpm-``, it is encrypted for one TPM.
         root: The `trust_pin` of what a device trusts at first, so that the hub cannot give it anything older.
         services: What a machine other than a device runs, in the order of starting.
         signer: With ``services``, the authority's public key.
-        signature: Its signature over the whole encoded invitation, with zeros in place of the signature.
+        signature: The authority's signature over the whole encoded invitation, with zeros in place of the signature.
     """
 
     fleet: Id
@@ -96,7 +96,7 @@ def parse_invitation(text: str) -> Invitation:
     """Read an invitation. It may follow the words of a command, and may be wrapped over several lines.
 
     Raises:
-        ConfigError: The text is not an invitation, is truncated or changed, or contains more than it may.
+        ConfigError: The text is not an invitation, is truncated or changed, or has forbidden content.
     """
     _, prefix, encoded = text.partition(INVITATION_PREFIX)
     if not prefix:

@@ -17,9 +17,10 @@ from fleetfed.shared.trust.certificates import OPERATOR_ROLES, Role
 from fleetfed.shared.trust.keys import SigningKey
 
 DATA_SUFFIXES: Final = (".npz", ".npy", ".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".parquet", ".gz")
-"""The suffixes that a validation set keeps. Its directory is on Python's search path, so none can be imported."""
+"""The suffixes that a validation set keeps. The suffixes must not be importable, because the file's directory is on
+Python's search path."""
 NAME_PATTERN: Final = r"[A-Za-z0-9_-][A-Za-z0-9_.@-]*"
-"""An ID or a site that matches it cannot escape a directory or control a terminal."""
+"""An ID or a site that matches this pattern cannot escape a directory or control a terminal."""
 
 _SEED_BYTES: Final = 32
 _MODEL_FILE_PATTERN: Final = r"model\.(tflite|safetensors)"

@@ -1,7 +1,7 @@
 """Ed25519 keys (RFC 8032) as files that only their owner can read.
 
-A file holds either the bare seed, or two lines of text: the kind of protection with the public key, and then the
-encrypted seed or a PKCS#11 URI. See `fleetfed.shared.keystore`.
+A file holds either the raw 32-byte seed, or two lines of text. Line 1 has the protection type and the public key. Line
+2 has the encrypted seed or a PKCS#11 URI. See `fleetfed.shared.keystore`.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class SigningKey:
         """Read a key that `save` wrote. A passphrase, token or TPM is not needed until `unlock` or `sign`.
 
         Raises:
-            ConfigError: it is missing, not a key, or readable by others.
+            ConfigError: the file is missing, not a key, or readable by others.
         """
         try:
             stored = path.read_bytes()
@@ -170,7 +170,9 @@ class SigningKey:
     def _seed(self) -> bytes:
         sign = self.unlock()
         if not isinstance(sign, _InMemorySigner):
-            raise ConfigError(f"key {self.id.hex()} is in a PKCS#11 token, which protects it; change its PIN instead")
+            raise ConfigError(
+                f"key {self.id.hex()} is in a PKCS#11 token and is not exportable; change its PIN instead"
+            )
         return bytes(sign.key)
 
 
@@ -187,7 +189,7 @@ def _encode(kind: str, public: bytes, data: str) -> bytes:
 
 
 def _open_protected(kind: str, data: str, path: Path) -> _Sign:
-    # Imported late, because most members need none of these.
+    # Imported late, because most members need no key store.
     if kind == "pkcs11":
         from fleetfed.shared.keystore.hsm import TokenKey
 

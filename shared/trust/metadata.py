@@ -8,8 +8,8 @@ The steps run in this order, all with the same ``now``:
    have pushed their versions to the maximum (a fast-forward attack).
 3. *Timestamp*: signed, not older than the current one, not expired. The same version again is accepted as unchanged.
 4. *Snapshot*: the bytes that the timestamp names; signed, not expired; no file that was listed is gone or older.
-5. *Targets*: what the snapshot names, byte for byte; signed, not expired, not below the `TargetsFloor`. TUF leaves
-   that to the last snapshot, which a new member lacks and step 2 discards.
+5. *Targets*: what the snapshot names, byte for byte; signed, not expired, not below the `TargetsFloor`. TUF's own
+   rollback check needs the previous snapshot, which a new member lacks and step 2 discards.
 6. *Files*: length, then hash; then they are parsed.
 
 A failure changes nothing, except that a newer root counts at once, because it may have removed a stolen key. The broker
@@ -50,12 +50,12 @@ class TrustSet:
     """The trust metadata of one member, with its update rules.
 
     Args:
-        root: the root that it was given when it was enrolled, or a later one that it kept.
+        root: the root that the member received at enrollment, or a later one that it stored.
 
     Attributes:
         root: the latest trusted root.
         bundle: the last bundle that was accepted; empty for none.
-        trust: its verified content, or None before the first. If ``expires`` is 0, it is not known to be current.
+        trust: the bundle's verified content; None without a bundle. If ``expires`` is 0, it is not known to be current.
 
     Raises:
         RemoteProtocolError: `BAD_METADATA`: the root is corrupt, or not signed by its own keys.
@@ -107,10 +107,10 @@ class TrustSet:
     def load(self, data: bytes) -> None:
         """Load a bundle that was stored, or that came with the identity, whether or not it has expired.
 
-        One that this version does not understand is marked as `Trust.too_old`. It still keeps older metadata out.
+        If this version does not understand the bundle, `Trust.too_old` is set. Older metadata is still rejected.
 
         Raises:
-            RemoteProtocolError: it is not for the trusted root, or is below the floor.
+            RemoteProtocolError: the bundle does not match the trusted root, or is below the floor.
         """
         bundle, unknown = decode_stored(data)
         self._follow_root_chain(bundle.roots)
@@ -122,11 +122,11 @@ class TrustSet:
         """Apply a received bundle, and return whether anything is new.
 
         Args:
-            data: as received.
+            data: the encoded bundle.
             now: unix milliseconds.
 
         Raises:
-            RemoteProtocolError: `PACKET_TOO_LARGE_CODE`, `MALFORMED`, `UNKNOWN_VERSION`, `BAD_METADATA` or
+            RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, `UNKNOWN_VERSION`, `BAD_METADATA` or
                 `STALE_TRUST`; only the root may have changed.
         """
         codec.check_format(data, description="the trust metadata", expected=FORMAT_VERSION, limit=MAX_BUNDLE_BYTES)
@@ -171,7 +171,7 @@ class TrustSet:
             self.root = data
             self._known_roots.append(_digest_of(new))
             if not self._floor_applies(self._floor):
-                # The snapshot lists the same version of the targets.
+                # Discard the snapshot with the floor, because it lists the same targets version and would enforce it.
                 self._current = None
                 self._floor = TargetsFloor()
 
@@ -230,7 +230,7 @@ class TrustSet:
     def _verify(
         self, timestamp: Metadata[Timestamp], bundle: TrustBundle, now: Milliseconds | None
     ) -> tuple[_Current, Trust]:
-        """Verify all parts that the timestamp names; without ``now`` nothing can have expired."""
+        """Verify all parts that the timestamp names; without ``now``, expiry is not checked."""
         root = self._root.signed
         old = self._current
         _check_expiry(timestamp, "timestamp", now)
@@ -343,7 +343,7 @@ def _first_root(data: bytes) -> Metadata[Root]:
 
 
 def _digest_of(root: Metadata[Root]) -> bytes:
-    # Whoever delivers a root can change its spelling and its signatures.
+    # Hash only the signed content. Whoever delivers a root can change its JSON formatting and its signatures.
     return digest(root.signed_bytes)
 
 
@@ -370,8 +370,8 @@ def _issued_at(timestamp: Metadata[Timestamp], owners_expiry: Milliseconds) -> M
     """Return when the timestamp was signed; 0 if it does not state a valid time.
 
     A member without a clock starts from this time. A thief of the timestamp key must not move it past
-    ``owners_expiry``, the expiry of the owners' metadata. Every certificate could have expired then, and no gateway
-    could set the time back.
+    ``owners_expiry``, the expiry of the owners' metadata. At a later time every certificate might have expired, and
+    then no gateway could set the time back.
     """
     issued_at = timestamp.signed.unrecognized_fields.get(tuf.ISSUED_AT_FIELD, 0)
     latest = min(owners_expiry, tuf.to_unix_ms(timestamp.signed.expires))

@@ -13,7 +13,7 @@ _log = logging.getLogger(__name__)
 
 _NUMBERS_PER_BLOCK: Final = 1024
 _MAX_DIGITS: Final = 18
-"""A longer number may not fit into a header."""
+"""A longer number might not fit into a header."""
 
 
 class SequenceFile:
@@ -21,8 +21,8 @@ class SequenceFile:
 
     It is written once per block of 1024 numbers, so a crash skips some and repeats none, and flash wear stays low.
 
-    A corrupt file is replaced by a number from the clock, which is far above any that counting reaches. A repeated
-    number would be harmless anyway: it only orders messages whose times do not increase.
+    If the file is corrupt, counting resumes from a number derived from the clock, far above any number used so far. A
+    repeat would be harmless anyway: sequence numbers only order messages whose timestamps do not increase.
     """
 
     def __init__(self, path: Path) -> None:

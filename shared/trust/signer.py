@@ -22,13 +22,13 @@ from fleetfed.shared.wire.envelope import (
 )
 
 _ZSTD_LEVEL = 3
-"""It is low, because signed bodies are small or already compressed."""
+"""The level is low, because signed bodies are small or already compressed."""
 _MIN_COMPRESSED_BODY_BYTES = 512
 """A smaller body is not worth compressing."""
 _BULLETIN_KINDS = frozenset(
     {MessageKind.MANIFEST, MessageKind.PLAN, MessageKind.ROUND_END, MessageKind.RESULTS, MessageKind.COSIGN}
 )
-"""Kinds that reach devices as deltas. Compression would hide what two of them have in common."""
+"""Kinds that reach devices as deltas. Compression would hide what successive messages have in common."""
 _KINDS_WITHOUT_ID = _BULLETIN_KINDS | {MessageKind.RECEIPT}
 """Kinds that no other message names by its id. Their id is all zeros, which a delta omits."""
 _ZERO_HASH = Digest(bytes(32))
@@ -58,10 +58,10 @@ class Signer:
     Args:
         key: the signing key.
         certificate: the parsed certificate of that key.
-        encoded_certificate: its bytes, which travel in every header.
+        encoded_certificate: the certificate's bytes, which every header includes.
         sequence: returns a number larger than any it returned before, over restarts too.
         randomness: returns the given number of unpredictable bytes.
-        task: the task in which its messages are valid.
+        task: the task in which the signed messages are valid.
     """
 
     def __init__(
@@ -98,8 +98,8 @@ class Signer:
             kind: the kind of the message.
             body: a dataclass, or bytes that are the body unchanged.
             now: unix milliseconds.
-            round: the round that it belongs to, 0 for none.
-            lifetime: milliseconds until it expires, or 0 for never.
+            round: the round that the message belongs to, 0 for none.
+            lifetime: milliseconds until the message expires, or 0 for never.
             extension: kind-specific signed bytes.
         """
         raw = bytes(body) if isinstance(body, bytes | memoryview) else codec.encode(body)
@@ -132,14 +132,14 @@ class Signer:
         extension: bytes = b"",
         body_hash: Digest | None = None,
     ) -> SignedMessage:
-        """Sign a body that is encoded, and perhaps compressed, already.
+        """Sign a body that is already encoded, and perhaps compressed.
 
         Args:
             kind, now, round, lifetime, extension: as for `sign`.
-            body: as it is sent.
+            body: the bytes to send.
             raw_size: bytes once decompressed.
             compressed: whether the body is compressed.
-            body_hash: its hash, if the caller has computed it already.
+            body_hash: the body's hash, if the caller has computed it already.
         """
         fields = self._header(
             kind,
@@ -170,7 +170,7 @@ class Signer:
         Args:
             kind, now, round, lifetime: as for `sign`.
             fill: given the header, whose hash of the body is still all zeros, returns body and extension.
-            body_size, extension_size: their sizes in bytes, which must be known in advance.
+            body_size, extension_size: the sizes of body and extension in bytes, which must be known in advance.
         """
         fields = self._header(
             kind,

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 NOTICE_MS_BY_ROLE: Final = {"root": EXPIRY_NOTICE_MS, "targets": EXPIRY_NOTICE_MS, "snapshot": DAY_MS, "timestamp": 0}
-"""Warnings begin this long before a role's expiry. The coordinator renews the last two itself."""
+"""Warnings begin this long before a role's expiry. The coordinator renews snapshot and timestamp itself."""
 
 
 class TrustFacts(TypedDict):
@@ -49,16 +49,17 @@ class TrustStore:
     """The trust metadata of one process: kept on disk, and installed in its verifier.
 
     Args:
-        path: the state file; made when there is something to keep. ``path.copy`` replaces it if it is corrupt.
-        identity: has the pinned root and a bundle. Nothing older than these or the state file is accepted.
+        path: the state file; created on the first save. If it is corrupt, it is restored from ``path.copy``.
+        identity: provides the pinned root and a bundle. Nothing older than these or the state file is accepted.
         verifier: receives the verified metadata.
 
     Attributes:
         bundle_at_start: the bundle that the state file had, even if the identity's is newer; empty for none.
 
     Raises:
-        ConfigError: the identity's root is corrupt, or its bundle is and the state file does not know that root.
-        UnreadableStateError: this account cannot read the state file, or it is newer, or it and its copy are corrupt.
+        ConfigError: the identity's root is corrupt, or its bundle is corrupt and the state file has another root.
+        UnreadableStateError: the state file is not accessible, needs a newer FleetFed, or is corrupt along with its
+            copy.
     """
 
     def __init__(self, path: Path, identity: Identity, verifier: Verifier) -> None:
@@ -74,10 +75,10 @@ class TrustStore:
             )
         self.bundle_at_start = saved[0].bundle if saved else b""
         self._set = _trust_set().resume([*saved, from_identity])
-        self._copied: tuple[bytes, int] | None = None
+        self._copied_keys_and_policy: tuple[bytes, int] | None = None
         saved_version = max((checkpoint.floor.version for checkpoint in saved), default=0)
         if self._set.checkpoint().floor.version > saved_version:
-            # An older identity may replace this one before any bundle arrives.
+            # Save the floor now, because an older identity may replace this one before any bundle arrives.
             self._save()
         self._install()
 
@@ -140,21 +141,23 @@ class TrustStore:
     def _save(self) -> None:
         checkpoint = self._set.checkpoint()
         content = add_checksum(codec.encode(checkpoint))
-        # The copy is written first, so it never has older keys. A new timestamp alone is not worth the flash writes.
+        # The copy is written first, so it never has older keys. To spare the flash, it is not rewritten for a new
+        # timestamp alone.
         keys_and_policy = checkpoint.root, checkpoint.floor.version
-        if keys_and_policy != self._copied:
+        if keys_and_policy != self._copied_keys_and_policy:
             write_atomic(_copy_of(self._path), content)
-            self._copied = keys_and_policy
+            self._copied_keys_and_policy = keys_and_policy
         write_atomic(self._path, content)
         self._install()
 
     def _install(self) -> None:
-        # Before the first metadata no key counts as a coordinator's: a pinned root is never ignored.
+        # Without metadata, install an empty `Trust`, which lists no coordinator. A verifier without any `Trust` would
+        # accept every coordinator's certificate and so ignore the pinned root.
         self._verifier.install(self._set.trust or Trust())
 
 
 def warnings(trust: Trust, now: Milliseconds) -> list[str]:
-    """Return a line for each key holder who has to sign again soon; empty if none has."""
+    """Return a line for each key holder who has to sign again soon."""
     if not trust.expires:
         return ["the trust metadata may be stale: no timestamp has arrived from the coordinator yet"]
     return [text for role, expires_at in trust.expiries.items() if (text := _warning(role, expires_at - now))]
@@ -230,7 +233,7 @@ def _identity_checkpoint(root: bytes, bundle: bytes) -> TrustCheckpoint:
 
 
 def _read_and_repair(path: Path) -> list[TrustCheckpoint]:
-    """Return the state file and its copy, as far as they exist. A restored backup can be older than the copy."""
+    """Return the checkpoints in both the state file and its copy. A restored state file can be older than the copy."""
     try:
         intact = read_intact(path)
         needs_repair = not path.exists() or path.read_bytes() != intact
@@ -262,7 +265,7 @@ def import_tuf() -> None:
     securesystemslib would import them where they are installed. libsodium checks our signatures, so they would only
     waste memory: 7 MB for `cryptography` alone.
     """
-    # Devices that share a process start in threads, and must not see each other's entries.
+    # Devices that share a process start in threads, and must not see each other's changes to `sys.modules`.
     with _import_lock:
         if "cryptography" in sys.modules:
             return

@@ -49,7 +49,7 @@ S = TypeVar("S", Root, Timestamp, Snapshot, Targets)
 
 ED25519: Final = "ed25519"
 KEY_NAME_FIELD: Final = "x-fleetfed-name"
-"""A key's field with its name for people."""
+"""The field of a key that holds its human-readable name."""
 ISSUED_AT_FIELD: Final = "x-fleetfed-issued"
 """A timestamp's field with the time at which it was signed, in unix milliseconds."""
 REVOCATIONS_VERSION_FIELD: Final = "x-fleetfed-revocations"
@@ -67,7 +67,7 @@ def metadata_error(detail: str) -> RemoteProtocolError:
 
 
 class Ed25519Key(Key):
-    """A public key that libsodium checks with.
+    """A public key that verifies signatures with libsodium.
 
     securesystemslib's own class would fall back to Ed25519 in pure Python on a device, which takes seconds.
     """
@@ -107,7 +107,7 @@ class Ed25519Key(Key):
 
     @property
     def name(self) -> str:
-        """The key's name for people."""
+        """The key's human-readable name."""
         return str(self.unrecognized_fields.get(KEY_NAME_FIELD, self.keyid[:8]))
 
     def verify_signature(self, signature: Signature, data: bytes) -> None:
@@ -146,7 +146,7 @@ def parse(cls: type[S], data: bytes) -> Metadata[S]:
         keys = signed.keys
     elif isinstance(signed, Targets) and signed.delegations is not None:
         keys = signed.delegations.keys
-    # JSON has numbers of any size and kind, and TUF any kind of key.
+    # JSON allows floats and huge numbers as versions, and TUF allows any key type, so restrict both.
     for version in (signed.version, *(meta.version for meta in metas)):
         if type(version) is not int or not 1 <= version <= _MAX_VERSION:
             raise metadata_error(f"the {cls.type} metadata has an invalid version ({version!r:.40})")
@@ -169,7 +169,7 @@ def verify(metadata: Metadata[S], delegator: Root | Targets, role: str) -> None:
 
 
 def check_file(file: BaseFile, data: bytes, description: str) -> None:
-    """Check that ``data`` has the length and the hashes that ``file`` promises; both must be there.
+    """Check that ``data`` has the length and the hashes that ``file`` promises; ``file`` must specify both.
 
     Raises:
         RemoteProtocolError: `BAD_METADATA`.

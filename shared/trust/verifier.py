@@ -2,7 +2,7 @@
 
 1. the header parses and is of this fleet;
 2. the certificate is the authority's, or carries its admission, and is for this key, valid now, not revoked;
-3. its role may send this kind of message, and the topic's identity is its own;
+3. its role may send this kind of message, and its id matches the member that the topic names;
 4. the signature covers these exact bytes;
 5. the message has not expired;
 6. the body has the signed hash; only then is it decompressed and decoded.
@@ -81,7 +81,7 @@ class Authority:
 
     @property
     def is_offline(self) -> bool:
-        """Whether this is the owners' own key. Any other certifies only devices that such a key has admitted."""
+        """Whether this is the owners' own key. Other keys certify only devices that the owners have admitted."""
         return Role.AUTHORITY in self.roles
 
 
@@ -95,7 +95,7 @@ class Trust:
         coordinators: the keys that may act as coordinator.
         revocations: the version of the revocation list that the timestamp names; 0 for none.
         versions, expiries: each role's version, and its expiry in unix milliseconds.
-        expires: when the first of them expires; 0 if this is not known to be current.
+        expires: the earliest of ``expiries``; 0 if the metadata is not known to be current.
         issued: when the timestamp was signed.
         too_old: a signed setting that this version does not know, or empty. The metadata is still accepted, so that
             keys can be rotated and the earlier policy cannot return. No plan or model is accepted under it.
@@ -121,9 +121,9 @@ class _UnreadableList:
     """A stored revocation list that cannot be read.
 
     Attributes:
-        version: its signed version; 0 if that is lost too.
+        version: the list's signed version; 0 if that is unreadable too.
         reason: what an operator needs to know.
-        too_old: its field that this version does not understand; empty if it is corrupt.
+        too_old: the list's field that this FleetFed version does not understand; empty if the list is corrupt.
     """
 
     version: int
@@ -144,7 +144,7 @@ class Verifier:
         expiry_lead: returns the milliseconds to add to a caller's time, which may be the fleet's, to get this machine's
             own. Certificates and trust metadata expire by the machine's clock (`fleetfed.shared.node.fleet_clock`, rule
             3).
-        followers: verifiers of other tasks, which get the same trust metadata and revocations from `follow` on.
+        followers: verifiers of other tasks, which have called `follow` and get the same trust metadata and revocations.
     """
 
     def __init__(self, fleet: str, authority_key: bytes, *, task: str = "", cache_size: int = 4096) -> None:
@@ -247,7 +247,7 @@ class Verifier:
         """Apply a verified list, and return whether it is new.
 
         Raises:
-            RemoteProtocolError: `REPLAYED`: it is older than the current list, or than an unreadable stored one.
+            RemoteProtocolError: `REPLAYED`: the list is older than the current one, or than an unreadable stored one.
         """
         if self._unreadable_list is not None and revocations.version < self._unreadable_list.version:
             raise RemoteProtocolError(
@@ -279,8 +279,8 @@ class Verifier:
         Args:
             data: the message, as signed.
             now: unix milliseconds.
-            short: whether its header alone is enough (`fleetfed.shared.wire.revocations`), which it is only for
-                devices.
+            short: whether to accept the short form, a header alone (`fleetfed.shared.wire.revocations`). Only devices
+                may accept it.
 
         Raises:
             RemoteProtocolError: the first check that fails.
@@ -292,7 +292,7 @@ class Verifier:
         return decode_signed(Revocations, header.fields, memoryview(data)[header.size :])
 
     def restore(self, data: bytes, *, now: Milliseconds, short: bool = False) -> None:
-        """Reactivate a list that was verified when it was kept.
+        """Reactivate a list that was verified when it was stored.
 
         It is checked as of its issue time. A clock that is not set yet, or an authority certificate that has expired
         since, does not undo a revocation.
@@ -303,7 +303,7 @@ class Verifier:
             short: as for `open_revocations`.
 
         Raises:
-            RemoteProtocolError: it is corrupt, or another fleet's.
+            RemoteProtocolError: the list is corrupt, or belongs to another fleet.
         """
         issued = parse_header(data).fields.issued_at
         self.revoke(self.open_revocations(data, now=issued or now, short=short))
@@ -317,7 +317,8 @@ class Verifier:
         try:
             self.restore(data, now=now, short=short)
         except RemoteProtocolError as error:
-            # The list of an earlier fleet or authority is void, and there may be none to replace it.
+            # The list of an earlier fleet or authority is void. Do not wait for a replacement, which may never come,
+            # unless the trust metadata names one.
             is_foreign = error.reason in (RejectReason.WRONG_FLEET, RejectReason.BAD_CERTIFICATE)
             if self.lacks_list or not is_foreign:
                 reason = (
@@ -333,11 +334,11 @@ class Verifier:
 
         Args:
             data: the message, as signed; empty for none.
-            source: its location, for the warning that it cannot be read.
+            source: the copy's location, for the warning if it cannot be read.
             short: as for `open_revocations`.
 
         Returns:
-            Whether it is now the active list. The caller then stores it.
+            Whether the copy is now the active list. The caller then stores it.
         """
         if not data:
             return False
@@ -495,10 +496,10 @@ class Verifier:
         """Verify a header; return the certificate of its signer.
 
         Args:
-            header: as parsed.
-            kind: what the topic carries; anything else is rejected.
+            header: the parsed header.
+            kind: the message kind that the topic carries. Other kinds are rejected.
             now: unix milliseconds.
-            sender: the identity that the topic names, where it names one.
+            sender: the identity that the topic names, if any.
 
         Raises:
             RemoteProtocolError: the first check that fails.

@@ -29,7 +29,7 @@ MAX_MESSAGES_PER_TOPIC: Final = 4
 
 
 def with_unverified(waiting: list[bytes], payload: bytes) -> list[bytes]:
-    """Return a topic's waiting messages with one that cannot be verified yet. At the limit, it replaces the last."""
+    """Append an unverified ``payload`` to a copy of a topic's waiting messages. At the limit, replace the last one."""
     if waiting[-1:] == [payload]:
         return waiting
     return [*waiting[: MAX_MESSAGES_PER_TOPIC - 1], payload]
@@ -59,7 +59,8 @@ class PendingBroadcasts:
             if error.reason in _UNVERIFIED_SIGNATURE_REASONS:
                 self._messages[topic] = with_unverified(waiting, payload)
             elif error.reason in RETRYABLE_REASONS or isinstance(error, TooOldError):
-                # The owners may also withdraw a setting that this version does not know.
+                # A `TooOldError` can also be lifted: the owners may withdraw the setting that this version does not
+                # know.
                 self.keep(topic, payload)
             else:
                 self._messages[topic] = waiting

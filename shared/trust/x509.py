@@ -33,7 +33,7 @@ class ValidityPeriod:
 
     Attributes:
         name: common name of a certificate's subject, or of a list's issuer.
-        begins, ends: when it is valid; ``ends`` is 0 for a list that names no next one.
+        begins, ends: the validity period. ``ends`` is 0 for a revocation list without a next update time.
     """
 
     name: str
@@ -45,8 +45,8 @@ def read(path: Path) -> list[ValidityPeriod]:
     """Read the certificates and revocation lists of a PEM file, in its order.
 
     Raises:
-        OSError: it cannot be read.
-        ValueError: it holds something that does not match its header.
+        OSError: the file cannot be read.
+        ValueError: a PEM block is not what its header declares.
     """
     periods = []
     for kind, text in _PEM_BLOCK_PATTERN.findall(path.read_bytes()):
@@ -62,8 +62,8 @@ def earliest_end(path: Path) -> Milliseconds:
     """Return when the first certificate or revocation list of a PEM file expires, in unix milliseconds.
 
     Raises:
-        OSError: it cannot be read.
-        ValueError: it is corrupt, or nothing in it has such a date.
+        OSError: the file cannot be read.
+        ValueError: the file is corrupt, or nothing in it has an expiry date.
     """
     ends = [period.ends for period in read(path) if period.ends]
     if not ends:

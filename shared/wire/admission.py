@@ -24,7 +24,7 @@ class Grant:
         key: the invitation's public key.
         site, owner: the site and the owner of its devices.
         device: the id of its one device; empty if each id is derived from the device's key.
-        signature: the authority's, which also covers the fleet's name.
+        signature: the authority's signature, which also covers the fleet's name.
     """
 
     number: Annotated[int, Range(1, MAX_INVITATION_NUMBER)]

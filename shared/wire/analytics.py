@@ -19,7 +19,7 @@ MAX_LABELS: Final = 256
 MAX_BINS: Final = 64
 MAX_COUNTED_CLASSES: Final = 256
 MAX_CONFUSION_MATRIX_CLASSES: Final = 32
-"""The largest matrix takes 8 KB of a masked update."""
+"""A confusion matrix with this many classes takes 8 KB of a masked update."""
 MAX_SCORE_BINS: Final = 256
 
 
@@ -42,8 +42,8 @@ class StatisticsQuery:
     """The purpose of a round in which devices describe their examples. It needs no model.
 
     Attributes:
-        features: the number of features that an example must have. 0 asks only for that number.
-        class_names: the classes of labels that are strings.
+        features: the number of features that an example must have. With 0, devices report only their feature count.
+        class_names: the class names, if labels are strings.
         bins: the bins of each feature's histogram; 0 for no histograms.
         low, high: the first and the last edge of each histogram.
         targets: the number of values that an example's target must have; 0 for no moments of the targets.
@@ -111,8 +111,8 @@ class AnalyticsQuery:
 
     Attributes:
         classes: bins of the label histogram; class ``c`` counts in bin ``c % classes``. 0 for no histogram.
-        channels: input channels whose mean and standard deviation are wanted: the first ones along the last axes of
-            the model's float inputs.
+        channels: input channels whose mean and standard deviation are measured. These are the first ones along the last
+            axes of the model's float inputs.
         compare: the release to compare the plan's model with; None for none.
         counts: the predictions to count on the held-out examples, for the plan's model; None for none.
         baseline: whether to measure a regression's trivial baseline on the held-out examples.

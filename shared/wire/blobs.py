@@ -33,7 +33,7 @@ def is_chunk(ref: BlobRef, index: int, data: bytes) -> bool:
 
 
 def check_ref(ref: BlobRef) -> BlobRef:
-    """Return ``ref`` if its numbers fit each other.
+    """Return ``ref`` if its number of chunk hashes matches its size.
 
     Raises:
         RemoteProtocolError: `MALFORMED`.
@@ -58,10 +58,10 @@ class Publishable:
 
 
 def make_publishable(raw: bytes, *, level: int = 9, chunk: int = limits.CHUNK_DATA_BYTES) -> Publishable:
-    """Compress and cut ``raw``.
+    """Compress ``raw`` and split it into chunks.
 
     Raises:
-        LocalProtocolError: it is empty or larger than `limits.MAX_BLOB_BYTES`.
+        LocalProtocolError: ``raw`` is empty or larger than `limits.MAX_BLOB_BYTES`.
     """
     if not 0 < len(raw) <= limits.MAX_BLOB_BYTES:
         raise LocalProtocolError(f"the object size must be between 1 and {limits.MAX_BLOB_BYTES} bytes, not {len(raw)}")
@@ -69,12 +69,12 @@ def make_publishable(raw: bytes, *, level: int = 9, chunk: int = limits.CHUNK_DA
 
 
 def publishable_card(raw: bytes, *, chunk: int = limits.CHUNK_DATA_BYTES) -> Publishable:
-    """Cut a model card without compressing it: policies name its digest, which must not depend on zstd's version."""
+    """Chunk a model card without compressing it: policies name its digest, which must not depend on zstd's version."""
     return wrap(store(raw), raw_size=len(raw), chunk=chunk)
 
 
 def wrap(data: bytes, *, raw_size: int, chunk: int = limits.CHUNK_DATA_BYTES) -> Publishable:
-    """Cut an object that is compressed already."""
+    """Split an already compressed object into chunks."""
     parts = b"".join(digest(data[start : start + chunk])[:_CHUNK_HASH_BYTES] for start in range(0, len(data), chunk))
     ref = BlobRef(digest=digest(data), size=len(data), raw_size=raw_size, chunk=chunk, parts=parts)
     return Publishable(ref, data)

@@ -7,7 +7,7 @@
 
 Each entry names the current message of one topic by its tag. If the message has changed since the last bulletin, the
 entry also has its delta from the previous message of that kind, so certificates and unchanged settings are sent once. A
-device that cannot restore a message reads it from its own retained topic.
+device that cannot restore a message reads it from the message's retained topic.
 
 A bulletin needs no signature, because every restored message has one.
 """
@@ -75,7 +75,7 @@ class Bulletin:
         """Parse a bulletin, without decoding its deltas.
 
         Raises:
-            RemoteProtocolError: `MALFORMED`, `TRUNCATED` or `PACKET_TOO_LARGE_CODE`.
+            RemoteProtocolError: `MALFORMED`, `TRUNCATED` or `TOO_LARGE`.
         """
         if len(payload) > limits.MAX_SHORT_MESSAGE_BYTES:
             detail = f"the bulletin is {len(payload)} bytes, but the limit is {limits.MAX_SHORT_MESSAGE_BYTES}"
@@ -114,7 +114,7 @@ class MessageCache:
                 self.messages[kind] = message
 
     def has(self, entry: Entry) -> bool:
-        """Return whether the message that an entry names is here."""
+        """Return whether the message that an entry names is cached."""
         return entry.kind in self.messages and tag_of(self.messages[entry.kind]) == entry.tag
 
     def write(
@@ -129,8 +129,8 @@ class MessageCache:
         """
         message_by_entry = {Entry(header_of(message).fields.kind, tag_of(message)): message for message in current}
         free_bytes = min(limit, limits.MAX_SHORT_MESSAGE_BYTES) - len(Bulletin(tuple(message_by_entry)).encode())
-        new_manifest = any(entry.kind is MessageKind.MANIFEST and not self.has(entry) for entry in message_by_entry)
-        if not new_manifest or len(patch) > min(MAX_INLINE_PATCH_BYTES, free_bytes // 2):
+        has_new_manifest = any(entry.kind is MessageKind.MANIFEST and not self.has(entry) for entry in message_by_entry)
+        if not has_new_manifest or len(patch) > min(MAX_INLINE_PATCH_BYTES, free_bytes // 2):
             patch = b""
         free_bytes -= len(patch)
         entries = []
@@ -162,5 +162,6 @@ class MessageCache:
             context = self.messages.get(MessageKind.MANIFEST, b"")[:1024]
         elif kind is not MessageKind.RESULTS and plan is not None:
             context = header_of(plan).hash
-        # zstd counts offsets from the end. So the first message of a kind decodes with any previous one.
+        # zstd counts offsets from the end. So a delta that was encoded without a previous message still decodes if the
+        # receiver has one.
         return (toggle_hash(previous) if previous else b"") + context

@@ -80,7 +80,7 @@ def parse_chunk(frame: bytes) -> Chunk:
     """Parse one frame.
 
     Raises:
-        RemoteProtocolError: `TRUNCATED`, `MALFORMED` or `PACKET_TOO_LARGE_CODE`.
+        RemoteProtocolError: `TRUNCATED`, `MALFORMED` or `TOO_LARGE`.
     """
     if len(frame) < FRAME_BYTES:
         raise RemoteProtocolError(RejectReason.TRUNCATED, f"the chunk is too short ({len(frame)} bytes)")
@@ -107,7 +107,7 @@ def parse_chunk(frame: bytes) -> Chunk:
 def continues_message(payload: bytes) -> bool:
     """Return whether ``payload`` looks like a large chunk other than the first one of its message.
 
-    There are only as many of them as the message's size allows, and its header was checked before.
+    Rate limits exempt such chunks: the message's size bounds their number, and its header was already checked.
     """
     return len(payload) >= _MIN_LARGE_CHUNK_BYTES and payload[:4] == _MAGIC and payload[_INDEX_FIELD_SLICE] != b"\0\0"
 
@@ -150,8 +150,8 @@ class Assembler:
     def feed(self, frame: bytes) -> tuple[SignedHeader, memoryview] | None:
         """Add one chunk; return ``(header, body)`` when it completes its message.
 
-        The body is not yet checked against the header's hash (`envelope.open_body` does). After a return the
-        assembler holds nothing.
+        The body is not yet checked against the header's hash (`envelope.open_body` does). After it has returned a
+        message, the assembler is empty.
 
         Raises:
             RemoteProtocolError: the chunk or its header is rejected. The message in progress stays.
@@ -159,12 +159,12 @@ class Assembler:
         chunk = parse_chunk(frame)
         # The chunk size is not signed, so a first chunk of the wrong size must not block the sender's next attempt.
         in_progress = self._message_id, self._count, self._stride
-        begins = chunk.index == 0 and (chunk.message_id, chunk.count, len(chunk.data)) != in_progress
-        if begins and chunk.count == 1:
+        starts_message = chunk.index == 0 and (chunk.message_id, chunk.count, len(chunk.data)) != in_progress
+        if starts_message and chunk.count == 1:
             # The message is complete, so no memory needs to be reserved.
             header = self._admit_header(chunk)
             return header, chunk.data[header.size :]
-        if begins:
+        if starts_message:
             self._begin(chunk)
         if chunk.message_id != self._message_id or self._header is None:
             return None
@@ -202,7 +202,7 @@ class Assembler:
                 RejectReason.MALFORMED, f"chunk {chunk.index} is inconsistent with the message's size or chunk count"
             )
         if chunk.index not in self._missing:
-            # A single chunk cannot be verified, so it must not overwrite another.
+            # A single chunk cannot be verified, so a duplicate must not overwrite the stored chunk.
             return None
         self._buffer[start : start + expected] = chunk.data
         self._missing.discard(chunk.index)

@@ -73,7 +73,7 @@ def written_fields(record: Any) -> dict[str, Any]:
 
 def _to_builtins(value: Any) -> Any:
     kind: Any = type(value)
-    # Most values are primitives, and a call for each would take half of the time.
+    # Most values are primitives, so check for them inline. A recursive call for each would double the time.
     if kind is tuple or kind is list:
         return [item if type(item) in _PRIMITIVE_TYPES else _to_builtins(item) for item in value]
     if kind is dict:
@@ -107,11 +107,11 @@ def decode(cls: type[T], data: bytes | memoryview, *, limit: int) -> T:
     Args:
         cls: a dataclass whose annotations are the schema.
         data: the bytes; rejected unread if longer than ``limit``.
-        limit: bytes.
+        limit: the maximum size of ``data`` in bytes.
 
     Raises:
-        RemoteProtocolError: `PACKET_TOO_LARGE_CODE`, `MALFORMED` or `OUT_OF_RANGE`. It is a `TooOldError` for an
-            unknown must-understand field, and for an unknown value of an enum or a tag.
+        RemoteProtocolError: `TOO_LARGE`, `MALFORMED` or `OUT_OF_RANGE`. It is a `TooOldError` for an unknown
+            must-understand field, and for an unknown value of an enum or a tag.
     """
     try:
         return schema.build(cls, unpack(data, limit=limit))
@@ -124,7 +124,7 @@ def decode(cls: type[T], data: bytes | memoryview, *, limit: int) -> T:
 
 
 def check_format(data: bytes | memoryview, *, description: str, expected: int, limit: int) -> None:
-    """Reject a msgpack map whose entry ``format`` is not ``expected``, before its other entries are judged.
+    """Reject a msgpack map whose entry ``format`` is not ``expected``, before its other entries are validated.
 
     Raises:
         RemoteProtocolError: `UNKNOWN_VERSION`, with ``description`` in its detail; or as `decode`.
@@ -143,7 +143,7 @@ def unpack(data: bytes | memoryview, *, limit: int) -> Any:
     """Unpack msgpack within bounds.
 
     Raises:
-        RemoteProtocolError: `PACKET_TOO_LARGE_CODE` or `MALFORMED`.
+        RemoteProtocolError: `TOO_LARGE` or `MALFORMED`.
     """
     if len(data) > limit:
         raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the data is {len(data)} bytes, but the limit is {limit}")

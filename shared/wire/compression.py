@@ -1,7 +1,8 @@
 """zstd with a known output size, so that no frame can make a peer allocate more than the plan implies.
 
-One frame, no dictionary id, its content size in its header, nothing after it. The frame's blocks are walked before the
-decoder runs. So a truncated frame is distinguished from a corrupt one, and trailing bytes are rejected.
+The data must be exactly one frame, with the content size in its header and no dictionary id. The frame's blocks are
+walked before the decoder runs. So a truncated frame is distinguished from a corrupt one, and trailing bytes are
+rejected.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _MAGIC: Final = b"\x28\xb5\x2f\xfd"  # RFC 8878, 3.1.1
 _BLOCK_HEADER_BYTES: Final = 3
 _RLE_BLOCK_TYPE: Final = 1
 _CHECKSUM_BYTES: Final = 4
-_BYTES_PER_BLOCK: Final = 1024
+_CONTENT_BYTES_PER_ALLOWED_BLOCK: Final = 1024
 _SPARE_BLOCKS: Final = 64
 _MIN_WINDOW_BYTES: Final = 1 << 20
 
@@ -47,7 +48,7 @@ def compress(data: bytes | bytearray | memoryview, *, level: int | None = None) 
 
 
 def max_compressed(size: int) -> int:
-    """Return an upper bound on a frame of ``size`` bytes. Check a message against it before reading further."""
+    """Return the maximum compressed size of ``size`` bytes. Check a message against it before reading further."""
     return size + (size >> 8) + 64
 
 
@@ -97,7 +98,7 @@ def decompress(
         raise RemoteProtocolError(RejectReason.DECOMPRESSION, detail)
     if parameters.dict_id:
         raise RemoteProtocolError(RejectReason.DECOMPRESSION, "zstd dictionaries are not supported")
-    _check_blocks(raw, header, parameters.has_checksum, _SPARE_BLOCKS + size // _BYTES_PER_BLOCK)
+    _check_blocks(raw, header, parameters.has_checksum, _SPARE_BLOCKS + size // _CONTENT_BYTES_PER_ALLOWED_BLOCK)
     if size == 0:
         return b""
     try:

@@ -74,12 +74,13 @@ def encode_reply(message: bytes, accepted: Receipt | None = None) -> bytes:
 
     Args:
         message: the signed message.
-        accepted: the message's body, if it accepts an answer. The device can predict that body.
+        accepted: the message's body, if the message is a receipt that accepts an update or decline. The device can
+            predict that body.
     """
     base = _reply_dictionary(parse_header(message))
     if accepted is None:
         return _REPLY_MAGIC + encode_delta(message, base)
-    # An older device cannot predict fields that were added since.
+    # An older device cannot predict fields that were added later, so use only the original fields.
     predicted = Receipt(message_id=accepted.message_id, header=accepted.header)
     return _acceptance_prefix(accepted) + encode_delta(message, base + codec.encode(predicted))
 

@@ -18,7 +18,7 @@ from fleetfed.shared.wire.fields import Count, Id, Millis
 from fleetfed.shared.wire.messages import MemberStatus
 
 MAX_LABEL_CHARACTERS: Final = 400
-"""A gateway passes on this much of all labels of one device together."""
+"""A gateway forwards at most this many characters of one device's label names and values."""
 
 Labels = Annotated[
     dict[Annotated[str, Length(0, MAX_LABEL_CHARACTERS)], Annotated[str, Length(0, MAX_LABEL_CHARACTERS)]],
@@ -45,7 +45,8 @@ class DeviceSummary(MemberStatus):
     """The status of one device.
 
     Attributes:
-        heard: when it last sent a message unprompted, by the gateway's clock; 0 for none since the gateway started.
+        heard: when the device last sent a message unprompted, by the gateway's clock; 0 for none since the gateway
+            started.
         contested: when two programs last used its identity at once, by the gateway's clock; 0 for never.
         absence: milliseconds for which it was last off or resting; 0 if its gateway has not seen it return.
         labels: the device's labels, as many as fit `MAX_LABEL_CHARACTERS`.
@@ -71,9 +72,9 @@ class DeviceList:
     """A gateway's signed, retained list of the devices in its subtree.
 
     Attributes:
-        at: when it was made, by the gateway's clock.
+        at: when the list was made, by the gateway's clock.
         devices: as many as one message holds.
-        truncated: whether there are more.
+        truncated: whether devices were omitted.
     """
 
     at: Millis = 0

@@ -18,7 +18,7 @@ from fleetfed.shared.wire.limits import KIB, MAX_ID_CHARACTERS, MAX_PLAN_BYTES
 from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_BYTES
 
 MAX_REQUEST_BYTES: Final = 4 * KIB
-"""This is checked before anything is read."""
+"""A larger request is rejected before it is parsed."""
 MAX_ANSWER_BYTES: Final = 256 * KIB + MAX_PLAN_BYTES
 TOKEN_BYTES: Final = 16
 MAX_DEVICE_NAME_CHARACTERS: Final = 64
@@ -35,7 +35,7 @@ class Purpose(StrEnum):
     ENROLL = "enroll"
     """Get a first certificate for a token."""
     RENEW = "renew"
-    """Get a certificate that expires later, for a key that has one."""
+    """Get a certificate with a later expiry for a certified key."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

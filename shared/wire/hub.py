@@ -32,7 +32,7 @@ class InviteDevices:
     Attributes:
         uses, lifetime, spent: As for `Enroller.add_token`.
         root, bundle: The owners' trust metadata, which the invitation pins.
-        revocations: The short revocation list, which it also pins; empty for none.
+        revocations: The short revocation list, which the invitation also pins; empty for none.
     """
 
     op: Literal["invite"] = "invite"
@@ -124,8 +124,9 @@ class HubCommand:
     """An operation for one hub.
 
     Attributes:
-        addressee: The `digest` of the hub's TLS certificate, in DER. A stolen hub cannot replay it at its successor.
-        certificate: The certificate of the operator who signs it.
+        addressee: The `digest` of the hub's TLS certificate, in DER. A stolen hub thus cannot replay the command at its
+            successor.
+        certificate: The certificate of the operator who signs the command.
     """
 
     operation: HubOperation
@@ -152,7 +153,7 @@ class EnrolledRow:
 
     Attributes:
         spent: Participations from before its enrollment.
-        revoked: When the authority signed the current list, if that revokes the device; otherwise 0.
+        revoked: When the authority signed the current list, if the list revokes the device; otherwise 0.
         locked_out: When an operator locked it out, or 0.
     """
 

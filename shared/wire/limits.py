@@ -15,7 +15,7 @@ CHUNK_DATA_BYTES: Final = 120 * KIB
 the strictest managed broker allows."""
 
 MAX_SHORT_MESSAGE_BYTES: Final = 16 * KIB
-"""One TLS record. Timeouts add no transfer time for such a message, and a retry repeats all of it."""
+"""A short message fits one TLS record. Timeouts add no transfer time for it, and a retry repeats all of it."""
 
 SLOWEST_LINK_BYTES_PER_SECOND: Final = 1000
 """A slower link counts as dead if its progress cannot be observed."""
@@ -26,7 +26,7 @@ MAX_PACKET_BYTES: Final = 256 * KIB
 MAX_TASKS: Final = 8
 """Named tasks in a fleet, in addition to the default task."""
 MAX_SUBSCRIPTIONS: Final = 10
-"""Per connection, including downloads. The strictest managed broker allows no more."""
+"""The subscriptions per connection, including those for downloads. The strictest managed broker allows no more."""
 
 MAX_ID_CHARACTERS: Final = 48
 """Applies to the id of a fleet, a site or a member."""
@@ -64,22 +64,24 @@ MAX_CHUNKS: Final = 8192
 MAX_PATCHES_PER_MANIFEST: Final = 16
 
 MICRO_CHUNK_BYTES: Final = 4 * KIB
-"""Chunks of a release for microcontrollers are small, because these receive a whole MQTT message into RAM."""
+"""Chunks of a release for microcontrollers are small, because microcontrollers receive a whole MQTT message into
+RAM."""
 MAX_MICRO_FILE_BYTES: Final = 8 * MIB
-"""Applies to a release for microcontrollers."""
+"""The size limit of a release for microcontrollers."""
 
 MAX_TENSORS: Final = 1024
 MAX_LISTED_DEVICES: Final = 4000
-"""A gateway names at most this many to the tier above, so that their list fits one packet."""
+"""A gateway names at most this many devices upstream, so that the list fits one packet."""
 MAX_REVOCATION_ENTRIES: Final = 100_000
 MAX_QUARANTINED_DEVICES: Final = 1000
 
 MAX_LISTED_MISSING_MEMBERS: Final = 20
-"""Applies to a device count and a status. It also limits the listed sites below the minimum cohort."""
+"""The missing members that a device count or a status names. It also limits the listed sites below the minimum
+cohort."""
 MAX_USAGE_COUNTER: Final = (1 << 32) - 1
-"""The most bytes or milliseconds that a member can report for one round."""
+"""The maximum bytes or milliseconds that a member can report for one round."""
 MAX_TALLY: Final = 1 << 53
-"""The largest count in a device count or a proposal. A float holds it, and a sum of a few fits 64 bits."""
+"""The largest count in a device count or a proposal. A float holds it exactly, and a sum of a few fits 64 bits."""
 
 MAX_MSGPACK_ITEMS: Final = 100_000
 """Elements of any one msgpack array or map; counted before the decoder allocates them."""
@@ -88,7 +90,7 @@ COMMAND_PART_BYTES: Final = 48 * 1024
 
 
 def transfer_seconds(size: int) -> float:
-    """Return the seconds that a time limit allows for ``size`` bytes whose progress cannot be seen."""
+    """Return the seconds to add to a timeout for a transfer of ``size`` bytes whose progress cannot be observed."""
     return size / SLOWEST_LINK_BYTES_PER_SECOND if size > MAX_SHORT_MESSAGE_BYTES else 0.0
 
 

@@ -77,10 +77,10 @@ class Release:
     Attributes:
         version, sha256: the model file's version and hash.
         card, file: the model card and the whole file.
-        decided: when it was chosen; each decision is later than the one before, also if it goes back to an old version.
+        decided: when the release was chosen. This time always increases, even for a return to an old version.
         fraction, labels, sites: a device uses the release if it matches all three. Empty ``sites`` means every site.
         rollback: the latest version up to this one that `fleetfed model rollback` made; 0 for none. A device that uses
-            a version before it takes this release even if it scores worse.
+            an earlier version takes this release even if it scores worse.
     """
 
     version: Positive
@@ -95,7 +95,7 @@ class Release:
 
     @property
     def is_canary(self) -> bool:
-        """Whether it is for some devices only."""
+        """Whether the release is for some devices only."""
         return self.fraction < 1 or bool(self.labels or self.sites)
 
     def rolls_back(self, version: int) -> bool:
@@ -109,7 +109,7 @@ class Manifest:
 
     Attributes:
         version: grows by one with every published model, also with a rollback.
-        parent: the version it was made from; 0 for none.
+        parent: the version this one derives from; 0 for none.
         name: the model's name.
         sha256: SHA-256 of the .tflite file.
         size: bytes of that file.
@@ -117,11 +117,10 @@ class Manifest:
         full: the whole file of ``full_version``, which may be older than this version. Publishing every version whole
             would send each site the whole file once per round, although only a new device needs it.
         full_version, full_sha256: the version that ``full`` holds, and its file's hash. That file has ``size`` bytes,
-        like every version with the same card.
-        patches: consecutive patches, oldest first, that end at ``version``; possibly none. Where ``full_version`` is
-            not ``version`` they begin at ``full_version`` or before, so that the file and the patches after it make
-            ``version``.
-        releases: versions for applications; a device uses the first one that is for it. Without any, applications keep
+            like every version with the same card.
+        patches: consecutive patches, oldest first, that end at ``version``; possibly none. If ``full_version`` is
+            older, they begin at or before it, so that patching ``full`` gives ``version``.
+        releases: versions for applications; a device uses the first one that it matches. Without any, applications keep
             their model.
         created: when it was published.
         metrics: the coordinator's evaluation: the loss, and a `Metric`.
@@ -186,7 +185,8 @@ _DEFAULT_ADAMW_WEIGHT_DECAY: Final = 0.004
 
 
 STRAGGLER_WAIT_FACTOR: Final = 1.2
-"""A quorum waits for stragglers for this multiple of the plan's training time. They have sent by then."""
+"""A quorum waits for stragglers for this multiple of the plan's training time. By then, they have sent their partial
+work."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -262,7 +262,7 @@ class TrainingFor:
     learning_rate: Annotated[float, Range(1e-9, 1e3)] | None = None
 
     def apply(self, training: Training) -> Training:
-        """Return the training settings with these in place of their own."""
+        """Return ``training`` with these overrides applied."""
         overrides = {setting.name: getattr(self, setting.name) for setting in fields(self) if setting.name != "labels"}
         return replace(training, **{name: value for name, value in overrides.items() if value is not None})
 
@@ -300,11 +300,11 @@ class Quantization:
         bits: signed bits of a coordinate, `secagg` section 3.2: values in ±(2^(bits-1)-1).
         lane_bits: bits of a lane of a uint64 word.
         clips: per tensor of the card, the largest magnitude a coordinate may have before it is clipped.
-        weight_cap: weights are limited to this, and contributions scaled by weight / weight_cap.
+        weight_cap: weights are clamped to this, and contributions scaled by weight / weight_cap.
         statistics: tensors of the card that hold moving statistics. They are averaged, but never used to judge an
             update, because an unusual but honest sensor has unusual statistics.
-        usual_work: the work that the clips fit: a typical device's examples over all epochs, times its
-            weight / weight_cap. A device that does more lowers its weight until its update fits. 0 for no such rule.
+        usual_work: the work that the clips assume: a typical device's examples over all epochs, times its weight /
+            weight_cap. A device that does more lowers its weight until its update fits. 0 disables this.
     """
 
     bits: Annotated[int, Range(2, 16)]
@@ -323,11 +323,12 @@ class Quorum:
 
     Attributes:
         fraction: a leaf gateway closes once this fraction of the devices that it expects has answered.
-        overdue: the fraction that is enough once the others have had twice their training time, unless one is asleep.
+        overdue: the fraction that suffices once the stragglers have had twice their training time, unless one is
+            asleep.
         minimum: fewest contributors, fleet-wide, for the result to become a version.
-        share: ``minimum`` as a fraction of the fleet's selected devices. A gateway sees its own site alone, so it waits
+        share: ``minimum`` as a fraction of the fleet's selected devices. A gateway sees only its own site, so it waits
             for updates from this fraction of its devices.
-        cohort_cap: most contributors to one gateway's sum. A gateway with more devices narrows the selection
+        cohort_cap: maximum contributors to one gateway's sum. A gateway with more devices narrows the selection
             (`selection`).
     """
 
@@ -369,7 +370,7 @@ class TrainPurpose(ModelPurpose):
     Attributes:
         dimension: trainable values in the model.
         training: how devices train.
-        training_for: how devices with certain labels train; the first entry that fits a device counts.
+        training_for: how devices with certain labels train; the first entry that matches a device applies.
         privacy: the differential privacy that devices, gateways and coordinator uphold; None for none.
         sketch: the slots of each tensor's count sketch. If present, updates also have a checksum, and lanes may be too
             narrow for ``cohort_cap`` updates. Empty sends every value.
@@ -392,7 +393,7 @@ class TrainPurpose(ModelPurpose):
 
     @property
     def noised_coordinates(self) -> int:
-        """The number of values in an update with differential privacy, which end with the counts."""
+        """The number of values in an update with differential privacy, including the trailing counts."""
         return self.coordinates + (0 if self.counts is None else self.counts.size)
 
     def weight_of(self, examples: int) -> int:
@@ -427,10 +428,10 @@ class Plan:
         tiers: the maximum number of gateways between a device and the coordinator.
         opened: when devices may begin. A device whose clock may be slow begins up to five minutes earlier.
         deadline: when leaf gateways close.
-        expires: when the coordinator closes; gateways above the leaves close in between.
+        expires: when the coordinator closes; intermediate gateways close between ``deadline`` and this.
         nonce: random bytes, so that each round selects different devices.
         secure: how updates are masked; present in secure mode, and only there.
-        policy: version of the pinned policy that it was made under.
+        policy: version of the pinned policy that the plan follows.
         wait: the seconds for which a quorum waits for stragglers in a round without training.
     """
 
@@ -505,7 +506,7 @@ class Plan:
 
     @property
     def fewest_per_site(self) -> int:
-        """Fewest updates of a site that can count: a masked sum over fewer is never revealed."""
+        """The minimum number of updates that a site needs, because a smaller masked sum is never revealed."""
         return 1 if self.secure is None else self.secure.minimum_cohort
 
 
@@ -617,8 +618,8 @@ class Proposal:
 
     Attributes:
         outliers: devices whose updates failed the norm check, with their norms in units of the site's median.
-        longest: in plain mode, devices whose updates are the longest for their weight, in units of the site's median;
-            they count, and are suspected first if the model diverges.
+        longest: in plain mode, devices whose updates have the largest norms for their weight, in units of the site's
+            median. They count, but are suspected first if the model diverges.
         processor: by site, milliseconds of processor time that its gateway has used since its last proposal.
         waited: for devices that became ready late, the seconds from the round's opening until then.
     """
@@ -642,7 +643,7 @@ class Commit:
     """The coordinator's final list of the updates to aggregate. Each direct gateway gets only one per round.
 
     Attributes:
-        proposal: header hash of the proposal that it answers.
+        proposal: header hash of the answered proposal.
         members: the message ids (16 bytes each) of the updates to add, sorted and concatenated.
         excluded: the reason for each proposed update that is left out, by header hash.
     """
@@ -698,7 +699,7 @@ READING_DATA: Final = "reading"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
-    """State of a member, as it reports it to its gateway and the gateway passes it on to operators.
+    """State of a member, which it reports to its gateway. The gateway forwards it to operators.
 
     Attributes:
         since: when the state began; 0 in a will.
@@ -708,13 +709,14 @@ class MemberStatus:
             process that keeps failing, ``disk_unwritable`` if it stopped because its disk is full or broken,
             ``state_unreadable``, ``crash_loop``, ``sensor_crash_loop``, or the condition for which it rests; empty for
             no problem.
-        failure: the `DeclineReason` with which a device's training process last failed; empty after ten updates since.
-        failure_round: the round that this failure cost the device.
+        failure: the `DeclineReason` with which a device's training process last failed; cleared after ten further
+            updates.
+        failure_round: the round in which that failure occurred.
         held_back: why applications on a device do not get its latest model, as a stable label; empty if they do.
         work_time: the estimated milliseconds that a device needs for the whole work of a plan, from its last training.
             It is 0 if unknown, and once the device has a privacy ledger, because it reveals the number of examples.
         transfer: ``download`` or ``upload`` while a device transfers a model or an update over a slow link;
-            ``reading`` during a training that reading the examples has delayed; else empty.
+            ``reading`` while reading the examples delays training; else empty.
         transfer_percent: the progress of that transfer.
         skipped: ``unusable_examples`` if a device skips any, or else ``oldest_examples`` if not all fit its memory.
         unusable: the number of unusable examples; 0 if the policy withholds it.
@@ -765,7 +767,7 @@ class Presence(MemberStatus):
         on_demand: whether this node exits when it is idle. Members that run on demand stay until it reports
             ``sleeping``.
         tasks: the named tasks that this node serves.
-        format: the format number of its software. `fleetfed.shared.wire.presence` reads a presence of any format.
+        format: the member's format version. `fleetfed.shared.wire.presence` reads a presence of any format.
     """
 
     session: Count
@@ -801,8 +803,7 @@ class MissingAnswer:
     Attributes:
         member: a device or a gateway.
         site: the member's site.
-        until: when the round stops waiting for it, at the latest; 0 where it does not wait, since the member missed the
-            last rounds.
+        until: when the round stops waiting for the member, at the latest; 0 if the member is absent and not awaited.
     """
 
     member: Id
@@ -816,11 +817,11 @@ class DeviceCount:
 
     Attributes:
         site: the site that the gateway serves.
-        level: 0 for a gateway that serves only devices, else one more than the highest level below it.
+        level: 0 for a gateway that serves only devices, else its child gateways' highest level plus one.
         devices, ready, sleeping, resting, not_ready, lost: devices in the whole subtree.
-        model_version: what the gateway serves.
+        model_version: the version being served.
         round, answered, expected: progress of the round that is open in the subtree; zeros for none.
-        missing: some of those that have not answered it; the awaited ones first.
+        missing: some members that have not answered that round, awaited ones first.
     """
 
     site: Id
@@ -860,7 +861,7 @@ class Revocations:
 
     Attributes:
         serials: a multiple of 2^32 stands for an invitation and all its devices.
-        for_devices: those of ``serials`` that are not known to belong to devices. The short list has only these.
+        for_devices: the entries of ``serials`` not known to belong to devices. The short list has only these.
         devices: ids of enrolled devices that may have a serial number which the hub withholds.
     """
 
@@ -920,7 +921,7 @@ class Request:
     """An operator's command and its arguments.
 
     Attributes:
-        command: a `Command`, or one that only newer coordinators know; the others answer ``unknown_command``.
+        command: a `Command`, or one that only newer coordinators know; older ones answer ``unknown_command``.
         arguments: the command's arguments by name.
     """
 
@@ -950,10 +951,10 @@ class ShortSite:
     """A site with too few devices or owners for secure aggregation. None of its updates can be counted.
 
     Attributes:
-        site: its id.
+        site: the site's id.
         devices: the number of devices that are likely to send an update in a round.
         needed: fewest devices in a sum.
-        owners, owners_needed: the same for the owners of these devices.
+        owners, owners_needed: the actual and required numbers of distinct owners.
         reasons: how many of its other devices take no part, and why: a `MemberState`, ``quarantined``,
             ``absent`` in the last rounds, or other ``labels``.
         quarantined: some of its devices that an operator can release.
@@ -981,7 +982,7 @@ class Status:
         missing: some of the members that have not answered the open round; the awaited ones first.
         next_round: when the next round may begin, if the coordinator waits only for that time; else 0.
         made, rounds: the number of versions that the current run has made, and its target (0 for no limit).
-        pausing: whether no further round follows the open one, since a pause was asked for.
+        pausing: whether no further round follows the open one, because a pause was requested.
         below_cohort: some of the sites that are too small for the masked sums of the present settings.
         history: the last rounds, oldest first, as `fleetfed round status --json` shows them.
         audit: the signed head of the audit log, against which the next start checks that log.

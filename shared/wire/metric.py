@@ -17,7 +17,8 @@ UNCONFIRMED_KEY: Final = "holdout_unconfirmed"
 NOISE_KEY: Final = "holdout_noise"
 """The `Measurement.noise` of the held-out metrics in a DP round."""
 MONITOR_KEY: Final = "monitor"
-"""In a row of the history, it names the metric that decides. Rounds with the default metrics omit it."""
+"""In a row of the history, this key names the metric that the score is based on. Rounds with the default metrics omit
+it."""
 AGREEMENT_KEY: Final = "agreement"
 """The share of held-out rehearsal examples on which a version gives the original file's answer."""
 AP50_KEY: Final = "ap50"
@@ -25,7 +26,7 @@ AP50_KEY: Final = "ap50"
 BALANCED_ACCURACY_KEY: Final = "balanced_accuracy"
 """A fault classifier's mean recall. Its plain accuracy would favor a model that never finds a rare fault."""
 CHANCE_ACCURACY_KEY: Final = "chance"
-"""The accuracy of guessing. Only a published version whose trained head must beat it has this key."""
+"""The accuracy of guessing. A published version has this key only if its trained head must beat that accuracy."""
 IN_PERCENT_KEY: Final = "error_in_percent"
 """Its value is 1 if the validation error is in percent of the channels' ranges. Otherwise the key is missing."""
 HOLDOUT_IN_PERCENT_KEY: Final = f"{_HOLDOUT_PREFIX}{IN_PERCENT_KEY}"
@@ -68,17 +69,17 @@ class Metric(StrEnum):
 
     @property
     def of_holdout(self) -> str:
-        """Its name where devices measured it on their held-out examples."""
+        """The key of this metric when measured on the devices' held-out examples."""
         return holdout_name(self)
 
     @property
     def of_baseline(self) -> str:
-        """Its name for the trivial baseline on the validation set."""
+        """The key of this metric's trivial baseline on the validation set."""
         return f"baseline_{self}"
 
     @property
     def of_holdout_baseline(self) -> str:
-        """Its name for the trivial baseline on the devices' held-out examples."""
+        """The key of this metric's trivial baseline on the devices' held-out examples."""
         return f"{_HOLDOUT_PREFIX}{self.of_baseline}"
 
 
@@ -86,7 +87,7 @@ PER_CLASS_METRICS: Final = (Metric.PRECISION, Metric.RECALL, Metric.F1, Metric.I
 COUNTED_METRICS: Final = (*PER_CLASS_METRICS, Metric.PERPLEXITY)
 """The metrics that no classifier's file computes. They follow from counts of predictions."""
 DETECTION_SCORES: Final = (Metric.F1.value, AP50_KEY, Metric.PRECISION.value, Metric.RECALL.value)
-"""What an object detector has in addition to its loss. Real devices report only the F1."""
+"""The scores that an object detector has in addition to its loss. Real devices report only the F1."""
 BASELINE_WARNINGS: Final = {
     Metric.ACCURACY: (
         "the model does not beat the trivial baseline (always answering the most frequent class). Train for more "
@@ -107,10 +108,10 @@ class Score:
     Attributes:
         metric: what was measured.
         value: the measured value.
-        held_out: measured on the devices' held-out examples, not on the coordinator's validation set.
-        confirmed: whether decisions may rest on it; see `UNCONFIRMED_KEY`.
+        held_out: whether it was measured on the devices' held-out examples, not on the coordinator's validation set.
+        confirmed: whether decisions may rely on the score; see `UNCONFIRMED_KEY`.
         baseline: the value of the trivial baseline on the same examples, if it is known.
-        in_percent: whether both are errors in percent of the channels' ranges.
+        in_percent: whether ``value`` and ``baseline`` are errors in percent of the channels' ranges.
     """
 
     metric: Metric
@@ -122,10 +123,10 @@ class Score:
 
     @classmethod
     def of(cls, metrics: Mapping[str, object], monitor: Metric | None = None) -> Self | None:
-        """Find the score among named numbers; the validation set's comes first, and there may be none.
+        """Return the score in ``metrics``, preferring the validation set to held-out examples; None if there is none.
 
-        The metric is ``monitor``, or else the one that `MONITOR_KEY` names. Without either, it is the model's own:
-        every model reports a loss, so that is the score only if there is no other.
+        The metric is ``monitor``, or else the one that `MONITOR_KEY` names. Without either, it is the model's own
+        metric. Every model reports a loss, so the loss is used only as a last resort.
         """
         monitored = [metric for metric in Metric if metric == (monitor or metrics.get(MONITOR_KEY))]
         for kinds in [monitored] if monitored else [[Metric.ACCURACY, Metric.ERROR], [Metric.F1], [Metric.LOSS]]:
@@ -149,7 +150,8 @@ class Score:
     def series(cls, rows: Iterable[Mapping[str, object]], monitor: Metric | None = None) -> list[Self | None]:
         """Return each row's score where it can be compared with the others, else None.
 
-        These are the scores in the last metric: on the validation set if any row has one, else on held-out examples.
+        Comparable scores use the same metric as the last score. They are those on the validation set if any row has
+        one, and otherwise those on held-out examples.
         """
         scores = [cls.of(row, monitor) for row in rows]
         metric = next((score.metric for score in reversed(scores) if score), None)
@@ -158,11 +160,11 @@ class Score:
 
     @property
     def name(self) -> str:
-        """Its name among a version's metrics."""
+        """The score's key in a version's metrics."""
         return self.metric.of_holdout if self.held_out else self.metric.value
 
     def reaches(self, target: float) -> bool:
-        """Return whether it is confirmed and at least as good as a target; a target of 0 is none."""
+        """Return whether the score is confirmed and at least as good as ``target``; 0 means no target."""
         if not target or not self.confirmed:
             return False
         return self.value <= target if self.metric.lower_is_better else self.value >= target
@@ -192,8 +194,8 @@ class BestScore:
 
     Attributes:
         score: The score, or None before the first.
-        version: The version that has it.
-        stale: The number of scores since then.
+        version: The version with that score.
+        stale: The number of later scores, none of which was better.
     """
 
     score: Score | None = None
@@ -206,11 +208,11 @@ class BestScore:
             return self
         best = self.score
         if best is not None and best.held_out == score.held_out:
-            better = best.metric is not score.metric or worse_by(best.value, score.value, score.metric) < 0
+            is_better = best.metric is not score.metric or worse_by(best.value, score.value, score.metric) < 0
         else:
-            # A validation set that fails for a round must not be replaced by the devices' examples.
-            better = best is None or best.held_out
-        return BestScore(score, new_version - score.held_out) if better else replace(self, stale=self.stale + 1)
+            # A held-out score never replaces a validation score, even if validation fails for a round.
+            is_better = best is None or best.held_out
+        return BestScore(score, new_version - score.held_out) if is_better else replace(self, stale=self.stale + 1)
 
     def is_final(self, patience: int) -> bool:
         """Return whether a run stops early, after ``patience`` scores that were no better; 0 never stops."""
@@ -223,7 +225,7 @@ def holdout_name(name: str) -> str:
 
 
 def describe_detection_scores(metrics: Mapping[str, object]) -> str:
-    """Return an object detector's scores among named numbers as text, or an empty string if there is no `AP50_KEY`."""
+    """Return an object detector's scores in ``metrics`` as text, or an empty string if there is no `AP50_KEY`."""
     if AP50_KEY not in metrics:
         return ""
     return ", ".join(f"{name} {metrics[name]:.4f}" for name in DETECTION_SCORES if name in metrics)
@@ -236,14 +238,14 @@ def baseline_warnings(rounds: Mapping[int, Mapping[str, object]]) -> list[str]:
         rounds: The metrics of recent rounds, by the version that each made, or by 0 if it made none.
     """
     latest = max(rounds, default=0)
-    # A published model has a version that no round made, so it gets its own five rounds.
+    # A published model has a version that no round made, so the count of five rounds restarts after it.
     if not all(latest - age in rounds for age in range(_ROUNDS_BEFORE_BASELINE_WARNING)):
         return []
     return missed_baselines(rounds[latest])
 
 
 def missed_baselines(metrics: Mapping[str, object]) -> list[str]:
-    """Return a warning if the accuracy or the error among these named numbers does not beat its baseline."""
+    """Return a warning if the accuracy or the error in ``metrics`` does not beat its baseline."""
     scores = (Score.of(metrics, metric) for metric in BASELINE_WARNINGS)
     return [BASELINE_WARNINGS[score.metric] for score in scores if score and score.misses_baseline]
 

@@ -1,6 +1,6 @@
 """Read presence messages of any format, so that members running another version can be reported as such.
 
-Every format keeps the entries ``format``, ``software``, ``session`` and ``state`` of a presence as they are.
+Every format keeps the entries ``format``, ``software``, ``session`` and ``state`` of a presence unchanged.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class _AnyPresence:
 
 
 def read_presence(payload: bytes) -> Presence:
-    """Decode a presence. A member of another format is `MemberState.NOT_READY` unless it is gone.
+    """Decode a presence. A member of another format is `MemberState.NOT_READY` unless it is offline.
 
     Raises:
         RemoteProtocolError: as `codec.decode`.

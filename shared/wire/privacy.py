@@ -12,12 +12,12 @@ from fleetfed.shared.wire.fields import Count
 
 
 class Mechanism(StrEnum):
-    """Who adds the noise, which determines against whom it protects."""
+    """Who adds the noise, which determines whom the noise protects against."""
 
     COORDINATOR = "coordinator"
-    """The coordinator adds it to the total (central DP). It protects against everybody who sees only models."""
+    """The coordinator adds noise to the total (central DP). It protects against everybody who sees only models."""
     GATEWAYS = "gateways"
-    """Each leaf gateway adds it to its sum, and the coordinator adds it again. It protects against either of them."""
+    """Each leaf gateway adds noise to its sum, and so does the coordinator. This protects against either of them."""
     DEVICES = "devices"
     """Each device adds a share of Skellam noise (distributed DP), so that no single party can omit it."""
 
@@ -36,13 +36,13 @@ class Privacy:
 
     Attributes:
         mechanism: who adds noise.
-        clip: the L2 bound on the integers that one device sends, in levels. `privacy.clipping` derives the bound on a
-            delta before rounding.
+        clip: the L2 bound on the integers that one device sends, in quantization steps. `privacy.clipping` derives the
+            bound on a delta before rounding.
         noise_multiplier: the standard deviation of the noise in the sum, divided by ``clip``.
         max_participations: rounds that one device may take part in, ever, under this guarantee.
         min_separation: the minimum number of rounds from one participation to the next; 1 allows every round.
-        sums: for `GATEWAYS`, most sums that gateways add noise to in one round;
-            it sizes the lanes, and has no part in the guarantee.
+        sums: for `GATEWAYS`, the maximum number of noisy sums in one round. It sizes the lanes and does not affect the
+            guarantee.
         honest: for `DEVICES`, devices whose noise is certain to be in the sum; the noise of each is
             ``noise_multiplier * clip / sqrt(honest)``.
         epsilon, delta: the guarantee over ``max_participations`` rounds, according to the coordinator's accountant.

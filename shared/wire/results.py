@@ -2,8 +2,9 @@
 
 A receipt confirms that a message is durable. These results report whether a model version includes it. Almost all
 accepted updates count, so only the exceptions are listed. Each tier publishes its own results: the coordinator to its
-gateways, and each gateway to its devices and the gateways below it. A gateway lists at most `MAX_LISTED_UPDATES` of its
-devices' updates per round. Beyond that, each device asks about its own, so its traffic does not grow with its site.
+gateways, and each gateway to its devices and child gateways. A gateway lists at most `MAX_LISTED_UPDATES` of its
+devices' updates per round. Beyond that, each device asks about its own update, so its traffic does not grow with its
+site.
 
 >>> result = RoundResult(round=7, plan=bytes(8), version=8, left_out={"outlier": short_id(b"d" * 16)})
 >>> result.reason_against(b"d" * 16), result.reason_against(b"e" * 16)
@@ -36,7 +37,7 @@ def short_id(identifier: bytes) -> bytes:
 
 
 def pack_ids(identifiers: Iterable[bytes]) -> bytes:
-    """Join the short ids of these, sorted."""
+    """Return the short ids, sorted and concatenated."""
     return b"".join(sorted(map(short_id, identifiers)))
 
 
@@ -59,7 +60,7 @@ class RoundResult:
     """The outcome of the messages that a site accepted in one round.
 
     Attributes:
-        round: its number.
+        round: the round number.
         plan: the first 8 bytes of its plan's hash.
         version: the version that includes the messages that were not left out; 0 if no version includes any. In an
             evaluation round, it is the version that they measured. In a statistics round, it is 1.
@@ -91,8 +92,8 @@ class Results:
     Attributes:
         rounds: oldest first.
         closed: the first 8 bytes of the hash of the last plan for which this gateway takes no more proposals or
-            updates. It is set where gateways are below, or where the round is full. Empty at the coordinator.
-        about: in the answer to a `result_request`, the update that abridged results are complete for.
+            updates. It is set if the gateway has child gateways, or if the round is full. Empty at the coordinator.
+        about: in the answer to a `result_request`, the update that the request asked about.
     """
 
     rounds: Annotated[tuple[RoundResult, ...], Length(0, KEPT_ROUNDS)] = ()

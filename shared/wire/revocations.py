@@ -1,8 +1,8 @@
 """The short revocation list that devices receive instead of the full one, and the notice to a revoked device.
 
-A device accepts no other device's signature, so it needs no other device's revocation. The header of a signed list has
-the same version with the other entries as its extension. That header is the short list: it is verified without its
-body, and a gateway can change neither its entries nor its version.
+A device accepts no other device's signature, so it needs no other device's revocation. The extension in a signed list's
+header repeats the list's version and the entries that devices need. That header is the short list: it is verified
+without its body, and a gateway can change neither its entries nor its version.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Client selection, derived from the plan itself so that every tier computes the same result.
 
 A gateway with more devices than one sum holds *narrows* the selection for its subtree: it puts a lower fraction in
-front of the signed plan. That needs no signature, because it can only keep devices from training, as anybody can who
-withholds the plan.
+front of the signed plan. That needs no signature, because it can only keep devices from training, which anybody could
+do by withholding the plan.
 
 A masked sum needs a cohort. If the fraction f selects too few at a site, its gateway uses the larger fraction t that
 selects a cohort, but only in a share f / t of the rounds. Each device thus keeps the probability f. The plan's hash
@@ -24,11 +24,13 @@ _DRAW_RANGE = 2**64
 _FRACTIONS_STRUCT = struct.Struct("<4sdd")
 _MAGIC = b"FFN1"
 _COHORT_FILL_FRACTION = 0.9
-"""A crowded round selects this much of its capacity. The rest is for devices that connect while it is open."""
+"""A round with too many devices selects this fraction of its capacity. The rest is for devices that connect while it is
+open."""
 SPARE_DEVICES = 1
-"""A site selects this many beyond its cohort, so that one failure does not void the other updates."""
+"""A site selects this many devices beyond its cohort, so that one failure does not void the other updates."""
 _CAPACITY_MARGIN_SIGMAS = 4
-"""The expected number of devices stays this far below the capacity. One round in 30,000 then exceeds it."""
+"""The expected number of devices stays this many standard deviations below the capacity. One round in 30,000 then
+exceeds it."""
 
 
 def is_selected(plan: Digest, device: str, fraction: float) -> bool:
@@ -47,13 +49,13 @@ def _draw(plan: Digest, device: str) -> int:
 
 
 def fraction_within_capacity(plan: Plan, plan_hash: Digest, *, devices: Iterable[str], others: int) -> float:
-    """Return the fraction that selects no more devices than one sum holds; the plan's own if that does.
+    """Return the fraction that selects no more devices than fit into one sum; at most the plan's fraction.
 
     Args:
-        plan: The plan, narrowed as the tier above did.
+        plan: The plan, as narrowed upstream.
         plan_hash: The header hash of the plan.
         devices: The ids of the devices that could send an update to this gateway and are not quarantined.
-        others: The number of such devices below other gateways, whose ids are not known.
+        others: The number of such devices below child gateways, whose ids are not known.
     """
     capacity = plan.quorum.cohort_cap
     fraction = plan.eligibility.fraction
@@ -79,7 +81,7 @@ def site_limit(plan: Plan, plan_hash: Digest, site: str) -> float:
     """Return the largest fraction that a site may use in this round."""
     if plan.secure is None:
         return plan.eligibility.fraction
-    # No device's id contains a slash, so this draw is independent of theirs.
+    # No device's id contains a slash, so this draw is independent of the devices' draws.
     return min(1.0, plan.eligibility.fraction * _DRAW_RANGE / (_draw(plan_hash, f"/{site}") + 1))
 
 
@@ -89,10 +91,10 @@ def site_fraction(
     """Return the fraction that selects a cohort at a site, or 0 if the site invites nobody.
 
     Args:
-        plan, plan_hash: The plan, narrowed as the tier above did, and its header hash.
+        plan, plan_hash: The plan, as narrowed upstream, and its header hash.
         site: The site's id.
         ready: The owner of each device that can train now. An unknown owner is given as a unique value.
-        others: The same for devices that may become ready before the deadline.
+        others: The owner of each device that may become ready before the deadline.
     """
     fraction = plan.eligibility.fraction
     secure = plan.secure
@@ -131,7 +133,7 @@ def narrow(plan: Plan, fraction: float) -> Plan:
 
 
 def with_fraction(payload: bytes, below_fraction: float, own_fraction: float) -> bytes:
-    """Prefix a signed plan with the fractions for the gateways below a site and for the site's own devices."""
+    """Prefix a signed plan with the fractions for a site's child gateways and for its own devices."""
     return _FRACTIONS_STRUCT.pack(_MAGIC, below_fraction, own_fraction) + split_fraction(payload)[0]
 
 

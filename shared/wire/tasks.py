@@ -1,7 +1,7 @@
 """Let the messages of several tasks share one topic tree. A task trains one model.
 
 Each task's code uses the topics of `fleetfed.shared.wire.topics` as if it were alone. This module translates them. The
-default task has the empty name, and nothing of it changes on the wire. For a named task:
+default task has the empty name, and its topics and payloads are not translated. For a named task:
 
 ======================  ============================================================================================
 broadcast               ``b/{task}/{what}``. Presence, trust metadata and revocations exist once for the whole fleet.
@@ -31,7 +31,7 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.topics import VERB_RULES, Broadcast
 
 DEFAULT_TASK_NAME: Final = "default"
-"""What people call the task with the empty name."""
+"""The display name of the task whose internal name is empty."""
 
 _NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9_-]{0,23}")
 _BLOB_TOPIC_LEVEL: Final = "blob"

@@ -30,7 +30,7 @@ class Telemetry:
         released_version: the version that its applications use; 0 for none, and with a privacy ledger.
         rounds: finished rounds by outcome.
         reasons: why rounds were declined or rejected.
-        rejected: what the device itself rejected, by reason.
+        rejected: messages that the device itself rejected, by reason.
         participations, most: the count in its privacy ledger, and the ledger's limit; 0 before the first DP round.
     """
 

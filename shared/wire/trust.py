@@ -1,6 +1,6 @@
 """The fleet's trust metadata on the wire: one retained message whose parts are signed separately.
 
-`fleetfed.shared.trust.metadata` verifies it. Nothing here may be trusted before that.
+`fleetfed.shared.trust.metadata` verifies it. Until then, nothing in it may be trusted.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.limits import KIB
 
 MAX_BUNDLE_BYTES: Final = 120 * KIB
-"""This is checked before anything is read."""
+"""A larger bundle is rejected before it is parsed."""
 MAX_ROOT_BYTES: Final = 32 * KIB
 MAX_ROOTS: Final = 1024
 MAX_PART_BYTES: Final = 64 * KIB

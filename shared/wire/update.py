@@ -32,7 +32,7 @@ class Usage(NamedTuple):
     """What a device has used since its last accepted update, as it reports it.
 
     Attributes:
-        sent, received: bytes on its connection, without that update and this one.
+        sent, received: bytes on its connection, excluding the previous update and this one.
         processor: milliseconds of processor time.
         training: milliseconds for which it trained.
     """
@@ -119,5 +119,5 @@ class UpdateExtension:
 
 
 def model_hash(plan: Plan) -> bytes:
-    """Return `UpdateExtension.model_sha256` for a plan. The field has a fixed size, so no model is 32 zeros."""
+    """Return `UpdateExtension.model_sha256` for a plan. The field has a fixed size, so 32 zeros mean no model."""
     return plan.model.model_sha256 if plan.model else bytes(32)

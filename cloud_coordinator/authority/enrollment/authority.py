@@ -87,7 +87,7 @@ def import_files(enroller: Enroller, files: Mapping[str, bytes]) -> None:
     if invalid := [name for name in files if not re.fullmatch(r"\w[\w.-]*", name)]:
         raise ConfigError(f"{invalid[0]!r} is not the name of a file of the authority")
     current = 0
-    # A corrupt file is replaced.
+    # A corrupt revocation list counts as version 0, so that the import can replace it.
     with suppress(ConfigError, StorageError):
         current = enroller.decisions.read().verifier.list_version
     version = decode_message(Revocations, files[REVOCATIONS_FILE])[0].version if REVOCATIONS_FILE in files else 0

@@ -1,7 +1,7 @@
 """Write the files that brokers need: authorities, TLS revocation lists and the access list.
 
-``out/current`` is a link to a directory that never changes: one rename replaces all files, so a broker never combines
-an old access list with a new revocation list. A broker's configuration names ``out/current/acl``,
+``out/current`` is a symlink to an immutable directory. One rename of the link replaces all files, so a broker never
+combines an old access list with a new revocation list. A broker's configuration names ``out/current/acl``,
 ``out/current/ca.pem`` and ``out/current/crl.pem``.
 """
 
@@ -73,7 +73,7 @@ def broker_files(
 
     Args:
         enroller: the service.
-        inventory: the name of the broker's inventory among the authority's files.
+        inventory: the file name of the broker's inventory in the ``authority/`` directory.
         now: unix milliseconds.
         listed, topic_prefix: as in `BrokerFiles`.
 
@@ -124,7 +124,7 @@ def replace_all(out: Path, files: Mapping[str, bytes]) -> None:
             try:
                 shutil.rmtree(old)
             except OSError as error:
-                # Another user may have written it. The new files are active, and the broker must still reload them.
+                # Another user may own the directory. Only warn, because the broker must still reload the new files.
                 _log.warning("cannot delete %s, which is no longer needed: %s", old, error.strerror)
 
 
@@ -140,7 +140,7 @@ def _with_enrolled(base: Inventory, enroller: Enroller, listed: bool) -> Invento
         if device.is_excluded or (listed and device.site not in base.sites):
             denied.add(device.id)
             continue
-        # The offline authority may have revoked an earlier member with this id.
+        # Admit this device even if the offline authority has revoked an earlier member with the same id.
         denied.discard(device.id)
         if listed:
             members[device.id] = BrokerMember(MemberKind.DEVICE, device.site)

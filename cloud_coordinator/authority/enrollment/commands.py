@@ -1,6 +1,6 @@
 """Authorize and execute the commands that operators, the authority and brokers send to the enrollment service.
 
-A command has no nonce. Only the service receives it, over TLS, and no other hub accepts it.
+A command needs no nonce against replay: it reaches only this service, over TLS, and no other hub accepts it.
 """
 
 from __future__ import annotations

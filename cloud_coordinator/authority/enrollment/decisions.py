@@ -37,9 +37,9 @@ class Decisions:
     issuers: dict[KeyId, bytes]
 
     def apply(self, device: Device) -> Device:
-        """Return a device of the registry with its current site, and with ``revoked`` set."""
+        """Return a registry device with its current site, and with ``revoked`` set if the authority revoked it."""
         move = self.moves.get(device.id)
-        # The file from a restored key directory may have an earlier move, which is revoked.
+        # Ignore a move whose serial is revoked: it is an outdated move from a restored key directory.
         if move and move.device.public_key == device.public_key and not self.verifier.is_revoked(move.device.serial):
             device = replace(device, site=move.device.site, serial=move.device.serial, admission=move.device.admission)
         if self.verifier.is_device_revoked(device.id, device.serial):

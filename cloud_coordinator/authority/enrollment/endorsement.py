@@ -17,8 +17,8 @@ class EndorsedTpm:
     """A TPM whose endorsement certificate was issued by a trusted manufacturer.
 
     Args:
-        description: the output of ``fleetfed-device tpm``.
-        manufacturers: the CA certificates that issue endorsement certificates, in PEM.
+        description: a file with the output of ``fleetfed-device tpm``.
+        manufacturers: a file with the CA certificates that issue endorsement certificates, in PEM.
 
     Raises:
         ConfigError: a file is invalid, or none of these CAs issued the certificate.

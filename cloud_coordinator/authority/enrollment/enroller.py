@@ -1,7 +1,7 @@
 """Issue certificates to the devices that the authority has admitted. No sockets; the caller supplies the time.
 
 A request is signed by the key to be certified, and is verified before it is parsed. Every action is in the audit log.
-Rejections are only counted, because anybody can cause them.
+Rejections are only counted, because anybody could flood the log with them.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS, IMAGE_PREF
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _ANSWER_RETENTION_MS: Final = 30 * DAY_MS
-"""For this long, a device that lost an answer can repeat its request, and an expired token is listed."""
-_RENEWAL_LIFETIME_DIVISOR: Final = 4
+"""How long answers are kept, so that a device can repeat its request. Expired tokens are kept equally long."""
+_EARLIEST_RENEWAL_LIFETIME_DIVISOR: Final = 4
 """A certificate is not renewed before a quarter of its lifetime has passed."""
 
 
@@ -63,7 +63,7 @@ def create_state(settings: EnrollConfig, *, now: Milliseconds) -> None:
     identity = Identity.load(settings.identity, role=Role.ENROLLER)
     if (state / "ca.key").exists():
         return
-    # The service can replace this file, and `sudo fleetfed join` runs outside the service's sandbox.
+    # Never load a PKCS#11 library here: the service can replace the key file, and this runs outside its sandbox.
     if identity.key.needs_library:
         raise ConfigError(f"the key in {settings.identity} is not the invitation's. Stop the service, and join again")
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -83,8 +83,8 @@ class Enroller:
     Attributes:
         server_ca: the CA certificate that the fleet's servers are verified with, PEM.
         decisions: the authority's revocations and moves.
-        rejected: rejected requests by reason, since the start.
-        issued: certificates issued since the start.
+        rejected: the number of rejected requests since the service started, by reason.
+        issued: the number of certificates issued since the service started.
 
     Raises:
         ConfigError: a file is missing or invalid.
@@ -140,9 +140,9 @@ class Enroller:
             lifetime: milliseconds until the token expires.
             trust: the root, the bundle and the revocation list that the device receives.
             now: unix milliseconds.
-            uses: how many devices may enroll with it.
-            spent: participations that the device's ledger begins with. If None, previously enrolled hardware begins
-                with its whole budget spent.
+            uses: how many devices may enroll with the invitation.
+            spent: the number of rounds that the device's privacy ledger starts with. If None, previously enrolled
+                hardware begins with its whole budget spent.
 
         Raises:
             ConfigError: the device's id or the invitation's number is taken.
@@ -218,7 +218,7 @@ class Enroller:
             )
         self._check_unique(admitted, tls_key)
         hardware = enrollment.hardware_hash(token.owner, body.hardware)
-        # Boards from one image, without serial numbers, cannot be told apart.
+        # Skip the clone check for boards from one image that have no serial numbers: they cannot be told apart.
         earlier = [] if token.uses > 1 and body.hardware.startswith(IMAGE_PREFIX) else self._store.hardware(hardware)
         for predecessor in map(self.decisions.read().apply, earlier):
             if not predecessor.is_excluded:
@@ -288,7 +288,7 @@ class Enroller:
             raise RemoteProtocolError(RejectReason.CLONED_KEY, f"{device.id} is enrolled with a different TLS key")
         issued = self._store.certificates(device.id)
         if issued and self._is_fresh(issued[-1], device, now):
-            # The device is only checking in, has lost the last answer, or has a wrong clock.
+            # Resend the current certificate. The device is only checking in, lost the answer, or has a wrong clock.
             return self._seal_answer(device, issued[-1], request)
         about = {}
         if enrollment.hardware_hash(device.owner, request.body.hardware) != device.hardware:
@@ -301,12 +301,12 @@ class Enroller:
     def _is_fresh(self, issued: IssuedCertificate, device: Device, now: Milliseconds) -> bool:
         if issued.serial != device.serial or certificates.issuer(issued.encoded) != self.identity.key.id:
             return False
-        return now < issued.not_before + (issued.not_after - issued.not_before) // _RENEWAL_LIFETIME_DIVISOR
+        return now < issued.not_before + (issued.not_after - issued.not_before) // _EARLIEST_RENEWAL_LIFETIME_DIVISOR
 
     def _restore_device(self, request: OpenedMessage[EnrollRequest], tls_key: bytes, now: Milliseconds) -> Device:
-        """Register a device from a lost or stolen registry, so that a new hub needs nothing from the old one.
+        """Register a device from its certificate, so that a new hub does not need a lost or stolen hub's registry.
 
-        An admission alone is not enough, because it would bypass its invitation's count and expiry.
+        The device must show a certificate. An admission alone would bypass its invitation's use count and expiry.
         """
         encoded = request.body.certificate
         issuer = self.decisions.read().issuers.get(certificates.issuer(encoded)) if encoded else None
@@ -507,7 +507,7 @@ class Enroller:
             self._store.erase_deleted()
 
     def store_moves(self) -> None:
-        """Copy the authority's moves into the registry, so that files from a restored key directory lose none."""
+        """Copy the authority's moves into the registry, so that importing an older moves file cannot undo them."""
         with self._transaction():
             decisions = self.decisions.read()
             for name in decisions.moves:

@@ -1,6 +1,6 @@
 """Accept TLS connections from untrusted clients, with limits that apply before the handshake.
 
-aiohttp parses the requests. It limits neither the number of connections nor the time that a request may take.
+aiohttp parses the requests, but it limits neither the number of connections nor their duration, so this module does.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _MAX_HANDSHAKES_PER_SECOND: Final = 10.0
 
 
 class Listener:
-    """A listening socket. If all connections are in use, the network that has the most loses its oldest one.
+    """A listening socket. At the connection limit, it drops the oldest connection of the busiest client network.
 
     Args:
         host, port: the address; port 0 chooses a free one.
@@ -34,15 +34,15 @@ class Listener:
         limits: the limits on the number and the duration of connections.
 
     Attributes:
-        port: the port that it listens on.
-        dropped: connections that were closed because of a limit on their number.
+        port: the port that the socket listens on.
+        dropped: the number of connections that were closed because of a connection or rate limit.
 
     Raises:
         OSError: the address cannot be bound.
     """
 
     def __init__(self, host: str, port: int, context: ssl.SSLContext, limits: EnrollmentLimits) -> None:
-        # IPv4 comes first where a name has both kinds of addresses.
+        # Prefer IPv4 if the name has both IPv4 and IPv6 addresses. AF_INET is the smaller constant.
         family = min(address_info[0] for address_info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         self._socket = socket.create_server((host, port), family=family, backlog=1024)
         self._socket.setblocking(False)
@@ -58,7 +58,7 @@ class Listener:
         loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as group:
             while True:
-                # A flood of connections must not keep the open ones from being served.
+                # Yield to the event loop, so that a flood of new connections cannot starve the open ones.
                 await asyncio.sleep(0)
                 try:
                     connection, (address, *_) = await loop.sock_accept(self._socket)
@@ -66,7 +66,7 @@ class Listener:
                     _log.warning("cannot accept a connection: %s", error)
                     await asyncio.sleep(0.1)
                     continue
-                # One customer of an internet provider often has a whole /48.
+                # Count IPv6 clients per /48, because one customer of an internet provider often has a whole /48.
                 network = client_network(address, prefix=48)
                 if self._make_room(network):
                     self._open_connections[connection] = (
@@ -102,7 +102,7 @@ class Listener:
 
     def _disconnect(self, connection: socket.socket) -> None:
         self._open_connections.pop(connection)[1].cancel()
-        # The transport owns the socket, and closes it when it reads EOF.
+        # Only shut the socket down. The transport owns it, and closes it when it reads EOF.
         with contextlib.suppress(OSError):
             connection.shutdown(socket.SHUT_RDWR)
 

@@ -3,10 +3,10 @@
 ::
 
     POST /v1/enroll    a sealed request with a token       200 a sealed answer
-    POST /v1/renew    a sealed request of an old key      200 a sealed answer
+    POST /v1/renew     a sealed request by an enrolled key 200 a sealed answer
     POST /v1/command   a sealed `HubCommand`               200 a `HubReply`
     GET  /v1/ca                                           200 the CA certificate that invitations pin
-    GET  /v1/version                                      200 a text that changes with the brokers' files
+    GET  /v1/version                                      200 a string that changes with the brokers' files
     GET  /v1/health                                       200 {"ok": true}
 
 Errors are ``{"error": label, "detail": what to do}``, with a label of `RejectReason`.
@@ -90,7 +90,7 @@ class EnrollService(Service):
         self._settings = settings
         self._clock = clock
         self._monotonic = monotonic
-        # The burst equals a minute's requests; the bucket lets one more through than its burst.
+        # Allow a burst of one minute's requests. Subtract 1, because `RateLimiter` lets ``burst + 1`` through.
         per_minute = settings.limits.per_minute
         self._limit = RateLimiter(rate=per_minute / 60, burst=per_minute - 1)
         self._files_due = asyncio.Event()
@@ -106,7 +106,7 @@ class EnrollService(Service):
 
     async def _handle(self, request: web.BaseRequest) -> web.Response:
         response = await self._answer(request)
-        # An idle connection would count against the limits of its network.
+        # Disable keep-alive, because an idle connection would count against its network's connection limit.
         response.force_close()
         return response
 
@@ -154,7 +154,7 @@ class EnrollService(Service):
         answer = await asyncio.to_thread(self.enroller.answer, body, now=self._clock(), purpose=purpose)
         if purpose is Purpose.ENROLL:
             _log.info("enrolled a device")
-        # A renewal adds a device too, if this service replaces one whose registry is lost.
+        # A renewal can also add a device to the access list, if this service replaces one whose registry was lost.
         if self.enroller.issued != issued and self._settings.broker is not None and self._settings.broker.listed:
             self._files_due.set()
         return answer
@@ -263,7 +263,7 @@ class EnrollService(Service):
 
 
 def server_context(settings: EnrollConfig) -> ssl.SSLContext:
-    """Return a TLS context with the identity's certificate; clients need none, as devices have none yet.
+    """Return a TLS context with the identity's certificate; client certificates are optional for new devices.
 
     Raises:
         ConfigError: a file is missing or invalid.

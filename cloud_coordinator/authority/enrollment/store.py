@@ -1,7 +1,8 @@
 """The device registry in SQLite: tokens, devices, certificates and responses, updated in one transaction.
 
-One transaction spends a token and stores certificate and answer: after a crash either none of it exists, or the same
-request gets the stored answer. Several processes may use one registry; each write sees all earlier ones.
+One transaction spends a token and stores the certificate and the answer. After a crash, either nothing has changed, or
+repeating the request returns the stored answer. Several processes may use one registry; each write sees all earlier
+ones.
 """
 
 from __future__ import annotations
@@ -54,11 +55,13 @@ class Token:
 
     Attributes:
         number, key, owner, site, device, signature: as in its `Grant`.
-        spent_rounds: participations that the ledger begins with. If None, that depends on whether the hardware was
-            enrolled before.
+        spent_rounds: the number of rounds that the privacy ledger starts with. If None, that depends on whether the
+            hardware was enrolled before.
         created, expires, revoked: unix milliseconds; 0 for never.
-        trust: name of the facts with the root, the bundle and the revocation list that the invitation pins.
-        uses, used: how many devices may use it, and how many have.
+        trust: the hash of the root, bundle and revocation list that the invitation pins. It is their key in the
+            ``fact`` table.
+        uses: the maximum number of devices that may enroll with this token.
+        used: the number of devices that have enrolled with it.
     """
 
     number: int
@@ -105,8 +108,8 @@ class Device:
 
     Attributes:
         id, public_key, owner, site, serial, admission: as in `AdmittedDevice`.
-        locked_out: when an operator locked it out.
-        name: the name that it enrolled with; empty if it was withheld or deleted.
+        locked_out: when an operator locked the device out.
+        name: the name that the device enrolled with; empty if it was withheld or deleted.
         revoked: not stored; `Decisions.apply` sets it from the authority's list.
     """
 
@@ -204,7 +207,7 @@ class EnrollmentStore:
         """Commit all changes of the block durably, or none of them.
 
         Raises:
-            StorageError: it cannot be written.
+            StorageError: the registry cannot be written.
         """
         try:
             with transaction(self._db):
@@ -312,9 +315,10 @@ class EnrollmentStore:
         return self._select(IssuedCertificate, "WHERE device = ? ORDER BY number", device)
 
     def forget_certificates(self) -> None:
-        """Delete the certificates that had expired before two later ones were issued.
+        """Delete a certificate once two newer ones were issued after it expired.
 
-        One renewal under a wrong clock therefore cannot erase a valid certificate, which may yet be revoked.
+        Two are required so that one renewal under a wrong clock cannot delete a valid certificate. A certificate that
+        is deleted can no longer be revoked.
         """
         self._db.execute(
             "DELETE FROM certificate WHERE number IN ("

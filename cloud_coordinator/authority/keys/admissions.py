@@ -69,8 +69,8 @@ def invite(
 
     Args:
         keyring: The key directory.
-        site: Empty for the fleet's only site.
-        owner: Empty for the name of the site.
+        site: The devices' site. It may be empty if the fleet has only one.
+        owner: The devices' owner. If empty, the site's name is used.
         device: The ID of the one device; empty to derive each ID from the device's key.
         now: Unix milliseconds.
 
@@ -146,7 +146,7 @@ def move(
         audit_details = []
         for reported in devices:
             last = moves.get(reported.id, Move(device=reported, former=()))
-            # A hub may report an earlier site, and a restored key directory may lack the last move.
+            # Use the newer record: the hub may report an earlier site, and a restored directory may lack a move.
             known_serials = (last.device.serial, *last.former)
             current = last.device if reported.serial in known_serials else reported
             if verifier.is_device_revoked(current.id, current.serial):
@@ -161,7 +161,7 @@ def move(
 
 
 def _admit_at(keyring: Keyring, device: AdmittedDevice, site: str) -> AdmittedDevice:
-    """Admit a device with a key that is used only once. It keeps its invitation's number, and is revoked with it."""
+    """Admit a device at a site with a one-time grant. Revoking its original invitation still revokes it."""
     key = SigningKey.generate()
     grant = Grant(
         number=device.serial // SERIALS_PER_INVITATION,

@@ -38,7 +38,7 @@ def root(version: int, expires: Milliseconds, roles: Mapping[str, Signers]) -> M
 
     Args:
         version: version number of the root.
-        expires: unix milliseconds, here and below.
+        expires: unix milliseconds.
         roles: keys of the roles root, targets, snapshot and timestamp.
     """
     return Metadata(

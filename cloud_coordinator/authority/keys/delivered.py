@@ -45,7 +45,7 @@ def owners_part(delivered: TrustBundle, *, known_roots: tuple[bytes, ...]) -> Tr
 
 
 def _encode(part: Metadata[tuf.S], *, signers: Sequence[Root]) -> bytes:
-    """Encode metadata as the owners do, with only the signatures of keys that these roots list."""
+    """Encode metadata in the owners' format, keeping only the signatures of keys that the ``signers`` roots list."""
     signatures = {}
     for keyid, signature in part.signatures.items():
         is_listed = any(keyid in root.keys for root in signers)

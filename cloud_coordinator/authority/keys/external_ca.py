@@ -16,7 +16,7 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
     """Return the certificates in a PEM file.
 
     Raises:
-        ConfigError: the file has none.
+        ConfigError: the file contains no valid certificate.
     """
     try:
         return x509.load_pem_x509_certificates(path.read_bytes())
@@ -62,7 +62,7 @@ def read_authority(chain: Path, crl: Path, *, now: Milliseconds) -> tuple[bytes,
     valid_until = int(revoked.next_update_utc.timestamp() * 1000) if revoked.next_update_utc else 0
     if valid_until <= now:
         raise ConfigError(f"{crl} is valid only until {format_time(valid_until)}; get the CA's current list")
-    # A root needs no chain.
+    # If a root CA signed the revocation list, keep only that root. Otherwise keep the whole chain.
     certificates = [
         certificate for certificate in certificates if certificate.subject == certificate.issuer == revoked.issuer
     ] or certificates

@@ -9,8 +9,8 @@
       network.toml      the addresses of the hub and the brokers
       audit.jsonl       who invited or moved devices, and who extended which certificate
       moves.bin         the admissions of moved devices, see `fleetfed.cloud_coordinator.authority.keys.admissions`
-      enrollers/        certificates of the enrollment services, whose own certificates count for devices
-      coordinators/     certificates of the coordinators, whose keys trust metadata names
+      enrollers/        certificates of the enrollment services, which may certify devices
+      coordinators/     certificates of the coordinators, whose keys are listed in the trust metadata
       trust/            the owners' part of the trust metadata, see `fleetfed.cloud_coordinator.authority.keys.owners`
       revocations.bin   the current signed revocation list, as it is published
       tls/              the TLS authorities, see `fleetfed.cloud_coordinator.authority.keys.pki`
@@ -63,10 +63,9 @@ class NewMember:
     Attributes:
         id: id in the fleet; also the common name, user name and client id.
         role: role of the member.
-        site: where a device sends its updates, which site a gateway serves, or the site that an operator is limited to;
-            ``_`` for the others.
-        upstream: the site that a gateway is a member of: ``_``, or the site of the gateway above it.
-        owner: person or organization responsible for it; may be empty.
+        site: the site that a device belongs to, a gateway serves, or an operator is limited to; ``_`` for other roles.
+        upstream: the site that a gateway is a member of: ``_``, or the site of its parent gateway.
+        owner: person or organization responsible for the member; may be empty.
         days: validity in days.
         hosts: names and addresses for the server certificate of a broker or an enrollment service.
         listener: kind of clients that a broker's port serves.
@@ -124,7 +123,7 @@ class IssuedIdentity:
     """An issued identity, as the registry stores it.
 
     Attributes:
-        serial: the serial of the fleet certificate. A broker has none, so its number exists only here.
+        serial: the serial of the fleet certificate. A broker has no such certificate, so its serial exists only here.
         not_before, not_after: unix milliseconds.
         public_key: the signing key, in hex; empty for a broker.
         revoked: unix milliseconds; 0 for not revoked.
@@ -215,8 +214,8 @@ class Keyring:
         """Open a key directory.
 
         Raises:
-            ConfigError: it is not a key directory, or belongs to another user.
-            StorageError: it is corrupt.
+            ConfigError: ``directory`` is not a key directory, or belongs to another user.
+            StorageError: a file in the directory is corrupt.
         """
         path = directory / "fleet.toml"
         try:
@@ -349,14 +348,14 @@ class Keyring:
                     request.id, request.role, directory / TLS_DIRECTORY, hosts=request.hosts, now=now, days=request.days
                 )
                 if request.role is MemberRole.BROKER:
-                    # A broker checks clients, whose certificates may come from another authority than its own.
+                    # A broker needs the full CA bundle, because its clients' certificates come from several CAs.
                     write_atomic(files.ca, authorities.bundle(request.listener).read_bytes())
                     write_atomic(directory / TLS_DIRECTORY / "crl.pem", authorities.crl(request.listener).read_bytes())
                 progress(member)
         return issued
 
     def extend(self, names: Sequence[str], *, now: Milliseconds, days: int | None = None) -> tuple[IssuedIdentity, ...]:
-        """Write certificates that expire later, even for expired ones. Ids, keys and serial numbers stay the same.
+        """Reissue certificates, even expired ones, with a later expiry. Ids, keys and serial numbers stay the same.
 
         Args:
             names: ids of members.
@@ -364,7 +363,7 @@ class Keyring:
             days: validity from now; None for each certificate's previous lifetime.
 
         Raises:
-            ConfigError: a member is unknown or revoked, or its certificate lasts longer already.
+            ConfigError: a member is unknown or revoked, or its current certificate expires later than the new one.
             StorageError: the registry is corrupt.
         """
         self._authority.unlock()
@@ -391,7 +390,7 @@ class Keyring:
                 lifetime_days = (member.not_after - now) // DAY_MS
                 authorities.extend(member.id, member.role, directory / TLS_DIRECTORY, now=now, days=lifetime_days)
                 if (crl := directory / TLS_DIRECTORY / "crl.pem").exists():
-                    # Copying the directory to the broker must not bring back an older list.
+                    # Refresh these files, so that copying the directory to the broker does not restore an old list.
                     write_atomic(crl, authorities.crl(member.listener).read_bytes())
                     write_atomic(crl.with_name("ca.pem"), authorities.bundle(member.listener).read_bytes())
                 if member.public_key:
@@ -408,7 +407,7 @@ class Keyring:
         log.append(*(AuditEntry(who=current_user(), what=action, about=dict(detail)) for detail in details), now=now)
 
     def expiries(self) -> list[Expiry]:
-        """Return when limited certificates and external CAs expire, earliest first.
+        """Return when certificates with a limited lifetime and external CAs expire, earliest first.
 
         Raises:
             StorageError: the registry, or a file of an external CA, is corrupt.
@@ -420,7 +419,7 @@ class Keyring:
         return sorted(expiries + external_expiries(self.directory / "tls"), key=lambda expiry: expiry.at)
 
     def authorities(self) -> tuple[Authority, ...]:
-        """Return the authorities for trust metadata: this one, and for devices the enrollment services.
+        """Return the authorities for trust metadata: this one, then the enrollment services, which certify devices.
 
         Raises:
             StorageError: the registry, or a certificate of a service, is corrupt.
@@ -435,7 +434,7 @@ class Keyring:
         """Return the valid certificates of the coordinators or of the enrollment services.
 
         Raises:
-            StorageError: the registry, or one of them, is corrupt.
+            StorageError: the registry, or one of the certificates, is corrupt.
         """
         service_certificates = []
         for member in self.members:
@@ -456,8 +455,9 @@ class Keyring:
         """Revoke certificates in the registry, the signed list (`revocations`) and the TLS revocation lists.
 
         Args:
-            names: ids, for all certificates of a member, or serial numbers; empty to only take over the entries of
-                ``active``. The serial number of an enrolled device or an invitation enters only the signed list.
+            names: member ids or serial numbers. An id revokes all of that member's certificates. The serial number of
+                an enrolled device or an invitation is added only to the signed list. If ``names`` is empty, only the
+                entries of ``active`` are merged in.
             now: unix milliseconds.
             active: the authority's list that the fleet uses now. Its entries are kept, because this directory may have
                 been restored from a backup.
@@ -538,7 +538,7 @@ class Keyring:
         extra_serials: Sequence[int] = (),
         extra_devices: Sequence[str] = (),
     ) -> None:
-        """Bring both lists in line with the registry; a new list is signed only if its content changes."""
+        """Update the TLS lists and the signed list from the registry. The signed list is rewritten only on a change."""
         has_revoked = any(member.revoked for member in members)
         if has_revoked:
             _revoke_tls_certificates(members, authorities, now=now)
@@ -553,7 +553,8 @@ class Keyring:
         listed -= {member.serial for member in members if member.not_after <= now}
         serials = _revoked_serials(members, listed, now=now)
         enrolled = tuple(sorted(listed_devices))
-        # Invitations admit only devices. A serial number that this registry has lost may be a gateway's.
+        # Devices need only the entries that may belong to non-devices. Serials from invitations are always devices',
+        # but a serial that this registry has lost may be a gateway's.
         devices = {member.serial for member in members if member.role is MemberRole.DEVICE}
         for_devices = tuple(serial for serial in serials if serial < SERIALS_PER_INVITATION and serial not in devices)
         latest = max(known_lists, key=lambda revocations: revocations.version, default=Revocations(version=1))
@@ -644,7 +645,7 @@ def _revoke_tls_certificates(members: Sequence[IssuedIdentity], authorities: Pki
 
 def _revoked_serials(members: Sequence[IssuedIdentity], listed: set[int], *, now: Milliseconds) -> tuple[int, ...]:
     """Return the serial numbers of a new revocation list: the ``listed`` ones, and those of revoked members."""
-    # The entry of an invitation replaces those of its devices.
+    # An invitation's entry covers all of its devices, so their own entries are dropped.
     invitations = {
         serial for serial in listed if serial >= SERIALS_PER_INVITATION and not serial % SERIALS_PER_INVITATION
     }

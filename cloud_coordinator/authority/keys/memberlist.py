@@ -67,7 +67,7 @@ def _parse_members(table: TextTable, defaults: dict[str, object]) -> list[NewMem
             )
         lines[member.id] = line
         members.append(member)
-    # The table may skip empty example lines, but it must not skip a member.
+    # `TextTable` skips an incomplete last line and only adds a note. That would lose a member, so raise an error.
     if table.notes:
         raise ConfigError(f"{table.where}: {table.notes[0]}; fix that line")
     if not members:

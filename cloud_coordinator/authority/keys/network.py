@@ -19,8 +19,8 @@ class BrokerEntry:
 
     Attributes:
         host, port: The address that members connect to.
-        id: Its identity; empty for a broker that somebody else runs.
-        key: The public key with which it asks the hub for its access list, in hex.
+        id: The id of the broker's identity; empty for a broker that somebody else runs.
+        key: The broker's public key, in hex. It authenticates the broker's requests to the hub for the access list.
     """
 
     host: str
@@ -35,7 +35,7 @@ class Network:
 
     Attributes:
         hub: The URL of the enrollment service.
-        brokers: The brokers by site. The cloud site's broker also serves every site that has none.
+        brokers: The brokers by site. The cloud site's broker also serves every site without a broker.
     """
 
     hub: str = ""

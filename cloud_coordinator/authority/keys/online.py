@@ -1,8 +1,8 @@
 """Sign the online part of trust metadata, timestamp and snapshot, without access to the owners' keys.
 
 Timestamp and snapshot are renewed after half of their validity, with keys from the coordinator's identity directory.
-Their versions follow the clock, so that a coordinator that lost its state continues above the versions that members
-have seen. All metadata is verified as a member would before it is published.
+Their version numbers derive from the clock, so they keep increasing even if the coordinator loses its state. Before
+publishing, the coordinator verifies all metadata just as a member would.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class OnlineTrust:
         self._revocations = revocations
         self._directory = directory / TRUST_DIRECTORY
         self._initial = identity.bundle
-        # The next timestamp must follow the stored one, even if the identity has newer targets.
+        # Use the stored bundle even if the identity has newer targets: the next timestamp must exceed the stored one.
         self._parts, self._unknown_field = decode_stored(store.bundle or store.bundle_at_start or identity.bundle)
         self.due = 0
         """When `renew` must be called, in unix milliseconds."""
@@ -64,7 +64,7 @@ class OnlineTrust:
         return self.store.bundle
 
     def is_due(self, now: Milliseconds) -> bool:
-        """Return whether `renew` must be called now, or the clock was set back since the deadline was set."""
+        """Return whether `renew` must be called: `due` has passed, or the clock was set back since it was computed."""
         return not self.due - TIMESTAMP_LIFETIME_MS <= now < self.due
 
     def start(self, *, now: Milliseconds) -> bool:
@@ -80,7 +80,7 @@ class OnlineTrust:
         """Return whether a bundle claims a newer root or newer targets; `offer` verifies it.
 
         Raises:
-            RemoteProtocolError: it does not parse.
+            RemoteProtocolError: the bundle does not parse.
         """
         offered = _decode(data)
         current = self._parts
@@ -96,7 +96,8 @@ class OnlineTrust:
             now: unix milliseconds.
 
         Raises:
-            RemoteProtocolError: the metadata is invalid, or older than the active one. Only the root may have changed.
+            RemoteProtocolError: the metadata is invalid, or older than the active one. A valid new root may have been
+                stored anyway.
             ConfigError: the identity directory lacks keys that its root lists.
         """
         new = owners_part(_decode(data), known_roots=self._parts.roots)
@@ -113,7 +114,7 @@ class OnlineTrust:
         """
         self.due = now + _RETRY_DELAY_MS
         if self._unknown_field:
-            # Signing only the known fields would drop this one for the whole fleet.
+            # Do not sign: encoding the bundle again would drop the unknown field for the whole fleet.
             raise TooOldError(self._unknown_field)
         return self._sign(self._parts, now, fresh=False)
 
@@ -121,7 +122,7 @@ class OnlineTrust:
         root = tuf.parse(Root, parts.roots[-1]).signed
         timestamp_key = self._key(root, Timestamp.type)
         snapshot_key = self._key(root, Snapshot.type)
-        # Metadata signed by a removed key is void, including its version.
+        # Ignore metadata that a removed key signed. Its version number does not count either.
         timestamp_before = _signed_by(timestamp_key, self._timestamp())
         snapshot_before = _signed_by(snapshot_key, self._snapshot())
         if fresh or snapshot_before is None or _needs_renewal(snapshot_before, SNAPSHOT_LIFETIME_MS, now):
@@ -132,7 +133,7 @@ class OnlineTrust:
         elif (
             timestamp_before is None
             or _needs_renewal(timestamp_before, TIMESTAMP_LIFETIME_MS, now)
-            or self._names_another_list()
+            or self._names_other_revocations()
         ):
             snapshot = parts.snapshot
         else:
@@ -158,7 +159,7 @@ class OnlineTrust:
         self.due = now + TIMESTAMP_LIFETIME_MS // 2
         return True
 
-    def _names_another_list(self) -> bool:
+    def _names_other_revocations(self) -> bool:
         """Return whether the timestamp names a revocation list other than the current one, as after a restore."""
         trust = self.store.trust
         return trust is not None and trust.revocations != self._revocations()

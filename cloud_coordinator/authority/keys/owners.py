@@ -3,14 +3,14 @@
 ::
 
     keys/trust/
-      offline/root-1.key … targets-1.key …      one per person: move each to where it is kept, and leave none here
+      offline/root-1.key … targets-1.key …      one per person: hand each to its holder, and leave none here
       online/timestamp.key  snapshot.key        for the coordinator's identity directory
       roots/1.json 2.json …                     every root, in order
       targets.json  policy.toml  authorities.toml      current
-      staged/…                                  the next ones, as far as they are signed
+      staged/…                                  the next metadata, with its signatures so far
 
 Changes are staged, signed with the available keys, and activated once both thresholds are met.
-`fleetfed.cloud_coordinator.authority.keys.signing` carries staged metadata to keys that are kept elsewhere.
+`fleetfed.cloud_coordinator.authority.keys.signing` exports staged metadata for signing on other machines.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Owners:
 
     Raises:
         ConfigError: the directory does not exist.
-        StorageError: it is corrupt.
+        StorageError: the metadata is corrupt.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -163,7 +163,7 @@ class Owners:
 
     @property
     def authorities(self) -> tuple[Authority, ...]:
-        """Return the keys whose certificates count under the current targets."""
+        """Return the certificate authorities that the current targets trust."""
         text = self._read(files.AUTHORITIES_FILE).decode()
         return files.parse_signed(files.build_authorities, text, where=str(self.directory / files.AUTHORITIES_FILE))[0]
 
@@ -250,7 +250,7 @@ class Owners:
         Args:
             now: unix milliseconds.
             rotate: role whose keys are replaced; empty to only renew the root.
-            remove: names of the keys to replace; empty for all of the role.
+            remove: names of the keys to replace; empty for all keys of the role.
             days: validity.
             successor: an existing key that replaces the one offline key in ``remove``; None to generate keys.
             passphrase: encrypts generated offline keys, unless it is empty.
@@ -275,7 +275,7 @@ class Owners:
                         f"its keys are {', '.join(key.name for key in role_keys)}"
                     )
                 if waiting := [key.name for key in removed if key.keyid not in self.root.signed.keys]:
-                    # Its successor would get the same name, and overwrite its file.
+                    # Replacing a staged key would overwrite its file, because the new key would get the same name.
                     raise ConfigError(
                         f"the new key {waiting[0]} is still waiting for signatures. Run `fleetfed keys sign`, or "
                         "`fleetfed keys sign --discard` to start again."
@@ -325,8 +325,8 @@ class Owners:
             the signatures that are still missing.
 
         Raises:
-            ConfigError: a key cannot be unlocked, and the other keys do not meet the threshold. Their signatures are
-                kept.
+            ConfigError: a key cannot be unlocked, and the other keys do not meet the threshold. The signatures made so
+                far are kept.
         """
         unlock_errors: list[ConfigError] = []
         available_keys = {key.id: key for key in (*_keys_in(self.directory).values(), *keys)}

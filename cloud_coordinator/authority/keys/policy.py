@@ -20,7 +20,7 @@ from fleetfed.shared.wire.messages import Mode
 
 _LIST_SETTINGS: Final = frozenset({"modes", "cards", "models", "privacy.mechanisms"})
 _HEX_SETTINGS: Final = frozenset({"cards", "models"})
-"""Settings whose values are never numbers, although hex digits may look like one."""
+"""Settings whose values stay strings, even if a hash happens to look like a number."""
 
 
 def first_policy(
@@ -76,7 +76,7 @@ def with_settings(policy: Policy, assignments: Iterable[str]) -> Policy:
     """
     table = tomllib.loads(render_policy(policy))
     if policy.other_cards is OtherCards.FIRST and not policy.cards:
-        # This default depends on ``cards``, which an assignment may set.
+        # Let the parser derive this default again, because it depends on ``cards``, which an assignment may set.
         del table["other_cards"]
     for assignment in assignments:
         name, text = split_assignment(

@@ -22,7 +22,7 @@ OFFLINE_AUTHORITY_NAME = "authority"
 
 
 def trust_directory(keyring: Keyring) -> Path:
-    """Return the directory of the owners' part."""
+    """Return the directory with the owners' trust metadata and keys."""
     return keyring.directory / "trust"
 
 
@@ -30,7 +30,7 @@ def owners_of(keyring: Keyring) -> Owners:
     """Return the owners' part of this fleet's trust metadata.
 
     Raises:
-        ConfigError: it is missing.
+        ConfigError: the key directory has no trust metadata.
     """
     return Owners(trust_directory(keyring))
 
@@ -57,7 +57,7 @@ def make_trust(
     targets: tuple[int, int] = (2, 3),
     passphrase: str = "",
 ) -> Owners:
-    """Create the owners' part for a new fleet, and copy it into the existing identity directories.
+    """Create the owners' trust metadata for a new fleet, and copy it into the existing identity directories.
 
     Args:
         keyring: key directory of the fleet.
@@ -92,7 +92,7 @@ def update_trust(keyring: Keyring, members: Iterable[IssuedIdentity], *, now: Mi
         now: unix milliseconds.
 
     Returns:
-        signatures that are missing until the current online services are listed.
+        the signatures that are still needed before the trust metadata lists the current online services.
     """
     owners = owners_of(keyring)
     online = online_services_of(keyring)
@@ -139,7 +139,7 @@ def provision_identities(keyring: Keyring, owners: Owners, members: Iterable[Iss
         write_atomic(trust / BUNDLE_FILE, bundle)
         if full_list:
             write_atomic(trust / REVOCATIONS_FILE, device_list if member.role is MemberRole.DEVICE else full_list)
-        # An invited coordinator has taken its private keys out of this directory.
+        # Skip a coordinator whose private keys were moved into an invitation: none may be left here.
         if member.role is MemberRole.COORDINATOR and (directory / KEY_FILE).exists():
             online_key_ids = {
                 key for role in (Snapshot.type, Timestamp.type) for key in tuf.keys_of(owners.root.signed, role)

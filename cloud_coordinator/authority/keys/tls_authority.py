@@ -25,7 +25,7 @@ from fleetfed.shared.trust.expiry import UNLIMITED_LIFETIME_DAYS
 
 _BACKDATING_PERIOD: Final = timedelta(days=20 * 365)
 """Certificates and lists start in the past, so that a machine with a stale clock accepts them. A fixed start date would
-not work, because OpenSSL uses the later of two lists."""
+not work, because OpenSSL picks the revocation list with the latest start date."""
 _DEVICE_ORGANIZATIONAL_UNIT: Final = "device"
 
 ClientKey = ec.EllipticCurvePublicKey | ed25519.Ed25519PublicKey
@@ -67,8 +67,8 @@ class TlsAuthority:
             name: name of the authority within the fleet.
             now: current time.
             days: validity.
-            devices: the authority can only issue certificates for the fleet's devices, and its own certificate states
-                that (extended key usage, name constraint).
+            devices: whether to restrict the authority to device certificates, with an extended key usage and a name
+                constraint in its own certificate.
         """
         private = new_key()
         at = to_datetime(now)

@@ -1,4 +1,4 @@
-"""Collect the expiry of trust metadata, limited certificates and external CAs, for `fleetfed keys status`."""
+"""Collect the expiry of trust metadata, expiring certificates and external CAs, for `fleetfed keys status`."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ class RoleStatus:
 
     Attributes:
         role: the trust role, the member's role, or ``ca``.
-        version: the current version; 0 if it has none.
-        keys: names of its keys.
+        version: the version of the role's metadata; 0 for a member or CA.
+        keys: the names of the role's keys, or the name of the member or CA.
         signatures: required signatures and number of keys.
         expires: unix milliseconds.
-        days: days until it expires.
+        days: the number of days until ``expires``.
         warning: action that is needed soon; empty if none.
     """
 
@@ -40,7 +40,7 @@ class RoleStatus:
 
 
 def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, now: Milliseconds) -> list[RoleStatus]:
-    """Return the status of all trust roles, online services, limited certificates and external CAs.
+    """Return the status of all trust roles, online services, expiring certificates and external CAs.
 
     Args:
         owners: owners' part of the trust metadata.

@@ -1,4 +1,4 @@
-"""Serve the audit log's files as they are, so that a reader can verify them on another machine."""
+"""Serve the audit log's files unmodified, so that a reader can verify them on another machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A request that the command handler is processing, and its signed variant."""
+"""The state of an operator's request while the command handler processes it."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ class Call(ABC):
     """A request, its sender, and the means to respond to it.
 
     Attributes:
-        key: Identifies the request and its copies.
-        keep_until: The time until which the response to a change is stored, in unix milliseconds.
-        about: Additions to the audit log's entry.
+        key: The id of the request. A resent request has the same id.
+        keep_until: When the stored response to a state-changing command may be deleted, in unix milliseconds.
+        about: Extra fields for the request's entry in the audit log.
     """
 
     context: Context
@@ -38,7 +38,7 @@ class Call(ABC):
 
     @abstractmethod
     def admit(self, *, changes: bool) -> Certificate | None:
-        """Return the sender's certificate, or None for a query that is answered as a viewer's.
+        """Return the sender's certificate, or None for a query that gets only a viewer's permissions.
 
         Raises:
             CommandError: The request may not be executed.
@@ -50,7 +50,7 @@ class Call(ABC):
 
     @abstractmethod
     def send(self, response: bytes, *, repeated: bool = False) -> None:
-        """Send a response, which is a stored one if ``repeated``."""
+        """Send a response. ``repeated`` means that it is the stored response to an earlier copy of the request."""
 
 
 @dataclass(kw_only=True)
@@ -61,7 +61,7 @@ class SignedCall(Call):
     issued_at: Milliseconds
 
     def admit(self, *, changes: bool) -> Certificate:
-        """Require that a change expires within a day, and that it was signed after the last restore."""
+        """Reject a state-changing command unless it expires within a day and was signed after the last restore."""
         if changes and (not self.keep_until or self.keep_until - self.context.clock() > _MAX_COMMAND_LIFETIME_MS):
             raise CommandError("no_expiry", "a command that changes state must expire within 24 hours")
         if changes and self._predates_restore():

@@ -21,17 +21,17 @@ from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummar
 from fleetfed.shared.wire.messages import READING_DATA, MemberState, MemberStatus, Release
 
 _MAX_PAGE_BYTES: Final = 100_000
-"""The limit before compression. It makes a page fit into one packet, whatever labels the devices have."""
+"""The maximum size of a page before compression. Such a page fits into one packet, even with long labels."""
 _CLOCK_OFFSET_WARNING_MS: Final = 60_000
 _SHARED_IDENTITY_WARNING_MS: Final = 3_600_000
-"""How long a shared identity is reported. Its processes disconnect each other at least every 15 minutes."""
+"""How long to warn after two processes used one identity. They disconnect each other at least every 15 minutes."""
 _PROBLEM_STATES: Final = frozenset({MemberState.LOST, MemberState.DISCONNECTED, MemberState.NOT_READY})
 _PROBLEM_OUTCOMES: Final = frozenset(
     {DeviceOutcome.REJECTED, DeviceOutcome.LEFT_OUT, DeviceOutcome.SILENT, DeviceOutcome.DECLINED}
 )
 
 SortKey = tuple[int, str, str]
-"""Sort key of a device: 0 if it has a problem, else 1; its site; its id."""
+"""The sort key of a device: ``(rank, site, id)``. The rank is 0 if the device has a problem, and otherwise 1."""
 
 
 def _reasons(device: DeviceSummary) -> tuple[str, ...]:
@@ -118,7 +118,7 @@ def _is_contested(contested: Milliseconds, now: Milliseconds) -> bool:
 
 
 def _is_healthy(device: DeviceSummary, now: Milliseconds) -> bool:
-    """Return whether a device has no problem; faster than `notes`, because it is called for the whole fleet."""
+    """Return whether a device has no problem. This runs for the whole fleet, so it avoids the slower `notes`."""
     return not (
         device.state in _PROBLEM_STATES
         or device.outcome in _PROBLEM_OUTCOMES
@@ -139,7 +139,7 @@ def list_devices(
     now: Milliseconds,
     releases: Sequence[Release] = (),
 ) -> DevicePage:
-    """Return one page of the devices that match a query, with counts of all of them.
+    """Return one page of the devices that match a query, with counts over all matching devices.
 
     Args:
         lists: The device lists of the direct gateways, by gateway id.
@@ -176,7 +176,7 @@ def list_devices(
     size = 0
     next_cursor = ""
     last_key = (0, "", "")
-    # Keeping a key for every device of a large fleet would cost more in garbage collection than all the rest.
+    # Use a heap instead of sorting: with a sort key per device, garbage collection would dominate the run time.
     for key, gateway, device in nsmallest(query.limit + 1, remaining(), key=itemgetter(0)):
         encoded = codec.encode(device)
         if rows and (len(rows) >= query.limit or size + len(encoded) > _MAX_PAGE_BYTES):

@@ -24,7 +24,7 @@ from fleetfed.shared.control.tables import Reply
 
 @dataclass(kw_only=True)
 class Dispatcher:
-    """Executes decoded commands. Both methods raise `CommandError` or `ConfigError` to reject one."""
+    """Executes decoded commands. Both methods raise `CommandError` or `ConfigError` to reject a command."""
 
     status: StatusReporter
     rounds: RoundCommands

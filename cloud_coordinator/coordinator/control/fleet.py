@@ -31,7 +31,7 @@ from fleetfed.shared.wire.messages import MemberState
 from fleetfed.shared.wire.presence import format_mismatch
 
 _MAX_DEVICES_SHOWN_PER_GATEWAY: Final = 100
-"""``fleet.devices`` returns all of them."""
+"""The ``fleet.devices`` command lists a gateway's remaining devices."""
 
 
 @dataclass(kw_only=True)
@@ -85,7 +85,7 @@ class FleetCommands:
         offline_gateways = {
             name for name in lists if self.fleet.state(name) not in (MemberState.READY, MemberState.SLEEPING)
         }
-        # A large fleet takes a second, during which rounds must continue.
+        # Listing a large fleet takes about a second, so use a thread to keep rounds running.
         return await asyncio.to_thread(
             list_devices,
             lists,

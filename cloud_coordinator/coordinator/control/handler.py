@@ -3,8 +3,8 @@
 A command that changes something is executed once per message id. Its response is stored in the same transaction as its
 effect, and a repeated request gets the stored response. A rejection is stored too.
 
-These commands are in the audit log, executed or rejected, before their sender gets the response. An upload changes
-nothing until it is published, so its parts are neither stored with their responses nor logged.
+Whether executed or rejected, such a command is written to the audit log before the response is sent. An upload changes
+nothing until it is published, so its parts get no stored response and no audit entry.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class CommandHandler:
         if (stored := self.context.store.response(call.key)) is not None:
             call.send(stored, repeated=True)
             return
-        # An unknown command may be one that changes something in a later version, so it gets the same protection.
+        # An unknown command may change state in a later FleetFed version, so it gets the same replay protection.
         kind = OPERATIONS.get(request.command, Change)
         try:
             sender = call.admit(changes=issubclass(kind, Change))
@@ -81,7 +81,8 @@ class CommandHandler:
                 assert isinstance(command, GetStatus)
             else:
                 check_access(sender, command, self._site_of, self.dispatcher.quarantine.is_withdrawn)
-            # The sender may be revoked. A new list is safe, because the authority has signed it.
+            # Without a readable revocation list, the sender may be revoked, so nearly all commands are rejected. A new
+            # list is safe to accept, because the authority has signed it.
             problem = self.shared.revocation_problem
             if problem and not isinstance(command, GetStatus | PublishRevocations):
                 raise CommandError(RejectReason.UNKNOWN_VERSION.value, problem)
@@ -94,11 +95,13 @@ class CommandHandler:
         except (CommandError, ConfigError) as error:
             rejection = error if isinstance(error, CommandError) else CommandError("invalid", str(error))
             response = call.encode(rejection)
-            # A copy of a rejected request must not succeed later. After `storage`, a write could fail too.
+            # Store the rejection, so that a replay cannot succeed later. After a `storage` error, that write could fail
+            # too.
             if issubclass(kind, Change) and rejection.label not in ("no_expiry", "storage"):
                 with self.context.outbox.transaction():
                     self._store(call, response)
-            # A key publisher asks for the status before each revocation, see `ControlClient.revocations`.
+            # A denied status request is not logged, because key publishers send one before each revocation
+            # (`ControlClient.revocations`).
             if not issubclass(kind, Query) or (rejection.label == NOT_ALLOWED_LABEL and kind is not GetStatus):
                 self._log(call, request, rejected=rejection.label)
             call.send(response)
@@ -111,7 +114,7 @@ class CommandHandler:
 
     def _site_of(self, device: str) -> str | None:
         """Return the certified site of a device's last counted update, or else the site that a gateway reports."""
-        # A gateway may list any device, and a device's presence at a site is not signed.
+        # Prefer the certified site: a gateway can list any device, and presence messages are not signed.
         record = self.context.store.device(device)
         return record.site if record is not None else self.fleet.site_of(device)
 
@@ -124,7 +127,7 @@ class CommandHandler:
             )
         except RemoteProtocolError as error:
             if error.reason is RejectReason.EXPIRED:
-                # Only its age is wrong: the operator's clock is behind, or the message was delivered too late.
+                # The request is valid but expired, so tell the operator. Their clock is behind, or delivery was slow.
                 header = parse_header(message)
                 stored = self.context.store.response(header.fields.message_id)
                 response = stored or sign_response(
@@ -153,7 +156,7 @@ class CommandHandler:
         call.send(response)
 
     def _store(self, call: Call, response: bytes) -> None:
-        """Keep the response for copies of the request."""
+        """Store the response, so that a repeated request gets it again."""
         self.context.store.add_response(
             call.key, operator=call.operator, expires=call.keep_until, response=response, now=self.context.clock()
         )
@@ -161,7 +164,7 @@ class CommandHandler:
     def _log(self, call: Call, request: Request, *, rejected: str = "") -> None:
         about = request.arguments | call.about | ({"task": self.context.task} if self.context.task else {})
         if request.command == Command.DATA_QUERY and isinstance(query := about.get("query"), dict):
-            # Viewers read the log, and the range of a histogram reveals the feature's mean and variance.
+            # Omit the histogram's range: it reveals the feature's mean and variance, and viewers can read the log.
             about = about | {"query": {name: value for name, value in query.items() if name not in ("low", "high")}}
         self.shared.write_audit(AuditEntry(who=call.operator, what=request.command, about=about, rejected=rejected))
 

@@ -17,7 +17,7 @@ from fleetfed.shared.wire.topics import JsonTopic
 
 
 class JsonFeed:
-    """Publishes what has changed. Rounds and releases from before its creation cause no events."""
+    """Publishes changes. Rounds and releases that predate this object produce no events."""
 
     def __init__(self, context: Context, status: StatusReporter, releases: ReleaseCommands) -> None:
         self._context = context
@@ -32,12 +32,12 @@ class JsonFeed:
         self._cleared = False
 
     def publish(self) -> None:
-        """Retain the status if it has changed, and publish the events since the last call."""
-        # After a failed transaction, the state in memory is not the durable one.
+        """Publish the retained status if it has changed, and the events since the last call."""
+        # After a failed transaction, the state in memory differs from the database and must not be published.
         if self._cleared or self._context.outbox.broken:
             return
         status = without_counts(self._status.full())
-        # Every change sends the whole message again, so it has only the last round.
+        # Include only the last round, because every change resends the whole message.
         if (payload := encode(replace(status, history=status.history[-1:]))) != self._retained:
             self._retained = payload
             self._send(JsonTopic.STATUS, payload)

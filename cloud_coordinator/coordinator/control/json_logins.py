@@ -1,7 +1,7 @@
 """The broker logins that may change a task's rounds with JSON requests.
 
-A JSON request carries no certificate. The signed command that allows a login therefore stores one, and every request is
-checked against it.
+A JSON request carries no certificate. So the signed command that allows a login stores a certificate for that login,
+and every JSON request is checked against the stored certificate.
 """
 
 from __future__ import annotations

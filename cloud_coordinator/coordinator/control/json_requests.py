@@ -36,12 +36,12 @@ from fleetfed.shared.wire.topics import MemberKind, MemberTopic, Verb, parse
 _log = logging.getLogger(__name__)
 
 _REQUEST_ID_RETENTION_MS: Final = 30 * 86_400_000
-"""This is longer than the seven days for which the fleet's brokers queue a message."""
+"""Brokers queue a message for up to seven days, so a request's id must be remembered for longer."""
 _REQUEST_KEY_BYTES: Final = 15
-"""Signed requests choose their own 16-byte keys, so they cannot collide with another operator's JSON request."""
+"""The sender of a signed request chooses its 16-byte key. A shorter key for JSON requests cannot collide with it."""
 
 RunInOrder = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
-"""Runs a function after a task's earlier messages."""
+"""Runs a function once the task has handled its earlier messages."""
 
 
 @dataclass(kw_only=True)
@@ -71,7 +71,7 @@ class _JsonCall(Call):
 
 @dataclass
 class JsonRequests:
-    """The receiver of JSON requests for all tasks. The default task counts and answers those that reach no task."""
+    """Receives the JSON requests of all tasks. The default task counts and answers invalid requests."""
 
     _tasks: dict[str, tuple[CommandHandler, RunInOrder]] = field(default_factory=dict)
     _limits: MemberLimits = field(default_factory=MemberLimits)
@@ -87,7 +87,7 @@ class JsonRequests:
             topic = parse(message.topic)
             assert isinstance(topic, MemberTopic)
             if message.retain:
-                # The broker delivers it at every connect, long after its id is forgotten.
+                # The broker would redeliver a retained request on every connect, long after its id is forgotten.
                 raise RemoteProtocolError(
                     RejectReason.REPLAYED, "the request is retained. Publish it without that flag"
                 )
@@ -101,7 +101,7 @@ class JsonRequests:
         context = self._tasks[DEFAULT_TASK_NAME][0].context
         default_topic = context.outbox.topics.down(MemberKind.OPERATOR, operator, Verb.JSON_RESPONSE)
         allowed = prefixed(context.config.broker.topic_prefix, default_topic)
-        # The coordinator may publish nearly everywhere, so a response topic must stay in the sender's own branch.
+        # The coordinator may publish nearly everywhere, so a response topic must be one of the sender's topics.
         topic_match = re.fullmatch(re.escape(allowed) + r"(-[A-Za-z0-9_-]{1,48})?", message.response_topic or allowed)
         correlation_fits = len(message.correlation) <= MAX_REQUEST_BYTES
         reply_packet = Outgoing(

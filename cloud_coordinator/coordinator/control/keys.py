@@ -50,7 +50,7 @@ class KeyCommands:
 
     def publish(self, command: PublishTrust) -> Callable[[], TrustStatus]:
         """Activate signed trust metadata."""
-        # The coordinator adds a snapshot and a timestamp.
+        # Allow 2 KiB for the snapshot and timestamp metadata that the coordinator adds.
         self._check_retained("the trust metadata", len(command.bundle) + 2 * limits.KIB)
         try:
             # This is durable on its own and idempotent, so it does not need the transaction.

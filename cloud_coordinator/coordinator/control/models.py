@@ -77,7 +77,7 @@ class ModelCommands:
         ]
 
     def _near_chance_warning(self) -> str:
-        """Warn if a trained head scored near chance at the start. Later scores rise even if the input is wrong."""
+        """Warn if a pretrained model first scored near chance. Later scores rise even with wrongly prepared input."""
         start = self.store.version(self.store.history(self.versions.latest_number).since)
         if start is None or CHANCE_ACCURACY_KEY not in start.metrics:
             return ""
@@ -223,7 +223,7 @@ class ModelCommands:
     def _unused_file_warning(self) -> str:
         if self.config.model is None or not self._configured_hash:
             return ""
-        # Every status calls this. Once the file is known to have been a version, no further query is needed.
+        # This runs for every status, so stop querying the database once the file is known to have been published.
         if not self._file_was_used:
             self._file_was_used = self.store.has_file(self._configured_hash)
         if self._file_was_used:
@@ -263,13 +263,13 @@ async def in_thread(make: Callable[[], T]) -> T:
             "`fleetfed keys policy allow-model FILE`.",
         ) from error
     except StorageError as error:
-        # Nothing was acknowledged yet, so the coordinator can continue. If it exited, every repeated request would make
-        # it exit again.
+        # Nothing was acknowledged yet, so reject the command instead of exiting. Otherwise, every retry of the request
+        # would stop the coordinator again.
         raise CommandError("storage", str(error)) from error
 
 
 def _sha256(file: Path) -> bytes:
-    """Return a file's hash, or an empty value if it is missing, which is fine once the model is published."""
+    """Return a file's hash, or empty bytes if it is missing. A published model no longer needs its file."""
     try:
         with file.open("rb") as opened:
             return hashlib.file_digest(opened, "sha256").digest()

@@ -77,13 +77,13 @@ class QuarantineCommands:
         return apply
 
     def withdraw(self, command: WithdrawDevice, operator: str) -> Callable[[], Withdrawals]:
-        """Delete a device's records in all tasks. A quarantine excludes it, because the coordinator cannot revoke."""
+        """Delete a device's records in all tasks, and quarantine it, because the coordinator cannot revoke it."""
         device = command.id
         entry = self.quarantine.devices.get(command.id)
         if entry is None:
             self._check_new(device)
         was_withdrawn = self.is_withdrawn(device)
-        # A task that was removed during the first withdrawal may be back.
+        # Allow a second withdrawal if records remain: a task that was removed during the first may have been re-added.
         if entry and was_withdrawn and not any(task.store.device(device) for task in self.tasks):
             raise CommandError("already_withdrawn", f"{device} is already {entry.reason}")
         for task in self.tasks:
@@ -100,7 +100,7 @@ class QuarantineCommands:
             result = Withdrawals(**vars(withdraw(self.store, device)), other_tasks=others)
             for task in self.tasks:
                 task.fleet.owners.pop(device, None)
-            # The record is gone, so this reason is the only place to look the version up again.
+            # The device's record is deleted, so keep the last version without its updates in the quarantine reason.
             entry = self._entry(f"{_WITHDRAWN_REASON_PREFIX}{result.last_version_without or 'no record'}", operator)
             if not was_withdrawn:
                 self.quarantine.change(self.quarantine.current.remove(device).add(device, entry))

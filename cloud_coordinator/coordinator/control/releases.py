@@ -44,7 +44,7 @@ class ReleaseCommands:
     registry: ModelRegistry
 
     def rows(self) -> ReleaseList:
-        """Return the releases, latest first, with the devices' reports about those in use."""
+        """Return the releases, latest first, with the devices' reports on the canary and active releases."""
         log = self.registry.releases
         releases = tuple(map(self._row, reversed(log.records)))
         rejected = tuple(
@@ -76,19 +76,19 @@ class ReleaseCommands:
         return [warning for warning in warnings if warning]
 
     def _promotable_version(self) -> int:
-        """Return the version to suggest for a release: the latest, if possible with a score; 0 if it is unusable."""
+        """Return the version to suggest for release, or 0 if it is unusable. Prefer the latest one with a score."""
         log = self.registry.releases
         if log.rejected and log.rejected[-1].is_unusable:
             return 0
         for record in self.versions.recent:
             if record.version >= log.restarted and Score.of(record.metrics) is not None:
-                # After a rollback of the software, the card may be unreadable. The status must then still work.
+                # After a software downgrade, the card may be unreadable. That must not break the status.
                 with suppress(ConfigError, StorageError):
                     return 0 if self.registry.guessing_reason(record) else record.version
         return self.versions.latest_number
 
     def _overdue_warning(self) -> str:
-        """Return a warning if the release is far behind although the gate rejects nothing, as after failed canaries."""
+        """Warn if the release is far behind although the gate rejected nothing, for example after failed canaries."""
         log = self.registry.releases
         released = self.registry.released_version
         latest = self.versions.latest_number
@@ -135,7 +135,7 @@ class ReleaseCommands:
         return warnings
 
     async def promote(self, command: commands.PromoteRelease) -> Callable[[], ReleaseList]:
-        """Release a version to some or all devices. Without a version, release the canary release to all."""
+        """Release a version to some or all devices. Without a version, promote the canary release to all devices."""
         if not command.version:
             if command.percent < 100 or command.labels or command.site:
                 raise CommandError("no_version", "a canary release needs a version. Specify the version to release.")

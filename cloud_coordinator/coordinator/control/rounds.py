@@ -65,7 +65,7 @@ class RoundCommands:
 
     Attributes:
         defaults: The configured settings of rounds.
-        policy: Returns the active policy. Settings are raised to meet it, except those that a command names.
+        policy: Returns the active policy. The defaults are tightened to meet it, but a command's overrides are not.
     """
 
     defaults: RoundConfig
@@ -98,7 +98,7 @@ class RoundCommands:
         return apply
 
     def _privacy_warnings(self, settings: RoundConfig, plan: Plan | None) -> tuple[str, ...]:
-        """Return warnings if no epsilon will cover the model, and about the end of a schedule's budget."""
+        """Warn if no epsilon will cover the whole model, and state when a schedule will exhaust its privacy budget."""
         budget = self.planner.modes.budget
         coverage = budget.account().coverage
         warnings = []
@@ -119,16 +119,16 @@ class RoundCommands:
                 "the target and early stopping cannot end this run, because devices report no scores in DP rounds. "
                 "Choose a metric with --monitor, or configure a [validation] set",
             )
-        # Each direct gateway sends one sum. Those of a DP round count as one.
+        # Each direct gateway sends one sum. In a DP round, all sums together count as one.
         sums = len(self.machine.fleet.gateways | self.machine.fleet.sleeping) if settings.privacy is None else 1
         return (CANNOT_END_RUN_MESSAGE,) if max(sums, 1) < settings.aggregation.minimum_sums else ()
 
     async def check(self, command: commands.CheckSettings) -> RoundSettings:
-        """Return the settings unless the policy forbids them. They need not fit the current model."""
+        """Return the effective settings, or reject them if the policy forbids them. They need not fit the model."""
         settings = self._settings(command.settings)
         try:
             with contextlib.suppress(ConfigError):
-                # Nothing starts here, so an error about turning DP off must not hide a policy violation.
+                # No run starts here, so skip the check against turning DP off. Its error would hide a policy violation.
                 await self._check_plan(settings, turns_off=True)
         except CommandError as error:
             if error.label == RejectReason.BELOW_POLICY:
@@ -222,7 +222,7 @@ class RoundCommands:
         """Return the configured settings with an operator's overrides."""
         deadline = overrides.get("deadline")
         if isinstance(deadline, int | float) and deadline >= self.defaults.expires:
-            # The configured expiry belongs to a shorter deadline.
+            # The configured expiry would not be later than the new deadline, so use the default expiry.
             overrides = {"expires": 0.0, **overrides}
         if turns_privacy_off(overrides):
             overrides = overrides | {"privacy": None}

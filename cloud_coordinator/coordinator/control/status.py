@@ -25,7 +25,7 @@ class StatusReporter:
     """Builds the replies that describe the current run.
 
     Attributes:
-        rejected: The rejected messages, by reason.
+        rejected: The number of rejected messages, by reason.
         warnings: Returns the current warnings. Empty ones are ignored.
     """
 

@@ -49,7 +49,7 @@ class TaskCommands:
         """Add a task. If it existed before, it continues with its model and its rounds."""
         names = task_names(self.store, self.config.tasks)
         if command.name in names:
-            # If the command was interrupted before it published the first model, the operator repeats it.
+            # Accept a retry: the first attempt may have been interrupted before it published the first model.
             if any(row.name == command.name and not row.version for row in self.rows().tasks):
                 return Empty
             raise CommandError("task_exists", f"the task {command.name} already exists")
@@ -60,7 +60,7 @@ class TaskCommands:
                 await in_thread(
                     lambda: self._check_model(task_config, read_model(*self.uploads(operator).files(upload)))
                 )
-            # A task whose storage fails would keep the coordinator from starting again.
+            # Test the task's storage now, because a failure would prevent the coordinator from restarting.
             blobs = open_blobs(
                 task_config.state / "blobs", task_config.storage.blobs, task_config.storage.blobs_options
             )

@@ -42,7 +42,7 @@ class Uploads:
             raise CommandError("storage", f"cannot write {path}: {error.strerror}") from error
 
     def files(self, sha256: str) -> tuple[Path, Path]:
-        """Return the model and the card for `read_model`. The hash covers both and, if one was sent, the patch.
+        """Return the paths of the model and the card. ``sha256`` covers both files, and the patch if one was sent.
 
         Raises:
             CommandError: The files have a different hash.

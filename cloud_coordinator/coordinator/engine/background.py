@@ -8,10 +8,10 @@ from typing import Any
 
 
 class Background:
-    """The steps, messages and exports that are being computed.
+    """The background tasks that compute steps, verify messages and export releases.
 
     Attributes:
-        failed: Receives the exception of work that fails. It is None before `start`.
+        failed: A future that gets the exception of the first failed task. It is None before `start`.
     """
 
     def __init__(self) -> None:
@@ -23,7 +23,7 @@ class Background:
         self.failed = asyncio.get_running_loop().create_future()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run work that handles its own events in a task, which `idle` waits for."""
+        """Run a coroutine in a task that `idle` waits for. The coroutine must pass on its own events."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
@@ -36,6 +36,6 @@ class Background:
             self.failed.set_exception(error)
 
     async def idle(self) -> None:
-        """Wait until no step or message is being computed. Interrupted work would be repeated after a restart."""
+        """Wait until all tasks have finished. Interrupted work would have to be repeated after a restart."""
         while self._tasks:
             await asyncio.wait(self._tasks)

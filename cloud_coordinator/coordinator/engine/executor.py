@@ -44,7 +44,7 @@ class InstructionExecutor:
     background: Background
 
     def handle(self, event: events.Event) -> None:
-        """Handle an event, and those that follow from it, in one transaction, and send the resulting packets after it.
+        """Handle an event and its follow-up events in one transaction, then send the resulting packets.
 
         Raises:
             StorageError: The database cannot be written; the coordinator must be restarted.
@@ -94,7 +94,7 @@ class InstructionExecutor:
         return []
 
     async def _finish_round(self) -> None:
-        # The task starts only after the current transaction ends, so a restart finds all sums of a version.
+        # This runs after the current transaction, so all sums are durable and a restart can repeat the step.
         if not self.context.outbox.broken:
             await self.rounds.finish(self.handle)
 

@@ -47,7 +47,7 @@ class Membership:
         self.status.publish_soon()
 
     def revoke(self, message: bytes, revocations: Revocations) -> None:
-        """Activate a verified revocation list, store and publish it, and remove its members from this task."""
+        """Activate a verified revocation list, store and publish it, and remove the revoked members from this task."""
         self.shared.revoke(message, revocations)
         self.apply_revocations()
 

@@ -4,7 +4,7 @@ No packet makes `CoordinatorReceiver.message` raise. A message that was answered
 even after its round (`docs/reference/protocol.md`, "General rules", 3).
 
 Each complete proposal or reveal is handled in its own task, so the packets behind it do not wait. Until that task ends,
-the gateway's repetitions are ignored. The gateway repeats only the header of a long message.
+copies that the gateway resends are ignored. For a long message, the gateway resends only the header.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ _MIN_THREADED_DECODE_BYTES: Final = 256 * limits.KIB
 _MIN_DEFERRED_LIST_BYTES: Final = 16 * limits.KIB
 """A device list with at least this decompressed size is queued, because decoding it takes milliseconds."""
 _MAX_BUFFERED_BYTES: Final = 4096 * limits.KIB * limits.KIB
-"""This limits the incomplete messages of each kind, and also the messages that are being handled. Beyond it, gateways
-must send again later."""
+"""The limit applies separately to incomplete proposals, incomplete reveals, and messages that are being handled. Above
+it, gateways must retry later."""
 
 
 @dataclass(slots=True)
@@ -66,7 +66,7 @@ class _InProgress:
 
     Attributes:
         size: Its size in bytes.
-        presences: The presences that its gateway has sent since. They wait, so that none is handled before the message.
+        presences: The presences that the gateway sent after the message. They are deferred to preserve the order.
     """
 
     task: asyncio.Task[None]
@@ -129,12 +129,12 @@ class CoordinatorReceiver:
             in_progress.task.cancel()
 
     async def message(self, topic: str, payload: bytes, *, live: bool = False) -> None:
-        """Handle one packet; return when its effects are durable, or left to a task of the executor.
+        """Handle one packet; return once its effects are durable or a background task has taken over.
 
         Args:
             topic: The topic of the packet.
             payload: The received bytes.
-            live: Whether it was just sent, and not retained by the broker.
+            live: Whether the packet was just published, rather than delivered as a retained message.
         """
         try:
             parsed = parse(topic)
@@ -211,7 +211,7 @@ class CoordinatorReceiver:
         try:
             device_count, certificate = self._server.device_count(topic, payload)
         except RemoteProtocolError as error:
-            # The broker still delivers, at every start, what a gateway retained before it was revoked.
+            # At every start, the broker redelivers a revoked gateway's retained messages, so expel it again.
             if error.reason is RejectReason.REVOKED and self.fleet.expel(topic.member):
                 self.membership.update()
             raise
@@ -220,7 +220,7 @@ class CoordinatorReceiver:
 
     def _on_device_list(self, topic: MemberTopic, payload: bytes) -> None:
         fields = self._server.check_device_list(topic, payload)
-        # Sites send their lists at about the same time, and an operator's command must not wait for all of them.
+        # Sites send their lists at about the same time. Large lists are deferred, so that commands are not delayed.
         if fields.raw_size < _MIN_DEFERRED_LIST_BYTES:
             self._deferred_lists.pop(topic, None)
             self._read_list(topic, payload)
@@ -238,7 +238,7 @@ class CoordinatorReceiver:
             except RemoteProtocolError as error:
                 self._count_rejection(self.context.outbox.topics.up(topic.kind, topic.member, topic.verb), error)
             if self._deferred_lists:
-                # A command takes several turns of the event loop.
+                # Sleep instead of yielding once, because a command needs several iterations of the event loop.
                 await asyncio.sleep(0.005)
 
     def _read_list(self, topic: MemberTopic, payload: bytes) -> None:
@@ -274,7 +274,7 @@ class CoordinatorReceiver:
 
     def _answered_exchange(self, gateway: str, header: SignedHeader) -> ExchangeRecord | None:
         """Return the exchange with a gateway in which this message was answered before, if there is one."""
-        # A gateway may name any number, even one that is too large for the database.
+        # Check this first, because a gateway may send a round number that is too large for the database.
         if header.fields.round > self.machine.last_round:
             return None
         stored = self.context.store.exchange(header.fields.round, gateway)
@@ -332,7 +332,8 @@ class CoordinatorReceiver:
         verifier = self.context.verifier
         now = self.context.clock()
         proposal = await current.on_proposal(message, header, body, verifier=verifier, now=now)
-        # A device counts in the first proposal that names it, so a copied header would take it from its own gateway.
+        # Leave out devices of other gateways' sites. Only the first proposal that names a device counts, so a copied
+        # header would displace the real update.
         foreign = self.fleet.sites_of_others(gateway)
         self.executor.handle(leave_out(proposal, RejectReason.WRONG_SITE, lambda member: member.site in foreign))
 

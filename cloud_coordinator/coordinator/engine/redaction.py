@@ -1,6 +1,6 @@
 """Remove the counts of examples from what viewers and site operators read.
 
-A device that pauses or drops out changes a total by exactly its own counts, and every reader sees who took part.
+Every reader sees who took part. If one device pauses or drops out, the change in a total reveals that device's counts.
 """
 
 from __future__ import annotations

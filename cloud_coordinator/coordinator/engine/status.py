@@ -31,7 +31,7 @@ from fleetfed.shared.wire.messages import ShortSite, Status
 from fleetfed.shared.wire.topics import Broadcast
 
 _STATUS_HISTORY_ROUNDS: Final = 12
-"""Every subscriber receives these rounds again whenever the status changes."""
+"""This is small, because every subscriber receives these rounds again whenever the status changes."""
 _STATUS_INTERVAL_MS: Final = 500
 """The interval between two statuses that differ only in a round's progress."""
 _ADD_LABELS_MESSAGE: Final = (
@@ -94,7 +94,7 @@ class StatusPublisher:
             deadline=machine.round.expires if machine.round is not None else 0,
             history=tuple(map(published_row, tuple(self.history)[-_STATUS_HISTORY_ROUNDS:])),
             waiting_for=self._waiting_for()[:2000],
-            # A gateway's device count may still name members that it waited for when the round closed.
+            # Pass round 0 once the round has closed, because device counts may still name the members that it awaited.
             missing=self.fleet.missing(number if machine.state is State.COLLECTING else 0, machine.waits_until()),
             next_round=machine.next_round,
             made=machine.versions_made,
@@ -111,14 +111,14 @@ class StatusPublisher:
         return "; ".join(filter(None, reasons))
 
     def _may_lack_labels(self) -> bool:
-        """Return whether devices have no examples for a classifier of readings. They do not report the cause."""
+        """Return whether devices may lack labels for a time series classifier. They do not report the exact cause."""
         latest = self.versions.latest
         if latest is None or self.fleet.problems().keys().isdisjoint((DataProblem.MISSING, DataProblem.UNFIT)):
             return False
         try:
             card = self.versions.card(latest)
         except (ConfigError, StorageError):
-            # Planning a round reports this. The status must still be published.
+            # The round planner reports this error. The status must still be published.
             return False
         return card.series is not None and card.classes > 0
 
@@ -144,7 +144,7 @@ def published_row(record: RoundRecord) -> Table:
 
 
 def how_to_continue(machine: CoordinatorMachine) -> str:
-    """Return the command that continues paused rounds; empty where they are not paused."""
+    """Return the command that continues paused rounds; empty if they are not paused."""
     if machine.run.desired_state is not DesiredState.PAUSE:
         return ""
     if not machine.has_rounds_left:

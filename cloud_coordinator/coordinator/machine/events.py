@@ -50,9 +50,10 @@ class MeasurementRequested:
     """An operator or an observer requests one round without training. It will be the next round to open.
 
     Attributes:
-        subject: What the devices measure. Its ``kind`` is that of the round's purpose.
-        fraction, labels: Which devices take part.
-        watch: Whether drift detection asked. If so, the latest version is a release candidate.
+        subject: What the devices measure. Its ``kind`` selects the round's purpose.
+        fraction: The probability that each device is selected.
+        labels: The labels that a device must have to take part.
+        watch: Whether the round was requested for drift detection. If so, the latest version is a release candidate.
         compares: Whether devices also score the active release.
     """
 
@@ -71,14 +72,14 @@ class MeasurementRequested:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRequest:
-    """The operator's request: whether rounds run, and with which settings. Durable.
+    """The operator's request: whether rounds run, and with which settings. It is stored in the database.
 
     Attributes:
         desired_state: The state that the operator asked for.
         config: The configuration of the rounds.
         first_round: The first round that counts toward ``config.rounds``.
         problem: Why the last attempt to open a round or produce its version failed, or empty.
-        revoked: Certificates that were revoked since ``config.start_when`` was set.
+        revoked: The number of certificates that were revoked since ``config.start_when`` was set.
         diverged: Whether rounds are paused because the model diverged.
         measurement: The requested round that is open or comes next, or None.
         best: The best score of the run so far. It is kept only for early stopping.
@@ -106,10 +107,10 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class ModelStored:
-    """A version was stored outside a round: the first one, an operator's, or a rollback.
+    """A version was stored outside a round: the first model, one that an operator published, or a rollback.
 
     Attributes:
-        version: Its number.
+        version: The version number.
         rollback: Whether it restores an older version. If so, rounds wait for an operator.
     """
 
@@ -123,15 +124,15 @@ class FleetChanged:
 
     Attributes:
         gateways: Direct gateways that are ready.
-        sleeping: Direct gateways that a timer will start again.
+        sleeping: Direct gateways that have stopped, and that a timer will restart.
         stopped: Direct gateways that are revoked or not ready.
         shut_down: Direct gateways that were shut down between rounds, perhaps for an upgrade.
-        devices: Number of devices that are ready or asleep, in all their subtrees.
+        devices: Number of devices that are ready or asleep, in the whole fleet.
         resting: Number of devices that are connected, but whose ``[ready]`` conditions are not met.
         lost: Number of devices whose connection broke.
         known: Number of devices in any state, including those of disconnected gateways.
         tiers: Largest number of gateways between a device and the coordinator.
-        ahead: Whether the fleet may be ahead of the database, so that no round may open.
+        ahead: Whether the fleet may be ahead of the database. If so, no round may open.
     """
 
     gateways: frozenset[str]
@@ -153,7 +154,7 @@ class FleetChanged:
 
 @dataclass(frozen=True, slots=True)
 class RoundsSkipped:
-    """The fleet has run rounds up to ``last`` that the database lacked; the gap is stored."""
+    """The fleet has run rounds up to ``last`` that the database lacked. They are now recorded as lost."""
 
     last: int
 
@@ -228,7 +229,7 @@ class StepStored:
     """The round's version is stored.
 
     Attributes:
-        version: Its number.
+        version: The version number.
         score: The score to compare with the target, or None if nothing was measured.
         evaluate_if_last: Whether an evaluation round follows if this version ends the run.
     """
@@ -308,7 +309,7 @@ class StoreCommit:
     Attributes:
         proposal: The proposal that it answers.
         members: The updates that count.
-        excluded: Why each of the others does not, by its hash in hex.
+        excluded: Why each other update is left out, by its header hash in hex.
     """
 
     proposal: ProposalVerified

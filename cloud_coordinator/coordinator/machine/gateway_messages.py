@@ -16,15 +16,15 @@ class UpdateHeader:
     """One verified header of an update.
 
     Attributes:
-        device, site, owner: The sender, as its certificate specifies.
+        device, site, owner: The sender's id, site and owner, from its certificate.
         message_id: The message id of the update.
         header: Hash of the header.
-        size: Bytes of the update as it was sent.
+        size: The size of the update as sent, in bytes.
         signed_at: When the device signed it, in unix milliseconds by its clock; 0 from a device without a clock.
-            The time for which the device was off or resting in the round is subtracted.
+            Any time that the device spent off or resting during the round is subtracted.
         usage: The resource usage that the device reports, or None.
-        seed: Hash of its mask seed, in secure mode; never stored.
-        serial: The serial number of its certificate; never stored.
+        seed: Hash of the update's mask seed, in secure mode; never stored.
+        serial: The serial number of the device's certificate; never stored.
     """
 
     device: str
@@ -50,17 +50,18 @@ class MessageReference:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProposalVerified:
-    """A gateway's proposal, each of its headers verified.
+    """A gateway's proposal, after each update header in it was verified.
 
     Attributes:
-        message: The proposal.
+        message: Identifies the proposal.
         signed: The proposal, byte for byte as received.
-        plan: The plan that it names.
+        plan: The hash of the plan that the proposal answers.
         members: The valid headers, in the proposal's order.
         excluded: The reason for each bad header, by its hash in hex.
-        sites: The site of each invalid header that its leaf gateway could not have detected, by its hash in hex.
-        declined, rejected: The subtree's counts, by reason.
-        processor: The processor milliseconds of the subtree's gateways, by site.
+        sites: The site of each rejected header, by its hash in hex. It includes only faults that a leaf gateway cannot
+            detect.
+        declined, rejected: The number of declines and of rejected updates below the gateway, by reason.
+        processor: The CPU time of the gateway and all gateways below it in milliseconds, by site.
         keys: The key of each good header's mask, by the header's hash, in secure mode; never stored.
     """
 
@@ -78,16 +79,16 @@ class ProposalVerified:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RevealVerified:
-    """A gateway's reveal, its sum unmasked and checked.
+    """A gateway's reveal, after its sum was unmasked and checked.
 
     Attributes:
-        message: The reveal.
-        plan, commit: The hashes that it names.
-        count: Number of contributors that it claims.
-        sum: Its sum, or None unless that is valid.
-        stored: The sum as bytes, which are read again after a restart.
-        failed: The `RejectReason` for which it does not count, or empty if it does.
-        rejection: Whether the gateway rejected its commit. That is allowed, so its receipt is positive.
+        message: Identifies the reveal.
+        plan, commit: The hashes of the plan and the commit that the reveal answers.
+        count: Number of contributors that the gateway claims.
+        sum: The partial sum, or None if there is no valid one.
+        stored: The encoded sum, which is stored so that it survives a restart.
+        failed: Why the reveal does not count, as a `RejectReason`, or empty if it counts.
+        rejection: Whether the gateway rejected its commit. That is allowed, so the receipt accepts the reveal.
     """
 
     message: MessageReference

@@ -19,7 +19,7 @@ from fleetfed.shared.wire.masking import may_leave_out
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SiteRules:
-    """Rules for the members of each site in secure mode; the leaf gateway applies the same ones before it reveals.
+    """The rules for each site's cohort in secure mode. The leaf gateway applies the same rules before it reveals.
 
     Attributes:
         minimum_cohort: The minimum number of members.
@@ -33,8 +33,8 @@ class SiteRules:
         """Return why a site's members cannot be committed; None if they can.
 
         Args:
-            members: The candidates.
-            left_out: Number of updates that the site proposed beyond these.
+            members: The site's updates that would be committed.
+            left_out: Number of the site's other proposed updates, which were excluded.
         """
         if len(members) < self.minimum_cohort:
             return RejectReason.BELOW_MINIMUM
@@ -53,8 +53,8 @@ class Exchange:
         proposal: Header hash of the proposal that was committed.
         members: Number of committed updates.
         commit: Header hash of the commit, or None until it is stored.
-        reveal: Header hash of the partial, or None until it is stored.
-        contributors: Members that the stored partial holds.
+        reveal: Header hash of the reveal, or None until it is stored.
+        contributors: Number of updates in the stored partial sum.
     """
 
     proposal: Digest
@@ -74,22 +74,22 @@ class Round:
 
     - Each gateway gets one commit. The first proposal counts, and a repeat of it gets the same answer.
     - A device is in the round only once across all gateways. The first proposal that names it wins.
-    - A reveal must answer its gateway's commit, and count exactly its members unless none of it counts.
+    - A reveal must answer its gateway's commit. Unless it has failed, it must count exactly the committed updates.
     - A gateway's part is pending until it has revealed, or until its commit has no members. A gateway that reconnects
-      mid-round is awaited while connected, since it takes the retained plan and issues receipts for it.
+      mid-round is awaited while connected, because it receives the retained plan and accepts updates for it.
     - In secure mode (`SiteRules`) no mask seed is in the round twice. A site is committed only if it has enough members
-      and owners, and few of its updates are left out. Its gateway must reject any other commit.
+      and owners, and few of its updates are left out. The site's gateway must reject a commit that breaks these rules.
 
     Args:
         number: The number of the round.
         plan: Header hash of its plan.
-        opened: When it began.
-        expires: When it closes, even if gateways are missing.
+        opened: When the round opened, in unix milliseconds.
+        expires: When the round closes even if gateways are missing, in unix milliseconds.
         minimum: The minimum number of contributors for a version.
         cohort_cap: The maximum number of contributors per gateway.
         awaited: Gateways to wait for.
         rules: The rules of each site, in secure mode.
-        trains: Whether it belongs to the run, and can make a version.
+        trains: Whether this is a training round, which can produce a version.
     """
 
     def __init__(
@@ -173,7 +173,7 @@ class Round:
                 message_ids.add(member.message_id)
                 seeds.add(member.seed)
                 members.append(member)
-        # A header that a proposal lists twice is a member, so its repetition must not mark it as left out.
+        # If a proposal lists a header twice, the first copy is committed, so the header must not count as left out.
         for member in members:
             excluded.pop(member.header.hex(), None)
         members = self._apply_site_rules(event, members, excluded)

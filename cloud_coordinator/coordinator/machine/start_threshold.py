@@ -14,30 +14,30 @@ class DeviceRequirement:
     """The number of devices that a round needs, minus those that have been offline for `RECONNECT_GRACE_MS`."""
 
     def __init__(self) -> None:
-        self._known = 0
-        self._max_known = 0
-        self._excused = 0
-        self._since: Milliseconds | None = None
+        self._known_count = 0
+        self._max_known_count = 0
+        self._excused_count = 0
+        self._grace_started_at: Milliseconds | None = None
 
     def update(self, *, known: int, present: int, now: Milliseconds) -> None:
         """Update the counts.
 
         Args:
             known: Number of devices that the gateways know.
-            present: Number of these that are ready, asleep or resting.
+            present: Number of known devices that are ready, asleep or resting.
             now: The current time, in unix milliseconds.
         """
-        self._known = known
-        self._max_known = max(self._max_known, known)
-        away = max(0, self._max_known - present)
-        if away <= self._excused:
-            self._excused = away
-            self._since = None
-        elif self._since is None or now < self._since:
-            self._since = now
-        elif now >= self._since + RECONNECT_GRACE_MS:
-            self._excused = away
-            self._since = None
+        self._known_count = known
+        self._max_known_count = max(self._max_known_count, known)
+        away = max(0, self._max_known_count - present)
+        if away <= self._excused_count:
+            self._excused_count = away
+            self._grace_started_at = None
+        elif self._grace_started_at is None or now < self._grace_started_at:
+            self._grace_started_at = now
+        elif now >= self._grace_started_at + RECONNECT_GRACE_MS:
+            self._excused_count = away
+            self._grace_started_at = None
 
     def needed(self, start_when: int, *, revoked: int = 0) -> int:
         """Return how many devices must be ready or asleep.
@@ -47,15 +47,15 @@ class DeviceRequirement:
 
         Args:
             start_when: The setting `start_when`.
-            revoked: Certificates that were revoked since it was set.
+            revoked: Number of certificates that were revoked since `start_when` was set.
         """
         # Revoked devices disappear from the known ones as well, and must not be subtracted twice.
-        forgotten = min(revoked, self._max_known - self._known)
-        known = self._max_known - forgotten
-        excused = max(0, self._excused - forgotten)
+        forgotten = min(revoked, self._max_known_count - self._known_count)
+        known = self._max_known_count - forgotten
+        excused = max(0, self._excused_count - forgotten)
         remaining = max(start_when - revoked, min(start_when, known))
         return max(1, remaining - excused, min(remaining, known - excused))
 
     def next_deadline(self) -> Milliseconds | None:
         """Return when the requirement drops because devices are offline, in unix milliseconds, or None."""
-        return None if self._since is None else self._since + RECONNECT_GRACE_MS
+        return None if self._grace_started_at is None else self._grace_started_at + RECONNECT_GRACE_MS

@@ -1,7 +1,7 @@
 """The coordinator's state machine, which makes every decision about rounds without a clock, randomness or I/O.
 
-`executor` executes what `CoordinatorMachine` decides. A measurement goes through the same states (`State`) from
-waiting to stepping, and then leaves the run unchanged.
+`executor` executes what `CoordinatorMachine` decides. A round without training (a *measurement*) passes through the
+same states (`State`), from waiting to stepping, but leaves the run unchanged.
 
 The operator's request (`RunRequest`) is durable, and so is everything in `Round`. The state follows from both. A
 restart therefore needs only the database: create `CoordinatorMachine` from it, then handle `Started`.
@@ -78,8 +78,8 @@ _MAX_CLOCK_SETBACK_MS: Final = 60_000
 """An open round is aborted if the clock is set back to more than this before its start."""
 
 _GATEWAY_SETTLE_MS: Final = 250
-"""The wait after a gateway connects for the first time. After a start, gateways connect one by one. A round that opened
-with the first would be over before the second connects."""
+"""How long to delay the next round after a gateway first connects. Gateways connect one by one after a start, so an
+immediate round could be over before the second gateway connects."""
 
 
 _STATES_BETWEEN_ROUNDS: Final = (State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED)
@@ -92,15 +92,15 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         run: The operator's request.
         has_model: Whether there is a version.
         last_round: Number of the last round, 0 for none.
-        versions_made: Versions that this run's rounds have made.
-        score: The score of the last of them, or None if it was not measured.
+        versions_made: Number of versions that this run has produced.
+        score: The score of this run's latest version, or None if it was not measured.
         round_: The open round.
         closed: When the last round of this run ended, in unix milliseconds, or 0.
         policy: Returns the active policy.
 
     Attributes:
         measurement_requested: When the last measurement was asked for, in unix milliseconds, or 0.
-        measurement_rejected: Why it could not be opened, or empty if it could.
+        measurement_rejected: Why the last measurement's round could not be opened, or empty if it could.
     """
 
     NAME = "coordinator"
@@ -139,10 +139,10 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._has_model = has_model
         self._score = score
         self._policy = policy
-        self._not_before = closed + round(run.config.interval * 1000) if closed else 0
+        self._next_round_not_before = closed + round(run.config.interval * 1000) if closed else 0
         self._waiting_since = closed
         self._failures = 0
-        self._timeouts = 0
+        self._timed_out_round_count = 0
         self._seen_gateways: frozenset[str] = frozenset()
         super().__init__(State.COLLECTING if round_ is not None else self._idle_state())
 
@@ -156,7 +156,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     @property
     def failures(self) -> int:
-        """Rounds without a version since the last version of this run."""
+        """The number of failed rounds since the last version of this run."""
         return self._failures
 
     @property
@@ -170,9 +170,9 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _opens_at(self) -> Milliseconds:
         """The earliest time of the next round; a measurement does not wait for the interval."""
         return (
-            min(self._not_before, self._waiting_since + _GATEWAY_SETTLE_MS)
+            min(self._next_round_not_before, self._waiting_since + _GATEWAY_SETTLE_MS)
             if self.run.measurement
-            else self._not_before
+            else self._next_round_not_before
         )
 
     @property
@@ -205,7 +205,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def devices_needed(self) -> int:
         """Number of devices that must be ready or asleep before a round opens.
 
-        Together with the devices that may return, they must be enough for a version.
+        These devices, plus the resting and lost ones that may return, must be enough to produce a version.
         """
         config = self.run.config
         fleet = self.fleet
@@ -329,7 +329,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         return State.FINISHED if self._is_finished else State.WAITING
 
     def _update_requirement(self, now: Milliseconds) -> None:
-        # Rounds wait for resting devices: `start_when` can specify how many must have new examples, for instance.
+        # Resting devices do not lower the requirement, so that `start_when` can wait for devices with new examples.
         fleet = self.fleet
         self._requirement.update(known=fleet.known, present=fleet.devices + fleet.resting, now=now)
 
@@ -354,7 +354,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         return [*stored, OpenRound(number=self.last_round, config=config, awaited=self._invited(), request=request)]
 
     def _follow_policy(self) -> list[Instruction]:
-        """Raise the settings before a round. An open round keeps its own, because a restart restores it from them."""
+        """Tighten the settings to meet the policy, but only between rounds: an open round is restored from them."""
         if self.state is not State.WAITING:
             return []
         config = self.run.config.raised_to(self._policy())
@@ -375,13 +375,13 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _adjust_for_clock_change(self, now: Milliseconds) -> None:
         """Keep the remaining wait instead of the absolute time if the clock was set back."""
         if now < self._waiting_since:
-            self._not_before = now + self._not_before - self._waiting_since
+            self._next_round_not_before = now + self._next_round_not_before - self._waiting_since
             self._waiting_since = now
 
     def _retry_soon(self, now: Milliseconds) -> None:
         """Open the next round without delay: the operator may have fixed the cause of the last failures."""
-        self._failures = self._timeouts = 0
-        self._not_before = min(self._not_before, now + _GATEWAY_SETTLE_MS)
+        self._failures = self._timed_out_round_count = 0
+        self._next_round_not_before = min(self._next_round_not_before, now + _GATEWAY_SETTLE_MS)
         self._waiting_since = now
 
     def _schedule_next(self, now: Milliseconds, seconds: float) -> list[Instruction]:
@@ -389,7 +389,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         wait_ms = round(seconds * 1000)
         if self._failures:
             wait_ms = max(wait_ms, min(_INITIAL_RETRY_DELAY_MS << min(self._failures - 1, 10), _MAX_RETRY_DELAY_MS))
-        self._not_before = now + wait_ms
+        self._next_round_not_before = now + wait_ms
         self._waiting_since = now
         return self._idle(now)
 
@@ -407,15 +407,18 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         for gateway in event.gateways - self.fleet.gateways:
             self._absences.member_returned(gateway)
         if self._failures and event.devices > self.fleet.devices:
-            # More devices may be what the last attempts lacked. No interval follows a round that did not open.
+            # The last rounds may have failed for lack of devices, so retry sooner. The configured interval does not
+            # apply after a round that did not open.
             interval_ms = 0 if self.run.problem else round(1000 * self.run.config.interval)
-            self._not_before = min(self._not_before, self._waiting_since + max(interval_ms, _INITIAL_RETRY_DELAY_MS))
+            self._next_round_not_before = min(
+                self._next_round_not_before, self._waiting_since + max(interval_ms, _INITIAL_RETRY_DELAY_MS)
+            )
         self.fleet = event
         self._update_requirement(now)
         self._adjust_for_clock_change(now)
         if not event.gateways <= self._seen_gateways:
             self._seen_gateways |= event.gateways
-            self._not_before = max(self._not_before, now + _GATEWAY_SETTLE_MS)
+            self._next_round_not_before = max(self._next_round_not_before, now + _GATEWAY_SETTLE_MS)
             self._waiting_since = now
         if self.state is State.COLLECTING and self.round is not None:
             self.round.awaited -= event.stopped - self.round.exchanges.keys()
@@ -456,7 +459,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _start_run(self, config: RoundConfig, now: Milliseconds) -> list[Instruction]:
         assert self.round is None
         previous_config = self.run.config
-        # The same start_when as before still counts the devices that were revoked since it was set.
+        # If start_when is unchanged, keep subtracting the devices that were revoked since it was set.
         revoked = self.run.revoked if config.start_when == previous_config.start_when else 0
         if (config.training, config.deadline, config.expires) != (
             previous_config.training,
@@ -582,7 +585,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         assert self.round is not None
         self.versions_made += 1
         self._score = event.score
-        self._failures = self._timeouts = 0
+        self._failures = self._timed_out_round_count = 0
         previous_run = self.run
         if self.run.config.early_stopping:
             self.run = replace(self.run, best=self.run.best.after(event.score, event.version))
@@ -592,7 +595,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         return [*stored, PublishModel(), PublishEnd(), *self._schedule_next(now, self.run.config.interval)]
 
     def _end_run(self, now: Milliseconds, *, evaluate: bool) -> None:
-        """Schedule the next run, and an evaluation of the last version before the devices' data change."""
+        """Schedule the next run. With ``evaluate``, also evaluate the last version before the devices' data change."""
         config = self.run.config
         if config.repeat:
             self.run = replace(self.run, repeats_at=now + round(1000 * config.repeat))
@@ -606,10 +609,10 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             self.measurement_requested = now
 
     def _record_absences(self, round_: Round, now: Milliseconds) -> None:
-        """Record which gateways answered and which the round waited for until it expired."""
+        """Record which gateways answered, and which ones kept the round waiting until it expired."""
         silent = round_.pending(self.fleet.gateways)
         answered = round_.exchanges.keys() - silent
-        # If no gateway answered, the coordinator itself may have been cut off, and no gateway held up another.
+        # If no gateway answered, record nothing: the coordinator itself may have been offline.
         if answered:
             missed = self.awaited if now >= round_.expires else set()
             self._absences.record_round(answered=answered, silent=silent, missed=missed)
@@ -624,8 +627,10 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         pause_seconds = 0.0
         if self.round.exchanges and now - self.round.opened >= 1000 * config.deadline:
             # Devices may have trained in vain, so the pause grows with the length of the rounds.
-            pause_seconds = min(config.deadline * (2 ** min(self._timeouts, 20) - 1), _MAX_TIMEOUT_BACKOFF_MS / 1000)
-            self._timeouts += 1
+            pause_seconds = min(
+                config.deadline * (2 ** min(self._timed_out_round_count, 20) - 1), _MAX_TIMEOUT_BACKOFF_MS / 1000
+            )
+            self._timed_out_round_count += 1
         return [
             StoreAbort(number, reason),
             PublishEnd(),
@@ -633,7 +638,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         ]
 
     def _abort_future_round(self, round_: Round, now: Milliseconds) -> list[Instruction]:
-        """Abort a round that was opened before the clock was set back: it would last until that time comes again."""
+        """Abort a round that opened before the clock was set back, because its expiry is now too far away."""
         return self._abort(
             f"clock: the round opened at {format_time(round_.opened)}, but this coordinator's clock now reads "
             f"{format_time(now)}",

@@ -22,12 +22,13 @@ _MAX_DEADLINE_WARNINGS: Final = 5
 
 @dataclass(slots=True)
 class _AnswerTimes:
-    """How long each device of a site takes to answer a round that opens just as it leaves, in milliseconds.
+    """Each device's worst-case time to answer a round, in milliseconds: the round opens just as it goes away.
 
     Attributes:
         working: The number of devices that are ready, and were not late for their last round.
         fixed: The sorted times of the devices that are ready, or have been away for less than their last absence.
-        growing: The sorted times of the overdue devices. They grow with the clock, so add the current time to each.
+        growing: The sorted times of the devices that have been away for longer, minus the current time. The reader adds
+            the current time, so the list stays valid as time passes.
     """
 
     working: int = 0
@@ -38,7 +39,7 @@ class _AnswerTimes:
 def deadline_advice(
     indexes: Iterable[ListIndex], config: RoundConfig, *, failing: bool, now: Milliseconds
 ) -> list[str]:
-    """Return warnings that name a longer deadline, for sites that lack their cohort and for a fleet without versions.
+    """Return warnings that suggest a longer deadline, if a site cannot fill its cohort or the fleet its quorum.
 
     Args:
         indexes: The indexes of the device lists.
@@ -82,7 +83,7 @@ def _seconds_to_collect(updates: int, group: Iterable[_AnswerTimes], now: Millis
 
 
 def _times_by_site(device_list: DeviceList, config: RoundConfig, now: Milliseconds) -> dict[str, _AnswerTimes]:
-    """Return the answer times of the devices that rounds can invite, valid until another one is overdue."""
+    """Return the answer times of the eligible devices. The result is valid until another device becomes overdue."""
     deadline_ms = round(1000 * config.deadline)
     sites: defaultdict[str, _AnswerTimes] = defaultdict(_AnswerTimes)
     for device in device_list.devices:
@@ -96,7 +97,7 @@ def _times_by_site(device_list: DeviceList, config: RoundConfig, now: Millisecon
         if not is_ready and now - device.since >= device.absence:
             times.growing.append(device.work_time - device.since)
         elif is_ready and _is_late(device) and usual_ms <= deadline_ms:
-            # A device whose work is always canceled cannot measure it.
+            # A device that never finishes in time cannot measure how long it needs, so assume twice the deadline.
             times.fixed.append(2 * deadline_ms)
         else:
             times.fixed.append(usual_ms)

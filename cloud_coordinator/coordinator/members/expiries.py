@@ -1,4 +1,4 @@
-"""Warn of limited certificates and external CAs that expire soon.
+"""Warn about time-limited certificates and external CAs that expire soon.
 
 The coordinator never sees most certificates, so `fleetfed keys publish` sends their dates from the key directory.
 """

@@ -26,19 +26,19 @@ _MAX_GATEWAY_TIERS: Final = 8
 _PRESENT_STATES: Final = frozenset({MemberState.READY, MemberState.SLEEPING})
 
 MAX_TRACKED_GATEWAYS: Final = 10_000
-"""Presence is unsigned, so anybody with access could invent any number of direct gateways."""
+"""This bounds memory use: presence is unsigned, so anybody with broker access could invent gateways."""
 MAX_TRACKED_DEVICES: Final = 200_000
 """Each device that is tracked by name takes about 700 bytes."""
 
 _MIN_CLOCKS_TO_OUTVOTE: Final = 3
-"""With fewer members, the coordinator's clock is not questioned."""
+"""With fewer members, there is no warning that the coordinator's clock is wrong."""
 _CLOCK_TOLERANCE_MS: Final = 60_000
 """Clocks that differ by at most this much are considered to agree."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """The number of devices that have answered a round, and of those that are expected to."""
+    """How many devices have answered a round, and how many are expected to answer."""
 
     round: int = 0
     accepted: int = 0
@@ -49,10 +49,11 @@ class KnownFleet:
     """The last presence, device count and device list of each direct gateway.
 
     Attributes:
-        indexes: The index of each device list. A status must use these instead of `lists`.
-        progress: The highest progress that gateways reported for the last round. They reset it when the round ends.
-        owners: The owner of each device that has sent an update since the coordinator started, or empty unless rounds
-            need several owners.
+        indexes: The index of each device list. Status reports use the indexes, because scanning `lists` is slow.
+        progress: The highest progress that gateways reported for the last round. The maximum is kept, because gateways
+            reset their counts when the round ends.
+        owners: The owner of each device that has sent an update since the coordinator started. It is filled only if
+            rounds need several owners.
         owner_changes: How often each gateway's updates have changed `owners`.
     """
 
@@ -163,7 +164,7 @@ class KnownFleet:
                 resting += count.resting
                 lost += count.lost
 
-        # Gateways can claim more than the fields on the wire hold.
+        # Clamp the totals, because gateways can claim counts that overflow the wire format's fields.
         return FleetChanged(
             gateways=frozenset(gateways[MemberState.READY]),
             sleeping=frozenset(gateways[MemberState.SLEEPING]),
@@ -200,7 +201,7 @@ class KnownFleet:
         )
 
     def too_old_gateways(self) -> str:
-        """Return a warning if direct gateways do not know a field that they must understand."""
+        """Return a warning if direct gateways are too old to understand a required field."""
         names = sorted(
             name for name, presence in self.presences.items() if presence.too_old and name not in self._expelled
         )
@@ -211,7 +212,7 @@ class KnownFleet:
         """Return a warning if most gateways serve a later version than this database has.
 
         Args:
-            version: The latest one in the database.
+            version: The latest model version in the database.
         """
         served = sorted(
             device_count.model_version
@@ -240,8 +241,9 @@ class KnownFleet:
         """Return some of the members that have not answered the round.
 
         Args:
-            round: Its number, or 0 if none is open, which returns the absent members only.
-            gateways: The direct gateways among them, and until when the round waits for each, or 0 for not at all.
+            round: The round number, or 0 if no round is open. With 0, only absent members are returned.
+            gateways: Maps each direct gateway that has not answered to the time until which the round waits for it, or
+                to 0 if it is not awaited.
         """
         lost = (name for name in self.presences if self.state(name) is MemberState.LOST)
         direct = [
@@ -280,12 +282,12 @@ class KnownFleet:
     def expected_responses(self, plan: Plan, plan_hash: Digest, quarantined: Container[str] = ()) -> float:
         """Return how many of the devices that the gateways will invite to a round are likely to answer.
 
-        These are the ready devices that did not miss the last rounds. If they are too few for any draw, all available
-        devices count. Unlisted devices are estimated.
+        These are the ready devices that did not miss the last rounds. If they are too few for a quorum, or a site needs
+        a cohort, all available devices count. The number of unlisted devices that answer is estimated.
         """
         candidates, unlisted = self.available(plan.deadline - plan.opened, plan.opened)
         absent = frozenset[str]().union(*map(self.absent, self.device_counts))
-        # Secure rounds wait for the cohort that they invite. In plain rounds, devices with other labels decline.
+        # Only secure rounds select by label. In plain rounds, devices with other labels answer by declining.
         labels = plan.eligibility.labels.items() if plan.fewest_per_site > 1 else frozenset[tuple[str, str]]()
         candidates = [
             device for device in candidates if device.id not in quarantined and labels <= device.labels.items()
@@ -295,7 +297,7 @@ class KnownFleet:
         for device in (
             candidates if plan.fewest_per_site > 1 or len(likely) + unlisted < plan.quorum.minimum else likely
         ):
-            # Only gateways judge owners, because they notice when a device's certificate is replaced.
+            # Treat each device as its own owner. Only gateways check owners, as they notice replaced certificates.
             sites[device.site][device.state is not MemberState.READY][device.id] = device.id
         count = unlisted * plan.eligibility.fraction
         for site, (ready, others) in sites.items():
@@ -323,14 +325,14 @@ class KnownFleet:
         return next(((gateway, device) for gateway, device in listed if device.id == name), None)
 
     def sites_of_others(self, gateway: str) -> frozenset[str]:
-        """Return the sites that, by their certificates, the other connected direct gateways serve."""
+        """Return the sites that the other connected direct gateways serve, according to their certificates."""
         served = {count.site for name, count in self.device_counts.items() if self.state(name) is MemberState.READY}
         if (own_count := self.device_counts.get(gateway)) is not None:
             served.discard(own_count.site)
         return frozenset(served)
 
     def present_elsewhere(self, gateway: str, devices: Collection[str]) -> set[str]:
-        """Return those of ``devices`` that are ready or asleep below another connected direct gateway."""
+        """Return the subset of ``devices`` that are ready or asleep below another connected direct gateway."""
         device_ids = set(devices)
         present = set[str]()
         for name, listed in self.lists.items():
@@ -353,7 +355,7 @@ def is_available(device: DeviceSummary, deadline_ms: float, now: Milliseconds) -
 
 
 def _total(counts: Iterable[int]) -> int:
-    """Return the sum of counts that gateways claim, limited to what its field on the wire can hold."""
+    """Return the sum of counts that gateways claim, clamped to the range of the wire format's field."""
     return min(sum(counts), limits.MAX_TALLY)
 
 

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class ListIndex:
-    """The facts about one gateway's device list. They are discarded with that list.
+    """Precomputed data about one gateway's device list. A new list gets a new index.
 
     Attributes:
         problems: The number of devices that are not ready, by reason.
@@ -32,7 +32,7 @@ class ListIndex:
         self._expected_returns = sorted(device.since + device.absence for device in away)
 
     def away_since(self, time_ms: float) -> int:
-        """Return how many devices have not been ready since ``time_ms`` (unix time) or earlier."""
+        """Return how many devices stopped being ready at or before ``time_ms``, in unix milliseconds."""
         return bisect_right(self._departures, time_ms)
 
     def overdue(self, now: Milliseconds) -> int:

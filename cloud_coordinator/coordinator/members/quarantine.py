@@ -1,8 +1,9 @@
 """Quarantine devices whose updates were repeatedly outliers. Pure.
 
 Each proposal reports the outliers that its gateway left out. A device is quarantined if it was an outlier in
-too many of its recent rounds. Later plans name it, so it does not train, its gateway does not wait for it,
-and nothing that it sends counts. A quarantine does not expire. An operator must inspect and unquarantine the device.
+too many of its recent rounds. Later plans list it as quarantined, so it does not train, its gateway does not wait for
+it, and nothing that it sends counts. A quarantine does not expire. An operator must inspect and unquarantine the
+device.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class QuarantinedDevice:
 
     Attributes:
         reason: The reason, as operators see it.
-        since: Unix milliseconds.
+        since: When the quarantine began, in unix milliseconds.
         round: The round after which it was quarantined.
         by: The operator, or empty for an automatic quarantine.
     """
@@ -49,7 +50,7 @@ class QuarantinedDevice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quarantine:
-    """All recorded outliers and all quarantined devices; durable together with the round that reported them.
+    """The strikes and the quarantined devices. Changes are stored in the transaction of the round that caused them.
 
     Attributes:
         strikes: The last strikes of each device, oldest first.
@@ -96,7 +97,7 @@ class Quarantine:
         return replace(self, quarantined={**self.quarantined, device: entry})
 
     def add_bad_seals(self, devices: Iterable[str], *, round: int, now: Milliseconds, limit: int) -> Quarantine:
-        """Return the quarantine with devices whose sealed keys do not open: one such strike is enough."""
+        """Quarantine the devices whose sealed seeds cannot be decrypted, after one offense, unless ``limit`` is 0."""
         entry = QuarantinedDevice(reason=_BAD_SEAL_MESSAGE, since=now, round=round)
         updated = self
         for device in sorted(set(devices) - self.quarantined.keys()) if limit else ():

@@ -1,4 +1,4 @@
-"""Persist the quarantine. All tasks share the quarantined devices, and each has its own strikes."""
+"""Persist the quarantine. All tasks share the quarantined devices, but each task has its own strikes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fleetfed.shared.wire import codec
 _log = logging.getLogger(__name__)
 
 _STRIKES_DOCUMENT: Final = "strikes"
-"""Each task stores its own."""
+"""Each task stores its own strikes under this name."""
 
 
 class _Document:

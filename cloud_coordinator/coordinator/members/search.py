@@ -4,11 +4,11 @@ An invalid sum does not show who spoiled it, and a round reveals only one sum. S
 
 1. Some devices are left out. If the sum fails without them, they return and others are left out.
 2. Once a sum is valid, half of those devices return on trial. They stay if the sums stay valid. Otherwise they are left
-   out again, and are tried in halves.
-3. A device that cannot be narrowed down further is a suspect. It gets another trial after `RETRY_AFTER_VALID_SUMS`
-valid sums.
+   out again and split in half, and each half gets its own trial.
+3. If the trial of a single unit (usually one device) fails, that unit is a suspect. It gets another trial after
+   `RETRY_AFTER_VALID_SUMS` valid sums.
 
-A suspect is not proven guilty: a gateway can spoil exactly the sums that contain it.
+A suspect is not proven guilty: a gateway can frame a device by spoiling exactly the sums that include it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RETRY_AFTER_VALID_SUMS: Final = 20
 """After this many further valid sums, suspects return on trial, or a search without suspects ends."""
 _MAX_TRIAL_SUMS: Final = 16
 _MAX_LEFT_OUT_DEVICES: Final = limits.MAX_QUARANTINED_DEVICES // 2
-"""A plan names the devices on its quarantine list, which has a limited length."""
+"""Devices that are left out go on the plan's quarantine list, whose length is limited."""
 
 Unit = tuple[str, ...]
 """Devices that are left out together: one device, or all devices of a site that cannot spare one."""
@@ -61,9 +61,9 @@ class Roster:
         return {whole_site_units.get(device, (device,)) for device in devices}
 
     def spare(self, units: Iterable[Unit]) -> Group:
-        """Return those units, in order, that can be left out together.
+        """Return the units that can be left out together, chosen greedily in the given order.
 
-        Each site keeps its cohort and its owners, or is left out whole while another site remains.
+        Each site must keep enough devices and owners. A whole site may be left out only if another site remains.
         """
         sites: defaultdict[str, Counter[str]] = defaultdict(Counter)
         for site, owner in self.devices.values():
@@ -87,11 +87,12 @@ class Search:
 
     Attributes:
         groups: Units that wait for their trial. The first group is next.
-        suspects: Units that stay out.
-        valid: Valid sums since the last invalid one.
-        passed: Valid sums in the current trial, or since the last trial.
-        trial_length: Valid sums that a trial needs. It grows if the fault does not show in every round.
-        sweep: How often every device has had its turn to be left out.
+        suspects: Units that failed their trial, and remain left out.
+        valid: The number of valid sums since the last invalid one.
+        passed: The number of valid sums in the current trial, or since the last trial.
+        trial_length: The number of valid sums needed to pass a trial. It grows if the fault does not show in every
+            round.
+        sweep: The number of completed sweeps. A sweep gives every device one turn at being left out.
         tried: Devices that have had their turn in this sweep.
     """
 
@@ -113,7 +114,7 @@ class Search:
         return self.valid >= min(self.trial_length << len(self.suspects), _MAX_TRIAL_SUMS)
 
     def left_out(self, roster: Roster) -> list[str]:
-        """Return the devices that the next round leaves out. A site that has shrunk gets back those that it needs."""
+        """Return the devices that the next round leaves out. A site that has shrunk keeps enough for its cohort."""
         waiting = self.groups[1:] if self._is_trying else self.groups
         return list(chain(*roster.spare(chain(self.suspects, *waiting))))
 
@@ -162,7 +163,8 @@ class Search:
         def sort_key(unit: Unit) -> tuple[bool, bytes, Unit]:
             return unit[0] in tried, digest(f"{sweep} {unit[0]}".encode()) if sweep else b"", unit
 
-        # One sweep finds one faulty device. Several must be out at once, so later sweeps shuffle and leave out more.
+        # The first sweep finds a single faulty device. Several faulty devices must be left out at the same time, so
+        # later sweeps shuffle the order and leave out more.
         max_units = min(len(units) - len(units) // (2 + sweep), _MAX_LEFT_OUT_DEVICES)
         chosen = roster.spare(sorted(units, key=sort_key))[:max_units]
         if not chosen:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 
 class SortedLists:
-    """The integers of several sorted lists, which are not copied."""
+    """A view of several sorted lists of integers as one sorted list. The lists are not copied."""
 
     def __init__(self) -> None:
         self._lists: list[tuple[Sequence[int], int]] = []

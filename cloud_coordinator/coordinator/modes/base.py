@@ -1,4 +1,4 @@
-"""The interface of a mode. It has no default for anything that protects an update."""
+"""The interface of a mode. Methods that protect updates are abstract, so that no mode can omit one by accident."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ class RoundUpdates(ABC):
 
     Args:
         plan: The signed plan.
-        plan_hash: Its header hash, which identifies the round.
-        ring: Its arithmetic.
-        secret: The secret of the round, or None once that is over.
+        plan_hash: The plan's header hash, which identifies the round.
+        ring: The integer arithmetic in which updates are summed.
+        secret: The secret of the round, or None once the round is over.
         workers: The workers of the round.
     """
 
@@ -92,7 +92,7 @@ class RoundUpdates(ABC):
         snapshot = verifier.snapshot()
         task = partial(verify_proposal, signed, message, current=self.header_rules(), verifier=snapshot, now=now)
         proposal = await self.workers.run(task, seconds=header.fields.raw_size * _VERIFY_SECONDS_PER_BYTE)
-        # Commands were executed in the meantime, and any certificates that they revoked must not be committed.
+        # Commands may have run in the meantime, so check the authorities and the revocations again.
         if snapshot.authorities != verifier.authorities:
             raise RemoteProtocolError(
                 RejectReason.OVERLOADED, "the authorities changed while the proposal was verified"
@@ -102,7 +102,7 @@ class RoundUpdates(ABC):
 
     @abstractmethod
     def on_commit(self, proposal: ProposalVerified) -> None:
-        """Keep in memory what the reveal needs from a proposal that was committed."""
+        """Keep the parts of a committed proposal that are needed to process its reveal."""
 
     @abstractmethod
     def max_reveal(self, gateway: str) -> int:
@@ -134,7 +134,7 @@ class RoundUpdates(ABC):
 
     @abstractmethod
     def votes(self, sums: RoundSum) -> tuple[MetaSum, ...] | None:
-        """Return the reports of each sum that one device can falsify, or None if gateways checked every update."""
+        """Return each masked sum's reports, which one device can falsify. Return None if gateways checked updates."""
 
     @abstractmethod
     def outliers(self, exchanges: Sequence[ExchangeRecord]) -> dict[str, tuple[float, str]]:

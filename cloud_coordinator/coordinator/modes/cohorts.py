@@ -22,7 +22,7 @@ from fleetfed.shared.wire.messages import MemberState, Mode, ShortSite
 _AVAILABLE_STATE: Final = "here"
 _QUARANTINED_STATE: Final = "quarantined"
 _MAX_NAMED_DEVICES_PER_SITE: Final = 5
-"""Any further quarantined devices of a site are only counted."""
+"""A warning names at most this many quarantined devices per site, and only counts the rest."""
 _AVAILABILITY_CHECK_INTERVAL_MS: Final = 10_000
 """The interval between checks for devices that have stayed away too long to be available."""
 
@@ -32,7 +32,7 @@ def find_short_sites(
 ) -> tuple[ShortSite, ...]:
     """Return the sites whose updates will probably not count. Those with quarantined devices come first.
 
-    Sites of a gateway with more devices than it can list are not checked.
+    A gateway's sites are not checked if its device list is truncated.
 
     Args:
         fleet: The known fleet, with the gateways' device lists.
@@ -64,11 +64,11 @@ class _Inputs:
 
     Attributes:
         is_away: Whether the gateway is not connected.
-        absent: Its devices that missed the last rounds.
+        absent: The gateway's devices that missed the last rounds.
         quarantined: Ids of the quarantined devices of the whole fleet.
         config: The configuration of the rounds.
-        owner_changes: How often the known owners of its devices have changed.
-        gone: Number of its devices that are not expected back. Time changes nothing else.
+        owner_changes: How often the known owners of the gateway's devices have changed.
+        gone: Number of the gateway's devices that are not expected back. This is the only input that depends on time.
     """
 
     is_away: bool
@@ -112,13 +112,13 @@ def _check_site(
     """Return what a site lacks; None if it has enough devices and owners.
 
     Args:
-        site: Its id.
+        site: The site's id.
         devices: The devices, by state.
         config: The configuration of the rounds.
         owner_of: The owner of each device, where it is known.
     """
     available = devices.get(_AVAILABLE_STATE, ())
-    # A device whose owner is not known yet may have a distinct owner, so it counts as one.
+    # A device whose owner is not known yet may have a distinct owner, so it counts as a separate owner.
     owners = len({owner_of.get(device, device) for device in available})
     if len(available) >= config.aggregation.minimum_cohort and owners >= config.aggregation.minimum_owners:
         return None

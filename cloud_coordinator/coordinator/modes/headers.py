@@ -35,8 +35,8 @@ _REASONS_LEAF_CANNOT_CHECK: Final = frozenset(
         RejectReason.NOT_SELECTED,
     }
 )
-"""A leaf gateway rejects updates for all other reasons itself. An update that fails for another reason therefore came
-from elsewhere in the tree, and does not count against the site that it names."""
+"""Only these rejections count against an update's site. A leaf gateway checks everything else itself, so an update with
+any other fault was injected elsewhere in the gateway tree."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +56,7 @@ class HeaderRules(ABC):
 
     @abstractmethod
     def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
-        """Check that an update is masked, or not, as the plan specifies.
+        """Check that an update is masked if and only if the plan requires it.
 
         Raises:
             RemoteProtocolError: `WRONG_SHAPE`.
@@ -93,7 +93,8 @@ def verify_proposal(
     """Verify the headers of a proposal one by one; a bad one does not affect the others.
 
     Args:
-        signed, message: The proposal as received, and its reference. The result does not repeat ``signed``.
+        signed: The proposal as received. It is not copied into the result.
+        message: Identifies the proposal.
         current: The rules of the open round.
         verifier: The verifier of the fleet. Only its certificate cache changes.
         now: The current time, in unix milliseconds.
@@ -118,7 +119,8 @@ def verify_proposal(
                 sites[name] = site
         else:
             if waited := proposal.waited.get(member.device):
-                # A gateway that restarted reports too long a wait, so the device's time is unknown.
+                # Subtract the time before the device became ready. A restarted gateway overstates this wait, so a
+                # result before the round opened is replaced by 0 (unknown).
                 ended = member.signed_at - 1000 * waited
                 member = replace(member, signed_at=ended if ended >= current.plan.opened else 0)
             members.append(member)
@@ -139,7 +141,7 @@ def verify_proposal(
 def leave_out(
     proposal: ProposalVerified, reason: RejectReason, is_bad: Callable[[UpdateHeader], bool]
 ) -> ProposalVerified:
-    """Return a proposal without its bad members. They count against their sites."""
+    """Return a proposal without the updates that match ``is_bad``. They count as left out for their sites."""
     bad = {member.header.hex(): member.site for member in proposal.members if is_bad(member)}
     return replace(
         proposal,
@@ -199,7 +201,7 @@ def _verify_header(
 
 
 def _claimed_hash_and_site(raw: bytes) -> tuple[str, str | None]:
-    """Return the hash in hex by which a receipt names a bad header, and its site, if it can be parsed."""
+    """Return the hex hash that identifies a bad header, and its claimed site, or None if it cannot be parsed."""
     try:
         header = parse_header(raw)
     except RemoteProtocolError:

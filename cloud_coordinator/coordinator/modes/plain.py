@@ -19,7 +19,7 @@ from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Proposal, Reveal
 
 _MAX_REVEAL_OVERHEAD_BYTES: Final = 1024
-"""The size of a reveal without its words."""
+"""The maximum size of a reveal, not counting the encoded sum."""
 _MIN_THREADED_DECODE_BYTES: Final = 256 * limits.KIB
 
 
@@ -47,7 +47,7 @@ class PlainUpdates(RoundUpdates):
         del proposal
 
     def max_reveal(self, gateway: str) -> int:
-        """Return the size of a full cohort's sum that does not compress."""
+        """Return the worst-case size: a full cohort's sum that is incompressible."""
         del gateway
         return max_words_body(self.ring, self.plan.quorum.cohort_cap) + _MAX_REVEAL_OVERHEAD_BYTES
 
@@ -74,12 +74,12 @@ class PlainUpdates(RoundUpdates):
         """Return None, because the gateways checked each device's reports."""
 
     def outliers(self, exchanges: Sequence[ExchangeRecord]) -> dict[str, tuple[float, str]]:
-        """Return the outliers that the proposals name."""
+        """Return the outliers that the gateways reported in their proposals."""
         committed = {member.device for exchange in exchanges for member in exchange.members}
         return {
             name: (score, exchange.gateway)
             for exchange in exchanges
             for name, score in decode_stored_message(exchange.proposal, Proposal)[0].outliers.items()
-            # A gateway can name any device, even one in another gateway's commit.
+            # Ignore committed devices, because a gateway can accuse any device, even another gateway's.
             if name not in committed
         }

@@ -1,11 +1,11 @@
 """Process secure aggregation rounds: unmask each gateway's sum, and check it.
 
-A correctly masked sum decodes to a count word that equals its number of members, and to lanes within the range of that
-many contributions. A wrong one looks like noise. It does not show which member, or whether the gateway, made it wrong.
-It is dropped whole, because a second sum over a part of the same updates would reveal the others.
+After unmasking, a correct sum has a count word equal to its number of updates, and every lane is within the range that
+so many updates can reach. A wrong sum looks like noise, and does not show whether a device or the gateway spoiled it.
+The whole sum is then dropped: subtracting a second sum over some of the same updates would expose the remaining ones.
 
-Nothing here is durable. A gateway repeats its reveal until it gets a receipt, which it gets once the unmasked sum is
-stored. So after a crash the same reveal arrives again.
+Nothing here is durable. A gateway resends its reveal until it gets a receipt, and the receipt is sent only after the
+unmasked sum is stored. So after a crash the same reveal arrives again.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class MaskedUpdates(RoundUpdates):
 
     @property
     def site_rules(self) -> SiteRules:
-        """The rules for the members of each site, whose gateway applies them as well."""
+        """The rules for each site's cohort. The site's gateway applies them too."""
         return SiteRules(minimum_cohort=self._secure.minimum_cohort, minimum_owners=self._secure.minimum_owners)
 
     def close(self) -> None:
@@ -116,13 +116,13 @@ class MaskedUpdates(RoundUpdates):
         return masked_size(self.ring) + _MAX_REVEAL_OVERHEAD_BYTES
 
     async def on_reveal(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
-        """Unmask and check the sum of a reveal. An invalid sum makes the event a failed one."""
+        """Unmask and check the sum of a reveal. If the sum is invalid, the returned event has ``failed`` set."""
         gateway = event.message.gateway
         number = self.plan.round
         record = self._store.exchange(number, gateway)
         assert record is not None
         if record.reveal_header is not None:
-            # The first copy was unmasked after this one was admitted. The machine repeats its receipt.
+            # This is a duplicate of a reveal that was stored in the meantime. The machine resends the receipt.
             return event
         if reveal.reason is not None:
             return self._on_commit_rejected(event, reveal)
@@ -132,13 +132,13 @@ class MaskedUpdates(RoundUpdates):
             if len(reveal.words) < _MIN_THREADED_CHECK_BYTES
             else await asyncio.to_thread(_invalid_sum_reason, part)
         )
-        # The round may have ended in the meantime.
+        # This raises if the round has ended in the meantime.
         self._open_secret()
         if failed:
             text = "round %d: %s: ALARM: the sum is invalid, so its devices are excluded: %s"
             _log.error(text, number, gateway, failed)
             return self._complete(replace(event, failed=failed))
-        # The words are stored as they are, because noise can exceed the range of the lanes.
+        # Store the raw words instead of decoded values, because noise can exceed the range of the lanes.
         return self._complete(replace(event, sum=part, stored=bytes(encode_masked(part))))
 
     def _on_commit_rejected(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
@@ -182,7 +182,7 @@ class MaskedUpdates(RoundUpdates):
         return sums.metas()
 
     def outliers(self, exchanges: Sequence[ExchangeRecord]) -> dict[str, tuple[float, str]]:
-        """Return none. Gateways cannot see masked updates, so any outliers that they name are made up."""
+        """Return no outliers. Gateways cannot see masked updates, so any outliers that they name are made up."""
         return {}
 
     # --- After a restart ----------------------------------------------------------------------------------------------
@@ -192,7 +192,7 @@ class MaskedUpdates(RoundUpdates):
         return decode_masked(words, self.ring, count=len(exchange.members))
 
     def restore_seeds(self, exchange: ExchangeRecord) -> set[bytes]:
-        """Open the seeds of the committed updates, keep the keys of their masks, and return their hashes."""
+        """Open the seeds of the committed updates, keep their mask keys, and return the seeds' hashes."""
         rules = self.header_rules()
         members = {member.header for member in exchange.members}
         headers = map(parse_header, decode_stored_message(exchange.proposal, Proposal)[0].headers)

@@ -30,7 +30,7 @@ class MaskedHeaderRules(HeaderRules):
     secret: SealSecret
 
     def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
-        """Check that an update is masked as the plan specifies, with a box for each recipient."""
+        """Check that an update is masked as the plan specifies, with a sealed seed for each recipient."""
         fields = header.fields
         shape = (extension.mode, len(extension.boxes), fields.body_size, fields.raw_size)
         size = body_size(self.layout.n_words)

@@ -1,4 +1,4 @@
-"""Choose the masks and the noise of a plan from the settings, and the handling of its updates from the plan."""
+"""Add the configured masking and noise to a plan, and choose the mode that handles a plan's updates."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Modes:
         return plan
 
     def charge(self, plan: Plan) -> dict[str, object]:
-        """Charge a round that opens to the privacy budget, and return its mode and cost for its report."""
+        """Charge a new round to the privacy budget. Return the round's mode and cost, for its report."""
         if plan.privacy is not None:
             self.budget.spend(plan, plan.privacy)
         report: dict[str, object] = {"mode": plan.mode.value}
@@ -73,7 +73,7 @@ class Modes:
 
     def policy_gaps(self, config: RoundConfig, last: RoundUpdates | None) -> list[str]:
         """Return the ways in which the policy allows less privacy than these settings and the ``last`` round use."""
-        # The epsilon that plans state is known only once there is a plan.
+        # Use the last plan's DP parameters, because the epsilon is computed only when a plan is made.
         privacy = last.plan.privacy if last and config.privacy else None
         return policy_gaps(self.context.verifier.policy, masking_of(config, b""), privacy)
 

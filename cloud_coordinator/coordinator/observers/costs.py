@@ -1,7 +1,7 @@
 """Compute the costs and accuracy gains of rounds by round, site and owner, and price them.
 
 Devices report their usage in the header of each update, and gateways their processor time with each proposal. These
-figures are not verified. A false one changes only the rows of its site and owner.
+figures are not verified. A false figure affects only the rows of its sender's site and owner.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from fleetfed.shared.wire.topics import CLOUD_SITE
 from fleetfed.shared.wire.update import Usage
 
 SERVERS_OWNER: Final = "(servers)"
-"""The owner of the processor time of gateways and coordinator."""
+"""The placeholder owner to which the CPU time of gateways and the coordinator is charged."""
 OTHER_GATEWAYS_SITE: Final = "(other gateways)"
-"""The site of gateways without updates of their own in a round, such as those of upper tiers."""
+"""The placeholder site for gateways that have no devices in a round, such as those in upper tiers."""
 _SECONDS_PER_HOUR: Final = 3600
 
 
@@ -65,14 +65,14 @@ def round_costs(
     Args:
         exchanges: The exchanges of the round.
         processor: The coordinator's CPU time since the previous round, in milliseconds.
-        counted: Whether the round has used its sum.
+        counted: Whether the round's sum was used, so that its updates count.
         keep_sizes: Whether the sizes of updates may be kept.
     """
     costs: defaultdict[tuple[str, str], Counter[str]] = defaultdict(Counter)
     costs[CLOUD_SITE, SERVERS_OWNER]["server_processor"] = processor
     for exchange in exchanges:
         groups = _by_row(exchange.members)
-        # A gateway can name any site, so only its members' sites get their own rows.
+        # A gateway can name any site, so only sites with committed updates get their own rows.
         sites = {site for site, _ in groups}
         for site, processor_ms in exchange.processor.items():
             costs[site if site in sites else OTHER_GATEWAYS_SITE, SERVERS_OWNER]["server_processor"] += processor_ms

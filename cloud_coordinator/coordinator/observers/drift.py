@@ -1,4 +1,4 @@
-"""Report when the devices' data differ from those of the active release. `training.drift` has the distances."""
+"""Report when the devices' data differ from the active release's training data, as measured by `training.drift`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(kw_only=True, eq=False)
 class DriftObserver(Observer):
-    """Keeps the fleet's data profiles, and schedules the evaluation rounds that watch a finished run.
+    """Keeps the fleet's data profiles, and schedules the evaluation rounds that check for drift after a run.
 
     Attributes:
         history: The last finished rounds, oldest first.
@@ -65,7 +65,7 @@ class DriftObserver(Observer):
         return replace(query, classes=profile.classes, channels=profile.channels)
 
     def record(self, result: ClosedRound) -> Findings:
-        """Compare the round's data profile with that of the active release."""
+        """Compare the round's data profile with the active release's profile."""
         config = result.config.drift
         reports = result.reports
         profile = None if reports is None else reports.agreed.profile
@@ -113,7 +113,7 @@ class DriftObserver(Observer):
         return warning and f"unconfirmed: {warning}, but no drift alarm was raised. {TOO_FEW_SUMS_MESSAGE}"
 
     def next_deadline(self) -> Milliseconds | None:
-        """Return when a finished run is evaluated, at its end and after each interval, or None."""
+        """Return when to evaluate a finished run, or None. It is evaluated when it ends, and then once per interval."""
         machine = self.machine
         history = self.history
         config = machine.run.config.drift

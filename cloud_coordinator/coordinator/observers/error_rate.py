@@ -1,6 +1,7 @@
 """Warn when a classifier's error rate on the devices' held-out examples has doubled.
 
-Wrong labels at one device look like a new class, which must be learned. So this pauses no run and blocks no release.
+Wrong labels at one device look like a new class, which must be learned. So this observer only warns, and never pauses a
+run or blocks a release.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from fleetfed.shared.wire.metric import Metric
 
 _ERROR_RATES_DOCUMENT: Final = "error_rates"
 _REFERENCE_WINDOW_VERSIONS: Final = 20
-"""With only a few versions, the reference would follow a gradual rise."""
+"""The window is long, because a short one would let the reference follow a gradual rise and hide it."""
 _DOUBLED_VERSIONS_TO_WARN: Final = 4
 _MIN_ERROR_RATE_FLOOR: Final = 0.01
 
@@ -28,7 +29,7 @@ class ErrorRates:
     """The recent error rates of one model; durable.
 
     Attributes:
-        since: The version since which only rounds have changed the model.
+        since: The last version that came from a file or a rollback. The rates belong to versions trained from it.
         run: The first round of the run that measured the latest rate.
         usual: The last rates that had not doubled, oldest first.
         latest: The latest rate.
@@ -43,12 +44,12 @@ class ErrorRates:
 
     @property
     def reference(self) -> float:
-        """The higher of the two lowest usual rates, so that one lucky score does not count."""
+        """The second-lowest usual rate, so that one lucky score does not count."""
         return max(sorted(self.usual)[:2], default=1.0)
 
     def after(self, rate: float, examples: int) -> ErrorRates:
         """Add the rate of one more version, on this many examples."""
-        # A small number of errors can double by chance.
+        # A few errors can double by chance, so add a floor to both rates before comparing them.
         floor = max(_MIN_ERROR_RATE_FLOOR, examples**-0.5)
         if rate + floor > 2 * (self.reference + floor):
             return replace(self, latest=rate, doubled=self.doubled + 1)
@@ -57,7 +58,7 @@ class ErrorRates:
 
 @dataclass(kw_only=True, eq=False)
 class ErrorRateObserver(Observer):
-    """Warns until the next run starts. The rate also falls while a model learns wrong labels."""
+    """Keeps warning until the next run starts, because the rate also falls again as a model learns wrong labels."""
 
     context: Context
     machine: CoordinatorMachine

@@ -29,7 +29,7 @@ _log = logging.getLogger(__name__)
 _COMPARISON_REPORT_KEY: Final = "comparison"
 """The key of the devices' `PairedScores` in a round's report."""
 _MAX_FAILED_COMPARISONS: Final = 2
-"""One aborted round may have another cause. After two, a round tries without the comparison."""
+"""After this many failed rounds with a comparison, the next round omits it. A single failure may be unrelated."""
 _REJECTIONS_TO_WARN: Final = 3
 
 
@@ -46,7 +46,8 @@ class GateObserver(Observer):
         self._decision: Decision | None = None
         self._new_release: Release | None = None
         self._releases_at_decision: tuple[Release, ...] = ()
-        # By file hash. Stored metrics may come from an earlier validation set, which changes only with a restart.
+        # Validation metrics by file hash. The metrics in the database are not used for the release, because the
+        # validation set may have changed at a restart.
         self._metrics_of: dict[bytes, Mapping[str, float]] = {}
 
     def ask(self, query: AnalyticsQuery, config: RoundConfig, *, trains: bool) -> AnalyticsQuery:
@@ -85,7 +86,7 @@ class GateObserver(Observer):
             if compared_with != release.version:
                 # The releases have changed since the plan, so a later round must compare.
                 return
-        # Without a comparison, only training may replace a release, and only by a later version of the same model.
+        # Without a comparison, only a training round may replace the release, and only with a descendant of it.
         if scores is None and not (result.new_version and log.continues_release(candidate)):
             return
         self._decision = self._decide(candidate, scores, result)
@@ -97,14 +98,14 @@ class GateObserver(Observer):
     def _decide(self, candidate: VersionRecord, scores: PairedScores | None, result: ClosedRound) -> Decision:
         log = self.registry.releases
         flaw = self.registry.guessing_reason(candidate)
-        # Early stopping may choose an older version than the guard has just judged.
+        # `is_low` is about the version that the guard has just judged, but early stopping may choose an older one.
         is_low = result.is_low and candidate.version >= result.plan.model_version
         if not flaw and scores is None and is_low:
             flaw = "it scores far worse than the versions before it"
         return decide(candidate.version, scores, flaw=flaw, lost=log.lost, tolerance=self._config.tolerance)
 
     def record(self, result: ClosedRound) -> Findings:
-        """Store the decision, and count the comparing rounds that got too few updates."""
+        """Store the decision, and count the consecutive rounds with a comparison that got too few updates."""
         log = self.registry.releases
         decision = self._decision
         self._decision = None
@@ -171,7 +172,7 @@ class GateObserver(Observer):
         return candidate if self._is_due(candidate, is_last=is_last) else None
 
     def _may_be_last(self, config: RoundConfig) -> bool:
-        """Return whether the next round may score a run's last or best version. Only confirmed scores end it early."""
+        """Return whether the next round may score a run's last or best version. Ending early needs confirmed scores."""
         is_unconfirmed = any(version.metrics.get(UNCONFIRMED_KEY) for version in self.registry.versions.recent[:2])
         may_end_early = bool(config.target or config.early_stopping) and not is_unconfirmed
         return may_end_early or self.machine.versions_made + 1 == config.rounds
@@ -186,7 +187,8 @@ class GateObserver(Observer):
         compared = [decision.version for decision in log.rejected if decision.scores and decision.scores.held_out]
         if compared and candidate.version < max(compared) + self._config.every:
             return False
-        # Rounds may be faster than a trial period. If each release ended the one before, none would become active.
+        # Wait for the current canary release. If each new canary ended the previous one's trial period, fast rounds
+        # would prevent any release from becoming active.
         return log.is_due(candidate.version, self._config.every) and log.last(ReleaseStage.CANARY) is None
 
     # --- The scores ---------------------------------------------------------------------------------------------------
@@ -230,7 +232,7 @@ class GateObserver(Observer):
     def _held_out_scores(self, candidate: VersionRecord, result: ClosedRound) -> PairedScores | None:
         if candidate.version == result.plan.model_version:
             return _scores_of_round(result)
-        # Early stopping has chosen a version that an earlier round has compared.
+        # Early stopping has chosen an older version, so look up the comparison from the round that scored it.
         for record in self.context.store.rounds(limit=result.record.number - candidate.round):
             stored = record.report.get(_COMPARISON_REPORT_KEY)
             if record.version and record.base == candidate.version and stored:

@@ -1,4 +1,4 @@
-"""Run a `Search` below each gateway whose masked sum was invalid, and tell the operator its suspects.
+"""Run a `Search` below each gateway whose masked sum was invalid, and report the suspected devices.
 
 A ruined version does not show which gateway's sum is at fault, so one more search covers the whole fleet.
 """
@@ -27,9 +27,9 @@ _log = logging.getLogger(__name__)
 
 _SEARCHES_DOCUMENT: Final = "searches"
 _WHOLE_FLEET_KEY: Final = "*"
-"""Replaces a gateway's id in the search for a device that ruins versions."""
+"""The key of the fleet-wide search for a device that ruins versions. All other keys are gateway ids."""
 _INVALID_SUM_REASONS: Final = (RejectReason.OUT_OF_RANGE, RejectReason.WRAPPED)
-"""In narrow lanes, a garbage sum looks like an overflow."""
+"""`WRAPPED` is included, because a garbage sum in narrow lanes looks like an overflow."""
 _MAX_SUSPECTS_PER_WARNING: Final = 10
 
 
@@ -60,14 +60,15 @@ class InvalidSumObserver(Observer):
             if gateway == _WHOLE_FLEET_KEY:
                 excluded += devices if config.allows_search else ()
                 continue
-            # A gateway may list any device, and its search never ends if it is revoked and another takes its place.
+            # Do not exclude devices that are connected to another gateway. A gateway can list any device, and the
+            # search of a revoked and replaced gateway never ends.
             foreign = self._fleet.present_elsewhere(gateway, devices)
             excluded += (device for device in devices if device not in foreign)
         excluded = list(dict.fromkeys(excluded))
         if not excluded:
             return ()
         listed, unlisted = self._fleet.available(1000 * config.deadline, self._clock())
-        # With too few devices, rounds would not open or would abort, even if the fault is gone.
+        # Exclude nobody if too few devices would remain: rounds would keep failing even after the fault is gone.
         if config.selection.fraction * (len(listed) + unlisted - len(excluded)) < config.quorum_minimum:
             return ()
         return excluded[: limits.MAX_QUARANTINED_DEVICES - len(self._quarantine.devices)]
@@ -126,14 +127,15 @@ class InvalidSumObserver(Observer):
         search = self._searches.get(exchange.gateway)
         members = {member.device for member in exchange.members}
         if search is None and exchange.failed == RejectReason.WRAPPED and exchange.gateway not in self._wrapped:
-            # More honest devices may have contributed than the lanes hold. The next plan has room for them.
+            # Start no search after a first overflow: more devices may have contributed than the lanes hold, and the
+            # next plan makes room for them.
             return None
         if exchange.failed in _INVALID_SUM_REASONS:
             return (search or Search()).after_invalid_sum(members, self._roster(exchange.gateway, config))
         if search is None:
             return None
         if not exchange.members:
-            # Too few of the remaining devices answered, which no roster can foresee.
+            # Too few of the remaining devices answered, so let some excluded devices return.
             return search.readmit()
         if not exchange.contributors:
             return search
@@ -175,6 +177,6 @@ class InvalidSumObserver(Observer):
 
 
 def _after_valid_sum(search: Search, members: set[str], roster: Roster) -> Search | None:
-    # A valid sum with the devices that should have been left out is no evidence against them.
+    # If the devices were not actually left out, a valid sum is no evidence against them, so readmit them.
     was_applied = members.isdisjoint(search.left_out(roster))
     return search.after_valid_sum() if was_applied else search.readmit()

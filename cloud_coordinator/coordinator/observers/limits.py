@@ -19,11 +19,11 @@ _log = logging.getLogger(__name__)
 
 @dataclass(kw_only=True, eq=False)
 class LimitObserver(Observer):
-    """Keeps its state in the history, so warnings survive a restart.
+    """Records the limits in the round history, so warnings survive a restart.
 
     Attributes:
         history: The last finished rounds, oldest first.
-        releases: The release gate.
+        releases: The observer that implements the release gate.
     """
 
     history: Sequence[RoundRecord]

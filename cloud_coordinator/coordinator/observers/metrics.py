@@ -54,7 +54,7 @@ class MetricsObserver(Observer):
         return Findings()
 
     def warnings(self) -> Iterator[str]:
-        """Warn if the model misses its baseline. Without a validation set, name the sites that have no score."""
+        """Warn if the model does not beat its baseline. Without a validation set, also name sites without a score."""
         yield from baseline_warnings({record.version: record.report for record in self.history})
         if self._unscored:
             names = ", ".join(self._unscored[:_MAX_SITES_PER_WARNING]) + (

@@ -1,4 +1,4 @@
-"""Warn about a site whose sum stands out, and about a robust rule that has too few sums to act on."""
+"""Warn if a site's sum is an outlier, or if there are too few sums for robust aggregation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MAX_WARNINGS_IN_STATUS: Final = 10
 
 
 class OutlyingSumObserver(Observer):
-    """Keeps the last warning about each site in memory. It changes no sum, because an odd site may be honest."""
+    """Keeps the last warning about each site in memory. It changes no sum, because an unusual site may be honest."""
 
     def __init__(self) -> None:
         self._last_warnings: dict[str, tuple[int, str]] = {}
@@ -42,7 +42,7 @@ class OutlyingSumObserver(Observer):
 
 
 def _compare(result: ClosedRound) -> Iterator[tuple[str, str]]:
-    """Yield each warning with the gateway that it is about, which is empty for the whole fleet."""
+    """Yield ``(gateway, warning)`` pairs. The gateway is empty for a warning about the whole fleet."""
     norms = result.sum.relative_norms()
     is_robust = result.sum.robust_mean() is not None
     if result.config.aggregation.robust is not Robust.NONE and not is_robust:

@@ -21,7 +21,7 @@ from fleetfed.shared.wire.messages import Commit, Proposal
 
 @dataclass(kw_only=True, eq=False)
 class QuarantineObserver(Observer):
-    """Counts outliers and bad seals against their devices."""
+    """Records a strike for each outlier, and quarantines devices whose sealed seeds cannot be decrypted."""
 
     context: Context
     fleet: KnownFleet
@@ -53,7 +53,7 @@ class QuarantineObserver(Observer):
         return {device: report for device, report in outliers.items() if device not in foreign}
 
     def _bad_seals(self, exchange: ExchangeRecord) -> Iterator[str]:
-        """Yield the devices that signed an update whose sealed key does not open."""
+        """Yield the devices that signed an update whose sealed seed cannot be decrypted."""
         if RejectReason.BAD_BOX not in exchange.excluded:
             return
         commit, signed = decode_stored_message(exchange.commit, Commit)
@@ -61,5 +61,5 @@ class QuarantineObserver(Observer):
             with contextlib.suppress(RemoteProtocolError):
                 header = parse_header(raw)
                 if commit.excluded.get(header.hash.hex()) == RejectReason.BAD_BOX:
-                    # The update may have expired since the commit.
+                    # Verify at the time of the commit, because the update may have expired since.
                     yield self.context.verifier.header(header, kind=MessageKind.UPDATE, now=signed.fields.issued_at).id

@@ -1,4 +1,4 @@
-"""Mark the round at which a run with other settings began."""
+"""Record which settings changed since the previous training round."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MAX_CHARACTERS_PER_CHANGE: Final = 80
 
 @dataclass(kw_only=True, eq=False)
 class SettingsObserver(Observer):
-    """Compares each training round's settings with those of the one before, except for the number of rounds."""
+    """Compares each training round's settings with the previous training round's, ignoring ``rounds``."""
 
     context: Context
 
@@ -29,7 +29,7 @@ class SettingsObserver(Observer):
             return Findings()
         settings = _flatten(to_table(result.config))
         del settings["rounds"]
-        # Defaults are not stored, so a setting that an upgrade adds is not a change.
+        # Defaults are not stored, so that a new setting after an upgrade is not reported as a change.
         defaults = _flatten(to_table(RoundConfig()))
         non_default = {name: value for name, value in settings.items() if value != defaults.get(name)}
         stored = self.context.store.document(_LAST_SETTINGS_DOCUMENT)

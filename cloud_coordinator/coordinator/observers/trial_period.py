@@ -34,16 +34,16 @@ class TrialPeriodObserver(Observer):
     def __post_init__(self) -> None:
         self._config = self.context.config.release
         self._started = self.context.clock()
-        # Cached by the time of the last decision. Finding a blocker may unpack a model, which is too slow for each
-        # status.
+        # The cache key is the time of the last release decision. Finding a blocker may unpack a model, which is too
+        # slow to repeat for every status.
         self._rollback_blockers: dict[int, str] = {}
 
     def record(self, result: ClosedRound) -> Findings:
-        """Do nothing, because holdbacks arrive in the device lists."""
+        """Do nothing, because devices report a held-back release in the device lists, not in rounds."""
         return Findings()
 
     def warnings(self) -> Iterator[str]:
-        """Warn if many devices hold the active release back, but the previous one must not be used again."""
+        """Warn if many devices hold the active release back, but a rollback to the previous release is blocked."""
         log = self.registry.releases
         active = log.active
         previous = log.last(ReleaseStage.REPLACED)
@@ -64,7 +64,7 @@ class TrialPeriodObserver(Observer):
         """Return when the trial period of the latest release ends."""
         due_at = trial_end_time(self.registry.releases, self._config)
         present = self.machine.fleet
-        # After a start, and while no gateway is connected or asleep, nobody has reported yet.
+        # Postpone the decision while no device reports are available: after a start, or with all gateways offline.
         if due_at is None or not self.fleet.lists or not (present.gateways or present.sleeping):
             return None
         return max(due_at, self._started + _DEVICE_LIST_WAIT_MS)

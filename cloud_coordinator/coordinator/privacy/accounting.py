@@ -1,6 +1,6 @@
 """Account for the privacy cost of rounds, epsilon for a given delta, with `dp_accounting` 0.6.0.
 
-Privacy is device-level. Two fleets are neighbors if one device's content is replaced by zero in one of them
+Privacy is device-level. Two fleets are neighbors if they differ only in that one device's updates are replaced by zero
 (`REPLACE_SPECIAL`). Participation itself is not protected, because gateways and the coordinator see it. There is no
 amplification by sampling either, because a plan's selection is public.
 
@@ -8,10 +8,10 @@ The cost is bounded because each device's own ledger enforces ``max_participatio
 the same parameters form one `Segment`, and segments compose. Gaussian mechanisms compose exactly, as one Gaussian with
 the summed precision. Skellam noise composes by Renyi divergences at integer orders.
 
-A discrete Gaussian costs what a continuous one of deviation ``sqrt(sigma**2 - r**2)`` costs, ``r = 2.5``: rounding the
-continuous one's output at random with deviation ``r`` gives the discrete one up to a factor ``1 +- 2**-170`` (Poisson
-summation: ``2 exp(-2 pi**2 r**2)``), and post-processing preserves privacy. This covers one party's noise. If several
-parties add noise, each is accounted as if the others added nothing.
+A discrete Gaussian is accounted as a continuous one with standard deviation ``sqrt(sigma**2 - r**2)``, where
+``r = 2.5``. Randomly rounding the continuous output with deviation ``r`` yields the discrete Gaussian, up to a factor
+``1 +- 2**-170`` (Poisson summation: ``2 exp(-2 pi**2 r**2)``). That rounding is post-processing, so it preserves
+privacy. If several parties add noise, each party is accounted as if the others added nothing.
 """
 
 from __future__ import annotations
@@ -56,10 +56,11 @@ class Segment:
 
     Attributes:
         mechanism, clip, noise_multiplier, max_participations, min_separation, honest: As in `wire.privacy.Privacy`.
-        dimension: Coordinates of a contribution.
+        dimension: Number of coordinates in an update.
         rounds: Number of rounds opened so far.
-        first, last: Numbers of the first and the last of them that ``signer`` planned; others may lie in between.
-        signer: Key of the coordinator that planned them.
+        first, last: The first and the last of these rounds that ``signer`` planned. Unrelated rounds may lie in
+            between.
+        signer: The id of the coordinator key that signed the plans.
         before: The maximum number of rounds that one device can have joined under earlier keys.
     """
 
@@ -92,7 +93,7 @@ class Segment:
 
     @property
     def participations(self) -> int:
-        """The largest number of its rounds that one device can have been in."""
+        """The maximum number of the segment's rounds that one device can have taken part in."""
         span = self.last - self.first + 1
         return min(self.max_participations, self.rounds, self.before + -(-span // self.min_separation))
 
@@ -115,7 +116,7 @@ class Account:
     """The durable privacy account: all DP rounds that the fleet's coordinator has opened.
 
     Attributes:
-        segments: Oldest first.
+        segments: The charged rounds, grouped into segments, oldest first.
         coverage: Which rounds are known to have had noise. A lost round is charged even if that is unknown.
     """
 
@@ -123,7 +124,7 @@ class Account:
     coverage: Coverage = field(default_factory=Coverage)
 
     def after(self, segment: Segment, number: int, *, rounds: int = 1) -> Account:
-        """Return the account with more consecutive rounds, of which the first has this number.
+        """Return the account after ``rounds`` more consecutive rounds, starting at round ``number``.
 
         Devices forget when they last took part once the coordinator's key is no longer trusted, so
         no minimum separation holds between the rounds of two keys.
@@ -163,7 +164,7 @@ def calibrate(segment: Segment, budget: float, delta: float) -> float:
 
     Args:
         segment: The rounds; its own noise multiplier is ignored.
-        budget: Epsilon.
+        budget: The maximum epsilon.
         delta: The delta of the guarantee.
 
     Raises:
@@ -189,7 +190,7 @@ def calibrate(segment: Segment, budget: float, delta: float) -> float:
 
 
 def segment_with_cost(epsilon: float, delta: float) -> Segment:
-    """Return one Gaussian round that costs at least ``epsilon``, for rounds of which only the cost is known."""
+    """Return one Gaussian round that costs at least ``epsilon``. It stands in for rounds with unknown parameters."""
     segment = Segment(
         mechanism=Mechanism.COORDINATOR,
         clip=1e6,
@@ -199,12 +200,12 @@ def segment_with_cost(epsilon: float, delta: float) -> Segment:
         honest=0,
         dimension=1,
     ).over(1)
-    # `calibrate` rounds the noise up, by a thousandth at most.
+    # `calibrate` rounds the noise up by at most 0.1 %. Undo that, so that the cost is not understated.
     return replace(segment, noise_multiplier=calibrate(segment, epsilon, delta) * 0.999)
 
 
 def with_cost(account: Account, cost: float, delta: float) -> Account:
-    """Return the account with further rounds, of which only the epsilon ``cost`` at ``delta`` is known."""
+    """Return the account plus rounds with unknown parameters that spent the epsilon ``cost`` at ``delta``."""
     segments = (*account.segments, segment_with_cost(cost, delta))
     charged = account.coverage.charged
     if charged is not None:
@@ -242,7 +243,7 @@ def statement(privacy: Privacy, account: Account) -> PrivacyStatement:
 
 
 def _gaussian_epsilon(ratio: float, delta: float) -> float:
-    """Return the exact epsilon of Gaussian noise, by the ratio of sensitivity to deviation.
+    """Return the exact epsilon of Gaussian noise, given the ratio of sensitivity to standard deviation.
 
     Source: Balle and Wang 2018, theorem 8.
     """
@@ -257,7 +258,7 @@ def _gaussian_epsilon(ratio: float, delta: float) -> float:
 
 
 def _precision(segment: Segment) -> float:
-    """Return the summed squares of sensitivity over deviation of a segment's Gaussian noise."""
+    """Return (sensitivity / standard deviation)**2 of a segment's Gaussian noise, summed over participations."""
     return segment.participations * gaussian_precision(segment)
 
 

@@ -1,7 +1,7 @@
 """Store the privacy account of differentially private rounds.
 
 The transaction that opens a round stores the account with that round in it. An aborted round stays in the account,
-because devices have charged it to their own.
+because devices have charged it to their own ledgers.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class PrivacyBudget:
         return codec.decode(Account, content, limit=len(content))
 
     def _required_account(self) -> Account:
-        """Return the account for a charge that cannot be declined, because its rounds have already run."""
+        """Return the account in order to charge rounds that have already run. An unreadable account is fatal here."""
         try:
             return self.account()
         except TooOldError as error:
@@ -107,14 +107,14 @@ class PrivacyBudget:
         """
         config = rounds.privacy
         assert config is not None
-        # The noise would be larger than the layers' statistics, which would also use up a delta's norm. The budget
-        # covers only the counts of an analytics query.
+        # Freeze the moving statistics: the noise would swamp them, and they would use up the delta's clipped norm. Keep
+        # only the counts of the analytics query, because the budget covers nothing else in it.
         analytics = None if plan.counts is None else AnalyticsQuery(counts=plan.counts)
         plan = plan.with_train(training=replace(plan.train.training, live_statistics=False), analytics=analytics)
         cohort = Cohort.expected(rounds, fleet)
         plan = self._with_noise(plan, config, tolerance, cohort)
         if budget := rounds.aggregation.update_budget(card.parameters):
-            # The lanes still hold a full cohort, because an overflow would reveal a fact about the sum without noise.
+            # The lanes still hold a full cohort, because an overflow would leak information about the noiseless sum.
             lane_bits = plan.train.quantization.lane_bits
             counts = 0 if plan.counts is None or rounds.aggregation.sizes_sketch else plan.counts.size
             words = DP_META_WORDS + math.ceil(counts / (WORD_BITS // lane_bits))
@@ -194,7 +194,7 @@ class PrivacyBudget:
 
         Args:
             config: The settings of the run.
-            plan: Its next plan, which is not charged yet. None if there is no model.
+            plan: The run's next plan, which is not charged yet. None if there is no model.
         """
         if not schedule.is_private_schedule(config):
             return ""
@@ -217,11 +217,12 @@ class PrivacyBudget:
     ) -> PrivacyStatement | None:
         """Charge rounds whose records are lost, each in full; return the new privacy statement, if there is one.
 
-        DP may have been turned off since the backup. So only a signed plan or manifest shows that they had noise.
+        DP may have been turned off since the backup. So only a signed plan or manifest proves that the lost rounds had
+        noise.
 
         Args:
-            rounds: Their numbers.
-            plan: The plan of the last of them, if it is known. Its parameters take precedence over those of ``config``.
+            rounds: The numbers of the lost rounds.
+            plan: The plan of the last lost round, if known. Its DP parameters take precedence over ``config``.
             config: The configuration of DP rounds, if there are any.
             dimension: The number of model parameters, or 0 if there is no model.
         """
@@ -241,7 +242,7 @@ class PrivacyBudget:
         return self.statement(rounds[-1])
 
     def adopt(self, manifest: Manifest) -> None:
-        """Raise the account to the cost and the number of DP rounds that a signed manifest states, if it has any."""
+        """Raise the account to the epsilon and the number of DP rounds in a signed manifest, if it states them."""
         metrics = manifest.metrics
         spent = metrics.get("epsilon_spent", metrics.get("epsilon"))
         if spent is None:

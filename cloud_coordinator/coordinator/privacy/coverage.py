@@ -1,7 +1,7 @@
 """Track which rounds the privacy guarantee covers. Pure.
 
-Only the rounds that are known to have had noise are counted. Round numbers have no gaps, so all other rounds follow
-from the latest number, even if their records were pruned or lost.
+Only the rounds that are known to have had noise are counted. Round numbers have no gaps, so the number of other rounds
+follows from the latest round number, even if their records were pruned or lost.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Coverage:
     def with_signed_count(self, noisy_rounds: int, *, until: int) -> Coverage:
         """Adopt a manifest's count of the rounds with noise up to the round ``until``, if it is higher."""
         if self.counted_until > until:
-            # The plan of a later DP round arrived before the manifest.
+            # The plan of a later DP round arrived first. The manifest does not count that round, so add it.
             noisy_rounds += 1
         if noisy_rounds <= self.noisy_rounds:
             return self

@@ -10,17 +10,17 @@ from fleetfed.cloud_coordinator.coordinator.training.noise import Cohort, Eligib
 from fleetfed.shared.wire.privacy import Privacy
 
 MAX_NOISE_TO_SIGNAL: Final = 0.4
-"""The ratio above which a model learns clearly less than without DP (``bench/security/fleet_size.py``)."""
+"""Above this `noise_to_signal`, a model learns clearly less than without DP (``bench/security/fleet_size.py``)."""
 _MAX_SEARCHED_DEVICES: Final = 10**9
 
 
 def noise_to_signal(privacy: Privacy, cohort: Cohort, *, parameters: int, rounds: float) -> float:
-    """Return the norm of the noise over that of the steps in ``rounds`` rounds, if all updates are parallel."""
+    """Return the noise norm divided by the step norm over ``rounds`` rounds, if all updates point the same way."""
     return cohort.relative_noise(privacy) * math.sqrt(parameters / rounds)
 
 
 def devices_needed(privacy: Privacy, *, sites: int, fraction: float, parameters: int) -> int:
-    """Return the size of the smallest fleet that learns if it spends its whole budget, up to a billion per round."""
+    """Return the smallest fleet size that learns within the budget. The search stops at a billion per round."""
 
     def learns(size: int) -> bool:
         cohort = Cohort(size=size, sites=sites, fraction=fraction)
@@ -37,7 +37,7 @@ def fleet_size_warnings(privacy: Privacy, fleet: EligibleFleet, *, fraction: flo
     Args:
         privacy: The DP parameters of the rounds.
         fleet: The devices that the rounds can select.
-        fraction: The share of them that a round selects.
+        fraction: The share of the fleet that a round selects.
         parameters: The number of the model's parameters.
     """
     needed = devices_needed(privacy, sites=max(fleet.sites, 1), fraction=fraction, parameters=parameters)

@@ -1,8 +1,8 @@
-"""Derive the grid, the lanes and the noise of a DP plan from its settings.
+"""Derive the quantization grid, the lane width and the noise of a DP plan from its settings.
 
-The clip is an L2 norm in weight units. The grid is chosen so that a delta with that norm has coordinates of
-``resolution`` levels (root mean square). So the clip in *levels*, and with it the noise, depends only on the number of
-parameters.
+The clip is an L2 norm in weight units. A *level* is one quantization step. The grid is chosen so that a delta with that
+norm has a root mean square of ``resolution`` levels. So the clip in levels, and with it the noise, depends only on the
+number of parameters.
 """
 
 from __future__ import annotations
@@ -71,7 +71,8 @@ def quantization_of(
         privacy: The result of `privacy_of`.
         dimension, tensors: The model's number of parameters and of tensors.
         cohort_cap: The maximum number of contributors.
-        counts: Whether updates end with counts. A single count may account for the whole norm of the counts.
+        counts: Whether prediction counts are appended to each update. A single count may account for the whole norm of
+            the counts.
     """
     clip_levels = norm_levels(config, dimension)
     needed_levels = min(

@@ -45,7 +45,7 @@ class PrivateSums(SumReader):
 
 
 def add_coordinator_noise(total: PartialSum, privacy: Privacy, key: bytes) -> UsableSum:
-    """Return a round's sum with the coordinator's noise, where the mechanism has any.
+    """Return a round's sum with the coordinator's noise, if the mechanism requires any.
 
     Args:
         total: The sum over all contributors, with any noise from gateways and devices.

@@ -34,7 +34,7 @@ def describe_end(config: RoundConfig, rounds_left: int) -> str:
         repeats = (rounds_left - 1) // config.rounds
         warning += f", in run {repeats + 1}"
     elif config.repeat:
-        # Scores end these runs, so their length is unknown.
+        # A target or early stopping ends these runs, so their length is unknown.
         return warning
     seconds = repeats * max(config.repeat, config.interval) + (rounds_left - 1 - repeats) * config.interval
     return f"{warning}, on day {math.floor(seconds / _SECONDS_PER_DAY) + 1} (today is day 1)"

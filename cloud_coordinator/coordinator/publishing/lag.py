@@ -11,7 +11,7 @@ READING_BROKER_MESSAGE: Final = "a connection to the broker, and its retained me
 
 @dataclass(slots=True, kw_only=True)
 class Lag:
-    """The fleet state that the coordinator is missing. Call `Membership.update` after a change.
+    """Whether, and why, the coordinator is behind the fleet. Call `Membership.update` after a change.
 
     Attributes:
         behind: What the catch-up waits for, if anything. Meanwhile no round opens and no manifest or plan is published.

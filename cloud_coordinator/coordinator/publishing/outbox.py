@@ -21,7 +21,7 @@ class Outgoing:
         payload: The bytes; for a retained packet also a function that reads them when they are sent.
         retain: Whether the broker keeps it (`fleetfed.shared.mqtt.retained`).
         done: Called when the broker has confirmed a retained packet.
-        verbatim: Whether it is for plain MQTT clients, so that no task's name may precede the payload.
+        verbatim: Whether the packet is for plain MQTT clients. If so, the payload is not prefixed with a task's name.
         correlation: The MQTT 5 correlation data of a verbatim packet.
     """
 
@@ -72,7 +72,8 @@ class Outbox:
         """Send a packet once everything written so far is durable."""
         round_broadcasts = (Broadcast.MODEL, Broadcast.QUARANTINE, Broadcast.PLAN)
         if self.lag.behind and packet.topic in map(self.topics.broadcast, round_broadcasts):
-            # These would replace the fleet's newer ones. The catch-up publishes everything when it is done.
+            # Drop the packet, because it would replace the fleet's newer retained message. The catch-up publishes
+            # everything when it is done.
             return
         self._outgoing.append(packet)
         self._flush()

@@ -7,8 +7,9 @@ Rules (`docs/reference/protocol.md`, "General rules", 4):
   again.
 - An object is stored in the database before its first chunk is sent, so that after a crash every chunk that the broker
   may hold is known and can be cleared.
-- Chunks are cleared once neither of the last two manifests names them, and after the current one is published.
-- Everything is queued at every start. The session republishes it whenever the broker may have lost it.
+- Chunks are cleared once neither of the last two manifests names them, but only after the current manifest is
+  published.
+- Everything is queued at every start. The MQTT session republishes a message whenever the broker may have lost it.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class Publisher:
         self._store = store
         self._blobs = blobs
         self._send = send
-        self._served: dict[tuple[bytes, int], int] = {}
+        self._republished_at: dict[tuple[bytes, int], int] = {}
         self._published = store.published()
         self._current = self._load_manifest(MANIFEST_DOCUMENT)
         self._previous = self._load_manifest(PREVIOUS_MANIFEST_DOCUMENT)
@@ -79,7 +80,7 @@ class Publisher:
         return self._current is not None and not all(map(self._fits, self._current.refs))
 
     def fit_chunks(self, manifest: Manifest) -> Manifest:
-        """Return the manifest with all objects in chunks that fit; a published object keeps its chunks if they do."""
+        """Return the manifest with all objects split into chunks that fit. Published chunks are kept if they fit."""
 
         def fit(ref: BlobRef) -> BlobRef:
             ref = self._published.get(Digest(ref.digest), ref)
@@ -106,7 +107,7 @@ class Publisher:
             previous = self._current
             self._current = _SignedManifest(message, _decode_manifest(message))
             self._store.put_document(MANIFEST_DOCUMENT, message)
-            # Another manifest of the same version may name other releases; the version before stays available.
+            # If only the releases changed, keep the previous version's manifest, so that its objects stay available.
             if previous is not None and previous.manifest.version != self._current.manifest.version:
                 self._store.put_document(PREVIOUS_MANIFEST_DOCUMENT, previous.message)
                 self._previous = previous
@@ -128,13 +129,13 @@ class Publisher:
         self._on_manifest(self._current.manifest)
 
     def publish_plan(self) -> None:
-        """Publish the stored plan, or the end of the round that replaced it, after the plan's quarantine list."""
+        """Publish the plan's quarantine list, then the stored plan, or its `RoundEnd` if the round is over."""
         if quarantine_list := self._store.document(PLAN_QUARANTINE_DOCUMENT):
             self._retain(Broadcast.QUARANTINE, quarantine_list)
         self._retain_document(PLAN_DOCUMENT, Broadcast.PLAN)
 
     def publish_end(self) -> None:
-        """Publish the results of the last rounds, then the end of the last one in place of its plan."""
+        """Publish the results of the last rounds, then the `RoundEnd` that replaces the last plan."""
         self._retain_document(RESULTS_DOCUMENT, Broadcast.RESULTS)
         self.publish_plan()
 
@@ -157,14 +158,14 @@ class Publisher:
         ref = self._published.get(Digest(need.digest))
         if ref is None or not self._blobs.has(ref.digest):
             return 0
-        self._served = {
+        self._republished_at = {
             key: served_at
-            for key, served_at in self._served.items()
+            for key, served_at in self._republished_at.items()
             if now - served_at < _MIN_CHUNK_REPUBLISH_INTERVAL_MS
         }
-        indexes = [i for i in need.missing if i < part_count(ref) and (ref.digest, i) not in self._served]
+        indexes = [i for i in need.missing if i < part_count(ref) and (ref.digest, i) not in self._republished_at]
         for index in indexes:
-            self._served[ref.digest, index] = now
+            self._republished_at[ref.digest, index] = now
             self._publish_chunk(ref, index)
         return len(indexes)
 

@@ -22,10 +22,10 @@ class TrustPublisher:
     Args:
         state: The coordinator's state directory.
         identity: The coordinator's key and certificate.
-        directory: Its identity directory.
+        directory: The coordinator's identity directory.
         verifier: The coordinator's verifier, which is given the active metadata.
         clock: Returns unix milliseconds.
-        publish: Publishes a bundle, retained.
+        publish: Publishes a bundle as a retained message.
 
     Raises:
         ConfigError: The pinned root is corrupt.
@@ -84,7 +84,7 @@ class TrustPublisher:
 
         Raises:
             ConfigError: Keys are missing.
-            RemoteProtocolError: It is not valid. Only a newer root may have taken effect.
+            RemoteProtocolError: The bundle is invalid. Nothing has changed, except that a newer root may be active.
         """
         self._online.offer(bundle, now=self._clock())
         self.due = self._online.due
@@ -92,17 +92,17 @@ class TrustPublisher:
         return self.store.status(self._clock())
 
     def catch_up(self, bundle: bytes) -> bool:
-        """Accept the fleet's metadata if its owners' part is newer than the current one; return whether it is.
+        """Adopt the fleet's metadata if the part that the owners sign is newer. Return whether it was adopted.
 
         Raises:
-            RemoteProtocolError: It is not valid. Only a newer root may have taken effect.
+            RemoteProtocolError: The bundle is invalid. Nothing has changed, except that a newer root may be active.
         """
         if not self._online.is_behind(bundle):
             return False
         try:
             self.offer(bundle)
         except ConfigError as error:
-            # Only an unverified bundle can report missing keys, so this must not stop the coordinator.
+            # This error comes from a bundle that is not verified yet, so it must not stop the coordinator.
             _log.error("the fleet's newer trust metadata cannot be signed: %s", error)
             return False
         return True

@@ -37,7 +37,7 @@ class EvaluationRounds(PurposeHandler):
 
     async def finish(self, closed: ClosedRound) -> Finish:
         """Read the metrics from the sum."""
-        # Each partial sum was checked, and the bounds of the words are additive.
+        # The total needs no range check: each partial sum was checked, and their bounds add up.
         reports = self.latest.reports(closed, closed.sum.total().meta())
         version = reports.base.version
         meta = reports.agreed

@@ -37,16 +37,16 @@ class LatestModel:
 
     @property
     def card(self) -> ModelCard:
-        """Its model card."""
+        """The latest version's model card."""
         return self.registry.versions.card(self.version)
 
     @property
     def history(self) -> History:
-        """Its training history."""
+        """The latest version's training history."""
         return self.context.store.history(self.version.version)
 
     def under_policy(self, config: RoundConfig) -> RoundConfig:
-        """Return the settings without the model's compiled metrics, if the policy forbids their counts.
+        """Return the settings without the model's compiled metrics, if the policy forbids prediction counts.
 
         Raises:
             RemoteProtocolError: `BELOW_POLICY`: the policy does not allow the model.

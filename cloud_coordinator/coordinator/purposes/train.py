@@ -73,7 +73,7 @@ class TrainingRounds(PurposeHandler):
         selected = selection.fraction * fleet.possible
         if selected >= selection.cohort_cap:
             return 0
-        # Small sites are selected in whole cohorts, so the size of their common sum varies more.
+        # Small sites are selected as whole cohorts, so the size of a parent gateway's sum varies more.
         step = config.aggregation.minimum_cohort + SPARE_DEVICES if fleet.tiers > 1 else 0
         likely = min(fleet.possible, int(selected + step + 3 * (step * selected * (1 - selection.fraction)) ** 0.5))
         return max([likely, *(len(exchange.members) for exchange in self.context.store.exchanges(number))])
@@ -81,8 +81,8 @@ class TrainingRounds(PurposeHandler):
     def _training_time(self, config: RoundConfig, history: History) -> float:
         """Return a plan's training time in seconds. It is 0 for no limit, or if no device has trained yet.
 
-        A typical device needs the median time of the last updates to this model. If a limit is too short, half of the
-        updates use all of it, so the next limit is longer.
+        A typical device needs the median time of the last updates to this model. If the limit was too short, at least
+        half of the devices used all of it. The median then equals the limit, so the next limit is longer.
         """
         if config.training.seconds or not config.time_budget_factor:
             return config.training.seconds

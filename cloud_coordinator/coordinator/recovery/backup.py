@@ -3,7 +3,7 @@
 A backup is a tar file. Its database is always SQLite, and can be restored into SQLite or PostgreSQL::
 
     backup.json      what it is a backup of, and the SHA-256 of the database
-    coordinator.db   one consistent snapshot; an older schema is kept, and migrated by the restore
+    coordinator.db   one consistent snapshot; an older schema is migrated only during the restore
     blobs/HASH       the objects that the snapshot names
     audit.head  audit.jsonl  audit-TIME.*  trust.bin
 
@@ -68,7 +68,7 @@ _DATABASE_FILE: Final = "coordinator.db"
 _TASK_BACKUP_SUFFIX: Final = ".task.tar"
 """A named task's backup is a member of the fleet's archive."""
 _MAX_SNAPSHOT_ATTEMPTS: Final = 3
-"""The running coordinator may delete an object of a snapshot before it is copied."""
+"""A backup is retried, because the running coordinator may delete an object before it is copied."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,9 +76,10 @@ class Backup:
     """The metadata of a backup.
 
     Attributes:
-        format, software: The backup format and software version that wrote it.
+        format: The version of the backup format.
+        software: The FleetFed version that wrote the backup.
         fleet, authority: Name of the fleet, and its authority's public key in hex.
-        created: Unix milliseconds.
+        created: When the backup was made, in unix milliseconds.
         version, round: The latest version and round in the backup, or 0.
         database: SHA-256 of the database file, in hex.
     """
@@ -168,17 +169,19 @@ def _write(
     copy: Path,
     now: Milliseconds,
 ) -> Backup:
-    # The version that wrote an older schema must be able to restore it. This version reads a migrated second copy.
+    # An older schema is backed up unchanged, so that the older FleetFed version can restore it. This code reads from a
+    # second, migrated copy.
     is_older = copy_if_older(config.database_url, copy)
     with _open_copy(Path(shutil.copy(copy, copy.with_suffix(".migrated"))) if is_older else copy, blobs) as store:
         if not is_older:
             store.replace_content(config.database_url)
-        # A standby's own files may be out of date.
+        # Prefer the database's copies, because a standby's local files may be out of date.
         files = store.files() or _local_files(config.state)
         last = _make_restorable(store, now)
         latest = store.latest_version()
         names = store.references()
-        # Parts of the manifest before the latest may be gone since a repair; the coordinator runs without them.
+        # A repair may have dropped objects of the previous manifest. They are optional, as the coordinator runs without
+        # them.
         optional = set[bytes](store.published())
         if releases := store.decoded_document(RELEASES_DOCUMENT, ReleaseLog, description="release log"):
             optional |= releases.objects
@@ -250,7 +253,8 @@ def _make_restorable(store: CoordinatorStore, now: Milliseconds) -> int:
 def restore_backup(config: CoordinatorConfig, file: Path, *, now: Milliseconds) -> tuple[Backup, Path | None]:
     """Replace the database with a backup's, and add its objects. An existing audit log is newer, so it stays.
 
-    All permissions for JSON requests end. Commands that were signed before ``now``, in unix milliseconds, are rejected.
+    Permissions for JSON requests are deleted. Commands that were signed before ``now``, in unix milliseconds, are
+    rejected.
 
     Returns:
         The backup's metadata, and the directory to which the old database was moved, or None if there was none.
@@ -298,11 +302,12 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: Milliseconds) 
 
 def _load(store: CoordinatorStore, blobs: BlobStore, unpacked: Path, replaced: Path | None, now: Milliseconds) -> None:
     with _open_copy(unpacked / _DATABASE_FILE, blobs) as snapshot, snapshot.transaction():
-        # The backup lacks the permissions that were withdrawn since, and the commands that were answered since.
+        # The backup does not know which permissions were withdrawn, or which commands were answered, after it was made.
+        # So delete all JSON logins, and store the restore time to reject replayed commands.
         snapshot.delete_documents(JSON_LOGIN_DOCUMENT_PREFIX)
         snapshot.put_document(RESTORE_TIME_DOCUMENT, now.to_bytes(8, "big"))
     store.replace_content(sqlite_url(unpacked / _DATABASE_FILE))
-    # The directory's objects were set aside. An object store may still serve another coordinator.
+    # Claim only a local directory, whose old objects were set aside. Another coordinator may use an object store.
     if replaced and not isinstance(blobs, ObjectStore):
         Ownership(store, blobs).claim()
 
@@ -357,7 +362,7 @@ def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
             raise ValueError("the database does not match its SHA-256 hash")
         unpacked = BlobStore(target / "blobs")
         with _open_copy(target / _DATABASE_FILE, unpacked) as store:
-            # A newer version that backs up an older schema leaves this to the restore.
+            # A backup of an older schema is not made restorable when it is written, so do that now.
             _make_restorable(store, metadata.created)
             needed = store.references() - set(store.published())
         present = {digest(path.read_bytes()) for path in (target / "blobs").iterdir()}

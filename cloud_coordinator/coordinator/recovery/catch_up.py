@@ -1,11 +1,11 @@
 """Detect that the fleet is ahead of the database, such as after a restore, and fetch the missing state.
 
-There are two sources. The broker retains the coordinator's last messages, and they are read at every start before any
-is replaced. A gateway that is sent an older message than it has returns the newer ones (`Held`), which covers a broker
-that was restored or emptied too.
+There are two sources. The broker retains the coordinator's last messages, which are read at every start before any is
+replaced. In addition, a gateway that receives an outdated message replies with its newer ones (`Held`). This helps if
+the broker was also restored or emptied.
 
-Neither source is trusted. A manifest or a plan counts only with this coordinator's own signature, a revocation list or
-trust metadata only with that of their signers, and a chunk only with the hash that the manifest names.
+Neither source is trusted. A manifest or a plan must have this coordinator's own signature. A revocation list or trust
+metadata must have a valid signature from its issuer. A chunk must match the hash in the manifest.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _BROKER_SOURCE: Final = ""
 """Identifies the broker as the source of a chunk. All other sources are gateway ids."""
 _INITIAL_FETCH_TIMEOUT_SECONDS: Final = 5.0
 _MAX_FETCH_TIMEOUT_SECONDS: Final = 300.0
-"""The wait for a chunk doubles whenever all sources have missed it, because their links may be slow."""
+"""The timeout for a chunk doubles, up to this limit, after all sources have timed out. Their links may be slow."""
 
 
 class CatchUpStatus(TypedDict):
@@ -93,7 +93,7 @@ class CatchUp:
         self._limits = MemberLimits()
         self._read = asyncio.Event()
         self._changed = asyncio.Event()
-        self._ahead: tuple[Manifest, bytes] | None = None
+        self._newer_manifest: tuple[Manifest, bytes] | None = None
         self._source = _BROKER_SOURCE
         self._fetch_timeout_seconds = _INITIAL_FETCH_TIMEOUT_SECONDS
         self._requested_chunk: tuple[BlobRef, int] | None = None
@@ -110,10 +110,11 @@ class CatchUp:
         return topic.startswith(f"{self.context.outbox.topics.root}/b/") or topic.endswith(f"/up/{Verb.HELD}")
 
     async def run(self, session: TaskSession, connected: asyncio.Event) -> None:
-        """Read the broker's messages, publish the coordinator's, and from then on fetch every model that is ahead."""
+        """Read the broker's messages, publish the coordinator's, then keep fetching any newer model of the fleet."""
         presence_topic = self.context.outbox.topics.broadcast(Broadcast.NODE)
         await connected.wait()
-        # MQTT does not signal the end of retained messages. This presence is retained and arrives after the others.
+        # MQTT does not signal the end of retained messages. So subscribe to the retained presence last: once it
+        # arrives, all other retained messages have arrived.
         with contextlib.suppress(TimeoutError, SessionLostError, BrokerRejectedError):
             await session.subscribe([presence_topic])
             async with asyncio.timeout(_INITIAL_FETCH_TIMEOUT_SECONDS):
@@ -125,10 +126,10 @@ class CatchUp:
                 [*map(self.context.outbox.topics.broadcast, _RETAINED_BROADCASTS), presence_topic]
             )
         while True:
-            while self._ahead is None:
+            while self._newer_manifest is None:
                 self._changed.clear()
                 await self._changed.wait()
-            manifest, signed = self._ahead
+            manifest, signed = self._newer_manifest
             if not await self._fetch(session, manifest):
                 continue
             try:
@@ -136,13 +137,13 @@ class CatchUp:
                 self.report.append(await self.adoption.adopt(source, version=manifest.version, signed=signed))
             except RemoteProtocolError as error:
                 raise ConfigError(f"version {manifest.version} of the fleet's model cannot be used: {error}") from error
-            if self._ahead[0] is manifest:
-                self._ahead = None
+            if self._newer_manifest[0] is manifest:
+                self._newer_manifest = None
             self._continue()
 
     def _continue(self) -> None:
-        """Publish, and let rounds open unless a model is still to be fetched."""
-        if self._ahead is None:
+        """Publish the retained messages, and let rounds open unless a model is still to be fetched."""
+        if self._newer_manifest is None:
             self.lag.behind = ""
         # A new process does not know which retained messages the broker has.
         self.shared.publish()
@@ -153,7 +154,7 @@ class CatchUp:
     # --- Messages -----------------------------------------------------------------------------------------------------
 
     async def message(self, topic: str, payload: bytes) -> None:
-        """Handle a retained message of the coordinator's own site, or a gateway's copy of one; count a bad one."""
+        """Handle one of the coordinator's own retained messages, from the broker or returned by a gateway."""
         source = _BROKER_SOURCE
         try:
             parsed = parse(topic)
@@ -211,7 +212,7 @@ class CatchUp:
                     self.lag.behind = f"the fleet's version {manifest.version}"
                     self.membership.update()
                     await self.adoption.pause()
-                    self._ahead = (manifest, payload)
+                    self._newer_manifest = (manifest, payload)
                     self._source = source
                     self._changed.set()
 
@@ -220,7 +221,7 @@ class CatchUp:
         self.report.append(text)
 
     def _open_own_message(self, message: bytes, cls: type[T], kind: MessageKind) -> T:
-        """Verify that this coordinator's key signed a message: another one may have been stolen and replaced since."""
+        """Verify that this coordinator's current key signed a message. An earlier key may have been stolen."""
         body, header, _ = self.context.verifier.open(message, cls, kind=kind, now=self.context.clock())
         if header.fields.sender != self.context.signer.certificate.key_id:
             raise RemoteProtocolError(
@@ -229,11 +230,11 @@ class CatchUp:
         return body
 
     def _is_ahead(self, manifest: Manifest) -> bool:
-        """Return whether members that have this manifest would reject the latest one that is known here."""
+        """Return whether members that have this manifest would reject this coordinator's latest manifest."""
         latest = self.registry.versions.latest
         decided = self.registry.releases.decided
-        if self._ahead is not None:
-            fetched = self._ahead[0]
+        if self._newer_manifest is not None:
+            fetched = self._newer_manifest[0]
             return (manifest.version, _last_decision_time(manifest)) > (fetched.version, _last_decision_time(fetched))
         if latest is None or manifest.version != latest.version:
             return latest is None or manifest.version > latest.version
@@ -253,7 +254,7 @@ class CatchUp:
                     await self._request_chunk(session, ref, index)
                     if self._chunk:
                         break
-                    if self._ahead is not None and self._ahead[0] is not manifest:
+                    if self._newer_manifest is not None and self._newer_manifest[0] is not manifest:
                         return False
                     self._next_source(manifest, warn=not attempt)
                 chunks.append(self._chunk)

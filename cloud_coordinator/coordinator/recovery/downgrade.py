@@ -1,4 +1,4 @@
-"""Discard what a newer version has stored and this one does not understand, so that it starts after a rollback.
+"""Discard state that only a newer FleetFed version understands, so that the coordinator starts after a downgrade.
 
 Versions, releases, trust metadata, revocations and the privacy account are never discarded.
 """
@@ -44,7 +44,7 @@ def discard_unknown(context: Context) -> None:
 
 
 def _pause(context: Context, reason: str) -> None:
-    """Replace the operator's settings. The unknown one may be a limit, so no round opens without a new command."""
+    """Replace the operator's settings. An unknown setting may be a limit, so pause until the next command."""
     problem = f"{reason}, or start rounds with other settings by `fleetfed round start`"
     _log.warning("rounds are paused: %s", problem)
     run = RunRequest(desired_state=DesiredState.PAUSE, config=context.config.rounds, problem=problem)
@@ -59,7 +59,7 @@ def _why_not_resumed(context: Context, record: RoundRecord) -> str:
     try:
         card = None if base is None else context.blobs.get(base.card)
     except StorageError:
-        # `repair` rebuilds it.
+        # `repair` rebuilds the missing card later.
         card = None
     return _why_too_old(record.plan, lambda raw: decode_message(Plan, raw)) or _why_too_old(card, ModelCard.decode)
 
@@ -86,6 +86,6 @@ def _why_too_old(raw: bytes | None, decode: Callable[[bytes], object]) -> str:
     except TooOldError as error:
         return error.detail
     except RemoteProtocolError:
-        # Whoever loads it reports the corruption with its remedy.
+        # The bytes are corrupt. The code that loads them later reports that, with a remedy.
         return ""
     return ""

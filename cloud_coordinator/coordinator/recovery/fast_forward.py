@@ -1,7 +1,8 @@
 """Fast-forward a restored coordinator's database to the fleet's current round and version.
 
-Members accept only increasing numbers. So the rounds that the database lacks are skipped, and the fleet's latest file
-becomes a version above the fleet's. Each change is one transaction, and is in the audit log.
+Members accept only increasing round and version numbers. So the rounds that the database lacks are skipped, and the
+fleet's latest file is stored under a higher version number than the fleet has seen. Each change is one transaction, and
+is in the audit log.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ PAUSED_AFTER_CATCH_UP_MESSAGE: Final = (
 
 @dataclass(kw_only=True, eq=False)
 class FastForward:
-    """The changes by which a restored database adopts the fleet's state."""
+    """Brings a restored database up to the fleet's state."""
 
     context: Context
     machine: CoordinatorMachine
@@ -58,7 +59,7 @@ class FastForward:
             if self.machine.round is not None:
                 self.executor.handle(events.AbortRequested("the fleet is ahead of this coordinator's database"))
             self.executor.handle(events.PauseRequested(PAUSED_AFTER_CATCH_UP_MESSAGE))
-            # A database that was copied back by hand may have permissions that were withdrawn since.
+            # A database that was copied back by hand may contain JSON logins that were denied since.
             self.context.store.delete_documents(JSON_LOGIN_DOCUMENT_PREFIX)
 
     async def skip_rounds(self, last: int, signed: bytes = b"") -> str:
@@ -68,7 +69,7 @@ class FastForward:
 
         Args:
             last: The fleet's last round, which is above the database's.
-            signed: The verified plan of that round, or its end, or empty if only the number is known.
+            signed: The verified plan or `RoundEnd` of that round. It is empty if only the number is known.
         """
         machine = self.machine
         budget = self.privacy
@@ -132,12 +133,12 @@ class FastForward:
         record = await asyncio.to_thread(self.registry.versions.of_fleet, source, max(version, database_version), now)
         releases = self.registry.releases
         if manifest is not None:
-            # The policy may name the card by the hash of exactly these bytes.
+            # Keep the manifest's card reference, because the policy may allow the card by exactly this hash.
             record = replace(record, card_ref=manifest.card)
             if manifest.metrics.keys() & {"epsilon", "epsilon_spent"}:
                 await asyncio.to_thread(accounting.load)
         if database_version == 1:
-            # A new database starts from the configured file, which must not reach the fleet's applications again.
+            # A new database has released the configured model file. Drop that release, so applications do not revert.
             releases = replace(releases, records=())
         if manifest is None:
             releases = replace(releases, restarted=record.version)
@@ -146,7 +147,7 @@ class FastForward:
                 releases = releases.add(release, now=release.decided, reason="released after the backup")
         with self.context.outbox.transaction():
             if manifest is not None:
-                # It becomes the previous manifest, so its chunks stay on the broker for one more version.
+                # The fleet's manifest becomes the previous one, so its chunks stay on the broker for one more version.
                 self.publisher.store_manifest(signed)
                 self.privacy.adopt(manifest)
             self.registry.add_version(record, releases)

@@ -51,7 +51,7 @@ def repair(registry: ModelRegistry) -> None:
     corrupt = blobs.discard_corrupt()
     stored = store.document(MANIFEST_DOCUMENT)
     if stored is None and versions.recent:
-        # `discard_unknown` has deleted a newer version's manifest.
+        # `discard_unknown` has deleted a manifest from a newer FleetFed version, so sign a new one.
         registry.store_manifest(registry.context.clock())
         stored = store.document(MANIFEST_DOCUMENT)
     if stored is None:

@@ -74,7 +74,7 @@ def _present_certificate(config: ConnectionConfig) -> None:
 
 
 async def _log_in(config: ConnectionConfig) -> None:
-    """Log in with a client id of its own, as an operator's processes do."""
+    """Log in with a unique client id, so that the active coordinator's MQTT session is not taken over."""
     probe_config = replace(config, client_id=f"{config.client_id}{SLOT_SEPARATOR}{secrets.token_hex(4)}")
     connection = BrokerConnection(
         probe_config,
@@ -98,13 +98,13 @@ def check_storage(config: CoordinatorConfig) -> None:
     """
     latest, added = _read_database(config.database_url)
     bucket = Bucket(config.storage.blobs, config.storage.blobs_options)
-    # A local file is enough, because a start uploads it.
+    # A local file is enough, because the coordinator uploads it when it starts.
     if latest and not (config.state / "blobs" / latest).exists() and bucket.read(latest, limit=1) is None:
         raise StorageError(
             f"{bucket} lacks the latest model. Check storage.blobs and its mount. If the file is lost, start the "
             "coordinator once without --standby."
         )
-    # Listing, writing and deleting are separate permissions.
+    # Listing, writing and deleting are separate permissions, so test each.
     bucket.names()
     bucket.write(_PROBE_FILE, b"")
     bucket.remove(_PROBE_FILE)

@@ -38,7 +38,7 @@ def restore_machine(
     """
     run = store.decoded_document(RUN_DOCUMENT, RunRequest, description="run request") or RunRequest(config=defaults)
     if run.desired_state is DesiredState.NOTHING and not run.measurement:
-        # Only a measurement has stored these settings; no operator has chosen them.
+        # No operator chose the stored settings (a measurement stored them), so use the current defaults.
         run = RunRequest(config=defaults)
     rounds = store.rounds(limit=HISTORY_ROUNDS)
     last = rounds[0] if rounds else None

@@ -14,7 +14,7 @@ _log = logging.getLogger(__name__)
 
 
 def revalidate(registry: ModelRegistry, guard: DivergenceGuard) -> None:
-    """Restart the guard if the latest version no longer gets its stored score. Call this at the start."""
+    """Restart the guard if the latest version no longer gets its stored score. Call this at startup."""
     versions = registry.versions
     blobs = registry.context.blobs
     store = registry.context.store

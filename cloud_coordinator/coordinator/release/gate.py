@@ -1,7 +1,8 @@
 """The release gate: a candidate is released if it is no worse than the active release on the same examples. Pure.
 
-This is the usual comparison of champion and challenger, as in TFX's Evaluator. Harder data lower both scores, so they
-block nothing. Small losses must not add up over many releases, so they share one tolerance (`Decision.lost`).
+This is the usual comparison of champion and challenger, as in TFX's Evaluator. Harder data lower both scores alike, so
+they do not block a release. Small regressions must not add up, so successive releases share one tolerance
+(`Decision.lost`).
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.metric import PER_CLASS_METRICS, Metric, worse_by
 
 _LOSS_ROUNDING_MARGIN: Final = 1e-6
-"""A loss of exactly the tolerance must pass."""
+"""Absorbs rounding errors, so that a candidate that is worse by exactly the tolerance passes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,7 +25,7 @@ class PairedScores:
     """The scores of a candidate and of the active release on the same examples.
 
     Attributes:
-        held_out: Whether these are the devices' held-out examples instead of the validation set.
+        held_out: Whether the scores are from the devices' held-out examples instead of the validation set.
     """
 
     metric: Metric
@@ -40,7 +41,7 @@ class PairedScores:
 
     @property
     def is_far_better(self) -> bool:
-        """Whether the release would be unusable as a successor of the candidate."""
+        """Whether the candidate beats the release by more than `LARGE_ACCURACY_DROP`."""
         return worse_by(self.candidate, self.release, self.metric) > LARGE_ACCURACY_DROP
 
     @property
@@ -66,7 +67,7 @@ class Decision:
         version: The candidate.
         scores: The comparison, or None if there was none.
         rejection: Why the candidate is not released, or empty if it passed.
-        lost: How much of the tolerance the releases up to this one have used and not regained.
+        lost: The part of the tolerance that is used up by this and earlier releases. Better scores win it back.
         is_unusable: Whether the candidate is so bad that nobody should be advised to release it.
     """
 
@@ -82,10 +83,10 @@ def decide(version: int, scores: PairedScores | None, *, flaw: str, lost: float,
 
     Args:
         version: The candidate.
-        scores: Its comparison with the active release, or None if none is possible.
-        flaw: Why the candidate is unusable whatever the release scores, or empty.
+        scores: The candidate's comparison with the active release, or None if none is possible.
+        flaw: Why the candidate is unusable regardless of the release's score, or empty.
         lost: The `Decision.lost` of the active release.
-        tolerance: The largest total loss, in the unit of `worse_by`.
+        tolerance: The largest allowed total drop in score, in the unit of `worse_by`.
     """
     if flaw:
         return Decision(version=version, scores=scores, rejection=flaw, is_unusable=True)

@@ -5,8 +5,8 @@
     a candidate ── passes the gate ──► canary on some devices ── few hold it back ──► active for all
                                           └─ many hold it back ──► worse: the release before is active again
 
-Each device holds back a release that is much worse on its own examples. Where the policy lets devices report that,
-they are counted at the end of the trial period (`judge`).
+Each device holds back a release that is much worse on its own examples. If the policy lets devices report that, their
+reports are counted at the end of the trial period (`judge`).
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ class ReleaseStage(StrEnum):
     CANARY = "canary"
     """It is a canary release: only some devices have it."""
     ACTIVE = "active"
-    """All other devices have it."""
+    """All devices have it, except those with a canary release."""
     REPLACED = "replaced"
     """It was active until a later release became active."""
     SKIPPED = "skipped"
-    """A later version was released before all devices had it, or no device was in its stage."""
+    """A later version was released before all devices had it, or it was a canary release that selected no device."""
     WORSE = "worse"
     """Too many devices held it back."""
     WITHDRAWN = "withdrawn"
@@ -62,8 +62,8 @@ class ReleaseRecord:
 
     Attributes:
         release: The release as it appears in the manifest.
-        stage: Its state.
-        judged: Whether the reports of the devices were counted.
+        stage: The release's current stage.
+        judged: Whether its trial period is over, so that the devices' reports are not counted again.
         decision: The gate's decision, or None. It is a rejection if an operator has overruled the gate.
         lost: As in `Decision`. An operator's promotion and a rollback reset it.
         reason: Why it was released or rolled back.
@@ -79,16 +79,17 @@ class ReleaseRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReleaseLog:
-    """All releases, the latest last.
+    """The release history, oldest first.
 
     Attributes:
         records: The most recent releases.
-        held: Whether only operators release versions.
+        held: Whether automatic releases are suspended.
         decided: Time of the last decision, in unix milliseconds.
         restarted: The last version that an operator published, or that rolled back to a model other than the active
             release. It is 0 if there is none.
         rejected: The last candidates that the gate has rejected since the latest release.
-        failed_comparisons: Training rounds in a row that asked for a comparison, and got too few updates.
+        failed_comparisons: The number of consecutive training rounds that asked for a comparison, and got too few
+            updates.
     """
 
     records: Annotated[tuple[ReleaseRecord, ...], Length(0, _MAX_RELEASE_RECORDS)] = ()
@@ -99,7 +100,7 @@ class ReleaseLog:
     failed_comparisons: Count = 0
 
     def last(self, stage: ReleaseStage) -> ReleaseRecord | None:
-        """Return the latest release in a state."""
+        """Return the latest release in a stage."""
         return next((record for record in reversed(self.records) if record.stage is stage), None)
 
     @property
@@ -139,7 +140,7 @@ class ReleaseLog:
         return not self.held and version >= max((record.release.version for record in self.records), default=1) + every
 
     def continues_release(self, version: VersionRecord) -> bool:
-        """Return whether a recent version was trained from the model that applications use, or they have none."""
+        """Return whether a recent version was trained from the active release, or there is no active release."""
         active = self.active
         if active is None:
             return True
@@ -164,9 +165,9 @@ class ReleaseLog:
         if not canary:
             log = log._end(ReleaseStage.ACTIVE, ReleaseStage.REPLACED)
         elif log != self:
-            # Devices of the old stage that are not in the new one must receive a later decision.
+            # Reissue the active release, so that devices of only the old canary release return to it.
             log = log._reactivate(ReleaseStage.ACTIVE, now, lost=self.lost)
-        # Later releases repeat a rollback, for the devices that were offline.
+        # Carry the latest rollback forward, so that devices that were offline still learn about it.
         rollbacks = (
             release.rollback,
             *(earlier.release.rollback for earlier in self.records if not earlier.release.is_canary),
@@ -212,14 +213,14 @@ class ReleaseLog:
         """End the latest release; the one before it is active again. Return None if there is none before it.
 
         Args:
-            stage: The state that it gets.
+            stage: The stage that the ended release gets.
             reason: The reason, as operators see it.
             now: The current time, in unix milliseconds.
         """
         now = self._next_decision_time(now)
         if self.last(ReleaseStage.CANARY) is not None:
             log = self._end(ReleaseStage.CANARY, stage, reason)
-            # The devices of the stage must receive a decision that is later than the one that released it.
+            # Canary devices return to the active release only if its decision time is later than the canary's.
             return log._reactivate(ReleaseStage.ACTIVE, now)
         if self.last(ReleaseStage.REPLACED) is None:
             return None
@@ -227,7 +228,7 @@ class ReleaseLog:
         return replace(log, rejected=())
 
     def _reactivate(self, stage: ReleaseStage, now: Milliseconds, *, lost: float = 0.0) -> ReleaseLog:
-        """Reactivate the latest release in a state, with a new decision."""
+        """Make the latest release in a stage active, with a new decision time."""
         old = self.last(stage)
         if old is None:
             return replace(self, decided=now)
@@ -246,7 +247,7 @@ class ReleaseLog:
         return replace(self, records=tuple(record if existing is old else existing for existing in self.records))
 
     def _next_decision_time(self, now: Milliseconds) -> Milliseconds:
-        # Devices follow the latest decision, even after this machine's clock was set back.
+        # Devices follow the latest decision, so these times must increase even if the clock was set back.
         return max(now, self.decided + 1)
 
 
@@ -255,7 +256,7 @@ class Verdict:
     """The devices' reports on a release.
 
     Attributes:
-        devices: Connected or sleeping devices that the release is for.
+        devices: The number of connected or sleeping devices that the release is for.
         held_back: How many of them hold it back, by reason.
     """
 
@@ -280,7 +281,7 @@ class Verdict:
 
     @property
     def is_worse(self) -> bool:
-        """Whether so many devices hold the release back that all others should not use it."""
+        """Whether so many devices hold the release back that it should be rolled back."""
         count = sum(self.held_back.values())
         return count >= min(_MIN_DEVICES_HOLDING_BACK, self.devices) and count > _MAX_HELD_BACK_FRACTION * self.devices
 
@@ -326,7 +327,7 @@ def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: Milliseconds, *, bl
 def trial_end_time(log: ReleaseLog, config: ReleaseConfig) -> Milliseconds | None:
     """Return when to call `judge`, in unix milliseconds, or None."""
     record = log.last(ReleaseStage.CANARY) or log.active
-    # A canary release that waited for the end of a hold is judged again.
+    # A canary release that was judged during a hold is judged again when the hold ends.
     if record is None or (record.judged and (log.held or record.stage is ReleaseStage.ACTIVE)):
         return None
     return record.release.decided + round(config.seconds * 1000)

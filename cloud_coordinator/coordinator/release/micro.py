@@ -49,7 +49,7 @@ class MicroPublisher:
     """Keeps the retained topics below ``b/micro`` consistent with the manifest.
 
     Attributes:
-        enabled: Whether releases are exported. If not, what an earlier process published is cleared.
+        enabled: Whether releases are exported. If False, exports from an earlier process are cleared.
         spawn: Runs work in a task, after the current transaction.
     """
 
@@ -142,7 +142,7 @@ def _export(release: Release, blobs: BlobStore) -> bytes:
     Raises:
         ConfigError: The model has no TFLite graph, cannot be written back, or is too large.
     """
-    # Other fleets need not load LiteRT's schema.
+    # Import late, so that fleets without microcontrollers do not load LiteRT's schema.
     from fleetfed.models.export.inference import make_inference_file
 
     card = ModelCard.decode(unwrap(release.card, blobs.get(release.card.digest)))

@@ -94,7 +94,7 @@ class ModelRegistry:
         return replace(record, metrics=metrics | cost_metrics(statement))
 
     def add_published(self, record: VersionRecord) -> None:
-        """Store a version that an operator chose to train from. Only a fleet's first trained model is also released."""
+        """Store a version that an operator chose to train from. A fleet's first pretrained model is also released."""
         log = replace(self.releases, restarted=record.version, rejected=())
         if record.origin is Origin.ROLLBACK and self._is_released(record):
             # Training continues from the model that applications use, so its versions are released as usual.
@@ -112,7 +112,7 @@ class ModelRegistry:
         return (active.release.sha256, active.release.card.digest) == (record.sha256, record.card_ref.digest)
 
     def guessing_reason(self, record: VersionRecord) -> str:
-        """Return how a version's accuracy shows that it only guesses, or an empty string."""
+        """Return a message if a version's accuracy is no better than guessing, or else an empty string."""
         accuracy = Score.of(record.metrics, Metric.ACCURACY)
         chance = chance_of(self.versions.card(record))
         if accuracy is None or not chance or not is_guessing(accuracy.value, chance):
@@ -131,7 +131,7 @@ class ModelRegistry:
     def rollback_blocker(self) -> str:
         """Return why a rollback must not restore the previous release, or an empty string."""
         previous = self.releases.last(ReleaseStage.REPLACED)
-        # A canary release can always be withdrawn, or it would reach all devices after its trial period.
+        # Never block the rollback of a canary release, which would otherwise reach all devices after its trial period.
         if previous is None or self.releases.last(ReleaseStage.CANARY) is not None:
             return ""
         try:
@@ -154,7 +154,7 @@ class ModelRegistry:
         return guessing and f"is unusable: {guessing}"
 
     def _has_scored_well_since(self, release: Release) -> bool:
-        """Return whether the comparison with the active release overrules an earlier, possibly false, score."""
+        """Return whether a release scored well against its successor, which overrules an earlier bad score."""
         active = self.releases.active
         scores = active.decision.scores if active and active.decision else None
         if scores is None or not scores.held_out or scores.release_version != release.version or scores.is_far_better:
@@ -189,7 +189,7 @@ class ModelRegistry:
         latest = self.versions.recent[0]
         for release in changed.named:
             if release.version == latest.version:
-                # New devices then fetch the same whole file as those that lack the release.
+                # Reuse the release's file as the full model, so that only one copy is published.
                 self.versions.recent[0] = replace(latest, full_ref=release.file)
                 self.context.store.update_version(self.versions.recent[0])
         self.store_manifest(latest.created)
@@ -205,7 +205,7 @@ class ModelRegistry:
 
     @property
     def _offered(self) -> tuple[Release, ...]:
-        # Gateways would reject the whole manifest for a release whose card the owners have removed from the policy.
+        # Gateways would reject the whole manifest if it had a release whose card the policy no longer allows.
         return tuple(
             release for release in self.releases.named if self.context.verifier.policy.allows_card(release.card.digest)
         )

@@ -40,10 +40,10 @@ def verdict_of(record: ReleaseRecord, indexes: Iterable[ListIndex]) -> Verdict:
 
 
 def rollout_of(record: ReleaseRecord, named: Sequence[Release], indexes: Iterable[ListIndex]) -> Rollout:
-    """Count the devices of a release, including those that are off.
+    """Count how many of a release's target devices have received it, including offline devices.
 
     Args:
-        record: The record of one of ``named``.
+        record: The release to count, which must be in ``named``.
         named: The releases in the manifest. A device of the canary release does not count for the active one.
         indexes: The indexes of the direct gateways' device lists.
     """

@@ -30,8 +30,8 @@ class ActiveRound:
 
     Attributes:
         config: The configuration of that round.
-        updates: Checks and decodes its updates. It is None before the first round.
-        sum: Its running sum. It is None once the round is over.
+        updates: Checks and decodes the round's updates. It is None before the first round.
+        sum: The round's running sum. It is None once the round is over.
     """
 
     store: CoordinatorStore

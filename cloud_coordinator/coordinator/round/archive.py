@@ -45,18 +45,18 @@ class RoundArchive:
 
         Args:
             record: The round, with its outcome.
-            exchanges: Its proposals, commits and reveals.
+            exchanges: The round's proposals, commits and reveals.
             labels: The labels by which the round selected devices.
         """
         number = record.number
         progress = self.fleet.progress
         reported = progress.expected if progress.round == number else 0
-        # Gateways rarely report the last moment of a round; their proposals are complete.
+        # Device counts often miss the last moments of a round, so also count the answers in the proposals.
         answered = min(sum(exchange.answered for exchange in exchanges), limits.MAX_TALLY)
         report = record.report | {"expected": max(reported, answered)}
         if record.outcome == Outcome.ABORTED:
             row = history_row(replace(record, report=report))
-            # The run has a problem at this point only if the round's sum could not be applied.
+            # At this point, `run.problem` is set only if the round's sum could not be applied.
             report |= {
                 "remedy": aborts.remedy(row, labels),
                 "step_failed": record.trains

@@ -58,7 +58,7 @@ class Exchanges:
                 processor=proposal.processor,
             )
         )
-        # Deleting the old messages of a large fleet all at once would hold up the event loop.
+        # Delete old exchanges one gateway at a time, because deleting all at once would block the event loop.
         self.context.store.forget_exchanges(below=number - self.context.config.storage.keep_rounds, gateway=gateway)
         current.on_commit(proposal)
         counts = (number, gateway, len(instruction.members), len(instruction.excluded))

@@ -30,7 +30,7 @@ class Observer(ABC):
     """Sees the result of every round, whatever its purpose and outcome. Only `record` is required."""
 
     def ask(self, query: AnalyticsQuery, config: RoundConfig, *, trains: bool) -> AnalyticsQuery:
-        """Return the query of the next plan with a model, extended by what the devices must measure for `record`."""
+        """Extend the next plan's analytics query with the measurements that `record` needs, and return it."""
         return query
 
     def left_out(self, config: RoundConfig) -> Collection[str]:
@@ -38,7 +38,7 @@ class Observer(ABC):
         return ()
 
     async def prepare(self, result: ClosedRound) -> None:  # noqa: B027 - optional
-        """Do slow work before anything of the result is stored. It is not called for an aborted round."""
+        """Do slow work before the result is stored. It is not called for an aborted round."""
 
     @abstractmethod
     def record(self, result: ClosedRound) -> Findings:

@@ -52,13 +52,14 @@ class RoundPlanner:
     observers: Sequence[Observer]
 
     def check_privacy_is_kept(self, config: RoundConfig, *, turns_off: bool = False) -> None:
-        """Reject settings without DP after a private run, unless an operator ``turns_off`` DP or has done so since.
+        """Reject settings without DP after a private run, unless an operator turns DP off now or already has.
 
         Raises:
             PrivacyBudgetError: The settings would end DP without an explicit request.
             TooOldError: A newer version has written the privacy account.
         """
-        # A restore or a downgrade can replace the run's settings, and a run that still waits has charged nothing.
+        # Check both the account and the run's settings. A restore or a downgrade can replace the settings, and the
+        # account is not charged until the first round opens.
         was_private = self.modes.budget.account().coverage.requires_noise or self.machine.run.config.privacy is not None
         if was_private and config.privacy is None and not turns_off:
             raise PrivacyBudgetError(
@@ -107,7 +108,7 @@ class RoundPlanner:
             return ()
         listed, unlisted = self.fleet.available(1000 * config.deadline, now)
         fleet = self._eligible(config, listed, unlisted)
-        # No round opens before that many devices are ready.
+        # No round opens before `start_when` devices are ready, so assume at least that many.
         fleet = EligibleFleet(devices=max(fleet.devices, config.start_when), sites=fleet.sites)
         return self.modes.budget.fleet_size_warnings(config, versions.card(versions.latest), fleet)
 

@@ -18,7 +18,7 @@ class Finish:
 
     Attributes:
         result: The round with its outcome, or None if ``store`` returns an event that aborts it.
-        store: Writes what the purpose keeps, and returns the event that ends the round. It runs in the transaction.
+        store: Stores the purpose's results, and returns the event that ends the round. It runs in the transaction.
     """
 
     result: ClosedRound | None

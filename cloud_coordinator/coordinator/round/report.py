@@ -21,7 +21,7 @@ from fleetfed.shared.wire.messages import (
 from fleetfed.shared.wire.results import RoundResult, pack_ids, short_id
 
 _REASON_CLASSIFIERS: Final = {"declined": of_decline, "rejected": of_rejection, "excluded": of_rejection}
-"""For each of an exchange's counts by reason, the function that maps a reason to its known name."""
+"""Maps each `ExchangeRecord` field with counts by reason to the function that normalizes its reasons."""
 
 
 def result_of(record: RoundRecord, exchanges: Iterable[ExchangeRecord]) -> RoundResult:
@@ -55,8 +55,8 @@ def make_report(
         total: Counter[str] = Counter()
         for exchange in exchanges:
             for reason, count in getattr(exchange, name).items():
-                # Gateways report these reasons and counts. Unknown reasons are merged, so that none can fill the
-                # history.
+                # Gateways report these reasons and counts. Unknown reasons are merged, so that a gateway cannot bloat
+                # the history with invented ones.
                 total[classify(reason)[0]] += count
         if total:
             report[name] = {reason: min(count, limits.MAX_TALLY) for reason, count in sorted(total.items())}

@@ -23,13 +23,14 @@ class Reports:
     """What the devices reported about the version that a round started from.
 
     Attributes:
-        base: That version, with ``measured`` among its metrics.
+        base: The version that the round started from, with ``measured`` among its metrics.
         metrics: The metrics that the round's settings ask for.
         pooled: The reports of all devices together.
-        agreed: The same reports, limited so that a false sum cannot decide (`votes.consensus`).
+        agreed: The pooled reports, clamped so that one false sum cannot dominate them (`votes.consensus`).
         measured: The version's metrics on held-out examples, by name.
-        comparison: The monitored metric of that version and of the release that the plan names, or None.
-        of_fleet: Whether the round selected the devices that train. Reports of other devices decide nothing.
+        comparison: The monitored metric of ``base`` and of the release that the plan names, or None.
+        of_fleet: Whether the round selected devices by the same labels as training. If not, its reports are only
+            informational.
     """
 
     base: VersionRecord
@@ -46,13 +47,13 @@ class ClosedRound:
     """A round that accepts no more sums. Its purpose adds the outcome, which makes it the round's result.
 
     Attributes:
-        updates: The rules of its mode.
-        record: Its row in the database.
-        exchanges: Its proposal, commit and reveal with each gateway.
+        updates: The handler of the round's updates, which depends on the mode.
+        record: The round's row in the database.
+        exchanges: The proposal, commit and reveal exchanged with each gateway.
         sum: The sum of the gateways' sums.
         reports: The devices' reports. They are None if the round has no model, or was aborted.
-        new_version: The version that it produced, or None.
-        is_low: Whether the guard finds the version that the round has scored far worse than those before it.
+        new_version: The version that the round produced, or None.
+        is_low: Whether the version that the round scored is far worse than earlier ones, according to the guard.
     """
 
     config: RoundConfig

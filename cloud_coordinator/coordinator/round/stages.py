@@ -42,11 +42,11 @@ _MAX_ABORT_REASON_CHARACTERS: Final = 2000
 
 @dataclass(kw_only=True, eq=False)
 class Rounds:
-    """The start and the end of every round. Each method but `finish` is part of the surrounding transaction.
+    """The start and the end of every round. All methods except `finish` run in the surrounding transaction.
 
     Attributes:
         purposes: The handlers by the ``kind`` of their purpose.
-        observers: They see each result in this order.
+        observers: The observers, in the order in which they see each result.
     """
 
     context: Context
@@ -66,7 +66,7 @@ class Rounds:
         except RemoteProtocolError as error:
             self.context.rejected.add(error.reason)
             _log.error("cannot open a round: %s", error)
-            # Newer trust metadata may arrive, but only an operator changes a setting.
+            # Only stale trust metadata can resolve itself. Any other problem needs an operator.
             return events.OpenRejected(
                 reason=aborts.explain_plan_failure(error), transient=error.reason is RejectReason.STALE_TRUST
             )
@@ -78,7 +78,7 @@ class Rounds:
         if message is None:
             return events.OpenRejected(reason=aborts.too_few_selected(plan), transient=True)
         begins_run = plan.round == self.planner.machine.run.first_round
-        # No operator gets a reply when a run starts automatically.
+        # Log the warning too, because no operator gets a reply when a run starts automatically.
         if begins_run and (warning := self.active.modes.budget.schedule_warning(config, plan)):
             _log.warning("%s", warning)
         record = RoundRecord(
@@ -110,7 +110,7 @@ class Rounds:
         store.forget_messages(below=number - config.keep_rounds)
         below = number - max(config.keep_history, config.keep_rounds)
         run = store.decoded_document(RUN_DOCUMENT, events.RunRequest, description="run request")
-        # After a restart, a run of a fixed length counts its rounds in the history.
+        # Keep all rounds of a fixed-length run, because a restart counts them to restore the run's progress.
         store.forget_history(below=min(below, run.first_round) if run and run.config.rounds else below)
 
     async def finish(self, handle: Callable[[events.Event], None]) -> None:

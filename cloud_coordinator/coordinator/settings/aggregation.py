@@ -1,4 +1,4 @@
-"""The ``[rounds.aggregation]`` table, which has one kind for each mode."""
+"""The ``[rounds.aggregation]`` table, with one dataclass for each mode."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class _Aggregation:
         weight_cap: The maximum number of examples that count toward a device's weight. The policy limits it.
             1 gives all devices the same weight, which is always the case with differential privacy.
         robust: The robust aggregation rule. The coordinator applies it to the sums of three or more direct gateways. In
-            plain mode, each gateway also applies it to its updates. It suppresses what only one site knows. See
+            plain mode, each gateway also applies it to its updates. It suppresses patterns unique to one site. See
             docs/how-to/robust-aggregation.md.
     """
 
@@ -52,9 +52,9 @@ class SecureConfig(_Aggregation):
             per direct gateway. With fewer sums, only a large fall of the score counts. 1 trusts every device.
         update_bytes: The maximum size of an update's body and the target size of a patch, in bytes.
             Devices send a count sketch of an update that would be larger. By default, a sketch starts at 40,000 bytes
-            or half a bit per parameter, whichever is more, and grows if its noise costs progress. A number is a hard
-            limit, under which the step is damped instead. 0 sends every value, as a PyTorch model with a local
-            base does by default.
+            or half a bit per parameter, whichever is more, and grows if its noise costs progress. An explicit value is
+            a hard limit; the step is then damped instead. 0 sends every value, as a PyTorch model with a local base
+            does by default.
     """
 
     mode: Literal[Mode.SECURE] = Mode.SECURE

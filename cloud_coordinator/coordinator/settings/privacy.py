@@ -1,4 +1,4 @@
-"""The ``[rounds.privacy]`` table, which makes rounds differentially private. It has one kind for each mechanism."""
+"""The ``[rounds.privacy]`` table, which makes rounds differentially private. Each mechanism has a dataclass."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``[rounds]`` table, and the rules between the tables in it."""
+"""The ``[rounds]`` table, and the consistency checks across its subtables."""
 
 from __future__ import annotations
 
@@ -183,13 +183,13 @@ class RoundConfig:
     def allows_search(self) -> bool:
         """Whether rounds may leave out devices to find one that ruins versions.
 
-        Gateways check plain updates themselves. In a DP round, the noise may be the cause.
+        Plain rounds need no search, because gateways check each update. In a DP round, the noise may be the cause.
         """
         return not self.aggregation.gateways_read_updates and self.privacy is None
 
     @property
     def reports_own_metric(self) -> bool:
-        """Whether each update reports the model's own metric. A privacy budget covers only counts."""
+        """Whether each update reports the model's own metric. DP rounds do not, as their budget covers only counts."""
         return self.privacy is None
 
     def raised_to(self, policy: Policy) -> RoundConfig:
@@ -197,13 +197,14 @@ class RoundConfig:
         try:
             return replace(self, aggregation=self.aggregation.raised_to(policy))
         except ConfigError:
-            # The cohort cap is too low. The check of the plan tells the operator what the policy requires.
+            # The cohort cap is below the policy's minimum. Checking the plan later reports this to the operator.
             return self
 
     def narrow_lane_budget(self, parameters: int) -> int:
-        """Return the size limit in bytes of an update whose lanes hold only the likely sum, or 0 for full lanes.
+        """Return an update's size limit in bytes if lanes are sized for the likely cohort, or 0 for full lanes.
 
-        DP rounds have full lanes. They get their sketch together with their noise, in `PrivacyBudget.make_private`.
+        Full lanes hold the sum of ``cohort_cap`` updates. DP rounds always use them, and get their sketch in
+        `PrivacyBudget.make_private`.
         """
         return self.aggregation.update_budget(parameters) if self.privacy is None else 0
 

@@ -43,7 +43,7 @@ class Bucket:
         self._client.dircache.clear()
         protocol = self._client.protocol
         # Local files need a rename to be written atomically. Uploads to an object store are always atomic.
-        self._renames = "file" in ((protocol,) if isinstance(protocol, str) else protocol)
+        self._needs_rename = "file" in ((protocol,) if isinstance(protocol, str) else protocol)
 
     def __str__(self) -> str:
         return self._url
@@ -57,7 +57,7 @@ class Bucket:
     def write(self, file: str, data: bytes) -> None:
         """Create or replace a file atomically."""
         with self._as_storage_error():
-            if not self._renames:
+            if not self._needs_rename:
                 self._client.pipe_file(self._path_of(file), data)
                 return
             self._client.makedirs(self._prefix, exist_ok=True)
@@ -71,7 +71,7 @@ class Bucket:
             self._client.rm_file(self._path_of(file))
 
     def names(self) -> set[bytes]:
-        """Return the names of the objects, without those of named tasks, which are further down."""
+        """Return the names of the objects, except for named tasks' objects, which are in subdirectories."""
         with self._as_storage_error(), suppress(FileNotFoundError):
             files = (str(path).rpartition("/")[2] for path in self._client.find(self._prefix, maxdepth=1))
             return {bytes.fromhex(file) for file in files if OBJECT_NAME_PATTERN.fullmatch(file)}
@@ -86,7 +86,7 @@ class Bucket:
             yield
         # The libraries behind fsspec share no base class for errors.
         except Exception as error:  # noqa: BLE001
-            # With an OSError as its cause, the failure would be blamed on the disk of the state directory.
+            # Drop the cause: a chained OSError would be reported as a failure of the state directory's disk.
             raise StorageError(f"{self._url}: {error}. Check the object store and its permissions.") from None
 
 

@@ -41,7 +41,7 @@ def history_table(record: RoundRecord) -> dict[str, object]:
     }
     if record.reason:
         row["reason"] = record.reason
-    # The privacy statement differs between rounds only in its cost.
+    # Show only the cost from the privacy statement, because the rest is the same in every round.
     shown = {name: value for name, value in record.report.items() if name != PRIVACY_KEY}
     shown |= {name: _top_reasons(shown[name]) for name in ("declined", "rejected", "excluded") if name in shown}
     return row | shown | record.privacy_cost

@@ -1,8 +1,8 @@
 """Create, check and migrate the database's schema. Alembic's scripts are in ``migrations/versions``.
 
-Schemas are numbered, and Alembic's revision is that number. A database also names the oldest schema whose software can
-still use it. After a migration that only adds, an older standby can thus take over, and an upgrade can be rolled back.
-Every change happens in one transaction, which the caller commits.
+Schemas are numbered, and Alembic's revision is that number. A database also stores the oldest schema version whose
+software can still use it. So after a purely additive migration, an older standby can take over, and the upgrade can be
+rolled back. Every change happens in one transaction, which the caller commits.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _FIRST_RELEASE_SCHEMA: Final = 3
 _COMPATIBLE_SCHEMA_DOCUMENT: Final = "schema"
 """The stored document that holds `tables.MIN_COMPATIBLE_SCHEMA_VERSION`."""
 COPY_BATCH_ROWS: Final = 50
-"""A single row can have megabytes."""
+"""Batches are small, because a single row can hold megabytes."""
 
 
 def read_schema(connection: sa.Connection) -> int | None:
@@ -55,7 +55,7 @@ def read_schema(connection: sa.Connection) -> int | None:
 
 
 def begin(connection: sa.Connection) -> None:
-    """Begin a transaction that includes reads and changes of the schema, which Python's SQLite driver leaves out."""
+    """Begin a transaction explicitly, because Python's SQLite driver does not for reads or schema changes."""
     if connection.dialect.name == "sqlite":
         connection.exec_driver_sql("BEGIN")
 
@@ -106,7 +106,7 @@ def copy_unmigrated(source: sa.Connection, file: Path, schema: int) -> None:
         old = sa.MetaData()
         old.reflect(target, only=lambda name, _: name not in (REVISION_TABLE.name, tables.seals.name))
         for table in old.sorted_tables:
-            # A script may have added rows, which the source has too.
+            # Delete any rows that a migration script inserted, because the source has them too.
             target.execute(sa.delete(table))
             query = sa.select(*(column for column in table.c if column.name not in ("reveal_words", "reveal_blob")))
             for batch in source.execute(query.execution_options(yield_per=COPY_BATCH_ROWS)).mappings().partitions():

@@ -1,7 +1,7 @@
 """Replicate the coordinator's blobs to an object store, so that another machine can replace a lost one.
 
-Objects are read from the directory of `BlobStore`. The object store gets every object before the directory does, and
-returns those that the directory lacks. So a coordinator whose database is elsewhere (PostgreSQL) can publish, roll back
+Objects are read from the directory of `BlobStore`. Each object is written to the object store first, and is fetched
+from there if the directory lacks it. So a coordinator whose database is elsewhere (PostgreSQL) can publish, roll back
 and continue a round without this machine's disk, and reading an object needs no network.
 """
 
@@ -33,7 +33,7 @@ class ObjectStore(BlobStore):
 
     def __init__(self, root: Path, url: str, options: Path | None = None) -> None:
         super().__init__(root)
-        # This is the directory without the methods that are overridden here.
+        # A plain `BlobStore` on the same directory, for local access that bypasses this class's overrides.
         self._directory = BlobStore(root)
         self.bucket = Bucket(url, options)
         for name in self.names() - self.bucket.names():
@@ -46,7 +46,8 @@ class ObjectStore(BlobStore):
             StorageError: The object store or the disk cannot be written.
         """
         for content in objects:
-            # An object in the directory is in the object store as well: it came there first, or `__init__` uploaded it.
+            # An object in the directory is in the object store as well: `put` wrote it there first, or `__init__`
+            # uploaded it.
             name = digest(content)
             if not self._directory.has(name):
                 self.bucket.write(name.hex(), bytes(content))
@@ -80,7 +81,7 @@ class ObjectStore(BlobStore):
         self.bucket.remove(name.hex())
 
     def collect(self, keep: Iterable[bytes]) -> int:
-        """Delete every object that is not in ``keep`` from both places; return the number in the directory."""
+        """Delete every object that is not in ``keep`` from both places; return how many were deleted locally."""
         keep = set(keep)
         deleted = self._directory.collect(keep)
         for name in self.bucket.names() - keep:

@@ -1,7 +1,8 @@
 """Record which database owns the stored objects, so that no other database deletes them.
 
 The directory and the object store each have a file ``owner`` with the database's id and its latest version. The version
-exposes an older copy of the same database. Any database may add objects, because they are named by their content.
+is there to detect an older copy of the same database. Any database may add objects, because they are named by their
+content.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Ownership:
     def renew(self) -> bool:
         """Return whether the database owns the objects, and if so, record its latest version.
 
-        Call it before the first new version, and after each one is committed.
+        Call this at startup, and after each new version is committed.
         """
         identifier, version = self._identify()
         owners = {place: _OWNER_FILE_PATTERN.fullmatch(place.read(_OWNER_FILE) or b"") for place in self._places}
@@ -79,7 +80,7 @@ class Ownership:
 
     def claim(self) -> None:
         """Make the database the owner, in place of any other."""
-        # An older copy must not share its id with the database that it replaces.
+        # Call `renew` first, which gives an older copy a new id. It must not share the id of the database it replaces.
         if not self.renew():
             self._mark(self._places)
 

@@ -1,7 +1,7 @@
-"""Copy the audit log and the trust metadata to a shared database, from which another machine continues them.
+"""Copy the audit log and the trust metadata to a shared database, so that another machine can take over.
 
-The files in the state directory remain the log. An entry's copy is written in the transaction of its action. Trust
-metadata is copied along with the entry of the command that changed it.
+The files in the state directory remain the primary copy. An entry's copy is written in the transaction of its action.
+Trust metadata is copied along with the entry of the command that changed it.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class SharedLog(AuditLog):
 
 
 def fetch_files(state: Path, store: CoordinatorStore) -> None:
-    """Write the database's copies to the state directory, unless the log there continues the copied one."""
+    """Write the database's copies to the state directory, unless the local log is ahead of the copy."""
     files = store.files()
     local = signed_part(state / LOG_FILE_NAME).get(state / LOG_FILE_NAME, b"")
     copied = files.get(LOG_FILE_NAME, b"")

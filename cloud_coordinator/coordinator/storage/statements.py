@@ -1,4 +1,4 @@
-"""The SQL statements of every round or status. They are built once, because that takes longer than running them.
+"""The SQL statements that run for every round or status. They are built once, because building is the slow part.
 
 An ``UPDATE`` sets the columns that are named among its parameters.
 """

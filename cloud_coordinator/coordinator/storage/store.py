@@ -65,7 +65,7 @@ RESTORE_TIME_DOCUMENT: Final = "restored"
 JSON_LOGIN_DOCUMENT_PREFIX: Final = "json/"
 """Prefix of the stored documents with the certificate of a login that may change rounds with JSON requests."""
 _MAX_INLINE_SUM_BYTES: Final = 4 * limits.MIB
-"""A partial sum up to this size is stored in the database itself, which needs one sync instead of three."""
+"""A partial sum up to this size is stored in the database itself, which needs one fsync instead of three."""
 _MAX_IDS_PER_QUERY: Final = 500
 """PostgreSQL and SQLite both limit the number of parameters in a statement."""
 ADVISORY_LOCK_ID: Final = int.from_bytes(b"fleetfed", "big")
@@ -219,8 +219,8 @@ class CoordinatorStore:
     Args:
         url: An SQLAlchemy URL.
         blobs: The store of large objects.
-        back_up: Called with the old schema before a migration, once no other coordinator can write. By default, the
-            database is copied to ``schema-N.db`` next to the directory of ``blobs``.
+        back_up: Called with the old schema version before a migration, once no other coordinator can write. By default,
+            the database is copied to ``schema-N.db`` next to the directory of ``blobs``.
 
     Raises:
         ConfigError: The URL is invalid, or names a driver that is not installed.
@@ -243,7 +243,7 @@ class CoordinatorStore:
         # Decoding all exchanges of a large round at its end would hold up the event loop.
         self._cached_round = 0
         self._cached: dict[str, ExchangeRecord] = {}
-        # The last process may have died after it deleted a secret and before it emptied the log.
+        # The last process may have died after it deleted a secret and before it emptied the write-ahead log.
         self._wipe_due = True
         with ExitStack() as cleanup:
             cleanup.callback(self._engine.dispose)
@@ -458,7 +458,7 @@ class CoordinatorStore:
         self._write(statements.UPDATE_VERSION_SQL, [{"key": record.version, **_column_values(tables.versions, record)}])
 
     def forget_objects(self, names: Sequence[bytes]) -> None:
-        """Mark the files and states with these names as no longer kept."""
+        """Mark the model files and server states with these hashes as no longer kept."""
         t = tables.versions
         for column in (t.c.file, t.c.state):
             self._write(sa.update(t).where(column.in_(names)).values({column: None}))
@@ -475,7 +475,7 @@ class CoordinatorStore:
         return rows[0] if rows else None
 
     def versions(self, *, limit: int, below: int | None = None) -> list[VersionRecord]:
-        """Return the latest versions (below a number), latest first."""
+        """Return the latest versions, latest first. With ``below``, return only lower version numbers."""
         t = tables.versions
         query = sa.select(t).order_by(t.c.version.desc()).limit(limit)
         if below is not None:
@@ -503,7 +503,7 @@ class CoordinatorStore:
         self._write(statements.UPDATE_VERSION_SQL, [{"key": version, "metrics": metrics}])
 
     def forget_files(self, *, keep: int, released: Sequence[int] = ()) -> None:
-        """Mark the files and states of all but the latest ``keep`` and the ``released`` versions as no longer kept."""
+        """Mark the files and server states of old versions as deleted, except the latest ``keep`` and ``released``."""
         t = tables.versions
         latest = t.alias()
         oldest = (
@@ -528,7 +528,7 @@ class CoordinatorStore:
         return RoundRecord(**rows[0]) if rows else None
 
     def rounds(self, *, limit: int, below: int | None = None) -> list[RoundRecord]:
-        """Return the last rounds (below a number), latest first."""
+        """Return the last rounds, latest first. With ``below``, return only lower round numbers."""
         query = (
             statements.SELECT_ROUNDS_SQL
             if below is None
@@ -641,7 +641,7 @@ class CoordinatorStore:
                 self._write(sa.insert(r), stripped_rows)
 
     def forget_history(self, *, below: int) -> None:
-        """Delete the rounds below this number, and the records of their versions whose files are no longer kept.
+        """Delete the rounds below this number. Also delete their versions, unless the model file is still kept.
 
         A withdrawal needs each device's first and last round, and the lost rounds, so these stay.
         """
@@ -667,7 +667,7 @@ class CoordinatorStore:
         return bytes(rows[0]["secret"]) if rows else None
 
     def drop_seals(self, *, except_round: int = 0) -> int:
-        """Erase all seal secrets from the disk, except the one of ``except_round``. Return their number."""
+        """Erase all seal secrets from the disk, except the one of ``except_round``. Return how many were erased."""
         with self.transaction():
             dropped = self._write(statements.DELETE_OTHER_SEALS_SQL, [{"key": except_round}])
             self._wipe_due = self._wipe_due or dropped > 0
@@ -695,7 +695,7 @@ class CoordinatorStore:
     # --- Devices ------------------------------------------------------------------------------------------------------
 
     def count_contributions(self, members: Sequence[UpdateHeader], round: int) -> None:
-        """Record some contributors of the open round. They count once the round has made a version."""
+        """Record one gateway's contributors to the open round. They count only once the round has made a version."""
         t = tables.devices
         with self.transaction():
             for start in range(0, len(members), _MAX_IDS_PER_QUERY):
@@ -729,7 +729,7 @@ class CoordinatorStore:
     # --- Costs --------------------------------------------------------------------------------------------------------
 
     def add_costs(self, round: int, costs: Mapping[tuple[str, str], Mapping[str, int]], *, keep: int) -> None:
-        """Store the costs of a round by site and owner; delete all but those of the last ``keep`` rounds."""
+        """Store a round's costs by site and owner, and keep only the costs of the last ``keep`` rounds."""
         zeros = dict.fromkeys(tables.COST_COLUMNS, 0)
         rows = [{"round": round, "site": site, "owner": owner, **zeros, **row} for (site, owner), row in costs.items()]
         with self.transaction():
@@ -749,7 +749,7 @@ class CoordinatorStore:
         """Return the summed costs of a range of rounds, with the ``first`` and the ``last`` round in each sum.
 
         Args:
-            first, last: The range.
+            first, last: The first and the last round to include.
             by: ``round``, ``site`` or ``owner`` to group and order the sums by, or empty for one total.
             skip, limit: The page of sums to return.
         """
@@ -805,7 +805,7 @@ class CoordinatorStore:
         v = tables.versions
         e = tables.reveals
         names: set[bytes] = set()
-        # The rows are distinct because nearly all versions of a long history share a card and have no file any more.
+        # Use DISTINCT, because nearly all versions of a long history share a card and have no file any more.
         for row in self._read(sa.select(v.c.file, v.c.card, v.c.state).distinct()):
             names |= {bytes(value) for value in row.values() if value is not None}
         for row in self._read(sa.select(e.c.reveal_blob).where(e.c.reveal_blob.is_not(None))):

@@ -1,6 +1,6 @@
 """Define the coordinator's database tables and record types, for both SQLite and PostgreSQL.
 
-A column has the name and the type of the record's field.
+Each column has the same name and type as the corresponding record field.
 """
 
 from __future__ import annotations
@@ -62,8 +62,8 @@ class NoiseDecay:
 
     Attributes:
         estimate, precision: The weighted mean of the recent measurements, and the inverse of its variance.
-        assumed: The fraction for which sketches are sized. It is 0 until their noise has cost progress.
-        sparse: The tensors of which devices change only a small part. They are sized for the fraction 1.
+        assumed: The decay that is assumed when sizing sketches. It is 0 until sketch noise has slowed training.
+        sparse: The indices of the tensors in which devices change only a few weights. Their assumed decay is 1.
     """
 
     estimate: float = 0.0
@@ -72,7 +72,7 @@ class NoiseDecay:
     sparse: Annotated[tuple[int, ...], Length(0, limits.MAX_TENSORS)] = ()
 
     def for_tensor(self, tensor: int) -> float:
-        """Return the fraction for which a tensor's sketch is sized."""
+        """Return the decay to assume when sizing a tensor's sketch."""
         return 1.0 if tensor in self.sparse else self.assumed
 
 
@@ -83,14 +83,14 @@ class ClipState:
     Attributes:
         bits: The bit width of the next plan.
         clips: The clip of each tensor, as float32.
-        work: The typical work in the last round (`MetaSum.work`). Before the first round it is a low guess, so that a
-            device with much data is not an outlier there either.
+        work: The typical work in the last round (`MetaSum.work`). The initial value is a low guess, so that a device
+            with much data is not an outlier in the first round.
         weight: The usual weight of one update, or 0 before the first round.
         measured: Whether these values come from a round. Otherwise they are guesses.
         at_ceiling: Whether the devices' reports called for a wider clip than the configuration allows.
         undone: How quickly training removes the noise of a sketch.
-        least_noise: If DP rounds have trained the model from random weights, their lowest `Cohort.relative_noise`.
-            Otherwise 0.
+        least_noise: The lowest `Cohort.relative_noise` of any DP round, if DP rounds have trained the model from random
+            weights. Otherwise 0.
         noisy_steps: The number of DP rounds that have trained the model.
     """
 
@@ -118,21 +118,23 @@ class VersionRecord:
     """One version of the model.
 
     Attributes:
-        version: Its number.
+        version: The version number.
         parent: The version before it, or 0.
-        origin: How it was made.
+        origin: How the version was made.
         source: For a rollback, the version whose file it restores; else 0.
-        name, size: The name of the model, and the size of its file.
+        name: The name of the model.
+        size: The size of the model file, in bytes.
         sha256: SHA-256 of the file.
-        file: The file in the blob store, or None once it is no longer kept.
-        card: The model card in the blob store; ``card_ref`` is its compressed form as published.
+        file: The file's name in the blob store, or None once it is no longer kept.
+        card: The model card's name in the blob store.
+        card_ref: The compressed model card as published.
         full_ref: The compressed file as published, or None if only a patch was published.
         patch_ref: The patch from ``parent`` as published, or None if there is none.
         round, plan_hash, contributors, weight: These describe the round that produced the version. They are zero or
         None if no round did.
         metrics: The results of evaluations, by name.
-        created: Unix milliseconds.
-        state: The server's state after it (`step.ServerState`), in the blob store, or None for the initial one.
+        created: When the version was made, in unix milliseconds.
+        state: The blob name of the `step.ServerState` after this version, or None for the initial state.
         clips: The clips of the next plan.
     """
 
@@ -184,14 +186,15 @@ class RoundRecord:
     """One round.
 
     Attributes:
-        number: Increases by one.
-        plan_hash, plan: The signed plan; empty in rounds whose messages are no longer kept.
+        number: The round number, which increases by one with each round.
+        plan_hash: The header hash of the plan.
+        plan: The signed plan, or empty once the round's messages are no longer kept.
         base: The version that devices start from.
         awaited: The gateways that the round waits for.
-        opened, expires: Unix milliseconds.
+        opened, expires: When the round opened and when it expires, in unix milliseconds.
         outcome: Empty while open, else a value of `messages.Outcome`, or `LOST_OUTCOME`.
-        reason: Why it was aborted.
-        closed: Unix milliseconds, 0 while open.
+        reason: Why the round was aborted.
+        closed: When the round ended, in unix milliseconds, or 0 while it is open.
         version: The version that the round produced, or 0.
         participants, weight: Number and total weight of the updates in the version.
         update_bytes: Total size of the participants' updates as sent.
@@ -253,15 +256,15 @@ class ExchangeRecord:
 
     Attributes:
         round, gateway: The key of the row.
-        proposal_header, commit_header: Hashes of the two headers.
-        proposal, commit: The messages.
+        proposal_header, commit_header: The header hashes of the proposal and the commit.
+        proposal, commit: The signed messages.
         members: The committed updates.
-        declined, rejected: The subtree's counts, by reason.
+        declined, rejected: The number of declines and of rejected updates below the gateway, by reason.
         excluded: Number of headers that were left out, by reason.
-        processor: The CPU time of the subtree's gateways in milliseconds, by site.
+        processor: The CPU time of the gateway and all gateways below it in milliseconds, by site.
         reveal_header: Hash of the reveal's header, or None until it arrives.
         receipt: The signed receipt of the reveal.
-        failed: The `RejectReason` for which the reveal does not count, or empty.
+        failed: Why the reveal does not count, as a `RejectReason`, or empty.
     """
 
     round: int
@@ -305,7 +308,7 @@ class DeviceRecord:
 SCHEMA_VERSION: Final = 3
 """Equals the revision of the last script in ``migrations/versions``."""
 MIN_COMPATIBLE_SCHEMA_VERSION: Final = 3
-"""The oldest schema whose software can use this database. Adding only optional columns or tables does not raise it."""
+"""The oldest schema version whose software can use this database. New optional columns or tables do not raise it."""
 
 
 class Packed(TypeDecorator[Any]):
@@ -313,7 +316,7 @@ class Packed(TypeDecorator[Any]):
 
     Args:
         plain: Turns the value into numbers, strings, bytes, lists and tables, which are stored as msgpack.
-        value: Converts them back to the value.
+        value: The inverse of ``plain``.
     """
 
     impl = LargeBinary
@@ -486,8 +489,8 @@ reveals = Table(
     Column("reveal_words", LargeBinary),
     Column("reveal_blob", LargeBinary(32)),
 )
-"""One gateway's reveal in a round, and its receipt. A small partial sum is in ``reveal_words``, which saves a sync, a
-large one in the blob store under ``reveal_blob``; both are deleted when the round is closed."""
+"""One gateway's reveal in a round, and its receipt. A small partial sum is stored in ``reveal_words``, which saves an
+fsync. A large one is in the blob store under ``reveal_blob``. The sum is deleted when the round ends."""
 
 seals = Table(
     "seals",
@@ -495,7 +498,7 @@ seals = Table(
     Column("round", BigInteger, primary_key=True, autoincrement=False),
     Column("secret", LargeBinary(32), nullable=False),
 )
-"""The seal secret of the open round in secure mode; deleted when it is over."""
+"""The seal secret of the open round in secure mode. It is deleted when the round ends."""
 
 devices = Table(
     "devices",
@@ -507,8 +510,8 @@ devices = Table(
     Column("contributions", Integer, nullable=False),
     Column("pending", BigInteger, nullable=False),
 )
-"""Devices whose updates were in a sum. ``pending`` is the last such round. The other columns do not include it: readers
-add it if it made a version. The end of a round therefore writes nothing per device."""
+"""Devices whose updates were in a sum. ``pending`` is the last such round. The other columns do not count that round
+yet: readers add it if it produced a version. The end of a round therefore writes nothing per device."""
 
 COST_COLUMNS: Final = ("updates", "unmeasured", *Usage._fields, "server_processor")
 """The counts in a row of `costs`: counted updates, committed updates without a `Usage`, the summed usage of the other
@@ -524,7 +527,7 @@ costs = Table(
     Column("gain", Float),
     sqlite_with_rowid=False,
 )
-"""The costs of one owner's devices at one site in a round. ``gain`` is their share of its gain, or NULL if unknown."""
+"""The costs of one owner's devices at one site in a round. ``gain`` is their share of the score gain, or NULL."""
 
 requests = Table(
     "requests",

@@ -1,8 +1,9 @@
 """Choose the quantization grid of the next round: each tensor's range (the clip), and the bit width. Pure.
 
-The two answer different questions (docs/adr/0005). The clip must hold the largest honest update, which may come from
-one device in a fleet that has converged. So it follows the size of the weights. A level must resolve the fleet's step.
-So the bit width follows the last step. A wide clip then costs no accuracy, as long as 16 bits are enough.
+The two are chosen separately (docs/adr/0005). The clip must hold the largest honest update, which may come from one
+device in a fleet that has converged. So the clip scales with the weights. One quantization level must be fine enough to
+resolve the fleet's step, so the bit width depends on the last step. A wide clip then costs no accuracy, as long as 16
+bits are enough.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _MAX_CLIP_GROWTH_FACTOR: Final = 8.0
 _MAX_STATISTICS_CLIP_CHANGE_FACTOR: Final = 64.0
 """The clip of moving statistics may change this much in one round, because only a few rounds learn them."""
 _MAX_LEVEL_TO_STEP_RATIO: Final = 0.4
-"""The coarsest quantization level, relative to one device's part of the step. Rounding then adds 3 % of its energy."""
+"""The coarsest quantization level, relative to one device's part of the step. Rounding noise then adds 3 % energy."""
 _MIN_BITS: Final = 4
 _SUSPECT_WEIGHT_FACTOR: Final = 4.0
 """A round's mean weight is suspect if it differs from the usual weight by more than this factor."""
@@ -52,7 +53,7 @@ def first_clips(weights: Weights, card: ModelCard, config: ClipConfig) -> ClipSt
 
     Args:
         weights: The initial model, float32 of shape (parameters,).
-        card: Its card.
+        card: The card of the model.
         config: The clip configuration.
 
     Raises:
@@ -81,13 +82,14 @@ def next_clips(
     """Return the next plan's grid.
 
     ``clip = max(reach * weights' rms, 16 * typical update's rms, clip * (2 if anyone was clipped else 0.9))``, and at
-    most eight times the first term. A robust rule exists to limit single devices, so it keeps only the second term.
+    most eight times the first term. With robust aggregation, ``max`` keeps only the second term, because single devices
+    are meant to be limited.
 
     Args:
         state: The grid of the round.
         meta: The devices' summed reports.
         votes: The reports of each masked sum, or empty if every update was checked.
-        mean: The round's mean delta before its sketches are lifted, float64 of shape (coordinates,).
+        mean: The round's mean delta before its sketches are expanded to full size, float64 of shape (coordinates,).
         weights: The new model, float32 of shape (parameters,).
         train: The purpose of the round.
         card: The card of the model.
@@ -143,7 +145,7 @@ def has_suspect_weight(state: ClipState, meta: MetaSum) -> bool:
 
 
 def _tensor_scales(weights: Weights, card: ModelCard) -> Vector:
-    """Return the rms of each tensor, or more for a sparse one. Biases start at zero, so they follow the kernels."""
+    """Return each tensor's rms, raised for sparse tensors. Biases start at zero, so they get the kernels' median."""
     tensors = (weights[span] for span in card.table.splits())
     scales = np.array(
         [max(rms(tensor), float(np.abs(tensor).max()) / _PEAK_TO_RMS_RATIO, _MIN_WEIGHT_RMS) for tensor in tensors]

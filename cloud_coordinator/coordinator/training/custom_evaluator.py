@@ -1,6 +1,7 @@
 """Evaluate versions with a custom function, for models that no TFLite runtime can run.
 
-``evaluator = "module:function"`` in ``coordinator.toml`` names it. It is called with every new version's weights::
+``evaluator = "module:function"`` in ``coordinator.toml`` names the function. It is called with every new version's
+weights::
 
     def measure(weights):                      # float32 arrays by name
         scores = X @ weights["coef"].T + weights["intercept"]

@@ -18,7 +18,7 @@ class Strategy(Protocol):
     """A server optimizer. It sees only the fleet's mean, which is all that secure aggregation reveals."""
 
     def step(self, mean: NDArray[np.float64]) -> Any:
-        """Return what to add to the weights for a round's mean delta; both have the shape (parameters,)."""
+        """Return the weight change for a round's mean delta. Both arrays have the shape (parameters,)."""
 
 
 class CustomOptimizer:
@@ -57,8 +57,8 @@ class CustomOptimizer:
 class StoredOptimizer(CustomOptimizer):
     """A `Strategy` that is recreated for every step, so that a restart or a rollback cannot change its behavior.
 
-    Its state consists of the attributes that steps have changed. They are stored with each version. Pickle is not used,
-    because it would let the database run code.
+    Its state consists of the attributes that steps have changed. These attributes are stored with each version. Pickle
+    is not used, because it would let anyone who can write to the database run code.
     """
 
     def __init__(self, strategy: Strategy) -> None:

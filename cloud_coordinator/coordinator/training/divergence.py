@@ -4,25 +4,25 @@ Even in honest training on non-IID data, accuracy swings by thirty points in the
 may forget most classes and relearn them in the next. Rejecting such steps would almost stop learning. So divergence is
 judged relative to the run's own history:
 
-- The model holds a *level* once `LEVEL_WINDOW_VERSIONS` versions in a row have reached it (or all versions, if there
-  are fewer). The highest level ever held counts, so a slow decay is noticed as well.
+- The model holds an accuracy *level* once `LEVEL_WINDOW_VERSIONS` versions in a row have reached it (or all versions,
+  if there are fewer). The highest level ever held counts, so a slow decay is noticed as well.
 - A version has *lost its level* if it lost more than half of that level's margin over chance, and more than the
   sampling error. The examples of one device are correlated, so they count as at most
   `_INDEPENDENT_EXAMPLES_PER_DEVICE`.
 - A version has also lost its level if it is 20 points below a level that a full window of versions has held, or 40
-  points below what two versions in the window have reached. This protects small fleets and short runs, whose sampling
-  error hides any drop.
+  points below the second-best accuracy in the window. This protects small fleets and short runs, whose sampling error
+  hides any drop.
 - The model has diverged at once if such a drop is 1.5 times the largest earlier one.
 - A lasting drop is not a swing, so the model has also diverged after `DIVERGENCE_LOW_VERSIONS` *low* versions in a row.
-  A version is low if it has lost its level, is 20 points below what two versions reached before the drop, or has twice
-  their error. The recent `QualityHistory.swing` adds to these points, because two lucky versions are not a level. One
-  false high score does not make a later version low, unless that version only guesses.
-- A loss that is not finite, or ten times the largest seen before (or the loss of guessing), means immediate divergence.
-  One device with odd or false data can cause such a mean loss on held-out examples, so only accuracy counts there.
+  A version is low if it has lost its level, is 20 points below the second-best recent accuracy, or has twice the
+  second-best recent error. The recent `QualityHistory.swing` is added to the 20 points, because two lucky versions are
+  not a level. One false high score does not make a later version low, unless that version only guesses.
+- The model has diverged at once if its loss is not finite, or is ten times both the largest earlier loss and the loss
+  of guessing. The loss on held-out examples is ignored, because one device with unusual or false data can inflate it.
 
-*Chance* is the share of the most frequent class where the labels are known, as on a validation set, because always
-predicting it scores that much. For the devices' held-out examples, whose labels nobody else knows, it is one over the
-number of classes. Where only a loss is known, only the last rule applies.
+*Chance* is the accuracy of always predicting the most frequent class, if the labels are known, as on a validation set.
+For the devices' held-out examples, whose labels nobody else knows, it is one over the number of classes. Where only a
+loss is known, only the last rule applies.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ LEVEL_WINDOW_VERSIONS: Final = 5
 DIVERGENCE_LOW_VERSIONS: Final = 4
 """This many low versions in a row mean divergence, no matter how much the run swings."""
 LARGE_ACCURACY_DROP: Final = 0.2
-"""Such a drop counts no matter how few devices measured it."""
+"""A drop in accuracy of this size counts no matter how few devices measured it."""
 _GUESSING_MARGIN_FRACTION: Final = 0.15
 """A model only guesses if it reaches less than this fraction of the possible margin over chance."""
 _BINARY_GUESSING_ACCURACY_MARGIN: Final = 0.02
@@ -69,16 +69,16 @@ class Quality:
     """The measured quality of one version.
 
     Attributes:
-        version: Its number.
-        on: The data that it was measured on.
-        accuracy: None for a model with another metric, or where only the loss is known.
+        version: The version number.
+        on: The data that the version was measured on.
+        accuracy: The accuracy. It is None for a model with another metric, or if only the loss is known.
         error: The score of a model whose metric is an error or a loss, or None. It is never from training examples.
-        loss: Mean over the examples, perhaps infinite or not a number, or None where it does not count.
+        loss: The mean loss, which may be infinite or NaN. It is None if the loss is ignored.
         examples: Number of examples.
         devices: Number of devices that the examples belong to, or 0 for a validation set.
         chance: Accuracy of always predicting the same class.
         guessing: Loss of a uniform prediction, ln(classes).
-        confirmed: Whether so many masked sums report the score that no single device can have forged it.
+        confirmed: Whether enough masked sums report the score, so that no single device can have forged it.
         is_pretrained: Whether an operator published the version with trained weights. Its score counts twice, because
             the first round may ruin the model before a second version can reach that score.
     """
@@ -110,10 +110,10 @@ class QualityHistory:
     """The measured history of one model's versions; durable.
 
     Attributes:
-        on: The data that they were measured on.
+        on: The data that the versions were measured on.
         recent: The last `LEVEL_WINDOW_VERSIONS` versions that were not low, oldest first.
         level: The highest accuracy that the model has held.
-        largest_fall: The largest drop in accuracy from the last of the `recent` versions.
+        largest_fall: The largest drop in accuracy so far, each measured from the last version that was not low.
         largest_loss: The largest loss of any version.
         low: The number of consecutive low versions, up to the last one.
         lowered_by: The accuracy that `adjust_for_new_data` has subtracted in total.
@@ -147,7 +147,7 @@ class QualityHistory:
 
     @property
     def good_accuracy(self) -> float:
-        """The lowest accuracy of a good version. While a model improves quickly, its level lags far behind."""
+        """The lowest accuracy of a good version. It may exceed `level`, which lags while a model improves."""
         return max(self.level, self.reached_accuracy - LARGE_ACCURACY_DROP / 2)
 
     @property
@@ -169,7 +169,7 @@ class DivergenceVerdict:
     """The result of judging one more version.
 
     Attributes:
-        standing: The history including that version. It is unchanged if the model has diverged.
+        standing: The history including the judged version. It is unchanged if the model has diverged.
         divergence: What happened, for an operator, or empty for a good version.
     """
 
@@ -215,8 +215,8 @@ def judge(history: QualityHistory, quality: Quality) -> DivergenceVerdict:
 
 
 def adjust_for_new_data(history: QualityHistory, earlier_score: float, quality: Quality) -> QualityHistory:
-    """Lower the history by what a version has lost since its last score, which only new data can explain."""
-    # Easier data undo this. Otherwise, noise would lower the level in every run.
+    """Lower the history's scores by the drop since the same version was last scored. Only new data explain it."""
+    # A better score undoes earlier reductions. Otherwise, noise would lower the level a little in every run.
     points = 0.0 if quality.accuracy is None else max(earlier_score - quality.accuracy, -history.lowered_by)
     factor = min(max(1.0, (quality.error or 0.0) / earlier_score), _LOSS_EXPLOSION_FACTOR)
     recent = tuple(
@@ -249,7 +249,7 @@ def loss_explosion(history: QualityHistory, quality: Quality) -> str:
 def is_guessing(accuracy: float, chance: float) -> bool:
     """Return whether an accuracy is hardly better than chance."""
     if chance >= 1 / 2:
-        # A hard task with two classes may allow only a few points more.
+        # A hard task with two classes may allow only a few points above chance.
         return accuracy < chance + _BINARY_GUESSING_ACCURACY_MARGIN
     # With many classes, twice the chance is already progress.
     return accuracy < chance + _GUESSING_MARGIN_FRACTION * (1 - chance) and accuracy <= 2 * chance
@@ -276,7 +276,7 @@ def _lost_level(history: QualityHistory, quality: Quality) -> float | None:
     if accuracy is None:
         return None
     if len(history.recent) == 1 and not quality.confirmed and not is_guessing(accuracy, quality.chance):
-        # The only earlier score may be a lie.
+        # A single unconfirmed earlier score may be forged, so a drop from it does not count.
         return None
     error = _sampling_error(quality.examples)
     is_held = len(history.recent) == LEVEL_WINDOW_VERSIONS

@@ -5,8 +5,8 @@ over the devices arrive here. Two distances are computed:
 
 - labels: the total variation distance of the two histograms, which is the fraction of labels that changed class;
 - inputs: for the channel that moved most, the 2-Wasserstein distance of two normal distributions with the channel's
-  means and standard deviations, in units of its spread over the whole fleet. The larger one of the old and the new
-  spread counts, so that one broken sensor among n adds about 1 / sqrt(n) at most, whatever it reads.
+  means and standard deviations, in units of its spread over the whole fleet. The larger of the old and the new spread
+  is used, so that one broken sensor among n adds about 1 / sqrt(n) at most, whatever it reads.
 
 A round that samples only some devices of a non-IID fleet has sampling noise. So each difference is first reduced by
 `_NOISE_STANDARD_ERRORS` standard errors. `bench/learning/drift.py` measures false alarms and misses.
@@ -88,8 +88,8 @@ class Drift:
     """The distance between a round's data and a release's training data.
 
     Attributes:
-        release: Its version.
-        labels, inputs: The two distances, or 0 for the same data.
+        release: The version number of the release.
+        labels, inputs: The distances of the labels and of the inputs. Both are 0 for identical data.
         changes: For each distance beyond its limit, the largest change as text.
     """
 
@@ -108,7 +108,7 @@ def measure_drift(before: DataProfile, after: DataProfile, card: ModelCard, conf
     moved = np.maximum(np.abs(means[1] - means[0]) - sampling_error, 0)
 
     changes = []
-    # Without the allowance for sampling error, the gains of some classes equal the losses of the others.
+    # Class gains and losses would be equal, but subtracting the sampling error makes them differ, so take the larger.
     gains = (means[1] > means[0])[:classes]
     labels = float(max(moved[:classes][gains].sum(), moved[:classes][~gains].sum()))
     if labels > config.labels:
@@ -160,14 +160,14 @@ class DriftLog:
         """Add the profile of a round.
 
         A release gets the profile of the rounds that led to it. If there are none, as for a model that an operator
-        published, it gets the first one that is measured.
+        published, it gets the first profile that is measured.
 
         Args:
             profile: The data profile of the round.
             card: The card of the model.
-            config: The limits.
+            config: The drift thresholds.
             active: The version that applications use.
-            kept_versions: Versions that they may use later.
+            kept_versions: Versions that applications may use later.
         """
         trained = [*self.trained, profile][-_MAX_POOLED_ROUNDS:] if profile.version else list(self.trained)
         released = {stored.version: stored for stored in self.released if stored.version in (active, *kept_versions)}

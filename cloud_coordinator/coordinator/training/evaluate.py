@@ -50,11 +50,11 @@ class Evaluator:
 
     Args:
         config: The validation set.
-        arrays: Its examples in memory, as for `dataset.load`, or a `Dataset` that fits the model.
+        arrays: The validation examples in memory, as for `dataset.load`, or a `Dataset` that fits the model.
         module: The PyTorch module, as for `Model`.
 
     Raises:
-        ConfigError: It cannot be read.
+        ConfigError: The validation set cannot be read.
     """
 
     def __init__(self, config: DataConfig, *, arrays: object = None, module: Any = None) -> None:
@@ -111,7 +111,7 @@ class Evaluator:
         return replace(measurement, values={Metric.LOSS.value: loss / len(pictures)} | measurement.values)
 
     def count(self, file: bytes, card: ModelCard) -> Counts | None:
-        """Count a classifier's predictions for all of its metrics; None for other models and for outputs like NaN.
+        """Count a classifier's predictions for all of its metrics; None for other models, or if an output is invalid.
 
         Raises:
             ConfigError: As `evaluate`.
@@ -122,7 +122,7 @@ class Evaluator:
         data, batches = (self._data, self._batches) if card == self._card else (self._load(card), uncached)
         total = np.zeros(query.size)
         with Model(file, card, module=self._module) as model:
-            # The outputs of a segmentation or a language model would not fit into the memory together.
+            # Work in chunks, because all outputs of a segmentation or language model would not fit into memory.
             chunk = min(_MAX_CHUNK_EXAMPLES, math.ceil(_MAX_CHUNK_SCORES / math.prod(card.output.shape)))
             for start in range(0, len(data), chunk):
                 x, y = batches(model, data, np.arange(start, min(start + chunk, len(data))))
@@ -157,7 +157,7 @@ class Evaluator:
         return self._model
 
     def _chunks(self, model: Model) -> Iterator[tuple[Array, Array, Array | None]]:
-        """Yield examples, targets and weights. The features of all examples may not fit into the memory together."""
+        """Yield examples, targets and weights in batches, because all features may not fit into memory at once."""
         data = self._data
         size = model.card.batch
         for indices in np.split(np.arange(len(data)), range(size, len(data), size)):

@@ -3,13 +3,12 @@
 With a validation set, a version is judged before it is published, so a diverged one is never published. Without one,
 devices measure a round's base version on their held-out examples. Divergence then shows one round later, and that round
 produces no version either. In both cases rounds pause, and the last good version is published again unless it is the
-latest one. Scores from too few masked sums (`votes`) count too, because a false score can only force an operator to
-act.
+latest one. Unconfirmed scores (`votes`) count too, because the worst that a forged score can do is pause the rounds.
 
 A version that one sum has ruined (`ruin`, `step_limit`) is discarded. Rounds continue, and search for the device.
 
-New data can look like divergence. So the guard expects less if a version scores worse when it is scored again: at the
-start of the next run, or after it was restored.
+New data can look like divergence. So the guard lowers its expectations if the same version scores worse when it is
+scored again. That happens at the start of the next run, and after a version was restored.
 """
 
 from __future__ import annotations
@@ -113,11 +112,11 @@ class GuardState:
         standing: The measured quality of the recent versions.
         good: Settings of the last round whose version is known to be good.
         latest: Settings of the round that made the latest version.
-        stops: Divergences since the last good version.
-        course: The scores of all versions on the validation set.
-        configured: The settings of the last good round as configured, before any schedule.
-        proven: Good versions in a row with these settings.
-        discarded: Ruined versions since the last good version or pause.
+        stops: The number of divergences since the last good version.
+        course: A summary of all versions' scores on the validation set.
+        configured: The settings of the last good round as configured, before any learning rate schedule is applied.
+        proven: The number of consecutive good versions with the ``configured`` settings.
+        discarded: The number of ruined versions since the last good version or pause.
         step_limit: The limit on steps that follows from the last pause, or None.
     """
 
@@ -217,7 +216,8 @@ class DivergenceGuard:
             if judgment is not None:
                 return judgment
             if state.stops and not verdict.divergence:
-                # Otherwise, a change that costs a few points on purpose would pause the rounds after every resume.
+                # Accept the lower score. Otherwise, a deliberate change that costs a few points would pause the rounds
+                # again after every resume.
                 _log.warning("round %d: %s. Rounds were resumed, so this is the new baseline.", number, ruin)
                 state = replace(state, course=ScoreTrend(metric=state.course.metric))
             else:
@@ -227,7 +227,8 @@ class DivergenceGuard:
                 "round %d: %s. Rounds continue, because stop_at_divergence is off.", number, verdict.divergence
             )
             if quality.accuracy is not None and is_guessing(quality.accuracy, quality.chance):
-                # Nothing can fall below such a baseline, so a later run with the check would never pause.
+                # Do not make a guessing model the baseline: no score could fall below it, so a later run with
+                # stop_at_divergence would never pause.
                 return Judgment(state=replace(state, latest=used_settings))
             verdict = judge(QualityHistory(), quality)
         scored_base = quality.version == base.version
@@ -266,7 +267,7 @@ class DivergenceGuard:
     def _judge_ruin(self, state: GuardState, ruin: str, divergence: str, *, config: RoundConfig) -> Judgment | None:
         """Discard a ruined version without a pause; return None if an operator must act instead."""
         is_proven = state.configured == self._configured_settings(config) and state.proven >= _MIN_PROVEN_VERSIONS
-        # Without a search, the next rounds would have the same devices.
+        # Without a search, the next rounds would have the same devices and diverge again.
         would_repeat = bool(divergence) and not config.allows_search
         if not is_proven or would_repeat or state.discarded + 1 >= _MAX_DISCARDED_VERSIONS:
             return None
@@ -286,7 +287,7 @@ class DivergenceGuard:
     def judge_abort(self, record: RoundRecord, *, config: RoundConfig, now: Milliseconds) -> Judgment | None:
         """Judge a round that made no version; return None unless training diverged on most devices that answered.
 
-        The cause is either the round's settings or the version that it started from, which cannot be measured then.
+        The cause is either the round's settings or its base version, which an aborted round does not score.
         """
         declined = record.report.get("declined", {})
         report = record.report
@@ -317,7 +318,7 @@ class DivergenceGuard:
         """Return whether weights that are known to be good now score worse, which only the data can explain."""
         base = self._versions.recent[0]
         history = state.standing
-        # A training loss also depends on the settings.
+        # The training loss also depends on the settings, so it indicates new data only if they are unchanged.
         is_training_loss = quality.on is MeasuredOn.TRAINING and loss_explosion(history, quality)
         other_settings = is_training_loss and (not state.good or changed_settings(state.good, used_settings))
         if quality.version != base.version or other_settings or not math.isfinite(quality.loss or 0.0):
@@ -481,7 +482,7 @@ def _held_out_accuracy(meta: MetaSum) -> tuple[float | None, int]:
     counted = measure(meta.counts)
     if counted.noise > _MAX_ACCURACY_NOISE:
         return None, 0
-    # DP hides the number of examples. This number has a sampling error equal to the largest accepted noise.
+    # DP hides the number of examples. Assume the number whose sampling error equals the largest accepted noise.
     return counted.values.get(Metric.ACCURACY), round((0.5 / _MAX_ACCURACY_NOISE) ** 2)
 
 
@@ -525,7 +526,7 @@ def _guessing_loss(card: ModelCard) -> float:
 
 
 def _start_command(overrides: Settings, changes: Settings) -> str:
-    """Return the command that repeats a run with changes. Without its overrides, it would lose its limit or its DP."""
+    """Return the command that repeats a run with changes. It keeps the run's overrides, such as DP settings."""
     options = (f"--set {shlex.quote(f'{name}={value}')}" for name, value in {**overrides, **changes}.items())
     return f"fleetfed round start {' '.join(options)}"
 
@@ -558,7 +559,8 @@ def _blame_settings(names: Sequence[str], before: Settings, after: Settings, ove
             f"Suspected cause: {suspects}. Correct coordinator.toml, restart the coordinator, then run "
             "`fleetfed round resume`"
         )
-    # The earlier mode or mechanism would reject the settings that only the new one has.
+    # When reverting the mode or mechanism, drop the overrides that exist only in the new one, or they would be
+    # rejected.
     switched = tuple(name.partition(".")[0] for name in names if name in ("aggregation.mode", "privacy.mechanism"))
     kept_overrides = {
         name: value for name, value in overrides.items() if name in before or not name.startswith(switched)

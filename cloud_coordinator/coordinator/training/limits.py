@@ -20,7 +20,7 @@ _UNEQUAL_MEANS_RATIO: Final = 1.003
 
 
 def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig, card: ModelCard) -> Iterator[Limit]:
-    """Yield the limits that applied before the updates were summed. In a DP round, only the plan shows any."""
+    """Yield the limits that applied before the updates were summed. A DP round shows only the plan's limits."""
     if train.privacy and config.privacy and scale_to_fit(config.privacy.clip, clip_of(train)) < 1:
         yield Limit.NOISE_CLIP
     if not meta.clipped:
@@ -30,7 +30,7 @@ def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig, card:
     is_truncated = clipped * meta.count > _TRUNCATED_FRACTION
     if is_truncated and train.robust is not Robust.NONE:
         yield Limit.ROBUST
-    # A device that lowers its weight to fit the clips would look like a capped one.
+    # Skip this check after clipping: a device that lowers its weight to fit the clips would look capped.
     if not is_truncated and _caps_weights(train, meta):
         yield Limit.WEIGHT_CAP
     slots = sum(count for i, count in enumerate(train.sketch) if i not in quantization.statistics)
@@ -44,7 +44,7 @@ def _caps_weights(train: TrainPurpose, meta: MetaSum) -> bool:
     epochs = max(
         train.training_of(labels).epochs for labels in ({}, *(override.labels for override in train.training_for))
     )
-    # A cap of 1 is the choice of equal weights. Equal devices above the cap lose nothing either, and only for them is
-    # the geometric mean of the work as large as the product of the arithmetic means.
+    # A cap of 1 deliberately gives equal weights. The cap is also harmless if all devices have equal amounts of data.
+    # Only then does the geometric mean of the work reach the product of the arithmetic means.
     unequal = meta.examples * meta.weight / meta.count**2 / cap > _UNEQUAL_MEANS_RATIO * meta.work
     return cap > 1 and unequal and meta.examples / epochs > meta.weight + cap / 4

@@ -49,7 +49,7 @@ class RunMetrics:
 
     @property
     def requested(self) -> tuple[Metric, ...]:
-        """The metrics that the settings name, or else those that the model was compiled with; and ``monitor``."""
+        """The configured metrics, plus ``monitor``. They default to the metrics that the model was compiled with."""
         named = self.card.metrics if self.config.metrics is None else self.config.metrics
         return tuple(dict.fromkeys((*named, *filter(None, [self.config.monitor]))))
 
@@ -84,7 +84,7 @@ class RunMetrics:
             if metric in total.values and metric.of_holdout not in metrics:
                 vote_values = [values[metric] for values in vote_metrics if metric in values]
                 metrics[metric.of_holdout] = trim(total.values[metric], vote_values)
-                # The parts of a DP round's sum have no noise yet, so none of them can be a vote.
+                # A DP round has no votes, because its partial sums have no noise yet and must not be read.
                 too_few_votes = votes is not None and max(len(vote_values), 1) < self.config.aggregation.minimum_sums
                 if metric is self.monitor and (too_few_votes or total.noise > MAX_SCORE_NOISE):
                     metrics[UNCONFIRMED_KEY] = 1.0
@@ -95,11 +95,11 @@ class RunMetrics:
         return metrics | ({NOISE_KEY: total.noise} if total.noise else {})
 
     def comparison(self, meta: MetaSum, votes: Sequence[MetaSum]) -> Comparison | None:
-        """Return the monitor of the round's base version and of the release, or None. See `of_devices`."""
+        """Return the monitored metric of the base version and of the release, or None. See `of_devices`."""
         compared = list(filter(None, map(self._counted_comparison, votes)))
         if total := self._counted_comparison(meta):
             return trim_comparison(total, compared)
-        # One false sum can spoil the total. The median of the others then decides.
+        # One false sum can spoil the total. In that case, use the median of the usable votes.
         compared.sort(key=lambda vote: vote.release - vote.candidate)
         return compared[len(compared) // 2] if compared else meta.comparison
 
@@ -115,12 +115,12 @@ class RunMetrics:
     def row(self, metrics: Mapping[str, float], *, custom: bool = False) -> dict[str, object]:
         """Return a round's metrics for its row of the history.
 
-        The validation set has every counted metric. Metrics that were not requested are left out, unless ``custom`` is
-        set because they come from a custom evaluator.
+        Validation computes every metric that can be counted. Metrics that were not requested are left out, unless
+        ``custom`` is set because they come from a custom evaluator.
         """
         unasked = set(() if custom else countable(self.card.output)) - {self.card.metric, *self.requested}
         row: dict[str, object] = {name: value for name, value in metrics.items() if name not in unasked}
-        # Readers would take a custom evaluator's F1 for the score of a model that is judged by its loss.
+        # Name the monitored metric. Otherwise, readers could mistake an F1 for the score of a model judged by its loss.
         if self.requested or self.config.early_stopping or (self.monitor is Metric.LOSS and Metric.F1 in row):
             row[MONITOR_KEY] = self.monitor.value
         return row
@@ -159,7 +159,7 @@ class RunMetrics:
         )
 
     def _measure(self, meta: MetaSum, min_devices: int) -> Measurement:
-        """Return the counted metrics, unless so few devices have counted that the sum would expose them."""
+        """Return the counted metrics, unless the counts come from so few devices that they would expose them."""
         enough = meta.counts is not None and meta.counts.devices >= min_devices
         return measure(meta.counts) if meta.counts is not None and enough else Measurement(devices=meta.count)
 
@@ -181,8 +181,8 @@ def _majority_baseline(meta: MetaSum) -> dict[str, float]:
     lead = lead_over_majority(meta.counts)
     if lead is None:
         return {}
-    # Leveling and votes make the accuracy differ from the counted accuracy. The baseline moves with it, so a tie stays
-    # a tie.
+    # The reported accuracy can differ from the counted one, because votes are capped and trimmed. Shift the baseline by
+    # the same amount, so that a tie stays a tie.
     return {Metric.ACCURACY.of_holdout_baseline: min(max(meta.holdout_score - lead, 0.0), 1.0)}
 
 

@@ -44,7 +44,7 @@ _CLIP_ROUNDING_FRACTION: Final = 1e-3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EligibleFleet:
-    """The number of devices that a round can select, and of their sites."""
+    """How many devices a round can select, and how many sites they belong to."""
 
     devices: int
     sites: int
@@ -61,7 +61,7 @@ class Cohort:
 
     Attributes:
         size: The number of devices, at least 1.
-        sites: The number of their sites, whose gateways may each add noise.
+        sites: The number of sites that take part. Each site's gateway may add noise.
         fraction: The share of the fleet that a round selects.
     """
 
@@ -94,7 +94,7 @@ class NoiseTolerance:
     """How much DP noise a model version tolerates.
 
     Attributes:
-        weight_rms: The root mean square of its weights, without moving statistics.
+        weight_rms: The root mean square of the model's weights, without moving statistics.
         kernel_scale: The noise per weight at which the relative errors of all kernels add up to 1 in quadrature.
         least_noise: As in `ClipState`, and infinite for random weights.
         noisy_steps: As in `ClipState`.
@@ -107,11 +107,11 @@ class NoiseTolerance:
 
     @classmethod
     def of(cls, file: bytes, card: ModelCard, clips: ClipState | None = None) -> Self:
-        """Return the tolerance of a model file. ``clips`` is the state of its version, if it has one."""
+        """Return the tolerance of a model file. ``clips`` is its version's `ClipState`, if there is one."""
         weights = read_weights(file, card.table)
         weight_rms = rms(weights[_trainable_mask(card)])
         if clips is not None and clips.measured:
-            # Only rounds without DP measure clips, so they have trained this model.
+            # Clips are measured only without DP, so this model has been trained without noise.
             least_noise = 0.0
         elif clips is not None and clips.least_noise:
             least_noise = clips.least_noise
@@ -180,7 +180,7 @@ def optimizer_gain(mean: Vector, step: Vector, card: ModelCard) -> float:
 
 
 def _kernel_scale(weights: NDArray[np.float32], card: ModelCard, weight_rms: float) -> float:
-    """Each layer adds its relative error to the output's, so a deep model tolerates less than its rms suggests."""
+    """Return `NoiseTolerance.kernel_scale`. The layers' errors add up, so a deep model tolerates less noise."""
     kernels = [tensor for tensor in split_weights(weights, card.table) if tensor.ndim > 1]
     if not kernels or not weight_rms:
         return weight_rms

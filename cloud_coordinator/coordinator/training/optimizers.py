@@ -32,8 +32,7 @@ class ServerOptimizer:
                   v <- v + d**2                                     step = lr * m / (sqrt(v) + tau)
 
     ``m`` starts at 0 and ``v`` at ``tau**2``, the minimum that algorithm 2 requires. As in the paper, there is no bias
-    correction. The step is a difference, not a model, because the resulting model depends on what the patch can
-    express.
+    correction. The result is a step instead of new weights, because the patch may only approximate the step.
 
     Args:
         config: The configuration.

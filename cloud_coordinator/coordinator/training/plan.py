@@ -41,8 +41,8 @@ from fleetfed.shared.wire.metric import COUNTED_METRICS
 from fleetfed.shared.wire.selection import SPARE_DEVICES
 
 _MIN_TRAINING_SECONDS: Final = 10.0
-"""Cutting the work short in rounds below this length would save little."""
-_OVERDUE_QUORUM_FRACTION: Final = 0.5
+"""The lower bound of the automatic training time. Cutting shorter training off would save little."""
+_MIN_ANSWERED_FRACTION_WHEN_OVERDUE: Final = 0.5
 """After twice the training time, this fraction of the expected devices is enough."""
 _MIN_LANE_BITS: Final = 8
 """Leaves a small fleet room for devices that connect after the round has opened."""
@@ -51,7 +51,8 @@ _MIN_STATISTICS_BITS: Final = 12
 _MAX_SKETCH_BYTES: Final = limits.MAX_UPDATE_BYTES - limits.MIB
 """Leaves room in an update for the header and the answers to queries."""
 _FIRST_CLIP_STEPS_PER_EPOCH: Final = 1000
-"""A first clip has room for this many steps. An adaptive optimizer moves a weight by about its rate per step."""
+"""The first clip allows this many steps per epoch. An adaptive optimizer moves a weight by about the learning rate in
+each step."""
 
 
 def _straggler_wait_seconds(config: RoundConfig) -> float:
@@ -68,7 +69,7 @@ class PlanBase(Protocol):
 
     @property
     def sha256(self) -> bytes:
-        """The hash of its file."""
+        """The hash of the model file."""
 
     @property
     def clips(self) -> ClipState:
@@ -118,13 +119,15 @@ def training_purpose(
     if budget := config.narrow_lane_budget(card.parameters):
         lane_bits = choose_lane_bits(quantization.bits, _largest_sum(config, devices, last_sum), guard_bits=0)
         quantization = replace(quantization, lane_bits=max(lane_bits, _MIN_LANE_BITS))
-        # A round reserves words even for queries that it does not ask, so that a query never changes the model.
+        # Reserve words even for queries that this round omits. Otherwise, a query would shrink the sketch, and so
+        # change the model.
         words = meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_WORDS
         if has_baseline(card):
             words += BASELINE_WORDS
         slots = partial(choose_slots, card, lane_bits=quantization.lane_bits, meta_words=words, live=live)
         if config.aggregation.sizes_sketch and card.local_base:
-            # Fine-tuning is short, and a sketch's noise costs an adapter much of its progress before the sketch grows.
+            # Start with the largest sketch. Fine-tuning is short, so noise would undo much of an adapter's progress
+            # before the sketch could grow.
             sketch = slots(budget=_MAX_SKETCH_BYTES)
         elif config.aggregation.sizes_sketch:
             sketch = tuple(
@@ -216,7 +219,7 @@ def make_plan(
         ),
         quorum=Quorum(
             fraction=config.quorum_fraction,
-            overdue=_OVERDUE_QUORUM_FRACTION if config.quorum_fraction < 1 else 1.0,
+            overdue=_MIN_ANSWERED_FRACTION_WHEN_OVERDUE if config.quorum_fraction < 1 else 1.0,
             minimum=config.quorum_minimum,
             share=min(1.0, config.quorum_minimum / selected) if selected and config.quorum_minimum > 1 else 0.0,
             cohort_cap=config.selection.cohort_cap,
@@ -254,7 +257,7 @@ def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
 def _quantization(
     config: RoundConfig, base: PlanBase, card: ModelCard, training: Training, *, live: bool
 ) -> Quantization:
-    # Variances of one layer differ by a factor of a hundred, and the small ones matter as much as the large ones.
+    # Moving statistics need more bits: a layer's variances differ a hundredfold, and the small ones matter equally.
     bits = max(base.clips.bits, _MIN_STATISTICS_BITS) if live and card.statistics else base.clips.bits
     clips = base.clips.clips
     if not base.clips.measured and training.optimizer is not Optimizer.SGD and training.learning_rate:

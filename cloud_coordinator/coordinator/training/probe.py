@@ -17,7 +17,7 @@ from fleetfed.shared.model.card import ModelCard
 _log = logging.getLogger(__name__)
 
 PROBE_TIMEOUT_SECONDS = 120.0
-"""Covers two training steps and a few other calls."""
+"""The time limit for the test run, which makes two training steps and a few other calls."""
 _passed_digests: Final[set[bytes]] = set()
 
 
@@ -33,7 +33,8 @@ def check_runs(file: bytes, card: ModelCard, *, scratch: Path) -> None:
         OSError: The disk is full, or no process can be started.
     """
     encoded = card.encode()
-    # The graph's hash is not enough, because the publisher's card may declare any part of the graph a weight.
+    # Hash the whole file. The graph's hash is not enough, because the publisher's card may declare any part of the
+    # graph a weight.
     digest = hashlib.sha256(file + encoded).digest()
     if not card.signatures or digest in _passed_digests:
         return

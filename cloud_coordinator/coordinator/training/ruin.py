@@ -1,8 +1,8 @@
 """Decide whether one round's sum has ruined a version, from its score on the validation set. Pure.
 
-A version is *ruined* if it is more than five points below the best one, and 1.5 times further below it than any version
-that was accepted after the tenth. The gap must also exceed the sampling error. Early versions swing too much, so the
-rule starts with the 21st version.
+A version's *gap* is how far it scores below the best version so far. A version is *ruined* if its gap exceeds both five
+points and 1.5 times the largest gap of any accepted version after the tenth. The gap must also exceed the sampling
+error. Early versions swing too much, so the rule starts with the 21st version.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.fields import Count, Fraction
 from fleetfed.shared.wire.metric import Metric
 
-_WARM_UP_VERSIONS: Final = 10
+_VERSIONS_BEFORE_TRACKING_GAPS: Final = 10
 _MIN_VERSIONS_TO_JUDGE: Final = 20
 _MIN_SCORE_GAP: Final = 0.05
 _RUIN_GAP_FACTOR: Final = 1.5
@@ -28,7 +28,7 @@ class ScoreTrend:
 
     Attributes:
         versions: The number of accepted versions.
-        best: Their highest score.
+        best: The highest score of an accepted version.
         largest_gap: The largest gap between a version after the tenth and the best version before it.
         metric: The metric of the scores. It is a fraction, and higher is better.
     """
@@ -47,5 +47,5 @@ class ScoreTrend:
 
     def with_score(self, score: float) -> ScoreTrend:
         """Return the trend with one more accepted version."""
-        gap = max(self.largest_gap, self.best - score) if self.versions >= _WARM_UP_VERSIONS else 0.0
+        gap = max(self.largest_gap, self.best - score) if self.versions >= _VERSIONS_BEFORE_TRACKING_GAPS else 0.0
         return replace(self, versions=self.versions + 1, best=max(self.best, score), largest_gap=gap)

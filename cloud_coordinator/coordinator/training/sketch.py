@@ -26,14 +26,14 @@ from fleetfed.shared.secure.masking import body_size
 _HARMFUL_LOAD: Final = 0.5
 _TARGET_LOAD: Final = 0.05
 _NOTICEABLE_DECAY_FRACTION: Final = 0.01
-"""If devices undo more than this, even a low load costs progress. Classifiers stay below it, and regressions reach 1.
+"""Above this decay, even a low load costs progress. Classifiers stay below it, while regression models reach 1.
 """
 _MIN_STANDARD_ERRORS: Final = 3.0
 """A measurement must pass a threshold by this margin."""
 _SPARSE_EMPTY_SLOT_FRACTION: Final = 0.4
 """A tensor is sparse if more than this fraction of its slots is empty."""
 _MIN_USED_SLOT_RMS_LEVELS: Final = 3.0
-"""Above this rms of the used slots, rounding does not explain the empty ones."""
+"""If the rms of the nonzero slots exceeds this many quantization levels, rounding cannot explain the zero slots."""
 _FORGETTING_FACTOR: Final = 0.7
 """The weight that earlier measurements keep in each round."""
 
@@ -102,7 +102,7 @@ def measure_decay(
 
     Args:
         before: The earlier measurements.
-        mean: The round's lifted mean delta, float64 of shape (parameters,).
+        mean: The round's mean delta, expanded from its sketch, float64 of shape (parameters,).
         error: The last step minus the last patch, float32 of shape (parameters,).
         slots: The number of slots of each tensor in the round.
         card: The card of the model.
@@ -116,7 +116,8 @@ def measure_decay(
     precision = _FORGETTING_FACTOR * before.precision
     total = before.estimate * precision
     for span in measured:
-        # Devices cannot undo more than they move. The floor keeps one quiet round from outweighing all later ones.
+        # Devices cannot undo more than they move. The error's rms is a lower bound here, so that one round with tiny
+        # deltas cannot outweigh all later ones.
         if deviation := max(rms(mean[span]), rms(error[span])):
             total += float((mean[span] * error[span]).sum()) / deviation**2
             precision += (span.stop - span.start) * (rms(error[span]) / deviation) ** 2
@@ -133,7 +134,7 @@ def measure_decay(
 
 
 def find_sparse(before: NoiseDecay, total: Values, slots: Sequence[int], card: ModelCard) -> NoiseDecay:
-    """Mark the tensors of which the fleet changes only a small part, such as a few rows of an embedding.
+    """Mark the tensors in which the fleet changes only a few weights, such as a few rows of an embedding.
 
     A sketch spreads their step over weights that nobody trains. That noise is never undone, so it accumulates.
 

@@ -96,8 +96,8 @@ class UsableSum:
     """A round's sum, ready for computing the next version.
 
     Attributes:
-        values: The lanes' sums, with all noise in a DP round.
-        meta: The devices' summed reports, likewise with noise.
+        values: The summed update values. In a DP round they include all the noise.
+        meta: The devices' summed reports. In a DP round they include noise.
         votes: The reports of each masked sum, or empty if every update was checked.
         sites: In a DP round, the number of sites that have contributed.
     """
@@ -121,7 +121,7 @@ class SumReader(ABC):
 
 
 class ExactSums(SumReader):
-    """The sums of rounds without differential privacy, which are used as they are.
+    """Reads the sum of a round without differential privacy, and adds no noise.
 
     Args:
         votes: The meta words of each masked sum, or empty if every update was checked.
@@ -139,7 +139,8 @@ class ExactSums(SumReader):
 _EXACT_SUMS: Final = ExactSums()
 _RESCALE_MARGIN_FACTOR: Final = 0.95
 _FIRST_STEP_DECAY_FRACTION: Final = 0.25
-"""A model's first step is damped for this decay, because nothing is measured yet. Classifiers undo far less."""
+"""The noise decay that is assumed when damping a model's first step, before any is measured. Classifiers are exempt,
+because their training removes far less of a sketch's noise."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -148,11 +149,11 @@ class Step:
 
     Attributes:
         patched: The new file, and the patch that leads to it.
-        state: The server's state after it.
+        state: The server's state after the step.
         clips: The clips of the next plan.
         meta: The devices' summed reports.
         moved: Root mean square of the change of the weights (`step_rms`).
-        limits: What made the step smaller or coarser than the sum asked for.
+        limits: The limits that scaled the step down or reduced its precision.
     """
 
     patched: PatchResult
@@ -171,7 +172,7 @@ class MeanRule(Protocol):
 
 
 def scheme_for(plan: Plan, card: ModelCard) -> Scheme:
-    """Return the arithmetic of a plan's round for the model of ``card``.
+    """Return the quantization and sketch scheme of a plan's round for the model of ``card``.
 
     Raises:
         RemoteProtocolError: `WRONG_SHAPE`.
@@ -180,7 +181,7 @@ def scheme_for(plan: Plan, card: ModelCard) -> Scheme:
 
 
 def ring_of(plan: Plan, card: ModelCard | None) -> Ring:
-    """Return the ring of a plan's round for the model of ``card``, which only a training round needs."""
+    """Return the ring of a plan's round. Only a training round needs the ``card``."""
     return derive_ring(plan, tuple(slot.size for slot in card.tensors) if card else ())
 
 
@@ -203,12 +204,12 @@ def take_step(
     Args:
         total: The sum over all committed contributors, at least one.
         plan: The plan of the round.
-        base: The file that the plan names.
-        card: Its card.
-        state: The server state of the version before.
+        base: The model file that the round started from.
+        card: The model card of ``base``.
+        state: The server state of the base version.
         clips: The clips of the plan, with their state.
         config: The settings of the server optimizer, the clips and patches.
-        robust: Combines the sums that ``total`` was made of, or None for their plain mean.
+        robust: The robust aggregation rule over the gateways' sums, or None for the weighted mean.
         sums: Reads the total, and adds the noise in a DP round.
         strategy: A server optimizer that overrides the configured one.
         max_step: The policy's ``largest_step``, or 0 for no bound. A larger step is scaled down to it.
@@ -218,7 +219,7 @@ def take_step(
         StorageError: The stored state is corrupt.
     """
     scheme = scheme_for(plan, card)
-    # The words of the analytics are left out, so that metrics and comparisons do not change the model.
+    # The patch budget excludes the analytics words, so that metrics and comparisons do not change the model.
     words = scheme.ring.layout.n_words - scheme.ring.meta.words + replace(scheme.ring.meta, analytics=None).words
     budget = body_size(words) if plan.train.coordinates < plan.train.dimension else 0
     try:
@@ -227,7 +228,7 @@ def take_step(
         mean = robust.mean(scheme.grid) if robust else mean_delta(usable.values, scheme.grid, weight=meta.weight)
         vector = scheme.lift(mean)
         damped = False
-        # Under differential privacy, devices report nothing, and the grid and the sketch follow from the noise.
+        # Under differential privacy, devices report nothing, and the noise determines the grid and the sketch.
         adapts = plan.privacy is None
         if adapts and (slots := plan.train.sketch):
             decay = find_sparse(clips.undone, usable.values, slots, card)

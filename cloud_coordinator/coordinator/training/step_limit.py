@@ -1,7 +1,8 @@
-"""Recognize a ruined version by the length of its step, in a fleet without a validation set. Pure.
+"""Recognize a ruined version by the size of its step, in a fleet without a validation set. Pure.
 
-A long step alone may come from a new class. So a limit exists only after long steps have led to divergence, and
-an operator has resumed the run. A longer step is then discarded unpublished, which drives `members.search`.
+A large step may be harmless, for example if a new class appears. So a limit is set only after large steps have led to
+divergence and an operator has resumed the run. A version whose step exceeds the limit is not published, and
+`members.search` then looks for the device that caused it.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class RunProgress:
 
     Attributes:
         first_round: Identifies the run.
-        versions: The number of versions that it has made.
+        versions: The number of versions that the run has produced.
         is_searching: Whether rounds are searching for a device that ruins versions.
     """
 

@@ -20,7 +20,7 @@ class RoundSum:
     Args:
         ring: The ring of the plan.
         capacity: The plan's cohort limit. A total that exceeds it, or that could overflow a lane, gets wider lanes.
-        robust: The plan's rule. A rule needs the memory of one vector per gateway.
+        robust: The plan's robust aggregation rule. With a rule, one vector per gateway is kept in memory.
     """
 
     def __init__(self, ring: Ring, *, capacity: int, robust: Robust = Robust.NONE) -> None:
@@ -44,7 +44,7 @@ class RoundSum:
             self._parts.append(part)
 
     def metas(self) -> tuple[MetaSum, ...]:
-        """Return the meta words of each sum, ordered by gateway; none in a DP round, where they lack noise."""
+        """Return each sum's meta words, ordered by gateway. A DP round returns none, because they lack noise."""
         return tuple(meta for _, meta in sorted(self._metas.items()))
 
     def by_gateway(self) -> Mapping[str, MetaSum]:
@@ -54,8 +54,9 @@ class RoundSum:
     def relative_norms(self) -> dict[str, float]:
         """Return the norm of each gateway's mean update as a multiple of the median; none in a DP round.
 
-        The mean of n honest updates keeps their norm if they agree, and shrinks by sqrt(n) if they are unrelated. Each
-        gateway gets the lower multiple of these two cases, so that no site stands out by its size alone.
+        The mean of n honest updates has their norm if they agree, and is sqrt(n) times smaller if they are unrelated.
+        The multiple is computed under both assumptions and the lower one is used, so that no site stands out by its
+        size alone.
         """
         if not self._norms:
             return {}

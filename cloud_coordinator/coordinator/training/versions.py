@@ -50,7 +50,7 @@ from fleetfed.shared.wire.metric import AP50_KEY, BALANCED_ACCURACY_KEY, CHANCE_
 _log = logging.getLogger(__name__)
 
 _MANIFEST_FILE_SIZE_FACTOR: Final = 4
-"""A manifest names chunks for this many times the file's size: the file, patches of equal size, and two releases."""
+"""A manifest lists chunks for up to four times the file's size: the file, its patches, and two releases."""
 _MANIFEST_OVERHEAD_BYTES: Final = 8 * limits.KIB
 _FILE_COMPRESSION_LEVEL: Final = 3
 """Weights hardly compress, so a higher level only costs time."""
@@ -58,7 +58,8 @@ _EXACT_SUMS: Final = ExactSums()
 _PATCH_COMPRESSION_LEVEL: Final = 1
 """Patches are already compressed."""
 _MAX_PATCH_SIZE_FRACTION: Final = 0.8
-"""A larger patch to an uploaded or restored file is not published, because gateways and new devices fetch both."""
+"""A patch to an uploaded or restored file is published only up to this fraction of the file's size, because gateways
+and new devices fetch both the patch and the file."""
 
 MAX_RECENT_VERSIONS: Final = 2 * limits.MAX_PATCHES_PER_MANIFEST + 2
 """This many versions always include one that was published as a full file."""
@@ -70,7 +71,8 @@ class SourceModel:
 
     Attributes:
         file: The content of the .tflite.
-        card, encoded_card: Its card, decoded and as read.
+        card: The decoded model card.
+        encoded_card: The content of the card's file.
         patch: A patch from an earlier file to this one (`fleetfed model export --after`), or empty.
     """
 
@@ -87,7 +89,7 @@ class RoundVersion:
     Attributes:
         record: The record of the version, without the fields about the round.
         meta: The devices' summed reports.
-        validation: Its metrics on the validation set, or None.
+        validation: The version's metrics on the validation set, or None.
         limits: As in `Step`.
     """
 
@@ -142,11 +144,11 @@ class Versions:
         return self.recent[0].version if self.recent else 0
 
     def card(self, version: VersionRecord) -> ModelCard:
-        """Return a version's model card; the last one stays in memory, since it hardly ever changes.
+        """Return a version's model card. The most recently used card is cached, because cards rarely change.
 
         Raises:
-            ConfigError: This version of FleetFed does not understand it.
-            StorageError: It is corrupt.
+            ConfigError: This version of FleetFed does not understand the card.
+            StorageError: The card is corrupt.
         """
         cached = self._card
         if cached is None or cached[0] != version.card:
@@ -201,12 +203,11 @@ class Versions:
         """Reject the card of the model ``name`` unless the policy allows it.
 
         Raises:
-            ConfigError: It does not.
-        ConfigError: The policy does not allow it.
+            ConfigError: The policy does not allow it.
         """
         policy = self._policy()
-        changes = bool(self.recent) and self.recent[0].card_ref.digest != card.digest
-        if not (policy.allows_change_to if changes else policy.allows_card)(card.digest):
+        changes_card = bool(self.recent) and self.recent[0].card_ref.digest != card.digest
+        if not (policy.allows_change_to if changes_card else policy.allows_card)(card.digest):
             raise ConfigError(
                 f"the fleet's policy does not allow the architecture of model {name}, so devices would reject it. An "
                 "exported model counts as a different architecture. The owners can allow the .tflite file with "
@@ -214,13 +215,13 @@ class Versions:
             )
 
     def of_fleet(self, source: SourceModel, parent: int, now: Milliseconds) -> VersionRecord:
-        """Return the record of the version after ``parent``, whose file the fleet has and the database lacks.
+        """Return the record for a model file that the fleet has but the database lacks. It follows ``parent``.
 
         Raises:
             ConfigError: As `of_file`.
         """
         record = self._full_version(source, parent, now)
-        # Old clips fit a trained model better than those that are guessed from its weights.
+        # For a trained model, the previous version's clips fit better than clips estimated from the weights.
         return (
             replace(record, clips=self.recent[0].clips)
             if self.recent and self.recent[0].card == record.card
@@ -230,7 +231,7 @@ class Versions:
     def _full_version(self, source: SourceModel, parent: int, now: Milliseconds) -> VersionRecord:
         source.card.check_file(source.file)
         try:
-            # In a container, /tmp is smaller than a model may be.
+            # Use the state directory for scratch files, because a container's /tmp may be too small for a model.
             check_runs(source.file, source.card, scratch=self._config.state)
         except OSError as error:
             raise StorageError(f"model {source.card.name} cannot be tested before it is published: {error}") from error
@@ -281,10 +282,10 @@ class Versions:
         """
         if source.file is None:
             raise ConfigError(f"the file for version {source.version} is no longer kept. See storage.keep_versions.")
-        # Rounds could not continue from a card that this version does not understand.
+        # Raise now if this FleetFed version does not understand the card, because no round could use it.
         self.card(source)
         full = make_publishable(self._blobs.get(source.file), level=_FILE_COMPRESSION_LEVEL, chunk=self._chunk_bytes)
-        # The card as it was published is gone if another architecture came in between.
+        # Recreate the published card, which is gone if another architecture was published in the meantime.
         card = publishable_card(self._blobs.get(source.card), chunk=self._chunk_bytes)
         self.check_card(card.ref, source.name)
         self._blobs.put(full.data, card.data)
@@ -307,7 +308,7 @@ class Versions:
         return self._with_patch(record)
 
     def _with_patch(self, record: VersionRecord, patch: bytes = b"") -> VersionRecord:
-        """Add a patch from the latest version to a record if it is small. ``patch`` is reused if it is correct."""
+        """Attach a patch against the latest version, unless it is too large. A correct ``patch`` is reused."""
         latest = self.latest
         if latest is None or latest.file is None or record.file is None:
             return record
@@ -377,7 +378,7 @@ class Versions:
         Args:
             total: The sum over all contributors.
             plan: The plan of the round.
-            robust: Combines the sums that ``total`` was made of, or None for their plain mean.
+            robust: The robust aggregation rule over the gateways' sums, or None for the weighted mean.
             sums: Reads the total, and adds the noise in a DP round.
 
         Raises:
@@ -468,7 +469,7 @@ def read_model(file: Path, card: Path) -> SourceModel:
     """Read a model file, its card and, if there is one, the patch in the same directory.
 
     Raises:
-        ConfigError: One is missing, too large, or does not fit the other.
+        ConfigError: A file is missing or too large, or the card does not match the model file.
     """
     content = _read_limited(file, limits.MAX_BLOB_BYTES, "the .tflite file created by `fleetfed model build`")
     encoded = _read_limited(card, limits.MAX_MANIFEST_BYTES, "the card created by `fleetfed model build`")
@@ -502,11 +503,11 @@ def manifest_of(
 ) -> Manifest:
     """Return the manifest of the latest version.
 
-    Its patches reach back to the last whole file, and further while they are smaller than that file. So a device that
-    missed a few rounds need not fetch the whole file.
+    It lists the patches back to the last full file, and older ones while all patches together are smaller than that
+    file. So a device that missed a few rounds need not fetch the full file.
 
     Args:
-        latest_first: The latest versions, at least back to the last whole one.
+        latest_first: The latest versions, at least back to one that was published as a full file.
         available: Returns whether an object with this digest is still stored.
         releases: The versions for applications.
     """
@@ -552,7 +553,7 @@ def manifest_of(
 
 
 def _is_from_class_counts(name: str) -> bool:
-    """Return whether a metric follows from class counts. Every device downloads the manifest, and none needs these."""
+    """Return whether a metric is derived from class counts. The manifest omits these: no device needs them."""
     return name.removeprefix("holdout_") in (
         *COUNTED_METRICS,
         AP50_KEY,

@@ -3,7 +3,7 @@
 A gateway checks each update of a plain round. In a secure round, only whole sums are checked, modulo 2**64, so one
 device can write any plausible numbers for all devices of its sum. Therefore each sum is one vote, however many devices
 or examples it claims. A number that too few sums report is *unconfirmed*: it can pause rounds and decide about a
-release candidate. It triggers no other decision.
+release candidate. No other decision may depend on it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ CANNOT_END_RUN_MESSAGE: Final = (
 _MAX_HELD_OUT_FACTOR: Final = 4
 """Limit on a sum's held-out examples per device, as a multiple of the median over all sums."""
 _MAX_LOG2_DEVIATION: Final = 1.5
-"""A scale may differ from the median of the sums by at most this many doublings."""
+"""The maximum difference between a scale's base-2 logarithm and the median of that logarithm over all sums."""
 
 
 def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> MetaSum:
@@ -36,7 +36,7 @@ def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> Meta
     Args:
         total: The reports of all devices together.
         votes: The reports of each masked sum. Empty if every update was checked or has no reports.
-        minimum: The minimum number of sums that confirm a number.
+        minimum: The number of sums that must report a value for it to count as confirmed.
     """
     if not votes or total.training_loss is None:
         return total
@@ -53,9 +53,9 @@ def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> Meta
 
 
 def clamp_to_median(total: float, votes: Sequence[float]) -> float:
-    """Limit a scale to about the median of the sums, or the lower of two. All values are logarithms to base 2.
+    """Clamp a scale to a range around the low median of the sums. All values are base-2 logarithms.
 
-    Sums that roughly agree give the total, so that honest fleets make the same model however they are divided into
+    If the sums roughly agree, ``total`` is unchanged. So an honest fleet gets the same model however it is divided into
     sites.
 
     Args:
@@ -67,7 +67,7 @@ def clamp_to_median(total: float, votes: Sequence[float]) -> float:
 
 
 def trim(total: float, votes: Sequence[float]) -> float:
-    """Clamp a mean to the range of the votes without their lowest and highest third (of three, the median)."""
+    """Clamp a mean to the range of the middle third of the votes. With three votes, this returns the median."""
     if len(votes) < 3:
         return total
     ordered = sorted(votes)

@@ -26,7 +26,6 @@ def unbroadcast(grad: Tensor, shape: Sequence[int]) -> Tensor:
 def multiply(a: Tensor, b: Tensor) -> Tensor:
     """Multiply with at most four axes, because tflite-runtime 2.14 crashes when it broadcasts over more.
 
-    Neighboring axes that are repeated in the same way are merged for it.
     To achieve that, adjacent axes that are broadcast in the same way are merged.
     """
     rank = max(len(a.shape), len(b.shape))
@@ -56,7 +55,8 @@ def multiply(a: Tensor, b: Tensor) -> Tensor:
 def subtract(a: Tensor, b: Tensor) -> Tensor:
     """Return a difference; SUB with broadcasting is 25 times slower than ADD in a runtime without XNNPACK.
 
-    With more than four axes, both are slow on every runtime, so the operands are expanded to full size instead.
+    With more than four axes, SUB and ADD are both slow on every runtime, so the operands are expanded to full size
+    instead.
     """
     if b.shape.rank == a.shape.rank > 4 and b.shape[0] == a.shape[0]:
         a, b = (broadcast_reduced(x, x.shape, tf.broadcast_static_shape(a.shape, b.shape)) for x in (a, b))
@@ -72,8 +72,8 @@ def broadcast_reduced(grad: Tensor, reduced_shape: Sequence[int], shape: Sequenc
     """Repeat a tensor along its reduced axes, which have length 1 in ``reduced_shape``.
 
     The converter folds a BROADCAST_TO into the product that follows it, which makes it free. With more than four axes,
-    `multiply` could not then prevent the crash. Such tensors are tiled instead, from the last axis onward in ever
-    longer runs, because LiteRT runs an unfolded BROADCAST_TO one value at a time.
+    `multiply` could not then prevent the crash. Such tensors are tiled instead, starting with the last axis. An
+    unfolded BROADCAST_TO would be slow, because LiteRT copies one value at a time.
     """
     if len(shape) <= 4:
         return tf.broadcast_to(tf.reshape(grad, reduced_shape), shape)
@@ -88,7 +88,7 @@ def broadcast_reduced(grad: Tensor, reduced_shape: Sequence[int], shape: Sequenc
 def reduce(operation: Callable[..., Tensor], x: Tensor, axes: Sequence[int], *, keepdims: bool = True) -> Tensor:
     """Sum over axes, or take their mean.
 
-    With more than four axes, neighbors are reduced together, leading axes first, so that the rest is vectorized.
+    With more than four axes, adjacent axes are reduced together, leading axes first, so that the rest is vectorized.
     """
     shape = [-1 if size is None else size for size in x.shape]
     if len(shape) <= 4 or (0 in axes and shape[0] == -1):

@@ -20,7 +20,7 @@ def _reflected(position: Tensor, size: int) -> Tensor:
 
 
 def _wrapped(position: Tensor, size: int) -> Tensor:
-    """Repeat the image as TensorFlow does, which leaves out its last pixel when it counts the repetitions."""
+    """Wrap a position around as TensorFlow does, which counts the repetitions in units of ``size - 1`` pixels."""
     turns = tf.floor(tf.abs(position) / max(size - 1, 1))
     return tf.where(
         position < 0.0,
@@ -63,7 +63,7 @@ def project(node: Node) -> Tensor:
         for position, corner, step, length in zip(positions, corners, (row, column), size, strict=True):
             neighbor = corner + float(step)
             inside = tf.clip_by_value(neighbor, 0.0, length - 1.0)
-            # Pixels outside the image count as the fill, which was subtracted.
+            # Pixels outside the image get weight 0. The fill value was subtracted, and is added back at the end.
             share *= 1.0 - tf.minimum(tf.abs(neighbor - inside), 1.0)
             share *= 1.0 if nearest else 1.0 - tf.abs(position - neighbor)
             index = index * length + inside

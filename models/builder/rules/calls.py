@@ -35,7 +35,7 @@ def call_gradient(node: Node, *grads: Tensor | None) -> list[Gradient]:
 
 @forward("If", "StatelessIf")
 def if_(node: Node) -> list[Tensor]:
-    """Compute both branches, then select. A real branch would be a subgraph, which saves nothing for the gradient."""
+    """Compute both branches and select. A real branch would be a subgraph, which keeps no values for gradients."""
     _, *inputs = node.inputs
     return _choose(node, *(inline_forward(node, program, inputs) for program in _branches(node)))
 

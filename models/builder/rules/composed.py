@@ -77,7 +77,7 @@ def acos(_: Node, x: Tensor) -> Tensor:
 
 @composed("Asinh")
 def asinh(_: Node, x: Tensor) -> Tensor:
-    """Compute it on the absolute value and restore the sign, since large negative numbers would lose all digits."""
+    """Use the absolute value and restore the sign, since large negative numbers would lose all digits."""
     size = tf.abs(x)
     return tf.sign(x) * tf.math.log(size + tf.sqrt(size * size + 1.0))
 
@@ -128,7 +128,7 @@ def clip_by_value(_: Node, x: Tensor, low: Tensor, high: Tensor) -> Tensor:
 
 @composed("Prod")
 def prod(node: Node, x: Tensor, _: Tensor) -> Tensor:
-    """Multiply one slice after another: a quotient of the whole product would fail at zeros."""
+    """Multiply one slice after another. A gradient that divides the whole product would fail at zeros."""
     for axis in sorted({int(axis) % len(x.shape) for axis in node.constant(1).reshape(-1)}, reverse=True):
         x, *others = _slices(node, x, axis)
         for other in others:
@@ -266,7 +266,7 @@ def _sum_unused_axes(names: str, x: Tensor, needed: str) -> tuple[str, Tensor]:
 def _matrix(
     x: Tensor, names: str, batch: list[str], first: list[str], second: list[str], sizes: dict[str, int]
 ) -> tuple[Tensor, bool]:
-    """Return an input as (batch, first, second), or as (batch, second, first) where that saves a transposition."""
+    """Return an input as (batch, first, second), or as (batch, second, first) if that saves a transposition."""
     is_transposed = list(names) == batch + second + first and list(names) != batch + first + second
     groups = (batch, second, first) if is_transposed else (batch, first, second)
     order = [names.index(name) for group in groups for name in group]
@@ -326,7 +326,7 @@ def conv3d_transpose(node: Node, _: Tensor, kernel: Tensor, x: Tensor) -> Tensor
 
 @composed("MaxPool3D", "AvgPool3D")
 def pool3d(node: Node, x: Tensor) -> Tensor:
-    """Pool each layer, then over the layers."""
+    """Pool each depth slice, and then pool across the slices."""
     pool = tf.nn.max_pool2d if node.type == "MaxPool3D" else tf.nn.avg_pool2d
     (_, reach, *size, _), (_, stride, *strides, _) = node.attribute("ksize"), node.attribute("strides")
     _, depth, height, width, channels = x.shape

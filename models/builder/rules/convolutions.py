@@ -17,17 +17,17 @@ from fleetfed.models.builder.rules.windows import covered_region, dilate_and_pad
 Tensor = Any
 
 _MAX_DEPTHWISE_CHANNELS = 4832
-"""Applies to a depthwise convolution whose weights change. With more channels, both TFLite runtimes hang."""
+"""Both TFLite runtimes hang on a depthwise convolution with non-constant weights and more channels than this."""
 
 
 def _is_pointwise(node: Node) -> bool:
-    """Return whether it is a per-pixel product. XNNPACK supports trainable weights in products, not convolutions."""
+    """Return whether a convolution is 1x1, and so a matrix product, for which XNNPACK allows trainable weights."""
     image, kernel = node.shapes
     return kernel[:2] == (1, 1) and kernel[2] == image[3]
 
 
 def _reject_dilation(node: Node) -> None:
-    """Reject what Keras does not write as a plain convolution between SPACE_TO_BATCH_ND and its inverse."""
+    """Reject dilation. The supported form, which Keras writes, wraps a plain convolution in SPACE_TO_BATCH_ND."""
     if set(node.attribute("dilations")) != {1}:
         raise node.rejection("this kind of dilated convolution is not supported")
 
@@ -119,7 +119,7 @@ def _pointwise_gradient(node: Node, grad: Tensor) -> list[Gradient]:
 
 @forward("Conv2DBackpropInput")
 def conv2d_transpose(node: Node) -> Tensor:
-    """Compute a transposed convolution of (sizes, kernel, image), which is the image gradient of a plain one."""
+    """Compute a transposed convolution of (sizes, kernel, image), which is a convolution's image gradient."""
     kernel = node[1]
     image = node[2]
     sizes = tuple(node.operation.outputs[0].shape)
@@ -133,7 +133,7 @@ def conv2d_transpose(node: Node) -> Tensor:
 
 @backward("Conv2DBackpropInput")
 def conv2d_transpose_gradient(node: Node, grad: Tensor) -> list[Gradient]:
-    """A transposed convolution has the plain one as its gradient, with both sides swapped."""
+    """The gradient of a transposed convolution is a plain convolution, with input and output swapped."""
     _reject_dilation(node)
     axes = windows(node, grad.shape[1:3], node.shapes[1][:2])
     return [
@@ -152,7 +152,8 @@ def depthwise_conv2d_gradient(node: Node, grad: Tensor) -> list[Gradient]:
     def image_gradient() -> Tensor:
         """Convolve the dilated gradient with the flipped kernel.
 
-        It is flipped as one axis, because tflite-runtime 2.14 silently reverses only the first of several.
+        The kernel's rows and columns are merged into one axis to flip them, because tflite-runtime 2.14 silently
+        reverses only the first of several axes.
         """
         flipped = tf.reverse(tf.reshape(node[1], [rows * columns, -1]), [0])
         flipped = tf.reshape(flipped, [rows, columns, channels * multiple, 1])
@@ -160,7 +161,7 @@ def depthwise_conv2d_gradient(node: Node, grad: Tensor) -> list[Gradient]:
         return x if multiple == 1 else tf.reduce_sum(tf.reshape(x, [*node.shapes[0], multiple]), -1)
 
     def kernel_gradient() -> Tensor:
-        """Convolve once, with a channel per example and channel, and the gradient as the kernel: 3 times faster."""
+        """Convolve once, with the gradient as kernel and a channel per (example, channel) pair: 3 times faster."""
         x = covered_region(node[0], axes)
         if multiple > 1:
             x = tf.reshape(tf.tile(tf.expand_dims(x, -1), [1, 1, 1, 1, multiple]), [*x.shape[:3], -1])

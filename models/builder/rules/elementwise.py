@@ -98,7 +98,7 @@ def pow_gradient(node: Node, grad: Tensor) -> list[Gradient]:
 
 @forward("Atan2")
 def atan2(node: Node) -> Tensor:
-    """The builtin does not broadcast."""
+    """Broadcast the operands explicitly, because the builtin ATAN2 does not."""
     y = node[0]
     x = node[1]
     if y.shape.as_list() != x.shape.as_list():
@@ -175,7 +175,8 @@ def identity_gradient(node: Node, *grads: Tensor | None) -> list[Gradient]:
 def relu(node: Node) -> Tensor:
     """Keep the converter from losing a ReLU.
 
-    It fuses a ReLU into the preceding product, and then replaces that product with one that has no activation.
+    The converter fuses a ReLU into the preceding product, and then replaces that product with one that has no
+    activation.
     """
     x = node[0]
     producer = node.operation.inputs[0].op
@@ -192,7 +193,7 @@ def leaky_relu_gradient(node: Node, grad: Tensor) -> Tensor:
 
 @forward("Erf", "Erfc")
 def erf(node: Node) -> Tensor:
-    """The error function, which has no builtin: Abramowitz and Stegun 7.1.26, good to 1.5e-7."""
+    """The error function, which has no builtin: Abramowitz and Stegun 7.1.26, accurate to 1.5e-7."""
     x = node[0]
     t = 1.0 / (1.0 + 0.3275911 * tf.abs(x))
     polynomial = t * (0.254829592 + t * (-0.284496736 + t * (1.421413741 + t * (-1.453152027 + t * 1.061405429))))

@@ -2,7 +2,7 @@
 
 No delegate supports a convolution whose kernel changes. Images are (batch, height, width, channels), kernels (rows,
 columns, channels, filters). A stride is folded into the channels first: each block of stride by stride pixels becomes
-one pixel with all their channels. Images of few channels are gathered in whole windows instead.
+one pixel that holds the channels of the whole block. Images with few channels are gathered in whole windows instead.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def convolve(x: Tensor, kernel: Tensor, axes: Sequence[Axis]) -> Tensor:
 def is_folded(kernel: Sequence[int], axes: Sequence[Axis]) -> bool:
     """Return whether strides are folded, and pixels gathered along one axis only.
 
-    Strides longer than the kernel are not folded, because that would multiply pixels that no window covers.
+    Strides longer than the kernel are not folded, because that would waste work on pixels that no window covers.
     """
     channels = kernel[2] * math.prod(axis.stride for axis in axes)
     return channels > _MAX_WHOLE_WINDOW_CHANNELS and all(axis.stride <= axis.size for axis in axes)
@@ -115,7 +115,7 @@ def _backward_axes(axes: Sequence[Axis]) -> list[Axis]:
 
 
 def _flip_kernel(kernel: Tensor) -> Tensor:
-    """Flip a kernel for the backward pass. It is reversed as one axis, because tflite-runtime 2.14 cannot do more."""
+    """Flip a kernel for the backward pass. Two axes are merged, because tflite-runtime 2.14 reverses only one."""
     rows, columns, channels, filters = kernel.shape
     kernel = tf.transpose(tf.reverse(tf.reshape(kernel, [-1, channels, filters]), [0]), (0, 2, 1))
     return tf.reshape(kernel, [rows, columns, filters, channels])

@@ -15,7 +15,7 @@ Tensor = Any
 
 @forward("LookupTableFindV2")
 def look_up(node: Node) -> Tensor:
-    """Compare the numbers with every key, because a .tflite file has no lookup tables."""
+    """Emulate the lookup by comparing each input value with every table key, since a .tflite file has no tables."""
     table, keys, default = node.operation.inputs
     if tf.string in (keys.dtype, default.dtype):
         raise node.rejection("strings are not supported; encode them as numbers before they reach the model")
@@ -30,16 +30,16 @@ def look_up(node: Node) -> Tensor:
 
 @forward("DenseBincount")
 def count(node: Node) -> Tensor:
-    """Count how often each integer occurs, or whether it does."""
-    weights = node.shapes[2]
+    """Count the occurrences of each integer. With ``binary_output``, cap the counts at 1."""
+    weights_shape = node.shapes[2]
     dtype = node.operation.outputs[0].dtype
     size = node.operation.inputs[1]
-    # TensorFlow wraps the requested size in a comparison with the largest input value.
+    # TensorFlow wraps the requested size in a Maximum or Minimum with the largest input value, so unwrap it.
     size = tf.get_static_value(size.op.inputs[0] if size.op.type in ("Maximum", "Minimum") else size)
     if size is None:
         raise node.rejection("the number of bins depends on the data")
     counts = tf.one_hot(node[0], int(size), dtype=dtype)
-    if 0 not in weights:
+    if 0 not in weights_shape:
         counts *= tf.expand_dims(node[2], -1)
     total = tf.reduce_sum(counts, -2)
     return tf.minimum(total, 1) if node.attribute("binary_output") else total

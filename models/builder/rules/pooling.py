@@ -107,7 +107,7 @@ def _padded(images: Tensor, rows: tuple[int, int], columns: tuple[int, int], val
 
 
 def _joined(parts: list[Tensor], count: int, axis: int = 3) -> Tensor:
-    """Join parts along an axis, and pad them to ``count`` parts. Joining zeros would add constants to the file."""
+    """Join parts along an axis, and pad to ``count`` parts. Concatenating zeros would add constants to the file."""
     joined = tf.concat(parts, axis) if len(parts) > 1 else parts[0]
     missing = (count - len(parts)) * parts[0].shape[axis]
     return tf.pad(joined, [(0, missing if i == axis else 0) for i in range(4)]) if missing else joined

@@ -18,7 +18,8 @@ def transposed(x: Tensor) -> Tensor:
     """Transpose a non-constant matrix, for the right side of a product.
 
     It is transposed in two halves, because the converter turns a product with a plain `transpose` into a
-    FULLY_CONNECTED. No delegate supports that with non-constant weights, and it takes two to seven times as long.
+    FULLY_CONNECTED. No delegate supports that operator with non-constant weights, and it takes two to seven times as
+    long.
     """
     half = x.shape[1] // 2
     return tf.concat([tf.transpose(x[:, :half]), tf.transpose(x[:, half:])], 0) if half else tf.reshape(x, [1, -1])

@@ -22,7 +22,10 @@ def _axes(node: Node) -> tuple[list[int], list[int]]:
 
 @forward("Sum")
 def sum_(node: Node) -> Tensor:
-    """Compute a sum over examples as the batch size times the real examples' mean, since penalties divide by it."""
+    """Sum over axes. A sum over examples becomes the real examples' mean times the batch size.
+
+    Penalties divide such a sum by the batch size, so the padding of a short batch then has no effect.
+    """
     axes, _ = _axes(node)
     mask = _examples_mask(node, axes)
     x = node[0] if mask is None else node[0] * (mask * float(node.shapes[0][0]))
@@ -46,7 +49,7 @@ def cumsum_gradient(node: Node, grad: Tensor) -> list[Gradient]:
 
 
 def _examples_mask(node: Node, axes: list[int]) -> Tensor | None:
-    """Return each example's weight in a mean over examples, shape (batch, 1, ...), or None for another mean."""
+    """Return each example's weight in a mean over examples, shape (batch, 1, ...), or None for other reductions."""
     replay = node.replay
     x = node.operation.inputs[0]
     if replay.mask is None or 0 not in axes or not x.dtype.is_floating or x.name not in replay.program.batched:

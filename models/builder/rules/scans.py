@@ -1,7 +1,7 @@
 """Run a recurrent layer as a WHILE loop over chunks of unrolled steps, forward and backward.
 
-Only the states between chunks are kept. The backward pass recomputes the others. Buffers are rolled by a chunk per
-iteration: a slice at a variable position would make all later shapes dynamic.
+Only the states between chunks are kept. The backward pass recomputes the states within a chunk. Buffers are rotated by
+one chunk per iteration, because a slice at a variable position would make all later shapes dynamic.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def forward(scan: Scan, node: Node) -> list[Tensor]:
     """Run the layer. If a backward pass follows, the states before each chunk are kept."""
     program: Program = scan.program
     sequences, states, captured, weights = _inputs(scan, node)
-    keep = node.replay.program.is_active(node.operation.outputs)
+    keeps_states = node.replay.program.is_active(node.operation.outputs)
     zeros = _zeros_factory(sequences[0])
 
     def iteration(
@@ -38,7 +38,7 @@ def forward(scan: Scan, node: Node) -> list[Tensor]:
         )
 
     outputs = zeros(node.operation.outputs[0].shape)
-    saved_states = [zeros((scan.chunks, *state.shape)) for state in states] if keep else []
+    saved_states = [zeros((scan.chunks, *state.shape)) for state in states] if keeps_states else []
     _, outputs, saved_states, states = _loop(scan, iteration, (sequences, outputs, saved_states, states))
     node.replay.saved[node.operation.name] = saved_states
     return [outputs, *states]
@@ -135,13 +135,13 @@ def _add_each(totals: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> l
 
 def _inputs(scan: Scan, node: Node) -> tuple[list[Tensor], list[Tensor], list[Tensor], dict[int, Tensor]]:
     inputs = node.inputs
-    states = scan.sequences + scan.states
-    weights = len(scan.program.inputs)
+    first_captured = scan.sequences + scan.states
+    first_weight = len(scan.program.inputs)
     return (
         inputs[: scan.sequences],
-        inputs[scan.sequences : states],
-        inputs[states:weights],
-        dict(zip(scan.slots, inputs[weights:], strict=True)),
+        inputs[scan.sequences : first_captured],
+        inputs[first_captured:first_weight],
+        dict(zip(scan.slots, inputs[first_weight:], strict=True)),
     )
 
 
@@ -158,7 +158,7 @@ def _loop(scan: Scan, body: Callable[..., Any], values: tuple[Any, ...]) -> Any:
 def _zeros_factory(sequence: Tensor) -> Callable[[Sequence[int | None]], Tensor]:
     """Return a function that creates zeros at run time. As constants, they would take up space in the file.
 
-    No value is both above and below 0, but the converter cannot fold that.
+    The zero comes from a condition that is always false, but that the converter cannot fold into a constant.
     """
     value = tf.reshape(tf.slice(sequence, [0] * len(sequence.shape), [1] * len(sequence.shape)), [])
     zero = tf.cast(tf.logical_and(value > 0, value < 0), tf.float32)

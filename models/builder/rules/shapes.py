@@ -92,7 +92,7 @@ def slice_gradient(node: Node, grad: Tensor) -> list[Gradient]:
 
 @forward("StridedSlice")
 def strided_slice(node: Node) -> Tensor:
-    """Use EXPAND_DIMS for ``x[..., tf.newaxis]``, which the converter rejects if more than the batch is dynamic."""
+    """Use EXPAND_DIMS for ``x[..., tf.newaxis]``, which the converter rejects for dynamic non-batch axes."""
     masks = {f"{name}_mask": node.attribute(f"{name}_mask") for name in _SLICE_MASK_NAMES}
     if node.shapes[1] == (2,) and (masks["ellipsis_mask"], masks["new_axis_mask"]) == (1, 2):
         return tf.expand_dims(node[0], -1)
@@ -172,7 +172,7 @@ def broadcast_to_gradient(node: Node, grad: Tensor) -> list[Gradient]:
 
 @forward("ReverseV2")
 def reverse(node: Node) -> Tensor:
-    """Reverse one axis at a time, because tflite-runtime 2.14 silently reverses only the first of several."""
+    """Reverse one axis at a time, because tflite-runtime 2.14 silently reverses only the first of several axes."""
     x = node[0]
     for axis in node.constant(1):
         x = tf.reverse(x, [axis])

@@ -18,7 +18,7 @@ BACKWARD_RULES: dict[str, Backward] = {}
 """By operation type: ``rule(node, *grads)`` takes each output's gradient or None, and returns one `Gradient` per input.
 """
 FORWARD_RULES: dict[str, Forward] = {}
-"""By operation type: ``rule(node)`` returns the outputs of an operation that cannot be used as it is."""
+"""By operation type: ``rule(node)`` returns the outputs of an operation that cannot be converted unchanged."""
 
 
 def backward(*operations: str) -> Callable[[_Rule], _Rule]:

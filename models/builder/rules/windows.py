@@ -19,8 +19,8 @@ class Axis:
     """Windows along the height or the width of an image.
 
     Attributes:
-        length: pixels of the image.
-        size: pixels of a window.
+        length: the image's length in pixels.
+        size: a window's length in pixels.
         stride: distance from one window to the next.
         count: number of windows.
         before: pixels of padding before the image. The padding after it follows from the other attributes.

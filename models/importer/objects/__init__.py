@@ -1,5 +1,5 @@
 """Import an object detector.
 
-`families` decodes SSD and YOLOv8, and `others` names the rest. `branches` chooses the weights that learn, and `program`
-joins both. The loss is `fleetfed.models.autodiff.box_loss`.
+`families` decodes SSD and YOLOv8, and `others` recognizes unsupported detectors. `branches` chooses the weights to
+train, and `program` combines them with the decoder. The loss is `fleetfed.models.autodiff.box_loss`.
 """

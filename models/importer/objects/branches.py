@@ -1,4 +1,4 @@
-"""Choose what learns in an object detector: the last layers of each class branch, without other classes' filters."""
+"""Choose an object detector's weights to train: the last layers of each class branch, for the chosen classes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from fleetfed.shared.model.runtime import make_interpreter
 def choose_layers(network: Network, family: Family, depth: int, classes: Sequence[int]) -> list[Layer]:
     """Return the layers that learn in a network with resolved shapes.
 
-    At a depth of 1, only the filters of these classes learn. A layer on which the boxes depend never learns.
+    At a depth of 1, only the filters of ``classes`` are trained. A layer that affects the boxes is never trained.
 
     Raises:
         ConfigError: the logits are not the outputs of layers that can learn, or a depth above 1 adds no layer.
@@ -66,9 +66,10 @@ def _is_expectation(network: Network, layer: Layer) -> bool:
 
 
 def _trace_logit_sources(network: Network, family: Family, layers: Sequence[Layer], numbers: Sequence[Array]) -> Array:
-    """Return the number of the filter behind each logit, of shape (candidates, classes).
+    """Return the number of the filter that produces each logit, in the shape (candidates, classes).
 
-    Converters join and transpose the branches in many ways. So each filter outputs its number, and the rest is run.
+    Converters concatenate and transpose the branches in many ways. To trace them, each filter's output is replaced by
+    its number from ``numbers``, and the rest of the network is run.
     """
     unsupported_error = ConfigError(
         "its class scores are not the outputs of convolutions with weights of their own. Convert the model again, "

@@ -1,6 +1,6 @@
 """The object detectors that can be trained. Each family turns two of its tensors into boxes and logits.
 
-`fleetfed.shared.model.detections.decode` does the same for a written-back file, and each import compares the two.
+`fleetfed.shared.model.detections.decode` does the same for a written-back file. Each import compares both decoders.
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ class Ssd:
 
     Attributes:
         name: the family's name.
-        epsilon: Adam's epsilon. With a YOLO's value, an SSD hardly learns.
-        boxes, logits: the tensors that `decode` takes.
-        outputs, scales: those of `Origin`.
-        objects: its classes, without names, and none of them trained. The threshold is the family's usual one.
+        epsilon: Adam's epsilon. With the larger value of `Yolo`, an SSD hardly learns.
+        boxes, logits: the indices of the tensors that `decode` and `by_class` take.
+        outputs, scales: the values for `Origin.outputs` and `Origin.box_scales`.
+        objects: the detector's settings, with the family's usual threshold. Class names and trained classes are not set
+            yet.
     """
 
     name = "SSD"
@@ -56,7 +57,7 @@ class Ssd:
         )
 
     def infer_box_format(self, run: Mapping[int, Array]) -> None:
-        """Infer from one run what the file does not specify. An SSD's operator specifies everything."""
+        """Do nothing: an SSD's post-processing operator already specifies the box format."""
 
     def by_class(self, logits: Tensor) -> Tensor:
         """Return the logits in the shape (n, candidates, classes)."""
@@ -86,7 +87,7 @@ class Yolo:
         self._height, self._width = picture[:2]
 
     def infer_box_format(self, run: Mapping[int, Array]) -> None:
-        """Find out whether boxes are in pixels. Raise `ConfigError` if they are corners."""
+        """Detect whether boxes are in pixels. Raise `ConfigError` if they are corners instead of center and size."""
         centers, sizes = np.split(run[self.boxes][0, :4], 2)
         if np.mean(sizes >= centers) > 0.95:
             raise ConfigError("its boxes are corners, but YOLOv8 has a center and a size. Export it with that layout")

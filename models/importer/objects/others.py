@@ -1,4 +1,4 @@
-"""Recognize an object detector that belongs to none of the `families`. It would import as a useless regression."""
+"""Recognize object detectors outside the supported `families`, which would otherwise import as useless regressions."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def name_object_detector(network: Network) -> str:
 
 
 def name_grid_detector(network: Network) -> str:
-    """Return the kind of object detector that a network with one coarse grid as its output resembles, if any."""
+    """If a network's only output is a coarse grid, return the kind of detector that it resembles, or ""."""
     if len(network.inputs) != 1 or len(network.outputs) != 1:
         return ""
     (picture,) = (network.tensors[number].shape for number in network.inputs.values())
@@ -63,7 +63,7 @@ def name_grid_detector(network: Network) -> str:
 
 
 def _joined_candidates(network: Network) -> list[int]:
-    """Return the lengths of the lists that are joined from grids of different sizes."""
+    """Return the number of candidates in each list that is concatenated from grids of different sizes."""
     varying = network.with_dependents(network.inputs.values())
     counts = []
     for node in network.nodes:
@@ -76,5 +76,5 @@ def _joined_candidates(network: Network) -> list[int]:
 
 
 def _is_list(shape: tuple[int, ...]) -> bool:
-    """Return whether a tensor has several values for each of several entries, and no further axis."""
+    """Return whether a shape has at least three axes, exactly two of them longer than 1, like a list of boxes."""
     return len(shape) > 2 and sum(size > 1 for size in shape) == 2

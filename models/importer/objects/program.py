@@ -1,4 +1,4 @@
-"""Turn an object detector's network into a program whose only output has its decoded candidates."""
+"""Turn an object detector's network into a program whose only output holds the decoded candidate boxes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fleetfed.shared.model.card import MAX_FEATURE_VALUES, Input, Output
 
 
 def choose_classes(family: Family, names: tuple[str, ...], options: ImportOptions) -> Objects:
-    """Return the classes, with those that learn. Raise `ConfigError` if the options do not fit an object detector."""
+    """Return the detector's settings with the classes to train. Raise `ConfigError` if the options do not fit."""
     if options.has_new_head or options.objective:
         raise ConfigError(
             f"it is an object detector ({family.name}), whose classes and objective are fixed. Omit --classes, "
@@ -52,13 +52,14 @@ def choose_classes(family: Family, names: tuple[str, ...], options: ImportOption
 def make_program(
     network: Network, family: Family, inputs: Sequence[Input], layers: Sequence[Layer], output: Output
 ) -> tuple[Program, str]:
-    """Return the program, and `Trainable.caching`."""
+    """Return the program, and the note on caching from `Trainable.caching`."""
     tensors = family.boxes, family.logits
     output_specs = [
         OutputSpec(output=Output(shape=network.tensors[number].shape[1:]), tensor=number, scores=number)
         for number in tensors
     ]
-    # Rounding can change the features so much that a head trained on exact ones detects nothing in the release.
+    # The frozen base rounds like the quantized release. Rounding can change the features so much that a head trained
+    # on unrounded features detects nothing in the release.
     trainable = Trainable(
         network,
         inputs,

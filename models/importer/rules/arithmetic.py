@@ -85,7 +85,7 @@ def cast(call: Call, x: Tensor) -> Tensor:
 
 @rule("SELECT")
 def select(call: Call, condition: Tensor, a: Tensor, b: Tensor) -> Tensor:
-    """Unlike in SELECT_V2, a condition with fewer axes applies to the first ones."""
+    """Unlike in SELECT_V2, a condition with fewer axes is aligned with the leading axes of the values."""
     missing = len(a.shape) - len(condition.shape)
     return _ELEMENTWISE_FUNCTIONS["SELECT_V2"](condition.reshape(*condition.shape, *[1] * missing), a, b)
 

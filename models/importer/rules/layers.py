@@ -48,12 +48,12 @@ def conv(call: Call, x: Tensor, kernel: Tensor, bias: Tensor | None = None) -> T
     window = _window(call, size)
     x = _padded(call, x, window)
     groups = x.shape[3] // channels
-    # XNNPACK runs a product with weights that change, but not such a convolution.
+    # Write a 1x1 convolution as a matrix product: XNNPACK accepts non-constant weights only for the product.
     if size == [1, 1] and groups == 1 and kernel.stored.content is None:
         x = slice_axes(x, [slice(None), *(slice(None, None, stride) for stride in window.strides)])
         if kernel.requires_gradient or bias is None:
             return dense(x, kernel.reshape(filters, channels), bias)
-        # An export recognizes a product between two reshapes as a convolution.
+        # Reshape before adding the bias: an export recognizes a product between two reshapes as a convolution.
         return dense(x, kernel.reshape(filters, channels), None).reshape(*x.shape[:3], filters) + bias.reshape(-1)
     if groups == 1:
         return convolve(x, kernel, bias, window)
@@ -130,7 +130,7 @@ def average_pool(call: Call, x: Tensor) -> Tensor:
     window = _window(call, (call["filterHeight"], call["filterWidth"]))
     if call.shape()[1:3] == (1, 1) and window.size == x.shape[2:4]:
         return reduce_sum(x, [2, 3]) * (1 / math.prod(window.size))
-    # Padding does not count in a mean.
+    # Padding does not count in a mean, so count the real pixels in each window.
     counts = []
     for axis, (before, _) in enumerate(_padding(call, x, window)):
         starts = np.arange(call.shape()[axis + 1]) * window.strides[axis] - before
@@ -168,7 +168,7 @@ def resize_bilinear(call: Call, x: Tensor, _: Tensor) -> Tensor:
 
 
 def _source_positions(call: Call, x: Tensor, axis: int) -> np.ndarray:
-    """Return where each resized pixel lies in the image, in float32 as in the runtimes."""
+    """Return each resized pixel's position in the source image. Use float32, to round as the runtimes do."""
     old = x.shape[axis]
     new = call.shape()[axis - 1]
     scale = (old - 1) / (new - 1) if call["alignCorners"] and new > 1 else old / new

@@ -1,4 +1,4 @@
-"""The fused LSTM, which is unrolled. Each example starts from a state of zero."""
+"""The rule for TFLite's fused LSTM operator, which it unrolls. Each example starts from a zero state."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from fleetfed.models.autodiff.tensor import FINITE_INFINITY, Tensor, broadcast
 from fleetfed.models.importer.rules.table import Call, axis_of, rule
 
 PASS_THROUGH_OPERATORS = frozenset({"DEQUANTIZE", "EXPAND_DIMS", "QUANTIZE", "RESHAPE", "SQUEEZE"})
-"""The operators that change neither the real values nor their order."""
+"""The operators that change neither the dequantized values nor their order."""
 
 
 @rule(*PASS_THROUGH_OPERATORS)

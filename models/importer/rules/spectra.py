@@ -1,4 +1,4 @@
-"""The spectrogram with which audio models begin. A complex tensor has a last axis with its real and imaginary part."""
+"""The spectrogram operators of audio models. A complex tensor gets a last axis for its real and imaginary parts."""
 
 from __future__ import annotations
 

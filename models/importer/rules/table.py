@@ -51,7 +51,7 @@ class Call:
 
 
 def axis_of(x: Tensor, axis: Any) -> int:
-    """Return the index of an original tensor's axis here, where the batch axis comes first."""
+    """Map an axis of the original tensor to the axis of ``x``, which has an extra leading batch axis."""
     return int(axis) % (len(x.shape) - 1) + 1
 
 

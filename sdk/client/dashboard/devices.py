@@ -19,7 +19,7 @@ from fleetfed.shared.trust.device_names import display_names, name_order
 
 DEVICES_PER_PAGE: Final = 50
 _MAX_SORTED_MATCHES: Final = 500
-"""Up to this many matches are sorted together. The coordinator knows no names, so each page fetches them all."""
+"""Up to this many matches are sorted together. The coordinator cannot sort by name, so each page fetches them all."""
 _NAME_REFRESH_SECONDS: Final = 15.0
 
 
@@ -71,7 +71,11 @@ class DeviceDirectory:
         return to_table(result) | {"names": names, "warning": warning or self._problem}
 
     async def _sorted_page(self, client: ControlClient, query: ListDevices) -> DevicePage:
-        """Return a page sorted by name. The cursor is an offset if there are few matches, else the coordinator's."""
+        """Return a page with problem devices first, then sorted by name.
+
+        With few matches, ``query.after`` is an offset into the sorted list. Otherwise it is the coordinator's
+        cursor.
+        """
         if query.after.isdecimal():
             return await self._page_of_all(client, query, int(query.after))
         result = await client.ask(query)

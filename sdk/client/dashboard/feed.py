@@ -23,7 +23,7 @@ from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 T = TypeVar("T")
 
 _MAX_LISTED_DEVICES: Final = 400
-"""The coordinator lists the devices with problems first, so a larger fleet still shows those."""
+"""The coordinator lists devices with problems first, so they are shown even if the fleet exceeds this limit."""
 _MAX_LISTED_VERSIONS: Final = 200
 _MAX_LISTED_ROUNDS: Final = 200
 _MIN_POLL_INTERVAL_SECONDS: Final = 1.0
@@ -32,14 +32,14 @@ _MAX_DEVICES_SCANNED_PER_SECOND: Final = 5_000
 _IDLE_POLL_INTERVAL_SECONDS: Final = 2.0
 """After this time the fleet is polled even if the coordinator published nothing."""
 _OFFLINE_TIMEOUT_SECONDS: Final = 1.0
-"""Applies to a request while the coordinator or the broker is known to be offline."""
+"""The request timeout while the coordinator or the broker is known to be offline."""
 
 
 class Feed:
     """Follows a fleet's status and updates the view.
 
     Args:
-        client: stays connected while `run` runs. A coordinator that is silent for its timeout counts as offline.
+        client: a client that stays connected during `run`. If a request times out, the coordinator counts as offline.
 
     Attributes:
         view: the current view. Any thread may read it.
@@ -87,10 +87,10 @@ class Feed:
             self.refresh()
 
     def _apply_status(self, status: Status) -> None:
-        # A row from a reply has more details than the published one.
+        # Known rows take precedence, because a row from a reply has more details than one from the published status.
         rounds = self._merge_rounds((*history_of(status), *self.view.rounds), latest=status.round)
         self._published_status = replace(status, history=())
-        # Once there are sites, the status changes only together with them.
+        # Once the view has sites, only `_with_snapshot` changes its status, so that the counts in both agree.
         shown_status = self.view.status if self.view.sites else self._published_status
         self._publish_view(replace(self.view, status=shown_status, rounds=rounds))
 
@@ -166,7 +166,7 @@ class Feed:
         return replace(await ask_gateways(self.client), status=self._published_status)
 
     def _merge_rounds(self, rows: Sequence[RoundRow], *, latest: int) -> tuple[RoundRow, ...]:
-        """Merge these rounds into the known ones. Drop any above the latest, which a restore would leave behind."""
+        """Merge rows into the known rounds. Drop rounds after ``latest``, which remain after a backup is restored."""
         rounds = {row.round: row for row in (*self.view.rounds, *rows) if row.round <= latest}
         return tuple(rounds[number] for number in sorted(rounds)[-_MAX_LISTED_ROUNDS:])
 
@@ -180,7 +180,7 @@ class Feed:
 
 
 def _with_snapshot(view: View, fleet: GatewayPage) -> View:
-    """Return the view with a new status and new sites, whose counts of responses agree."""
+    """Return the view with a new status and new sites. The status's response counts are the sums over the sites."""
     status = fleet.status
     is_collecting = status is not None and status.state == State.COLLECTING
     sites = []
@@ -189,7 +189,7 @@ def _with_snapshot(view: View, fleet: GatewayPage) -> View:
         is_current = is_collecting and status is not None and site.round == status.round
         sites.append(site if is_current else replace(site, answered=0, expected=0))
     if status is not None and is_collecting:
-        # The coordinator reports the round's highest counts, not the latest ones.
+        # Use the sites' current counts, because the coordinator reports the round's highest counts.
         accepted = sum(site.answered or 0 for site in sites)
         expected = sum(site.expected or 0 for site in sites)
         status = replace(status, accepted=accepted, expected=expected)

@@ -74,7 +74,7 @@ def _describe_activity(status: Status, view: View, now: Milliseconds) -> str:
             remaining_ms = status.deadline - now
             answered = f"{status.accepted:,} of {status.expected:,} devices answered"
             parts = [answered if status.expected else "Devices are training"]
-            # The wait for individual members ends before the deadline, and has its own countdown.
+            # A wait for individual members has its own, earlier countdown, so do not show the deadline as well.
             if remaining_ms > 0 and not describe_awaited(status, now=now):
                 parts.append(f"deadline in {format_countdown(remaining_ms)}")
             return " · ".join(parts)

@@ -1,6 +1,6 @@
 """The dashboard's HTTP server: serves the page and its data on localhost, and forwards its buttons' commands.
 
-Other users of the machine, and any page that the browser has open, can connect to 127.0.0.1 as well. So:
+Other users of the machine, and any page open in the browser, can also connect to 127.0.0.1. Therefore:
 
 - Everything except the empty page needs a token. It is in the URL fragment (``#``), which browsers never send.
 - The requested host name must be this machine's. Otherwise an attacker could point their own name here (DNS rebinding),
@@ -19,7 +19,7 @@ address, so the seventh tab would hang.
     POST   /command   ``{"command": …, "arguments": …}``, for the coordinator
     =====  =========  ==========================================================
 
-With ``?task=NAME``, a request applies to that task instead of the client's.
+With ``?task=NAME``, a request applies to that task instead of the client's own task.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ ALLOWED_COMMANDS: Final = frozenset(
         Command.FLEET_UNQUARANTINE,
     }
 )
-"""Commands that handle keys or files are available only on the command line."""
+"""The commands of the page's buttons. Those that handle keys or files are available only on the command line."""
 _ALLOWED_HOST_NAMES: Final = frozenset({"127.0.0.1", "localhost", "[::1]"})
 _MAX_COMMAND_BYTES: Final = 16_384
 _MAX_HEADER_BYTES: Final = 1 << 16
@@ -112,10 +112,10 @@ class Dashboard:
         port: the port to listen on, or 0 for any free one.
         read_only: whether to hide the buttons and device names, and to reject commands. It is always true for a viewer
             or a site operator.
-        config: the configuration file that the commands shown on the page must name, or empty if they need none.
+        config: the configuration file to name in the commands shown on the page; empty if they need none.
 
     Attributes:
-        feed: the source of the data of the client's own task.
+        feed: the `Feed` of the client's own task.
     """
 
     def __init__(
@@ -180,7 +180,7 @@ class Dashboard:
         return f"http://{DEFAULT_HOST}:{self._port}/#{self.token}"
 
     async def open_in_browser(self) -> None:
-        """Open the page through a file that only this user can read, as Jupyter does. It is deleted at the end."""
+        """Open the page through a redirect file that only this user can read, as Jupyter does. Exiting deletes it."""
         # Browsers in a Snap, as on Ubuntu, can read neither /tmp nor hidden directories, only the home directory.
         snaps = Path.home() / "snap"
         directory = Path(tempfile.mkdtemp(prefix="fleetfed-", dir=snaps.parent if snaps.is_dir() else None))

@@ -13,7 +13,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
 _IDLE_TIMEOUT_SECONDS: Final = 30.0
-"""A task's connection is closed after this long without a request, because it occupies one of the operator's slots."""
+"""Another task's connection is closed after this long without a request, to free the operator's connection slot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class _OtherTask:
 
 
 class TaskFeeds:
-    """The feed of a client's own task, and those of other tasks while they are in demand.
+    """The feed of a client's own task, plus a feed for each other task that a tab has recently requested.
 
     Attributes:
         own: The feed of the client's task, which the caller runs.
@@ -65,7 +65,7 @@ class TaskFeeds:
         """Return whether a feed's coordinator is unreachable. A new feed first finishes its attempt to connect.
 
         Raises:
-            NoAnswerError: That attempt has failed.
+            NoAnswerError: The feed's attempt to connect has failed.
         """
         other = self._others.get(feed.view.task)
         if other is not None:

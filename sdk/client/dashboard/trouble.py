@@ -1,6 +1,6 @@
-"""Find the problems that an operator should solve, each with the command that solves it. Pure.
+"""Find the problems that an operator should solve, each with the command that solves it. This module does no I/O.
 
-Each message reports only its own source. For example, a lost device is not linked to the round that waits for it.
+Problems are not correlated with each other. For example, a lost device is not linked to the round that waits for it.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from fleetfed.shared.trust.device_names import name_order
 from fleetfed.shared.wire.messages import MemberState, Outcome, ShortSite
 
 _MAX_NAMED_DEVICES: Final = 3
-"""A message gives only the number of any further devices."""
+"""A message names at most this many devices, and only counts the rest."""
 _TOLERATED_LOST_FRACTION: Final = 0.05
-"""A site is reported only if more of its devices are lost. Among hundreds of devices, a few always are."""
+"""Lost devices are reported only above this fraction of a site, because among hundreds a few are always lost."""
 _MAX_VERSION_LAG: Final = 3
 """A site may lag by a few versions, because patches take time to arrive."""
 _SEPARATELY_REPORTED_NOTES: Final = frozenset({"quarantined", "its gateway is offline"})
@@ -127,7 +127,7 @@ def _lost_device_problems(view: View, now: Milliseconds) -> Iterator[Trouble]:
 
 
 def _undersized_site_problems(view: View) -> Iterator[Trouble]:
-    """Report each site that is too small to be counted, with a quarantined device that could fix that."""
+    """Report each site that is below the minimum cohort. If it has a quarantined device, offer to unquarantine it."""
     reasons = {row.device: row.reason for row in view.quarantined}
     for site in _undersized_sites(view):
         device = next(iter(site.quarantined), "")

@@ -27,13 +27,13 @@ NO_RELEASES: Final = ReleaseList(releases=(), held=False)
 
 @dataclass(frozen=True, kw_only=True)
 class Site(GatewayRow):
-    """A gateway whose ``ready`` devices do not include the ``quarantined`` ones, although those are connected."""
+    """A gateway's row, in which connected devices that are quarantined count in ``quarantined``, not in ``ready``."""
 
     quarantined: int = 0
 
     @property
     def name(self) -> str:
-        """The site's name, or the gateway's id while that is unknown."""
+        """The site's name, or the gateway's id while the name is unknown."""
         return self.site or self.id
 
 
@@ -44,14 +44,16 @@ class View:
     Attributes:
         fleet: its name.
         operator: the operator whose identity makes the requests.
-        task, tasks: the task that is shown, and all tasks. The list is empty if the fleet has only the default task.
+        task: the task that is shown.
+        tasks: all tasks; empty if the fleet has only the default task.
         problem: why the other fields are stale, and what to do. It is empty while the coordinator answers.
         status: the status from the same moment as ``sites``, without the history. It is None until the first arrives.
         rounds: the most recent finished rounds, oldest first (`fleetfed round status`).
         settings: the settings of the current rounds.
         privacy: the privacy guarantee of these rounds, and the budget spent.
         warnings: the coordinator's warnings about its configuration and the trust metadata.
-        sites: the gateways with their device counts (`fleetfed fleet list`). Quarantined devices are separate.
+        sites: the gateways with their device counts (`fleetfed fleet list`). Quarantined devices are counted
+            separately.
         devices: the devices, those with problems first. Complete for a small fleet (`fleetfed fleet devices`).
         devices_total: the total number of devices.
         quarantined: devices that later plans leave out.

@@ -35,7 +35,7 @@ _RECORDING_PATH_PATTERN: Final = re.compile(
     r"(?:^|/)(?P<activity>[^/]+)/Accelerometer-[^/]*-(?P<volunteer>[fm]\d+)[^/-]*\.txt$"
 )
 _MAX_RECORDING_BYTES: Final = 10_000_000
-"""The longest real recording has about a hundredth of this size."""
+"""A limit for files in a ZIP archive. The longest real recording has about a hundredth of this size."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -122,7 +122,7 @@ def _load_recordings(path: Path) -> dict[str, Array]:
 
 
 def _read_recording_files(path: Path) -> Iterator[tuple[re.Match[str], bytes]]:
-    """Yield name and content of each recording. The directories that end in ``_MODEL`` hold copies."""
+    """Yield each recording's name and content. Skip the directories that end in ``_MODEL``, which hold copies."""
     if path.is_dir():
         for file in path.rglob("*.txt"):
             if (name := _RECORDING_PATH_PATTERN.search(file.as_posix())) and not name["activity"].endswith("_MODEL"):

@@ -32,7 +32,7 @@ from fleetfed.shared.wire.messages import Optimizer, Training
 FEDERATED_LABEL: Final = "FleetFed"
 _BASELINE_SCHEDULE: Final = [Training(optimizer=Optimizer.ADAM, learning_rate=rate) for rate in (0.001, 0.0002)]
 _HIGH_LEARNING_RATE_FRACTION: Final = 0.8
-"""A baseline does this part of its work at Keras's default learning rate. The lower rate then lets it converge."""
+"""A baseline trains this fraction of its examples at Keras's default learning rate, and the rest at the lower one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +40,7 @@ class RowResult:
     """The result of one row. Each list has a value for each round that made a version.
 
     Attributes:
-        accuracy: test accuracy. The local-only baseline has one value, the devices' final mean.
+        accuracy: test accuracy. The local-only baseline has a single value: the mean of the devices' final scores.
         examples: examples trained on in the round, over all epochs and devices.
         bytes_up, bytes_down: as in a `Run`; empty where nothing is federated.
         rounds_of: the number of rounds that each device took part in.
@@ -58,7 +58,7 @@ class Bench:
 
     Args:
         data: the devices' examples and the test examples.
-        directory: the directory for finished rows, and for the checkpoints of the others.
+        directory: the directory for finished rows, and for the checkpoints of unfinished ones.
         seed: the random seed, as for `simulate`.
         show: prints a line of progress.
     """
@@ -167,7 +167,7 @@ class Bench:
 
 
 def _apply_changes(settings: Settings, changes: Settings) -> Settings:
-    """Apply changes, in which ``epochs`` and ``training.epochs`` are the same setting."""
+    """Merge ``changes`` into the settings. ``epochs`` and ``training.epochs`` name the same setting."""
     changed = nest(settings)
     for name, value in nest(changes).items():
         changed[name] = changed.get(name, {}) | value if name == "training" else value

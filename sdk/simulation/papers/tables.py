@@ -19,9 +19,9 @@ class PublishedResult:
     """A paper's own result.
 
     Attributes:
-        accuracy: its test accuracy, from 0 to 1.
-        rounds: the rounds that it took.
-        device_bytes: its traffic per device and round, or None if that is not compared.
+        accuracy: the published test accuracy, from 0 to 1.
+        rounds: the number of rounds that the paper needed.
+        device_bytes: the published traffic per device and round, or None if that is not compared.
     """
 
     accuracy: float
@@ -67,7 +67,7 @@ class Paper:
     tables: Mapping[str, Table]
 
 
-# Both papers wait for every device to finish its epochs.
+# Both papers wait for every device to finish its epochs, so the time budget is turned off.
 _COMMON_SETTINGS: Final = {"optimizer": "adam", "learning_rate": 0.001, "time_budget_factor": 0}
 
 
@@ -113,7 +113,7 @@ WEARABLES: Final = Paper(
         "baselines": Table(
             title="14 activities from a wrist's accelerometer, one volunteer on each device",
             model="wrist",
-            # With Adam on the devices, the fleet ends well below central training.
+            # Keep the default optimizer: with Adam on the devices, the fleet ends well below central training.
             settings={
                 "rounds": 80,
                 "learning_rate": 0.02,

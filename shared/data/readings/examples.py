@@ -30,15 +30,15 @@ _MAX_CANDIDATE_VALUES: Final = 1 << 22
 """Windows are chosen from a machine's latest rows, up to this many values."""
 _MAX_EXCLUDED_ALARMS: Final = 3
 _MAX_ALARM_FRACTION: Final = 1 / 3
-"""Alarms that cover more of the history count as normal and are trained on. Otherwise, they would hide every later
-fault."""
+"""If alarms cover more than this fraction of the history, they count as normal and are trained on. Otherwise, they
+would hide every later fault."""
 _DAYS_PER_WEEK: Final = 7
 _EXCLUDED_GROUP: Final = -1
 _UNLABELED_GROUP: Final = 0
 _DECLARED_NORMAL_GROUP: Final = 1
 """The groups of rows for a model without classes. A classifier's groups are its classes."""
 _SEASON_SECONDS: Final = 7 * DAY_SECONDS
-"""Labeled windows that are this close share their statistics."""
+"""Labeled windows within this many seconds of each other share their statistics."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -47,20 +47,21 @@ class MachineExamples:
 
     Attributes:
         x: the chosen windows in order of time, float32 of shape (n, window, channels).
-        y: later rows of shape (n, channels), int32 classes of shape (n,), or shape (n, 0) for a detector.
-        available: the number of complete windows that they were chosen from.
+        y: the targets. A forecaster has later rows of shape (n, channels), a classifier has int32 classes of shape
+            (n,), and a detector has shape (n, 0).
+        available: the number of complete windows from which ``x`` was chosen.
         rows: the number of recorded rows.
-        since, before: the Unix times at which those rows begin and end.
-        alarm_rows: the length of the alarms that are left out, but may count as normal later.
+        since, before: the Unix times at which the recorded rows begin and end.
+        alarm_rows: the number of rows in alarms that are left out, but may count as normal later.
         includes_alarms: whether the alarms have lasted so long that all of them count as normal.
-        dead: the channels that are zero in ``x``, because they were broken for most of a week, in a calibration.
+        dead: the channels that were broken for most of a week, and are zeroed in ``x``. Set only for a calibration.
         stuck_after: for each channel, the number of equal rows after which it is stuck, or 0 for never.
         last_label: a number that changes with each new label.
         serial: the `Recording.serial`.
         silent: the channels without any value.
         statistics: for a card that `names_faults`, what is normal for the machine now; None without normal windows.
-        normal: the number of windows that those statistics were chosen from.
-        seasons: for such a card, the sizes of consecutive parts of ``x``, each with what was normal at its time.
+        normal: the number of normal windows that were available for ``statistics``.
+        seasons: for a card that `names_faults`, consecutive parts of ``x`` as (size, statistics at that time).
     """
 
     x: Array
@@ -110,7 +111,7 @@ def read_machines(
         logged = logs.read_log(config.path, config, card.series, skipped)
     names = store.list_machines(config.readings, old_faults=bool(card.classes)) if config.readings else list(logged)
     if config.readings and config.sensors:
-        # The owner may have added or removed the wildcard.
+        # The owner may have added or removed the wildcard, so skip machines stored under the old setting.
         names = [name for name in names if bool(name) == config.sensors.has_wildcard]
     max_windows = windows_per_machine(config, card, len(names))
     examples_by_machine = {}
@@ -136,10 +137,11 @@ def choose_windows(
 ) -> MachineExamples:
     """Return at most ``max_windows`` windows without a gap or a stuck sensor.
 
-    A classifier gets the windows that lie within one label. Other models get none with a labeled fault, or with one
-    of the three longest alarms while those are rare.
+    A classifier gets the windows that lie within one label. Other models get no window that overlaps a labeled fault.
+    They also skip the three longest alarms, unless these cover over a third of the history.
 
-    With ``for_calibration``, a detector's windows omit a dead sensor, so that the other channels follow the seasons.
+    With ``for_calibration``, a detector's windows ignore a dead sensor. The other channels' calibration then still
+    follows the seasons.
     """
     series = card.series
     size = card.window
@@ -211,7 +213,7 @@ def choose_windows(
 def _unlabeled_alarm_seconds(stretches: list[Stretch], since: float, before: float) -> float:
     """Return the seconds of alarms that no label overrides.
 
-    Counting rows would fail, because a full store thins them.
+    This measures time instead of counting rows, because a full store drops some of its rows.
     """
     spans = np.clip([stretch[:2] for stretch in stretches], since, before)
     edges = np.unique(spans)
@@ -222,9 +224,9 @@ def _unlabeled_alarm_seconds(stretches: list[Stretch], since: float, before: flo
 
 
 def _find_dead(is_outage: NDArray[np.bool_], rows: Rows, period: float, window: int) -> NDArray[np.bool_]:
-    """Return for each channel whether it has worked for less than a day of the latest week, while another one has.
+    """Return for each channel whether it is dead: in the latest week, it worked under 1/7 as long as the best one.
 
-    A repaired sensor therefore joins the calibration once it has seen every time of day.
+    That is about a day, so a repaired sensor joins the calibration once it has seen every time of day.
     """
     if not len(rows) or np.ptp(rows) * period < DAY_SECONDS:
         return np.zeros(is_outage.shape[1], np.bool_)
@@ -255,7 +257,7 @@ class _NormalWindows:
     """The windows that give a classifier's statistics: those that are labeled normal, or have no label and no alarm.
 
     Attributes:
-        ends: their last rows, in order.
+        ends: the last row of each window, in order.
     """
 
     def __init__(self, grid: Grid, rows: Rows, stretches: list[Stretch], card: ModelCard, max_windows: int) -> None:
@@ -266,7 +268,7 @@ class _NormalWindows:
         self._max_windows = max_windows
         classes = classify_stretches(stretches, card, Skipped())
         marks = [(stretch, _group_of_label(number == card.normal_class)) for stretch, number in classes]
-        # A fault often begins before its label, and outlasts it. That time counts only if there is too little else.
+        # A fault often begins before its label, and outlasts it. Use those days only if other windows are too few.
         faults = [stretch for stretch, group in marks if group == _EXCLUDED_GROUP and stretch.label != ALARM_LABEL]
         self._choices = []
         for lead_seconds, tail_seconds in (
@@ -300,7 +302,7 @@ class _NormalWindows:
     def seasons(self, labeled: Rows) -> tuple[tuple[int, MachineStatistics], ...]:
         """Return `MachineExamples.seasons`.
 
-        With today's statistics, last winter's fault would mostly reflect the season.
+        Standardized with today's statistics, a fault from last winter would show mostly the seasonal difference.
         """
         seasons = []
         while len(labeled):
@@ -314,8 +316,9 @@ class _NormalWindows:
 def _without_short_alarms(stretches: list[Stretch], oldest: float) -> list[Stretch]:
     """Return the longest alarms, followed by the labels. An open alarm has no end, so it is always included.
 
-    If no alarm were ever trained on, each release would cut the tail off the errors, and lower the next threshold.
-    Alarms that ended before the Unix time ``oldest`` belong to kept faults. They stay, and displace no recent one.
+    Shorter alarms are omitted, so their rows are trained on. If no alarm were ever trained on, each release would cut
+    the tail off the error distribution, and lower the next threshold. Alarms that ended before the Unix time ``oldest``
+    belong to retained faults. They are always returned, and do not count toward the limit.
     """
     old = [stretch for stretch in stretches if stretch.label == ALARM_LABEL and stretch.before <= oldest]
     alarms = [stretch for stretch in stretches if stretch.label == ALARM_LABEL and stretch.before > oldest]
@@ -324,7 +327,7 @@ def _without_short_alarms(stretches: list[Stretch], oldest: float) -> list[Stret
 
 
 def classify_stretches(stretches: list[Stretch], card: ModelCard, skipped: Skipped) -> list[tuple[Stretch, int]]:
-    """Return each stretch with the number of its class, or -1. Count the labels that name no class."""
+    """Return each stretch with the index of its class, or -1. Count the labels that name no class."""
     names = card.class_names or [str(number) for number in range(card.classes)]
     marks = []
     for stretch in stretches:
@@ -374,8 +377,8 @@ def _complete_spans(rows: Rows, groups: NDArray[np.int32], span: int, *, same_gr
 def _sample(ends: Rows, groups: NDArray[np.int32], max_windows: int) -> NDArray[np.intp]:
     """Return the indices of a sample in which a rare group keeps all its windows.
 
-    A hash of the time selects the windows. So new readings change little, and no cycle of the machine can align with a
-    stride.
+    A hash of the time selects the windows, so new readings barely change the sample. Unlike a fixed stride, a hash
+    cannot align with a cycle of the machine.
     """
     order = np.lexsort((fingerprints.draw(ends.astype(np.uint32), seed=0), groups))
     rank_in_group = np.arange(len(order)) - np.searchsorted(groups[order], groups[order])

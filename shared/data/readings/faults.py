@@ -12,30 +12,31 @@ from fleetfed.shared.data.readings.windows import DAY_SECONDS
 from fleetfed.shared.model.arrays import Array
 
 SPAN_DTYPE: Final = np.dtype([("since", "<f8"), ("onset", "<f8"), ("before", "<f8")])
-"""The Unix times at which the kept readings begin, at which their fault begins, and at which both end."""
+"""Unix times: ``since`` and ``before`` bound the kept readings, and the fault lasts from ``onset`` to ``before``."""
 _MIN_LEAD_PERIODS: Final = 1000
 _MAX_LEAD_PERIODS: Final = 10_000
-"""The readings before a fault show what was normal then. Within these bounds, this lead is as long as the fault."""
+"""The readings before a fault show what was normal then. This lead is the fault's length, clamped to these bounds."""
 STATISTICS_WINDOW_SECONDS: Final = 28 * DAY_SECONDS
-"""How far back a classifier's statistics reach. Nothing earlier is kept for a fault, whatever period a card has."""
+"""How far back a classifier's statistics reach. Nothing earlier is kept for a fault, whatever the card's period is."""
 _SAMPLES_PER_STATISTICS_WINDOW: Final = 64
 _SAMPLE_LENGTH_PERIODS: Final = 200
 _KEPT_NORMAL_PERIODS: Final = 2000
 
 
 def kept_spans(stretches: Sequence[Stretch], period: float) -> Array:
-    """Return the spans that do not expire, which may overlap. Without a fault, the onset only ranks a span."""
+    """Return the spans that do not expire, which may overlap. In a normal span, ``onset`` only sets the drop order."""
     faults = fault_spans(stretches, period)
-    # The time right before a label may be faulty already, and rarely has all of a machine's states.
+    # Also keep samples from the weeks before each fault. The time right before a label may be faulty already, and
+    # rarely covers all of a machine's states.
     stride = STATISTICS_WINDOW_SECONDS / _SAMPLES_PER_STATISTICS_WINDOW
     starts = stride * np.unique(faults["onset"][:, None] // stride - np.arange(1, _SAMPLES_PER_STATISTICS_WINDOW))
-    # A sample counts as far from any onset, so a full store drops it before it shortens a brief fault.
+    # Give each sample a distant onset, so that a full store drops it before it shortens a brief fault.
     onset_distance = min(_MAX_LEAD_PERIODS * period, stride / 3)
     normal_spans = [
         (start, start - onset_distance, start + min(_SAMPLE_LENGTH_PERIODS * period, stride))
         for start in starts.tolist()
     ]
-    # If every normal label expired, the fleet would train on nothing but faults.
+    # Keep one stretch that is labeled normal. If all of them expired, the fleet would train on nothing but faults.
     if normal := list(zip(*_labeled_times(stretches, is_normal=True), strict=True)):
         max_seconds = min(_KEPT_NORMAL_PERIODS * period, STATISTICS_WINDOW_SECONDS)
         length, before = max((min(before - since, max_seconds), before) for since, before in normal)
@@ -54,7 +55,7 @@ def fault_spans(stretches: Sequence[Stretch], period: float) -> Array:
 
 
 def _labeled_times(stretches: Sequence[Stretch], *, is_normal: bool) -> tuple[Array, Array]:
-    """Return the starts and the ends of the times whose latest label is normal, or is a fault."""
+    """Return the starts and the ends of the times whose latest label is normal (``is_normal``), or else a fault."""
     labels = [stretch for stretch in stretches if stretch.label != ALARM_LABEL]
     edges = np.unique([(stretch.since, stretch.before) for stretch in labels])
     matches = np.zeros(len(edges), np.int8)

@@ -46,7 +46,7 @@ def channel_name(text: str) -> str:
 
 
 def best_matches(name: str, columns: Iterable[str]) -> list[str]:
-    """Return the columns or tags that fit a name best: exactly, as a channel's name, or without their units."""
+    """Return the columns or tags that match a name: exactly, else after `channel_name`, else without their units."""
     columns = list(columns)
     if name in columns:
         return [name]
@@ -64,12 +64,12 @@ def text_at(record: Record, column: str) -> str:
 
 
 class Layout:
-    """The roles of a log's columns. A role that no column has is an empty string.
+    """The roles of a log's columns. If no column has a role, that attribute is an empty string.
 
     Attributes:
         path: the log.
-        columns: the first values of each column that are not empty. Nested fields have dotted names.
-        time: the column of the time, or ``Date+Time`` for two.
+        columns: each column's nonempty values in the first records. Nested fields have dotted names.
+        time: the column of the time, or ``Date+Time`` if date and time are separate columns.
         senders: the columns that name a tag or a machine.
         tag, value, quality: the columns of a long table, which has a row per reading.
         thousands: the thousands separator.
@@ -107,30 +107,30 @@ class Layout:
         return any(re.match(r"[+-]?\d+,\d", str(cell)) for cell in itertools.chain(*self.columns.values()))
 
     def find(self, keys: Sequence[str], among: Iterable[str] | None = None) -> str:
-        """Return the column for the first of these keys that has one."""
+        """Return the column that matches the earliest of these keys, or an empty string."""
         names = list(self.columns if among is None else among)
         existing = {key_of(split_unit(name)[0]): name for name in reversed(names)}
         return next((existing[key] for key in keys if key in existing), "")
 
     def is_text(self, column: str) -> bool:
-        """Return whether a column begins with values of which none is a number, a switch's state or a gap."""
+        """Return whether a column's sampled values are all text: no number, switch state or missing-value marker."""
         cells = self.columns[column]
         return bool(cells) and not any(self._may_be_reading(cell) for cell in cells)
 
     def has_stable_text(self, column: str) -> bool:
-        """Return whether a column begins with a name or a state that rarely changes."""
+        """Return whether a column's sampled values are a few repeating texts, such as a name or a state."""
         cells = self.columns[column]
         return self.is_text(column) and 10 * len(set(map(str, cells))) <= len(cells) and not log_times.is_date(cells[0])
 
     def is_bad(self, record: Record) -> bool:
-        """Return whether a historian marks a record's value as invalid. The meaning of numeric codes varies."""
+        """Return whether a historian marks a record's value as invalid. Vendor-specific numeric codes are ignored."""
         quality = text_at(record, self.quality).lower()
         if key_of(self.quality) == "validity":
             return quality == "0"
         return quality.startswith(("bad", "false"))
 
     def combinations(self, columns: Sequence[str]) -> list[dict[str, str]]:
-        """Return the first 20,000 distinct values of some columns. This reads the whole file."""
+        """Return the first 20,000 distinct combinations of these columns' values. This reads the whole file."""
         if not columns:
             return [{}]
         distinct: dict[tuple[str, ...], None] = {}
@@ -153,7 +153,7 @@ class Layout:
         return (log_times.time_cell(record, column) for record in self._records())
 
     def unreadable_time(self, column: str, time_format: str) -> str:
-        """Return one of the first records' times if none of them can be read, or an empty string."""
+        """If no sampled record has a readable time, return one such time as an example; otherwise an empty string."""
         cells = [log_times.time_cell(record, column) for record in self._sample]
         for cell in cells:
             with suppress(SkippedError):
@@ -212,14 +212,14 @@ class Layout:
             is_numbered = self.is_text(column) and all(cell[-1:].isdigit() for cell in cells)
             if equipment["suffix"] or is_numbered or (equipment["place"] and self.is_text(column)):
                 return True
-        repeats = len(set(cells)) < len(cells)
+        has_repeats = len(set(cells)) < len(cells)
         if key == "id":
-            return repeats
+            return has_repeats
         if key in (*QUANTITY_KEYS, "sensor") and not self.find(VALUE_KEYS):
             return self.is_text(column)
         if key in (*TAG_KEYS, *MACHINE_KEYS):
             return not self._has_fractions(column)
-        # Senders alternate, whereas a machine's state persists.
+        # A column of senders changes from row to row, whereas a machine's state persists over many rows.
         changes = sum(before != after for before, after in itertools.pairwise(cells))
         alternates = 2 * changes > len(cells) >= 4 * len(set(cells))
         return alternates and self.is_text(column)

@@ -18,7 +18,7 @@ _SI_PREFIX_FACTORS: Final = {"µ": 1e-6, "μ": 1e-6, "m": 1e-3, "": 1.0, "h": 1e
 
 
 def find_thousands_separator(cells: Iterable[Any]) -> str:
-    """Return the separator that some cells of a file indicate, or an empty string."""
+    """Return the thousands separator that the cells' decimal mark implies, or an empty string."""
     numbers = [match[1] for cell in cells if isinstance(cell, str) and (match := _QUANTITY_PATTERN.fullmatch(cell))]
     has_decimal = {
         mark: any(number.count(mark) == 1 and not grouped.fullmatch(number) for number in numbers)
@@ -32,7 +32,8 @@ def find_thousands_separator(cells: Iterable[Any]) -> str:
 def find_grouping(columns: Iterable[list[Any]]) -> str:
     """Return the thousands separator of a file without any clear decimal mark, or an empty string.
 
-    In a column with both 999 and 1,002, the comma groups digits. With three decimals, the first would be 999,000.
+    In a column with both 999 and 1,002, the comma groups digits. If it were a decimal mark, 999 would be written
+    999,000.
     """
     for cells in columns:
         numbers = [match[1] for cell in cells if isinstance(cell, str) and (match := _QUANTITY_PATTERN.fullmatch(cell))]
@@ -66,10 +67,10 @@ def is_convertible(unit: str, target_unit: str) -> bool:
 
 
 def convert(value: float, unit: str, target_unit: str) -> float:
-    """Return a value with another SI prefix. Grafana writes ``900 W`` and ``1.2 kW`` in one column.
+    """Convert a value to another SI prefix. Grafana writes ``900 W`` and ``1.2 kW`` in one column.
 
     Raises:
-        SkippedError: the units differ in more than that.
+        SkippedError: the units differ in more than their prefixes.
     """
     if unit == target_unit:
         return value

@@ -22,7 +22,7 @@ from fleetfed.shared.model.series import Channel
 
 _MAX_DISTINCT_LABELS: Final = 65_536
 _MAX_CACHED_ROUTES: Final = 4096
-_MAX_TEXT_SPANS: Final = 256
+_MAX_CONSTANT_TEXT_PERIODS: Final = 256
 _SPAN_OVERLAP_FACTOR: Final = 1.25
 _READING_STRUCT: Final = struct.Struct("<df")
 
@@ -45,13 +45,13 @@ class _Track:
         """Extend the span of time in which the log's unused text columns have these values."""
         if texts == self.texts:
             self.spans[-1][1] = time
-        elif len(self.spans) < _MAX_TEXT_SPANS:
+        elif len(self.spans) < _MAX_CONSTANT_TEXT_PERIODS:
             self.texts = texts
             self.spans.append([time, time])
 
     def has_parallel_texts(self) -> bool:
-        """Return whether such spans mostly overlap. The text then names machines, and not one machine's states."""
-        if not 1 < len(self.spans) < _MAX_TEXT_SPANS:
+        """Return whether the spans of `note_texts` mostly overlap. The texts then name several machines, not states."""
+        if not 1 < len(self.spans) < _MAX_CONSTANT_TEXT_PERIODS:
             return False
         return bool(np.abs(np.diff(self.spans)).sum() > _SPAN_OVERLAP_FACTOR * np.ptp(self.spans))
 
@@ -73,8 +73,8 @@ class LogReader:
         skipped: counts the skipped input.
         channels: the ranges and units, as far as they are known.
         label: the column of the labels, if there is one.
-        max_bytes: a device's limit, beyond which the first readings are dropped. None keeps all readings of all
-            machines.
+        max_bytes: a device's limit, beyond which the earliest readings in the file are dropped. None keeps all readings
+            of all machines.
         units: receives the unit of each channel whose cells have one. The readers of related files share it.
     """
 
@@ -156,7 +156,7 @@ class LogReader:
         return by_machine
 
     def stretches(self, machine: str, period: float) -> list[Stretch]:
-        """Return the stretches in which each label holds until the next one. The last holds for ``period`` seconds."""
+        """Return a stretch per label. Each lasts until the next label, and the last ends ``period`` after its row."""
         if not self._labeled[machine]:
             return []
         labels = np.frombuffer(self._labeled[machine], READING_DTYPE)
@@ -225,7 +225,7 @@ class LogReader:
         return log_numbers.convert(value, unit, self._units[track.name])
 
     def _add_label(self, machine: str, time: float, value: Any) -> None:
-        """Store a label's number in the format of a reading."""
+        """Store a label as a reading whose value is the label's index."""
         try:
             label = payloads.label_of(value)
             if label not in self._labels and len(self._labels) > _MAX_DISTINCT_LABELS:
@@ -234,7 +234,7 @@ class LogReader:
             self._skipped[LABELS_CHANNEL, error.cause] += 1
             label = ""
         self._labeled[machine] += _READING_STRUCT.pack(time, self._labels.setdefault(label, len(self._labels)))
-        # A long table has a label for each reading of every channel.
+        # A long table has a label for each reading of every channel, so labels get the space of all channels.
         self._trim(LABELS_CHANNEL, self._labeled[machine], self._channel_bytes * len(self._sources))
 
     def _trim(self, name: str, packed: bytearray, max_bytes: float) -> None:

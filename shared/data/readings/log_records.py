@@ -19,14 +19,14 @@ from fleetfed.shared.errors import ConfigError
 
 Record = dict[str, Any]
 UNNAMED_COLUMN: Final = "(unnamed)"
-"""The name of a column without one, such as the index of pandas."""
+"""The name given to an unnamed column, such as a pandas index."""
 _MAX_PREAMBLE_LINES: Final = 40
 _HEAD_CHARACTERS: Final = 1 << 16
 _INFLUX_HEADER: Final = ",result,table,"
 
 
 def read_records(path: Path, skipped: Skipped, *, may_grow: bool = True) -> Generator[Record, None, None]:
-    """Yield each record, and count corrupt lines. If the log may grow, a row without a line break is truncated.
+    """Yield each record, and count corrupt lines. If the log may grow, a last row without a line break is skipped.
 
     Raises:
         DataError: the file is missing, or is not a table.
@@ -64,7 +64,7 @@ def _preamble_length(head: list[str]) -> int:
                 continue
             errors: list[ConfigError] = []
             rows = [cells for _, cells in table.rows(errors.append)]
-            # A title has spaces, and so has a row with a date and a time.
+            # Split at spaces, a title can look like the header of rows that contain a date and a time.
             is_title = table.separator == " " and any(mark in head[-1] for mark in ",;\t")
             named_count = sum(map(bool, table.names))
             if len(rows) > len(errors) and 2 * named_count >= len(table.names) > 1 and not is_title:

@@ -80,7 +80,7 @@ def is_ambiguous_date(cell: Any) -> bool:
 
 
 def fitting_formats(cells: Iterable[Any]) -> set[str]:
-    """Return the formats that dates such as 03/04/2030 reveal through a day after the 12th."""
+    """Return the formats of dates such as 03/04/2030, judging by those whose day is above 12."""
     formats = set()
     for cell in cells:
         if match := _AMBIGUOUS_DATE_PATTERN.match(str(cell)):
@@ -109,7 +109,7 @@ def symmetric_format(cells: Iterable[Any]) -> str:
 
 
 def begins_with_year(cells: Iterable[Any]) -> bool:
-    """Return whether dates such as 21.04.08 begin with the year: the first two are then less than a month apart."""
+    """Return whether dates such as 21.04.08 begin with the year: the first two are then under 28 days apart."""
     first = ""
     for cell in filter(None, cells):
         match = _SHORT_DOTTED_DATE_PATTERN.match(str(cell))
@@ -125,7 +125,7 @@ def begins_with_year(cells: Iterable[Any]) -> bool:
 
 
 def format_choices(cell: str) -> str:
-    """Return both formats of a date for which `is_ambiguous_date` holds, for a message."""
+    """Return the two possible formats of an ambiguous date, for a message."""
     match = _AMBIGUOUS_DATE_PATTERN.match(cell)
     assert match is not None
     mark = match[2]

@@ -57,11 +57,11 @@ Skipped = Counter[tuple[str, Cause]]
 """The amount of skipped input, by channel and cause."""
 LABELS_CHANNEL: Final = "(labels)"
 ANY_CHANNEL: Final = "(all)"
-"""These two take a channel's place in `Skipped`. No channel has such a name."""
+"""Placeholders for the channel name in the keys of `Skipped`. No real channel has such a name."""
 
 
 def machine_of(pattern: str, topic: str) -> str | None:
-    """Return the level of a topic that ``+`` matches, an empty name without a wildcard, or None if it does not match.
+    """Return the topic level that ``+`` matches; "" if the pattern has no ``+``; None if the topic does not match.
 
     Raises:
         SkippedError: the level cannot name a machine.
@@ -155,7 +155,7 @@ def walk(document: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 
 def _descend(document: Any, path: str) -> tuple[Any, str]:
-    """Follow the first key of a path, and return the rest too. A key may contain dots, and the longest one wins."""
+    """Return the value at a path's first key, and the remaining path. Keys may contain dots, and the longest wins."""
     if isinstance(document, dict):
         key = path
         while key:

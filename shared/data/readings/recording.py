@@ -42,7 +42,7 @@ class Stretch(NamedTuple):
             return lowered.index(self.label.lower())
         if self.is_normal and normal is not None:
             return normal
-        # The label 0 means normal. If that class is not the first, numbers would mean two things.
+        # The label 0 always means normal. So numeric labels are ambiguous if the normal class has another index.
         if self.label.isdecimal() and int(self.label) < len(names) and not normal:
             return int(self.label)
         return None
@@ -55,7 +55,7 @@ class Recording:
     Attributes:
         readings: an array of `READING_DTYPE` for each channel's name, in any order.
         stretches: alarms and labels. A later one overrides an earlier one.
-        serial: a number that differs from that of an erased machine with the same name; 0 for a log, or if it is lost.
+        serial: distinguishes this machine from an erased one with the same name; 0 for a log, or if it was lost.
     """
 
     readings: dict[str, Array] = field(default_factory=dict)

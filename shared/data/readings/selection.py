@@ -21,7 +21,7 @@ MACHINE_KEYS: Final = (
     *("asset", "assetid", "equipment", "equipmentid", "unitid", "host", "hostname", "mac", "serial", "station"),
     *("tags", "publisherid", "datasetwriterid", "id", "model"),
 )
-"""The usual names of a field that specifies where it was measured."""
+"""The usual names of a field that specifies where a value was measured."""
 VALUE_KEYS: Final = ("value", "varvalue", "state", "payload", "val", "v", "wert", "reading", "floatvalue")
 QUANTITY_KEYS: Final = ("signal", "measurement", "field")
 """If they hold a number, these fields are readings instead of names."""
@@ -46,7 +46,7 @@ def text_of(value: Any) -> str:
 
 
 def select(record: Any, where: Mapping[str, str | int | bool], machine: str = "") -> str | None:
-    """Return the machine of a record, or None if ``where`` does not select it. A ``+`` replaces the given machine.
+    """Return the machine of a record, or None if ``where`` does not select it. Without a ``+``, it is ``machine``.
 
     Raises:
         SkippedError: the record lacks a field of ``where``, or the field cannot name a machine.
@@ -68,7 +68,7 @@ def select(record: Any, where: Mapping[str, str | int | bool], machine: str = ""
 
 
 def sender_of(record: Any, field: str) -> dict[str, str]:
-    """Return the names of tags and machines on the way to a record's field, by their paths.
+    """Return the tag and machine names in the objects that enclose a record's field, keyed by their paths.
 
     Raises:
         SkippedError: there is no such field.

@@ -93,7 +93,7 @@ class Changes:
     Attributes:
         readings: new readings, as in `Recording`.
         stretches: new labels and alarms. An alarm replaces a stored one that begins at the same time.
-        state: what the machine's results must remember across a restart.
+        state: the state needed to continue the machine's results after a restart.
         serial: as in `Recording`. It is stored once.
     """
 
@@ -173,7 +173,7 @@ class ReadingStore:
         return secrets.randbits(48) if stored is None else stored
 
     def shortest_history(self) -> tuple[float, float]:
-        """Return the seconds of readings of the machine that has the fewest, and the seconds that they span."""
+        """For the machine with the shortest history, return the seconds recorded, and the span including gaps."""
         with storage_errors(self._path):
             seconds, span = self._db.execute(_SHORTEST_HISTORY_SQL, {"period": self.period}).fetchone() or (0.0, 0.0)
         return min(seconds, span), span
@@ -197,20 +197,20 @@ class ReadingStore:
             return _readings(self._db, machine, self._units, since)
 
     def around(self, machine: str, spans: Sequence[tuple[float, float]]) -> dict[str, Array]:
-        """Return a machine's readings between some pairs of Unix times, and those that were written with them."""
+        """Return a machine's readings in some spans of Unix time, plus any others in the same database rows."""
         overlaps = " OR ".join(["(latest >= ? AND earliest <= ?)"] * len(spans))
         query = f"SELECT channel, unit, packed FROM readings WHERE machine = ? AND ({overlaps}) ORDER BY id"  # noqa: S608
         with storage_errors(self._path):
             return _join(self._db.execute(query, (machine, *chain(*spans))), self._units, 0.0)
 
     def write(self, changes: Mapping[str, Changes]) -> None:
-        """Store the changes of all machines at once, so that no reading is visible without its alarm."""
+        """Store the changes of all machines in one transaction, so that no reading is visible without its alarm."""
         self._require_writable()
         with storage_errors(self._path), transaction(self._db):
             for machine, machine_changes in changes.items():
                 self._write(machine, machine_changes)
             while self._used_bytes() > self._max_bytes:
-                # The machine with the most readings makes room, so that its flood of readings affects no other.
+                # The machine with the most readings makes room, so that a flood from one displaces no other's data.
                 largest = self._db.execute(_LARGEST_MACHINE_SQL).fetchone()
                 if largest is None:
                     break
@@ -285,14 +285,14 @@ class ReadingStore:
     def erase_expired(self, clock: RetentionClock, keep_seconds: float, now: float, *, keeps_faults: bool) -> None:
         """Store the clock, and erase expired readings and the machines that have neither readings nor an alarm.
 
-        With ``keeps_faults``, labeled faults do not expire. They also outlast their machine.
+        With ``keeps_faults``, labeled faults do not expire. They are kept even after their machine is erased.
         """
         self._require_writable()
         before = clock.cutoff(keep_seconds, now)
         with storage_errors(self._path):
             with transaction(self._db):
                 _DATED_READINGS.write_clock(self._db, clock, now)
-                changes = self._db.total_changes
+                changes_before = self._db.total_changes
                 if keeps_faults:
                     self._keep_expiring_faults(before)
                 self._erase_faults(0.0 if keeps_faults else before)
@@ -306,8 +306,8 @@ class ReadingStore:
                     (OPEN_END_UNIX_SECONDS,),
                 )
                 self._db.execute(_ERASE_UNUSED_STRETCHES_SQL, (before,))
-            if self._db.total_changes != changes:
-                # The log still holds the old pages.
+            if self._db.total_changes != changes_before:
+                # Truncate the write-ahead log, which still holds the erased readings.
                 self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def _keep_expiring_faults(self, before: float) -> None:
@@ -333,7 +333,7 @@ class ReadingStore:
     def remove(self, machine: str) -> bool:
         """Erase one machine, and return whether anything was stored about it."""
         self._require_writable()
-        changes = self._db.total_changes
+        changes_before = self._db.total_changes
         with storage_errors(self._path):
             with transaction(self._db):
                 self._db.execute("DELETE FROM fault_readings WHERE machine = ?", (machine,))
@@ -341,7 +341,7 @@ class ReadingStore:
                 self._db.execute("DELETE FROM stretches WHERE machine = ?", (machine,))
                 self._db.execute("DELETE FROM machines WHERE name = ?", (machine,))
             self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-        return self._db.total_changes != changes
+        return self._db.total_changes != changes_before
 
     def _shorten(self, row_id: int, before: float) -> None:
         (packed,) = self._db.execute("SELECT packed FROM readings WHERE id = ?", (row_id,)).fetchone()
@@ -350,7 +350,7 @@ class ReadingStore:
 
 
 def _open_unwritable(path: Path) -> sqlite3.Connection:
-    """Open a store for reading. If it is also corrupt or missing, return what results need of it, in memory."""
+    """Open a store for reading. If that fails, salvage its machines and stretches into an in-memory database."""
     with suppress(StorageError, sqlite3.Error, OSError, UnicodeDecodeError), ExitStack() as opened:
         db = opened.enter_context(closing(salvage.open_read_only(path)))
         check_integrity(db, path)
@@ -390,7 +390,7 @@ def copy_store(source: Path, target: Path) -> None:
                 db.backup(copy)
                 copy.execute("PRAGMA secure_delete = ON")
                 copy.execute("UPDATE machines SET state = x''")
-                # No result would end an open alarm in the copy, and the alarm must still stay out of the statistics.
+                # Close open alarms, since nothing would end them in the copy. They stay, so statistics still skip them.
                 close_alarms = (
                     "UPDATE stretches SET until = coalesce((SELECT max(latest) FROM readings), since) WHERE until = ?"
                 )

@@ -12,22 +12,22 @@ from fleetfed.shared.model.arrays import Array
 _MIN_VALUE_CHANGES: Final = 20
 """A channel with fewer changes may be a set point, and is never stuck."""
 _MIN_USUAL_PAUSE_COUNT: Final = 3
-"""A pause that occurred this often is normal, as for a machine that stands still at night."""
+"""A *pause* is a run of equal values. One that occurred this often is normal, as when a machine stops at night."""
 _STUCK_PAUSE_FACTOR: Final = 4
 
 
 def is_switch(values: Array) -> bool:
-    """Return whether a channel has at most two values. A switch may rest for any time."""
+    """Return whether a channel has at most two values. Such a switch may keep its value for any length of time."""
     return bool(np.isin(values, (values.min(), values.max())).all())
 
 
 def find_stuck(values: Array, window: int, is_declared: NDArray[np.bool_]) -> tuple[int, NDArray[np.bool_]]:
-    """Return the number of equal rows after which a channel is stuck (0 for never), and the rows where it was.
+    """Return the number of equal rows after which a channel is stuck (0 for never), and a mask of the stuck rows.
 
     Args:
         values: the channel's consecutive values, shape (n,). Missing ones are NaN.
-        window: the rows of a window. A shorter pause never counts.
-        is_declared: the rows that the owner has labeled as normal or with a class. Their pauses are usual.
+        window: the number of rows in a window. A shorter pause never counts as stuck.
+        is_declared: the rows that the owner has labeled as normal or with a class. Pauses there count as usual.
     """
     is_known = np.isfinite(values)
     is_stuck = np.zeros(len(values), np.bool_)

@@ -17,7 +17,7 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Channel, Series
 
 Rows = NDArray[np.int64]
-"""Numbers of rows."""
+"""Row indices."""
 
 DAY_SECONDS: Final = 86_400.0
 _EARLIER_DAY_COUNT: Final = 7
@@ -26,14 +26,14 @@ _ROUNDING_TOLERANCE_SECONDS: Final = 1e-5
 
 
 def row_of(time: float, period: float) -> int:
-    """Return the number of the first row that can hold a reading from this Unix time."""
+    """Return the index of the first row that can hold a reading from this Unix time."""
     return math.ceil((time - _ROUNDING_TOLERANCE_SECONDS) / period)
 
 
 def day_lags(series: Series) -> Rows:
-    """Return how far the same times on seven earlier days lie before a window's last row, in rows.
+    """Return the distances, in rows, from a window's last row back to the same time of day on seven earlier days.
 
-    The shape is (2, 7), for the last row's time of day and for the target's. No lag is negative.
+    The shape is (2, 7): first for the last row's time of day, then for the target's time of day. No lag is negative.
     """
     lags = np.round(_days_back(series) * DAY_SECONDS / series.period).astype(np.int64)
     return np.stack([lags, lags - series.horizon])
@@ -61,12 +61,12 @@ class Grid:
         return np.stack([channel.at(rows) for channel in self._channels], axis=-1)
 
     def windows(self, ends: Rows, size: int) -> NDArray[np.float32]:
-        """Return a model's inputs that end in some rows, of shape (n, size, channels)."""
+        """Return a model's input windows whose last rows are ``ends``, of shape (n, size, channels)."""
         windows = self.spans(ends, size - self._series.day_rows)
         return join_days(self.earlier_days(ends), windows) if self._series.earlier_days else windows
 
     def spans(self, ends: Rows, size: int) -> NDArray[np.float32]:
-        """Return the consecutive rows that end in some rows, of shape (n, size, channels)."""
+        """Return the runs of ``size`` consecutive rows that end at ``ends``, of shape (n, size, channels)."""
         return self.values(ends[:, None] + np.arange(1 - size, 1))
 
     def earlier_days(self, ends: Rows) -> NDArray[np.float32]:
@@ -94,7 +94,7 @@ class Grid:
         return rows
 
     def recorded_rows(self, max_rows: int, index: int = 0) -> Rows:
-        """Return the latest rows in which one channel has a value, in order. A gap of years costs nothing."""
+        """Return the latest rows in which one channel has a value, in order. Gaps take no time or memory."""
         channel = self._channels[index]
         latest = max(int(other_channel.first[-1]) for other_channel in self._channels)
         following = np.append(channel.first[1:], latest + 1)
@@ -125,7 +125,7 @@ class _SampleAndHold:
         readings = readings[np.argsort(readings["time"], kind="stable")]
         first = np.ceil((readings["time"] - _ROUNDING_TOLERANCE_SECONDS) / period).astype(np.int64)
         last = np.floor((readings["time"] + channel.max_gap + _ROUNDING_TOLERANCE_SECONDS) / period).astype(np.int64)
-        # An entry that no row holds comes first, so that every row follows some entry.
+        # Prepend a sentinel, so that the search in `at` finds an earlier entry for every row.
         never = -(1 << 60)
         self.first: Rows = np.insert(first, 0, never)
         self.last: Rows = np.insert(last, 0, never - 1)

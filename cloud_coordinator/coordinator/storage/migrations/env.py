@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from alembic import context
 
-# Alembic loads this file under that name. Any other import must do nothing.
+# Alembic loads this file under the module name `env_py`. Any other import must do nothing.
 if __name__ == "env_py":
     context.configure(**context.config.attributes)
     context.run_migrations()
