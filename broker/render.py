@@ -31,7 +31,7 @@ from fleetfed.shared.wire.topics import (
     MemberKind,
 )
 
-MAX_EXACT_DEVICES: Final = 1000
+MAX_SITE_DEVICES_WITH_USER_BLOCKS: Final = 1000
 """A site with up to this many devices gets ``user`` blocks, which still load fast and admit no unknown certificate.
 """
 _SLOW_LOAD_USER_BLOCKS: Final = 5000
@@ -46,7 +46,7 @@ def pattern_sites(inventory: Inventory) -> list[str]:
         return sorted(inventory.sites.keys() - {CLOUD_SITE})
     ((site, count),) = devices.most_common(1)
     # Use patterns only if they load faster: they need a block per denied id, which costs half of a device's block.
-    return [site] if count > max(MAX_EXACT_DEVICES, len(inventory.denied) // 2) else []
+    return [site] if count > max(MAX_SITE_DEVICES_WITH_USER_BLOCKS, len(inventory.denied) // 2) else []
 
 
 def render_acl(inventory: Inventory, *, exact: bool = False) -> str:

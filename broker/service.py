@@ -41,7 +41,7 @@ from fleetfed.shared.wire.hub import FetchBrokerFiles
 _log = logging.getLogger("fleetfed.broker.service")
 
 _HUB_FILES: Final = ("ca.pem", "crl.pem", "acl")
-_POLL_INTERVAL_SECONDS: Final = 0.5
+_SUPERVISION_INTERVAL_SECONDS: Final = 0.5
 _STOP_TIMEOUT_SECONDS: Final = 10.0
 """A Mosquitto that has not stopped by then is killed. A huge access list can keep it busy for hours."""
 
@@ -108,7 +108,7 @@ class BrokerService:
                 self._install_latest()
                 self._keep_running()
                 self._report()
-                time.sleep(_POLL_INTERVAL_SECONDS)
+                time.sleep(_SUPERVISION_INTERVAL_SECONDS)
         except ConfigError as error:
             self._failure = str(error)
             self._report()

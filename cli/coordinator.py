@@ -13,7 +13,7 @@ from fleetfed.cli import output
 from fleetfed.cli.recovery import backup, catch_up, claim_store, config_option, restore
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.system.logs import LOG_FORMATS, LOG_LEVELS
-from fleetfed.shared.system.on_demand import DEFAULT_WAIT_SECONDS, WAIT_HELP
+from fleetfed.shared.system.on_demand import DEFAULT_WAIT_FOR_SERVICES_SECONDS, WAIT_HELP
 
 _SECURE_MODE_TOML = """\
 mode = "secure"                # secure aggregation; "plain" needs a policy that allows it, and no key below
@@ -192,7 +192,11 @@ def _aggregation_toml(identity: Path) -> str:
     "--once", is_flag=True, help="Run the rounds that are due, then exit. Intended for timers and batch jobs."
 )
 @click.option(
-    "--wait", default=DEFAULT_WAIT_SECONDS, show_default=True, metavar="SECONDS", help=f"With --once: {WAIT_HELP}."
+    "--wait",
+    default=DEFAULT_WAIT_FOR_SERVICES_SECONDS,
+    show_default=True,
+    metavar="SECONDS",
+    help=f"With --once: {WAIT_HELP}.",
 )
 @click.option("--standby", is_flag=True, help="Wait until no other coordinator uses the PostgreSQL database.")
 def run(

@@ -38,15 +38,15 @@ from fleetfed.shared.clock import DAY_MS, Milliseconds, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.node.hub_client import hub_address, hub_url
 from fleetfed.shared.trust.admission import label_of
-from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS
-from fleetfed.shared.wire.hub import MAX_INVITATION_USES, MAX_LIFETIME_MS, ListEnrollments
+from fleetfed.shared.wire.enrollment import PARTICIPATIONS_MARKING_BUDGET_SPENT
+from fleetfed.shared.wire.hub import MAX_INVITATION_LIFETIME_MS, MAX_INVITATION_USES, ListEnrollments
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 
 def _parse_spent(text: str) -> int:
     if text != "all" and not text.isdecimal():
         raise click.BadParameter(f"{text!r}: expected a number of rounds or 'all'")
-    return EXHAUSTED_PARTICIPATIONS if text == "all" else min(int(text), EXHAUSTED_PARTICIPATIONS)
+    return PARTICIPATIONS_MARKING_BUDGET_SPENT if text == "all" else min(int(text), PARTICIPATIONS_MARKING_BUDGET_SPENT)
 
 
 _file_options = combined(
@@ -78,7 +78,7 @@ def invite() -> None:
 @click.option(
     "--valid-for",
     "expires",
-    type=durations.milliseconds(max_days=MAX_LIFETIME_MS // DAY_MS),
+    type=durations.milliseconds(max_days=MAX_INVITATION_LIFETIME_MS // DAY_MS),
     default="7d",
     show_default=True,
     metavar="DURATION",

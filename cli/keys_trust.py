@@ -34,7 +34,7 @@ from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import tuf
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.expiry import MAX_EXPIRIES, METADATA_LIFETIME_DAYS
+from fleetfed.shared.trust.expiry import MAX_REPORTED_EXPIRY_DATES, METADATA_LIFETIME_DAYS
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 
@@ -383,7 +383,7 @@ def _publish_trust(operator: Path, bundle: bytes, keyring: Keyring) -> TrustStat
     from fleetfed.shared.control.commands import PublishTrust
 
     is_operator = Identity.load(OperatorConfig.load(operator).identity).certificate.role is Role.OPERATOR
-    expiries = tuple(keyring.expiries()[:MAX_EXPIRIES]) if is_operator else None
+    expiries = tuple(keyring.expiries()[:MAX_REPORTED_EXPIRY_DATES]) if is_operator else None
     return ask(operator, PublishTrust(bundle=bundle, expiries=expiries), timeout=30.0)
 
 

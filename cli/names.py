@@ -23,8 +23,8 @@ from fleetfed.shared.trust.admission import DEVICE_ID_PREFIX
 from fleetfed.shared.trust.device_names import display_names, looks_like_id
 from fleetfed.shared.wire.hub import DeleteName
 
-_REFRESH_SECONDS: Final = 60.0
-_FIRST_LOOKUP_SECONDS: Final = 5.0
+_NAME_REFRESH_INTERVAL_SECONDS: Final = 60.0
+_FIRST_NAME_LOOKUP_TIMEOUT_SECONDS: Final = 5.0
 
 
 class LiveNames:
@@ -42,7 +42,7 @@ class LiveNames:
         task = asyncio.create_task(self._follow())
         try:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._first_lookup_done.wait(), _FIRST_LOOKUP_SECONDS)
+                await asyncio.wait_for(self._first_lookup_done.wait(), _FIRST_NAME_LOOKUP_TIMEOUT_SECONDS)
             yield
         finally:
             task.cancel()
@@ -55,7 +55,7 @@ class LiveNames:
                 gateways = (await self._client.ask(ListGateways())).gateways
                 self.naming = replace(self.naming, sites=frozenset(gateway.site or gateway.id for gateway in gateways))
             self._first_lookup_done.set()
-            await asyncio.sleep(_REFRESH_SECONDS)
+            await asyncio.sleep(_NAME_REFRESH_INTERVAL_SECONDS)
 
     async def _look_up_names(self) -> None:
         try:

@@ -198,7 +198,7 @@ def _describe_update(trained: Trained, card: ModelCard) -> str:
     prepared = trial.make_update(trained, card)
     norm = math.sqrt(float(np.dot(trained.delta, trained.delta)))
     return (
-        f"update     {len(prepared.body)} bytes in plain mode at {trial.BITS_PER_VALUE} bits "
+        f"update     {len(prepared.body)} bytes in plain mode at {trial.QUANTIZATION_BITS_PER_VALUE} bits "
         f"({4 * card.parameters} as float32), "
         f"weight {prepared.weight}, norm {norm:.4g}\n"
         "masked     a fixed size with secure aggregation, at most the coordinator's aggregation.update_bytes"

@@ -29,7 +29,7 @@ from fleetfed.shared.system.logs import (
     configure_logging,
     set_log_identity,
 )
-from fleetfed.shared.system.on_demand import DEFAULT_WAIT_SECONDS, WAIT_HELP
+from fleetfed.shared.system.on_demand import DEFAULT_WAIT_FOR_SERVICES_SECONDS, WAIT_HELP
 
 if TYPE_CHECKING:
     from fleetfed.device.config import DeviceConfig
@@ -142,9 +142,9 @@ def make_parser() -> argparse.ArgumentParser:
     run.add_argument(
         "--wait",
         type=float,
-        default=DEFAULT_WAIT_SECONDS,
+        default=DEFAULT_WAIT_FOR_SERVICES_SECONDS,
         metavar="SECONDS",
-        help=f"with --once: {WAIT_HELP} (default: {DEFAULT_WAIT_SECONDS:g})",
+        help=f"with --once: {WAIT_HELP} (default: {DEFAULT_WAIT_FOR_SERVICES_SECONDS:g})",
     )
     run.add_argument("--log-level", choices=LOG_LEVELS, help="override run.log_level")
     run.add_argument("--log-format", choices=LOG_FORMATS, help="override run.log_format")

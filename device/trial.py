@@ -50,10 +50,10 @@ from fleetfed.shared.wire.messages import (
     Training,
 )
 
-BITS_PER_VALUE: Final = 4
+QUANTIZATION_BITS_PER_VALUE: Final = 4
 _MAX_EXAMPLES: Final = 1000
 _MAX_PROBLEM_CHARACTERS: Final = 1000
-_MAX_COPIED_BYTES: Final = 64 << 20
+_MAX_COPIED_TRAINER_FILES_BYTES: Final = 64 << 20
 """A trial copies only this much of a custom trainer's files, because the temporary directory may be in memory."""
 _EXCLUDED_STATE_ENTRIES: Final = frozenset(
     {"answers", "decoded", "features.db", "hedge", "models", "parts", "release", "tasks"}
@@ -167,14 +167,14 @@ def scratch_settings(config: DeviceConfig) -> Iterator[DeviceConfig]:
 
 
 def _copy_trainer_files(state: Path, scratch: Path) -> None:
-    """Copy the smallest entries, up to `_MAX_COPIED_BYTES`. Link the others, which are likely to be data."""
+    """Copy the smallest entries, up to `_MAX_COPIED_TRAINER_FILES_BYTES`. Link the others, which may be data."""
     sizes = {}
     for path in state.glob("*"):
         # The running device may delete a file at any time.
         with suppress(FileNotFoundError):
             if path.name not in _EXCLUDED_STATE_ENTRIES and os.access(path, os.R_OK):
                 sizes[path] = sum(entry.lstat().st_size for entry in (path, *path.rglob("*")))
-    free_bytes = _MAX_COPIED_BYTES
+    free_bytes = _MAX_COPIED_TRAINER_FILES_BYTES
     for path in sorted(sizes, key=sizes.__getitem__):
         free_bytes -= sizes[path]
         with suppress(FileNotFoundError):
@@ -224,8 +224,8 @@ def make_update(trained: Trained, card: ModelCard) -> PreparedUpdate:
         clips.append(max(4 * float(np.sqrt(np.mean(np.square(part)))), 1e-9))
         offset += slot.size
     quantization = Quantization(
-        bits=BITS_PER_VALUE,
-        lane_bits=choose_lane_bits(BITS_PER_VALUE, 1000),
+        bits=QUANTIZATION_BITS_PER_VALUE,
+        lane_bits=choose_lane_bits(QUANTIZATION_BITS_PER_VALUE, 1000),
         clips=tuple(clips),
         weight_cap=max(trained.examples, 1),
     )

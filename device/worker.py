@@ -64,8 +64,8 @@ MAX_CONSECUTIVE_FAILURES: Final = 3
 """After this many failures of the training process, the device is not ready. After this many errors, it is unhealthy.
 """
 _MAX_RETRY_SECONDS: Final = 600.0
-_MIN_ATTEMPTS_PER_PROCESS: Final = 2
-_MAX_ATTEMPTS_PER_PROCESS: Final = 60
+_MIN_FAILURES_TO_REPLACE_PROCESS: Final = 2
+_MAX_FAILURES_TO_REPLACE_PROCESS: Final = 60
 """The training process is replaced after n failed attempts. n doubles each time, from the minimum to the maximum."""
 
 
@@ -149,7 +149,7 @@ class TrainingWorker:
         self._failed_work: Work[Any] | None = None
         self._pause = RETRY_SECONDS
         self._attempts = 0
-        self._attempts_per_process = _MIN_ATTEMPTS_PER_PROCESS
+        self._attempts_per_process = _MIN_FAILURES_TO_REPLACE_PROCESS
         self._errors = 0
         self._last_error = ""
         self._repeat_timer: threading.Timer | None = None
@@ -290,7 +290,7 @@ class TrainingWorker:
             return
         self._attempts += 1
         if self._attempts >= self._attempts_per_process:
-            self._attempts, self._attempts_per_process = 0, min(2 * self._attempts, _MAX_ATTEMPTS_PER_PROCESS)
+            self._attempts, self._attempts_per_process = 0, min(2 * self._attempts, _MAX_FAILURES_TO_REPLACE_PROCESS)
             self._process.renew()
 
     def _attempt(self, job: Job, cancel: threading.Event) -> bool:
@@ -321,7 +321,7 @@ class TrainingWorker:
                 _log.warning("%s", data, extra={"reason": data.problem})
             else:
                 self._attempts = 0
-                self._attempts_per_process = _MIN_ATTEMPTS_PER_PROCESS
+                self._attempts_per_process = _MIN_FAILURES_TO_REPLACE_PROCESS
                 _log.info("ready: the training data is usable")
             self._on_result(data)
 
@@ -382,7 +382,7 @@ class TrainingWorker:
             self._errors = 0
             self._repeat_pause_seconds = RETRY_SECONDS
             self._attempts = 0
-            self._attempts_per_process = _MIN_ATTEMPTS_PER_PROCESS
+            self._attempts_per_process = _MIN_FAILURES_TO_REPLACE_PROCESS
             self._cancel_repetition()
         elif result.is_fault:
             self._errors = self._errors + 1

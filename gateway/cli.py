@@ -15,7 +15,7 @@ from fleetfed.shared.node.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.system import console, health
 from fleetfed.shared.system.files import reject_root
 from fleetfed.shared.system.logs import LOG_FORMATS, LOG_LEVELS, configure_logging
-from fleetfed.shared.system.on_demand import DEFAULT_WAIT_SECONDS, WAIT_HELP
+from fleetfed.shared.system.on_demand import DEFAULT_WAIT_FOR_SERVICES_SECONDS, WAIT_HELP
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
@@ -83,9 +83,9 @@ def make_parser() -> argparse.ArgumentParser:
     run.add_argument(
         "--wait",
         type=float,
-        default=DEFAULT_WAIT_SECONDS,
+        default=DEFAULT_WAIT_FOR_SERVICES_SECONDS,
         metavar="SECONDS",
-        help=f"with --once: {WAIT_HELP} (default: {DEFAULT_WAIT_SECONDS:g})",
+        help=f"with --once: {WAIT_HELP} (default: {DEFAULT_WAIT_FOR_SERVICES_SECONDS:g})",
     )
     run.add_argument("--log-level", choices=LOG_LEVELS, help="override log_level in the configuration file")
     run.add_argument("--log-format", choices=LOG_FORMATS, help="override log_format in the configuration file")

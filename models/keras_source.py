@@ -21,7 +21,7 @@ from fleetfed.shared.system import extras
 _log = logging.getLogger(__name__)
 
 _KERAS_FILE_SUFFIXES: Final = (".keras", ".h5", ".hdf5")
-_MAX_SAMPLE_TARGETS: Final = 256
+_MAX_EXAMPLES_TO_INFER_TARGET_KIND: Final = 256
 """This many examples are enough to show the shape and the kind of the targets."""
 
 
@@ -58,7 +58,7 @@ def build(source: str, *options: str, y: Any = None) -> BuiltModel:
     extras.require("model", "tensorflow", purpose="a Keras model")
     with tempfile.TemporaryDirectory(prefix="fleetfed-model-") as directory:
         if y is not None and y.dtype != object:
-            np.save(Path(directory, "y.npy"), y[:_MAX_SAMPLE_TARGETS])
+            np.save(Path(directory, "y.npy"), y[:_MAX_EXAMPLES_TO_INFER_TARGET_KIND])
             options = (*options, f"--targets={Path(directory, 'y.npy')}")
         command = (sys.executable, "-P", "-m", "fleetfed.cli", "model", "build", source)
         process = subprocess.run(

@@ -18,14 +18,14 @@ _MAX_LABEL_FILE_BYTES: Final = 1 << 20
 _MAX_CLASS_NAMES: Final = 65_536
 _MAX_PACKED_FILES: Final = 32
 _MAX_NAME_CHARACTERS: Final = 100
-_MAX_CLASSES_PER_LINE: Final = 1.2
+_MAX_CLASS_ID_TO_LINE_COUNT_RATIO: Final = 1.2
 """A numbered file may skip some classes. Sparser numbers are more likely to be part of the names."""
 _NUMBERED_LINE_PATTERN: Final = re.compile(r"([0-9]{1,6})(?:\s*[:,]|\s)(.+)")
 _BOUNDED_COMPRESSION_METHODS: Final = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 """`zipfile` decompresses other methods without a size limit, which would allow a ZIP bomb."""
 _ULTRALYTICS_METADATA_FILES: Final = ("metadata.json", "temp_meta.txt")
 """Older Ultralytics exports use temp_meta.txt, which holds a Python literal instead of JSON."""
-_MAX_LITERAL_BYTES: Final = 1 << 16
+_MAX_PYTHON_LITERAL_BYTES: Final = 1 << 16
 """Python's parser needs far more memory than the size of its input."""
 
 
@@ -76,7 +76,9 @@ def _without_numbers(lines: list[str]) -> list[str]:
     numbered = {int(match[1]): match[2].strip() for match in map(_NUMBERED_LINE_PATTERN.fullmatch, lines) if match}
     is_consecutive = sorted(numbered) == list(range(len(lines))) or list(numbered) == list(range(1, len(lines) + 1))
     # COCO's lists omit the numbers of ten unused classes.
-    has_gaps = len(numbered) == len(lines) and 0 in numbered and max(numbered) < _MAX_CLASSES_PER_LINE * len(lines)
+    has_gaps = (
+        len(numbered) == len(lines) and 0 in numbered and max(numbered) < _MAX_CLASS_ID_TO_LINE_COUNT_RATIO * len(lines)
+    )
     # If the names mostly repeat, as in "1 euro" and "2 euro", the numbers are part of the names.
     if not (is_consecutive or has_gaps) or len(set(numbered.values())) <= len(lines) / 2:
         return lines
@@ -203,8 +205,8 @@ def _is_literal(content: bytes) -> bool:
 
 def _parse_ultralytics(content: bytes) -> Any:
     """Parse JSON or a Python literal. Raise `ValueError` if it is malformed or too large."""
-    if _is_literal(content) and len(content) > _MAX_LITERAL_BYTES:
-        raise ValueError(f"it has more than {_MAX_LITERAL_BYTES:,} bytes")
+    if _is_literal(content) and len(content) > _MAX_PYTHON_LITERAL_BYTES:
+        raise ValueError(f"it has more than {_MAX_PYTHON_LITERAL_BYTES:,} bytes")
     try:
         with warnings.catch_warnings(action="ignore"):
             return ast.literal_eval(content.decode()) if _is_literal(content) else json.loads(content)

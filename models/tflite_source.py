@@ -7,7 +7,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final
 
-from fleetfed.models.assembly.built import DEFAULT_BATCH, BuiltModel
+from fleetfed.models.assembly.built import DEFAULT_BATCH_SIZE, BuiltModel
 from fleetfed.models.assembly.names import valid_name
 from fleetfed.models.importer.isolation import import_model
 from fleetfed.models.importer.options import ImportOptions
@@ -94,7 +94,7 @@ def build(path: Path, **options: Any) -> BuiltModel:
 
         data = make_inference_file(data)
     elif card is not None and is_trainable:
-        defaults = {"batch": DEFAULT_BATCH, "frozen": "float32"}
+        defaults = {"batch": DEFAULT_BATCH_SIZE, "frozen": "float32"}
         if explicit_options.keys() - {"y", *defaults} or any(
             explicit_options.get(name, default) != default for name, default in defaults.items()
         ):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 
-from fleetfed.device.training.anomaly import MIN_EXAMPLES, Anomaly, detect, statistics_in
+from fleetfed.device.training.anomaly import MIN_THRESHOLD_EXAMPLES, Anomaly, detect, statistics_in
 from fleetfed.device.training.calibrate import calibrate_detector, calibrate_machines
 from fleetfed.device.training.data import TrainingData
 from fleetfed.sdk.data.sources import DataSource
@@ -30,7 +30,7 @@ def find_anomalies(model: Model, x: Array, normal: DataSource, *, margin: float,
     else:
         entry = calibrate_detector(model, data.read(card)[1], margin)
     if entry is None:
-        raise ConfigError(f"a threshold needs {MIN_EXAMPLES} held-out examples. Pass more data as `normal`")
+        raise ConfigError(f"a threshold needs {MIN_THRESHOLD_EXAMPLES} held-out examples. Pass more data as `normal`")
     if card.scales_on_device:
         x = statistics_in(entry).standardize(x)
     elif card.inputs[0].std or card.inputs[0].scaling is Scaling.NONE:

@@ -39,7 +39,7 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _POLL_INTERVAL_SECONDS: Final = 0.5
-_MIN_MODEL_TIMEOUT_SECONDS: Final = 300.0
+_MIN_MODEL_TRANSFER_TIMEOUT_SECONDS: Final = 300.0
 """The minimum timeout for downloading a model, and for the coordinator's evaluation of a new model."""
 
 
@@ -90,7 +90,7 @@ class Fleet:
         """
         first_model = None if model is None else as_run(model)
         config = replace(self._config, task=name)
-        timeout = max(self._timeout, _MIN_MODEL_TIMEOUT_SECONDS)
+        timeout = max(self._timeout, _MIN_MODEL_TRANSFER_TIMEOUT_SECONDS)
 
         async def add(client: ControlClient) -> None:
             files = (
@@ -160,7 +160,7 @@ class Fleet:
         The fleet trains from it. Applications keep their release, unless this is the first trained model.
         """
         run = as_run(model)
-        timeout = max(self._timeout, _MIN_MODEL_TIMEOUT_SECONDS)
+        timeout = max(self._timeout, _MIN_MODEL_TRANSFER_TIMEOUT_SECONDS)
         row = self._connected(lambda client: upload_model(client, run.model, run.card.encode(), timeout=timeout))
         return row.version
 
@@ -215,7 +215,9 @@ class Fleet:
         return run
 
     def _fetch_run(self, history: list[dict[str, Any]]) -> Run:
-        fetched = _run_in_thread(fetch_model(self._config, timeout=max(self._timeout, _MIN_MODEL_TIMEOUT_SECONDS)))
+        fetched = _run_in_thread(
+            fetch_model(self._config, timeout=max(self._timeout, _MIN_MODEL_TRANSFER_TIMEOUT_SECONDS))
+        )
         run = Run(model=fetched.data, card=ModelCard.decode(fetched.card), history=history, metrics=self.metrics())
         return self._with_best(run, latest=fetched.version)
 

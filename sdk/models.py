@@ -66,9 +66,9 @@ def build(
         objective: ``classification``, ``multi_label``, ``regression`` or ``reconstruction``, if the loss is unclear.
             With ``forecast``, the targets are later rows of the input, and a Keras model predicts the change from the
             last row.
-        y: The targets of some examples, as for Keras's ``fit``. They show a custom loss's target shape, and whether the
-            model is an autoencoder. This replaces the command's ``--data``. They have shape (n, ...), with integers for
-            class indices and floats for other targets.
+        y: The targets of some examples, as for Keras's ``fit``. They are used to infer the target shape for a custom
+            loss, and to detect an autoencoder. This replaces the command's ``--data``. The shape is (n, ...), with
+            integers for class indices and floats for other targets.
         target_shape: The shape of one example's target, for a custom loss if there is no ``y``.
         frozen: The data type of frozen weights: ``float32``, ``float16`` or ``int8``.
         gradient_clipping: Whether to support clipping. This is automatic if the optimizer has a ``clipnorm``.
@@ -80,10 +80,12 @@ def build(
             A regression also learns standardized targets, and returns them in their own unit. For an anomaly detector,
             pass ``"device"``: each device then uses its own statistics. That is the default for an untrained Keras
             autoencoder of rows or windows, if ``objective`` or ``y`` shows that the data has no targets.
-        examples: For a .tflite: about 64 inputs like its original training data, as arrays or as a path. They restore
-            batch normalization. An array has shape (n, ...) and any numeric dtype, such as uint8 for pictures.
-        rehearse: For a .tflite: whether devices also train on the examples, with the original's answers. The model
-            then keeps classes that they do not see. Everyone who gets the trainable file can read the examples.
+        examples: For a .tflite: about 64 inputs like its original training data, as arrays or as a path. They are used
+            to rebuild the batch normalization that the conversion to .tflite folded away. An array has shape (n, ...)
+            and any numeric dtype, such as uint8 for pictures.
+        rehearse: For a .tflite: whether devices also train on ``examples``, with the original model's predictions as
+            targets. The model then does not forget classes that the devices' data lacks. Everyone who gets the
+            trainable file can read the examples.
         last_layers: For a .tflite: how many final layers are trained. Defaults to all, or to 1 with ``add_classes`` and
             for an object detector. Above 1, an object detector's other classes change too.
         train_classes: For an object detector: the classes that the devices label, by name or number. Only these learn.

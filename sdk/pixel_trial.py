@@ -23,8 +23,8 @@ from fleetfed.shared.wire.metric import AP50_KEY
 
 _MIN_PICTURES: Final = 10
 _MAX_PICTURES: Final = 100
-_MIN_SCORE_GAIN: Final = 0.1
-_MIN_STANDARD_ERRORS: Final = 2.5
+_MIN_ACCURACY_OR_AP50_GAIN: Final = 0.1
+_MIN_GAIN_IN_STANDARD_ERRORS: Final = 2.5
 """The required gain in standard errors. With four competing ranges, 2 would be reached by chance too often."""
 
 
@@ -43,7 +43,7 @@ class PixelTrial:
             self._examples.append((example.x, part_of(example.y, self._card.output.name)))
 
     def find_problem(self) -> str:
-        """Return which usual range is clearly better than the model's, with the remedy; or an empty string."""
+        """Return which usual range is clearly better than the model's range, with the remedy; or an empty string."""
         model_input = self._card.inputs[0]
         current = model_input.pixel_rule
         if current is None or len(self._examples) < _MIN_PICTURES:
@@ -63,7 +63,7 @@ class PixelTrial:
         gains = scores[best] - scores[current]
         gain = weights @ gains
         standard_error = float(np.linalg.norm(weights * (gains - gain)))
-        if gain <= max(_MIN_SCORE_GAIN, _MIN_STANDARD_ERRORS * standard_error):
+        if gain <= max(_MIN_ACCURACY_OR_AP50_GAIN, _MIN_GAIN_IN_STANDARD_ERRORS * standard_error):
             return ""
         if not self._card.objects and is_near_chance(float(weights @ scores[best]), 1 / len(np.unique(targets))):
             return ""

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.system import extras
 
-_MAX_LABELED_CLASSES: Final = 16
+_MAX_CLASSES_TO_SHOW_CELL_NUMBERS: Final = 16
 """With more classes, the cells of a confusion matrix have no room for their numbers."""
 
 
@@ -38,7 +38,7 @@ def draw_matrix(axes: Any, matrix: NDArray[Any], names: Sequence[str]) -> None:
     axes.set(xlabel="predicted class", ylabel="true class")
     axes.set_xticks(range(len(names)), names, rotation=45, ha="right")
     axes.set_yticks(range(len(names)), names)
-    if len(names) <= _MAX_LABELED_CLASSES:
+    if len(names) <= _MAX_CLASSES_TO_SHOW_CELL_NUMBERS:
         for (row, column), value in np.ndenumerate(matrix):
             text = f"{value:.2f}" if isinstance(value, float) else str(value)
             color = "white" if shares[row, column] > 0.5 else "black"

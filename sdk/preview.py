@@ -38,7 +38,7 @@ _MAX_DETECTOR_PICTURES: Final = 24
 """An object detector is scored on fewer examples, because it can take a second per picture."""
 _MAX_DRAWN_PICTURES: Final = 6
 _MIN_EXAMPLES_TO_JUDGE: Final = 10
-_MAX_LISTED_ITEMS: Final = 12
+_MAX_LISTED_CLASSES_OR_WARNINGS: Final = 12
 _CHANCE_ACCURACY_MARGIN: Final = 0.03
 _LOW_RECALL_THRESHOLD: Final = 0.25
 _DOMINANT_CLASS_FRACTION: Final = 0.9
@@ -124,7 +124,9 @@ def of_path(file: bytes, card: ModelCard, path: Path) -> Preview:
     card = datasets.name_columns(file, card, str(path), None)
     sources = {name: DataSource(DataConfig(path=device_path)) for name, device_path in datasets.paths_of(path).items()}
     result = preview(file, card, sources)
-    return replace(result, warnings=result.warnings + list(map(printable, result.notes[:_MAX_LISTED_ITEMS])))
+    return replace(
+        result, warnings=result.warnings + list(map(printable, result.notes[:_MAX_LISTED_CLASSES_OR_WARNINGS]))
+    )
 
 
 def without_data(inputs: Sequence[Input], card: ModelCard | None) -> Preview:
@@ -167,7 +169,8 @@ def _preview_objects(
         device_samples.sort(key=lambda sample: not len(sample.labels))
         samples = (samples + device_samples[: math.ceil(_MAX_DRAWN_PICTURES / len(devices))])[:_MAX_DRAWN_PICTURES]
     listed = (
-        f"{printable(objects.name_of(label))} {count:,}" for label, count in counts.most_common(_MAX_LISTED_ITEMS)
+        f"{printable(objects.name_of(label))} {count:,}"
+        for label, count in counts.most_common(_MAX_LISTED_CLASSES_OR_WARNINGS)
     )
     lines.append(f"Labeled boxes: {', '.join(listed) or 'none'}.")
     if scores := describe_detection_scores(measure_matches(pictures, objects).values):
@@ -178,7 +181,7 @@ def _preview_objects(
         for label in objects.trained
         if not counts[label]
     ]
-    return _with_trial(Preview(lines, warnings[:_MAX_LISTED_ITEMS], samples=samples), trial, model.card)
+    return _with_trial(Preview(lines, warnings[:_MAX_LISTED_CLASSES_OR_WARNINGS], samples=samples), trial, model.card)
 
 
 def _with_trial(result: Preview, trial: PixelTrial, card: ModelCard) -> Preview:
@@ -235,7 +238,7 @@ def _describe_pictures(card: ModelCard, data: Dataset) -> Iterator[str]:
 
 def _list_classes(card: ModelCard, numbers: Sequence[int]) -> str:
     shown = []
-    for number in numbers[:_MAX_LISTED_ITEMS]:
+    for number in numbers[:_MAX_LISTED_CLASSES_OR_WARNINGS]:
         name = printable(card.class_names[number].partition(", ")[0]) if card.class_names else ""
         shown.append(f"{name} = {number}" if name else str(number))
     more = len(numbers) - len(shown)

@@ -39,7 +39,7 @@ def apply(
     warn: Callable[[str], object],
     settings: Mapping[str, Any],
 ) -> BuiltModel | None:
-    """Return the standardized form of a Keras model, or None if it needs none or cannot get it.
+    """Return the standardized form of a Keras model, or None if standardizing is unnecessary or impossible.
 
     Args:
         model: The model as it was built without statistics.

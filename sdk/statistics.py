@@ -21,13 +21,13 @@ from fleetfed.shared.config import build
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.wire.analytics import MAX_BINS, MAX_FEATURES, StatisticsQuery
+from fleetfed.shared.wire.analytics import MAX_FEATURE_HISTOGRAM_BINS, MAX_FEATURES, StatisticsQuery
 
 Ask = Callable[[StatisticsQuery], tuple[int, Sequence[int]]]
 """Sends a query to the devices. Returns the number of devices that answered, and the sum of their words."""
 
 DEFAULT_HISTOGRAM_BINS: Final = 16
-_HISTOGRAM_STANDARD_DEVIATIONS: Final = 4.0
+_HISTOGRAM_HALF_WIDTH_STDS: Final = 4.0
 """A histogram covers this many standard deviations on each side of the mean."""
 
 
@@ -78,8 +78,8 @@ def collect(ask: Ask, *, bins: int, class_names: Sequence[str]) -> Statistics:
     Raises:
         ConfigError: An argument is invalid, or the devices disagree about the number of features.
     """
-    if not 0 <= bins <= MAX_BINS:
-        raise ConfigError(f"`bins` must be between 0 and {MAX_BINS}, not {bins}")
+    if not 0 <= bins <= MAX_FEATURE_HISTOGRAM_BINS:
+        raise ConfigError(f"`bins` must be between 0 and {MAX_FEATURE_HISTOGRAM_BINS}, not {bins}")
     query = build(StatisticsQuery, as_toml({"class_names": list(class_names)}), where="statistics")
     count, words = ask(StatisticsQuery())
     features = majority_width(words, count=count)
@@ -96,7 +96,7 @@ def collect(ask: Ask, *, bins: int, class_names: Sequence[str]) -> Statistics:
         query = replace(query, targets=values_per_target)
     if bins:
         # A constant feature has no standard deviation, so its magnitude sets the width of its bins.
-        half_width = _HISTOGRAM_STANDARD_DEVIATIONS * np.where(
+        half_width = _HISTOGRAM_HALF_WIDTH_STDS * np.where(
             stats.variance > 0, stats.std, np.maximum(np.abs(stats.mean), 1.0)
         )
         low, high = (tuple(bound.tolist()) for bound in (stats.mean - half_width, stats.mean + half_width))

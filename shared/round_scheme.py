@@ -18,7 +18,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import EvaluatePurpose, Mode, Plan, TrainPurpose
 
-_MIN_CLIP_FRACTION: Final = 0.5
+_MIN_SLOT_TO_TENSOR_CLIP_RATIO: Final = 0.5
 """A slot that sums several values has no long tail, so its clip can be reduced, but not below this fraction of its
 tensor's clip."""
 
@@ -132,7 +132,7 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
         )
         if plan.quorum.cohort_cap > ring.capacity:
             raise ValueError(f"cohort_cap {plan.quorum.cohort_cap} exceeds the ring's capacity of {ring.capacity}")
-        clip_fractions = [max(gain, _MIN_CLIP_FRACTION) for gain in gains] or [1.0] * len(sizes)
+        clip_fractions = [max(gain, _MIN_SLOT_TO_TENSOR_CLIP_RATIO) for gain in gains] or [1.0] * len(sizes)
         clips = tuple(clip * fraction for clip, fraction in zip(quantization.clips, clip_fractions, strict=True))
         grid = Grid(sent_sizes, clips + clips[:1] * bool(counts), quantization.bits, quantization.weight_cap)
     except ValueError as error:

@@ -12,7 +12,8 @@ VERSION = "0.4.0"
 FORMAT_VERSION: Final = 4
 """Covers messages, trust metadata and state directories. Processes with the same format version interoperate.
 
-``tests/vectors/formats.txt`` lists what it stands for. Additions keep this number, and other changes raise it.
+``tests/vectors/formats.txt`` lists the formats that this version covers. Additions keep this number, and other changes
+raise it.
 """
 FIRST_RELEASED_FORMAT_VERSION: Final = 4
 """No code reads an earlier format."""

@@ -23,7 +23,7 @@ from typing import Any, Final
 from bench import ROOT
 from bench.support.local_run import LocalRun, run
 from fleetfed.sdk.local.report import RoundSummary
-from fleetfed.shared.wire.messages import STRAGGLER_WAIT_FACTOR
+from fleetfed.shared.wire.messages import STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO
 
 DEVICES: Final = 8
 SLOW: Final = 0
@@ -75,7 +75,7 @@ def show(arm: Arm, rounds: list[RoundSummary], slow: list[dict[str, Any]]) -> bo
     trained = {row["round"]: (row["train_ended"] - row["train_started"]) / 1000 for row in slow}
     overhead = statistics.median(each.seconds - trained.get(each.round, 0) for each in rounds)
     longest = max(each.seconds for each in rounds)
-    limit = STRAGGLER_WAIT_FACTOR * arm.seconds + overhead
+    limit = STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO * arm.seconds + overhead
     score = rounds[-1].score or 0.0
     print(
         f"{arm.name:<40} {counted:>4} of {len(rounds):<3} {batches:>7.0f} "

@@ -36,7 +36,7 @@ from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import HeaderFields, MessageKind, SignedHeader, digest
-from fleetfed.shared.wire.update import BOX_BYTES, EXTENSION_BYTES, SECURE_MODE_CODE, UpdateExtension
+from fleetfed.shared.wire.update import EXTENSION_BYTES, SEALED_KEY_BYTES, SECURE_MODE_CODE, UpdateExtension
 
 MAX_RATIO = 3.0
 """Limit of a role's time, as a multiple of the cryptography that it needs."""
@@ -100,7 +100,7 @@ class Round:
             MessageKind.UPDATE,
             fill,
             body_size=masking.body_size(self.layout.n_words),
-            extension_size=EXTENSION_BYTES + BOX_BYTES * len(Recipient),
+            extension_size=EXTENSION_BYTES + SEALED_KEY_BYTES * len(Recipient),
             now=self.now,
             round=1,
             lifetime=60_000,

@@ -11,7 +11,7 @@ import numpy as np
 
 from bench.support.fedavg import Array, Examples
 from fleetfed import Run
-from fleetfed.models.assembly.built import DEFAULT_BATCH, assemble
+from fleetfed.models.assembly.built import DEFAULT_BATCH_SIZE, assemble
 from fleetfed.models.autodiff.functions import relu
 from fleetfed.models.autodiff.products import matmul
 from fleetfed.models.autodiff.program import Program, Variables, Weight
@@ -86,6 +86,8 @@ def untrained_model(seed: int, *, features: int = FEATURES, classes: int = 2) ->
         weights={name: Weight(np.zeros(shape, np.float32)) for name, shape in shapes.items()},
         forward=forward,
     )
-    data, card = write_program(program, batch=DEFAULT_BATCH, clip=False, metadata={}, name="beats", builder="bench")
+    data, card = write_program(
+        program, batch=DEFAULT_BATCH_SIZE, clip=False, metadata={}, name="beats", builder="bench"
+    )
     built = assemble(data, card, initial_weights(card, seed), "float32")
     return Run(model=built.data, card=built.card)

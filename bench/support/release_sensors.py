@@ -17,7 +17,7 @@ from bench.support.release_devices import DeviceData
 from bench.support.release_events import Phase, Scenario, class_score
 from bench.support.sensor_logs import DAY, HOUR, HOURLY, PUMP, VALVE_RUNS, describe
 from fleetfed import Run
-from fleetfed.sdk.backtest.replay import FIRST_RELEASE_ROUNDS, RENEWAL_ROUNDS, series_of
+from fleetfed.sdk.backtest.replay import FIRST_RELEASE_ROUNDS, ROUNDS_PER_LATER_RELEASE, series_of
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
@@ -83,7 +83,10 @@ def seasons(source: Path, seed: int, *, model: str) -> Scenario:
     stations = np.random.default_rng(seed).permutation(np.load(source / "air.npz")["values"])[:SEASON_STATIONS]
     hours = range(STORED_HOURS, stations.shape[1], STORED_HOURS)
     stores = [[_stored(values, hour, start.card) for values in stations] for hour in hours]
-    commands = {0: {"rounds": FIRST_RELEASE_ROUNDS}, 1: {"rounds": RENEWAL_ROUNDS, "repeat": STORED_HOURS * HOUR}}
+    commands = {
+        0: {"rounds": FIRST_RELEASE_ROUNDS},
+        1: {"rounds": ROUNDS_PER_LATER_RELEASE, "repeat": STORED_HOURS * HOUR},
+    }
     phases = []
     for number, later in enumerate(stores[1:]):
         test = dataset.of_machines(later, start.card)

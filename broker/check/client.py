@@ -17,9 +17,9 @@ from fleetfed.shared.mqtt.meter import ByteMeter
 from fleetfed.shared.mqtt.quota import reconnect_pause, remedy
 from fleetfed.shared.mqtt.reasons import ReasonCode
 
-_RATE_WINDOW_SECONDS: Final = 1.5
+_RATE_LIMIT_WINDOW_SECONDS: Final = 1.5
 """After this long, earlier requests no longer count toward a broker's rate limit."""
-_WITHHELD_TIMEOUT_FRACTION: Final = 0.2
+_WITHHELD_WAIT_TO_TIMEOUT_RATIO: Final = 0.2
 """A message that should not arrive counts as withheld after this fraction of the timeout."""
 
 
@@ -56,7 +56,7 @@ class Client:
         copies: the topics in ``received`` whose message arrived with the retain flag.
         retained: topics on which a retained message may have been left.
         session_present: whether the current connection resumed a session.
-        throttled: the last rate-limit rejection after which a retry succeeded.
+        throttled: the last rate-limit rejection that was followed by a successful retry.
     """
 
     def __init__(self, config: ConnectionConfig, *, timeout: float) -> None:
@@ -129,7 +129,7 @@ class Client:
     async def wait(self, condition: Callable[[], object], *, expected: bool = True) -> bool:
         """Wait for messages until ``condition`` holds; return whether it does. Wait less if ``expected`` is False."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._timeout * (1 if expected else _WITHHELD_TIMEOUT_FRACTION)):
+            async with asyncio.timeout(self._timeout * (1 if expected else _WITHHELD_WAIT_TO_TIMEOUT_RATIO)):
                 while not condition():
                     self._arrived.clear()
                     await self._arrived.wait()
@@ -140,7 +140,7 @@ class Client:
         rejection = await self._attempt(request(), answers * self._timeout)
         if rejection is None or rejection.closed or rejection.code not in QUOTA_CODES.keys() - {PACKET_TOO_LARGE_CODE}:
             return rejection
-        await asyncio.sleep(_RATE_WINDOW_SECONDS)
+        await asyncio.sleep(_RATE_LIMIT_WINDOW_SECONDS)
         second_rejection = await self._attempt(request(), answers * self._timeout)
         if second_rejection is None:
             self.throttled = rejection

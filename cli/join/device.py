@@ -30,7 +30,7 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.identity import CERTIFICATE_FILE, FLEET_FILE, KEY_FILE, Identity
 from fleetfed.shared.trust.invitation import Invitation, pin, trust_pin
 
-_RETRY_INTERVAL_SECONDS: Final = 5.0
+_HUB_RETRY_INTERVAL_SECONDS: Final = 5.0
 
 
 class DeviceJoin:
@@ -208,12 +208,12 @@ def _retry(attempt: Callable[[], None], seconds: float) -> None:
         try:
             return attempt()
         except NotReachedError as error:
-            if time.monotonic() + _RETRY_INTERVAL_SECONDS > deadline:
+            if time.monotonic() + _HUB_RETRY_INTERVAL_SECONDS > deadline:
                 raise
             if str(error) != reported:
                 reported = str(error)
                 console.print_lines(f"{error}. Retrying for up to {seconds:.0f} s.", file=sys.stderr)
-        time.sleep(_RETRY_INTERVAL_SECONDS)
+        time.sleep(_HUB_RETRY_INTERVAL_SECONDS)
 
 
 @contextmanager

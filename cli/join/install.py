@@ -31,7 +31,7 @@ _PRELOADED_MODULES: Final = {
     "enroller": ("fleetfed.cloud_coordinator.authority.enrollment.enroller",),
 }
 """Imported before switching to a directory's owner, who may be unable to read software in a home directory."""
-_OWNER_TIMEOUT_SECONDS: Final = 120.0
+_RUN_AS_OWNER_TIMEOUT_SECONDS: Final = 120.0
 
 
 class Installation:
@@ -164,7 +164,7 @@ class Installation:
             importlib.import_module(module)
         restored = []
         if self._files is not None:
-            restored = as_owner(service.directory, self._write_files, seconds=_OWNER_TIMEOUT_SECONDS)
+            restored = as_owner(service.directory, self._write_files, seconds=_RUN_AS_OWNER_TIMEOUT_SECONDS)
         elif self._invitation is not None and service.name == "device":
             record = self._enroll(self._invitation)
         if record is None:
@@ -230,7 +230,7 @@ class Installation:
             record = device.run(self._record, self._invited_settings)
             return record.to_json() if record else ""
 
-        text = as_owner(self.service.directory, enroll, seconds=self._options.timeout + _OWNER_TIMEOUT_SECONDS)
+        text = as_owner(self.service.directory, enroll, seconds=self._options.timeout + _RUN_AS_OWNER_TIMEOUT_SECONDS)
         return JoinRecord.from_json(str(text)) if text else None
 
     def _repair_device(self, record: JoinRecord) -> list[str]:
@@ -238,7 +238,9 @@ class Installation:
 
         directory = self.service.directory
         return list(
-            as_owner(directory, lambda: restore_public_files(self._config, record), seconds=_OWNER_TIMEOUT_SECONDS)
+            as_owner(
+                directory, lambda: restore_public_files(self._config, record), seconds=_RUN_AS_OWNER_TIMEOUT_SECONDS
+            )
         )
 
     def _check_intact(self) -> None:

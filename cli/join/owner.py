@@ -23,8 +23,8 @@ from fleetfed.shared.errors import ConfigError, FleetFedError, RemoteProtocolErr
 from fleetfed.shared.node.hub_client import NotReachedError
 from fleetfed.shared.system.files import other_owner
 
-_MAX_RESULT_BYTES: Final = 4 << 20
-_MAX_MEMORY_BYTES: Final = 2_000_000_000
+_MAX_CHILD_RESULT_BYTES: Final = 4 << 20
+_MAX_CHILD_MEMORY_BYTES: Final = 2_000_000_000
 """The child needs its own limit: the service's limit does not cover it, and a file may be a symlink to /dev/zero."""
 _ERROR_TYPES: Final[dict[str, type[FleetFedError]]] = {"config": ConfigError, "not_reached": NotReachedError}
 
@@ -45,7 +45,7 @@ def as_owner(directory: Path, work: Callable[[], Any], *, seconds: float = 20.0,
     if not child:
         if limit_memory:
             with suppress(ValueError, OSError):
-                resource.setrlimit(resource.RLIMIT_DATA, (_MAX_MEMORY_BYTES, _MAX_MEMORY_BYTES))
+                resource.setrlimit(resource.RLIMIT_DATA, (_MAX_CHILD_MEMORY_BYTES, _MAX_CHILD_MEMORY_BYTES))
         _run_child(owner, work, writer)
     os.close(writer)
     try:
@@ -105,7 +105,7 @@ def _receive(reader: int, seconds: float) -> bytes:
     """Return what the child writes, or empty bytes after a timeout or if the output is too long."""
     deadline = time.monotonic() + seconds
     data = b""
-    while len(data) <= _MAX_RESULT_BYTES:
+    while len(data) <= _MAX_CHILD_RESULT_BYTES:
         remaining = max(0.0, deadline - time.monotonic())
         readable, _, _ = select.select([reader], [], [], min(3600.0, remaining))
         if not readable:

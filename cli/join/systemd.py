@@ -34,10 +34,10 @@ _RUNTIME_UNIT_DIRECTORY: Final = Path("/run/systemd/system")
 """Units here are erased by a reboot. The `boot` module explains why that is intended."""
 _STARTED_MARKER_DIRECTORY: Final = Path("/run/fleetfed-started")
 _PERMANENT_UNIT_DIRECTORY: Final = Path("/etc/systemd/system")
-_SETTLE_SECONDS: Final = 10.0
+_RETAINED_MESSAGES_WAIT_SECONDS: Final = 10.0
 """A connected service may wait this long for the fleet's retained messages."""
 _MIN_CONNECTED_SECONDS: Final = 3.0
-"""A connection must last this long: a broker accepts an unlisted member, but disconnects it once it publishes."""
+"""A connection must last this long: a broker accepts an unlisted member, but only until the member publishes."""
 _WRITE_TEST_BYTES: Final = 1 << 18
 
 
@@ -264,7 +264,7 @@ def wait(service: LocalService, seconds: float) -> Outcome:
             # The device could not write its status file, so use the text that it sent to systemd.
             problem = console.printable(status_text)
         if health.WAITING_MESSAGE in problem:
-            # A waiting service tells systemd that it is ready but does no work, so report it like one that exited.
+            # A waiting service tells systemd that it is ready but does no work, so treat it as having exited.
             return Outcome({Check.PROCESS: problem})
         # A service tells systemd that it is ready once it is connected.
         is_connected = unit["ActiveState"] == "active" and status_text != "not connected"
@@ -276,7 +276,7 @@ def wait(service: LocalService, seconds: float) -> Outcome:
         checks: dict[str, str] = {Check.PROCESS: "", Check.CONNECTION: "", Check.HEALTH: problem}
         if service.name == "device" and is_connected:
             checks[Check.SENSOR_BROKER] = service.sensor_broker_problem()
-        required_seconds = _SETTLE_SECONDS if any(checks.values()) else _MIN_CONNECTED_SECONDS
+        required_seconds = _RETAINED_MESSAGES_WAIT_SECONDS if any(checks.values()) else _MIN_CONNECTED_SECONDS
         if now >= min(deadline, connected_since + required_seconds):
             if is_connected:
                 return Outcome(checks)

@@ -12,10 +12,10 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, SharedByTasks
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel, read_model
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.step import MAX_STEPS
+from fleetfed.shared.model.step import MAX_COUNTED_VERSION_STEPS
 from fleetfed.shared.wire.blobs import publishable_card
 
-_POLL_INTERVAL_SECONDS: Final = 0.5
+_CAUGHT_UP_POLL_INTERVAL_SECONDS: Final = 0.5
 
 
 class CatchUpOverrides(NamedTuple):
@@ -79,7 +79,7 @@ class CatchUpOnce(Runtime):
             if self._model is None and latest is not None and coordinator.context.verifier.policy.largest_step:
                 # Devices limit the model's change per version. Skip version numbers, so that they accept the change
                 # that undoes all lost versions.
-                version += min(max(version - latest.version - 1, 0), MAX_STEPS)
+                version += min(max(version - latest.version - 1, 0), MAX_COUNTED_VERSION_STEPS)
             await coordinator.adoption.pause()
             self.catch_up.report.append(await coordinator.adoption.adopt(source, version=version))
         return tasks if coordinator.context.task else [*tasks, self._stop_when_done()]
@@ -100,7 +100,7 @@ class CatchUpOnce(Runtime):
                 # A gateway's messages arrive one at a time, so wait for two quiet polls in a row.
                 quiet_polls = 0
                 while quiet_polls < 2:
-                    await asyncio.sleep(_POLL_INTERVAL_SECONDS)
+                    await asyncio.sleep(_CAUGHT_UP_POLL_INTERVAL_SECONDS)
                     quiet_polls = (
                         quiet_polls + 1 if all(runtime._is_quiet() for runtime in self.every_task.values()) else 0
                     )

@@ -39,8 +39,8 @@ _LOCK_POLL_INTERVAL_SECONDS: Final = 0.5
 """Both the standby and the active coordinator check the lock at this interval."""
 _FREE_POLLS_BEFORE_TAKEOVER: Final = 4
 """Consecutive checks that must find the lock free. Meanwhile, a coordinator that lost its lock notices and exits."""
-_PROBE_RETRY_SECONDS: Final = 2.0
-_PROBE_INTERVAL_SECONDS: Final = 10.0
+_READINESS_PROBE_RETRY_SECONDS: Final = 2.0
+_READINESS_PROBE_INTERVAL_SECONDS: Final = 10.0
 """A readiness check that takes longer than this counts as failed while it is still running."""
 
 
@@ -68,12 +68,14 @@ class Standby(Service):
     async def _probe(self) -> None:
         while True:
             check = asyncio.ensure_future(asyncio.to_thread(self._find_problem))
-            if not (await asyncio.wait([check], timeout=_PROBE_INTERVAL_SECONDS))[0]:
+            if not (await asyncio.wait([check], timeout=_READINESS_PROBE_INTERVAL_SECONDS))[0]:
                 self._probe_problem = (
                     self._probe_problem or "the database, the object store or the broker does not answer"
                 )
             self._probe_problem = await check
-            await asyncio.sleep(_PROBE_RETRY_SECONDS if self._probe_problem else _PROBE_INTERVAL_SECONDS)
+            await asyncio.sleep(
+                _READINESS_PROBE_RETRY_SECONDS if self._probe_problem else _READINESS_PROBE_INTERVAL_SECONDS
+            )
 
     def _find_problem(self) -> str:
         try:

@@ -40,7 +40,7 @@ _MAX_EXECUTOR_STARTS_PER_ROUND: Final = 3
 """After this many executors have failed, the coordinator computes the round's remaining tasks itself."""
 _BASE_TASK_TIMEOUT_SECONDS: Final = 30.0
 """A task counts as lost after this time plus ten times the round's estimated work."""
-_RESULT_GAP_SECONDS: Final = 0.005
+_PAUSE_BETWEEN_RESULTS_SECONDS: Final = 0.005
 """This pause between two results leaves the event loop free for commands."""
 _DASK_CONNECT_TIMEOUT_SECONDS: Final = 5.0
 
@@ -119,7 +119,7 @@ class Workers:
         else:
             # Storing a result blocks the event loop. The gap keeps a command from waiting behind many results.
             async with self._result_lock:
-                await asyncio.sleep(_RESULT_GAP_SECONDS)
+                await asyncio.sleep(_PAUSE_BETWEEN_RESULTS_SECONDS)
         result, cpu_seconds = outcome
         add_processor_time(cpu_seconds)
         self._check_open()

@@ -63,7 +63,12 @@ from fleetfed.shared.node.presence import OwnPresence
 from fleetfed.shared.node.unknown_fields import CARD_SOURCE
 from fleetfed.shared.system.fatal import disk_remedy
 from fleetfed.shared.system.logs import make_thread
-from fleetfed.shared.system.on_demand import DEFAULT_WAIT_SECONDS, POLL_SECONDS, IdleWatch, Workload
+from fleetfed.shared.system.on_demand import (
+    DEFAULT_WAIT_FOR_SERVICES_SECONDS,
+    EXIT_CHECK_INTERVAL_SECONDS,
+    IdleWatch,
+    Workload,
+)
 from fleetfed.shared.system.systemd import Notifier
 from fleetfed.shared.trust.expiry import is_limited
 from fleetfed.shared.trust.identity import Identity
@@ -254,7 +259,7 @@ class DeviceRuntime:
         self._stopping = True
         self._queue.put(None)
 
-    def run(self, *, once: bool = False, wait: float = DEFAULT_WAIT_SECONDS) -> None:
+    def run(self, *, once: bool = False, wait: float = DEFAULT_WAIT_FOR_SERVICES_SECONDS) -> None:
         """Run until `request_stop`.
 
         Args:
@@ -393,7 +398,7 @@ class DeviceRuntime:
         if self._systemd.interval is not None:
             wait = min(wait, self._systemd.interval)
         if self._idle_watch is not None:
-            wait = min(wait, POLL_SECONDS)
+            wait = min(wait, EXIT_CHECK_INTERVAL_SECONDS)
         try:
             return self._queue.get(timeout=wait)
         except queue.Empty:

@@ -9,7 +9,7 @@ from fleetfed.device.config import DeviceConfig
 from fleetfed.shared.errors import UnreadableStateError
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.node.waiting import Uplink, WaitingService
-from fleetfed.shared.system.on_demand import POLL_SECONDS
+from fleetfed.shared.system.on_demand import EXIT_CHECK_INTERVAL_SECONDS
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
@@ -31,7 +31,7 @@ def wait_until_changed(
         while not running.done():
             if stopping.is_set():
                 service.stop()
-            await asyncio.wait([running], timeout=POLL_SECONDS)
+            await asyncio.wait([running], timeout=EXIT_CHECK_INTERVAL_SECONDS)
         await running
 
     asyncio.run(wait())

@@ -25,12 +25,12 @@ from fleetfed.shared.system import health
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Manifest, PatchRef, Release
 
-_PATCH_SCALE: Final = 1e-4
-_MAX_VALUES_PER_TENSOR: Final = 1024
+_PATCH_QUANTIZATION_STEP: Final = 1e-4
+_MAX_PATCH_VALUES_PER_TENSOR: Final = 1024
 """A larger tensor is patched with a sketch."""
 _RELEASE_TIMEOUT_SECONDS: Final = 300.0
 """The timeout is long, because the check of a release runs the real model on up to a hundred examples."""
-_ACCEPT_ALL_TOLERANCE: Final = 100.0
+_ACCEPT_ALL_RELEASE_TOLERANCE: Final = 100.0
 """Every version must pass, because a custom trainer may score the same file differently each time."""
 
 
@@ -44,8 +44,8 @@ def try_patching(subject: Subject) -> None:
     tensors = []
     for index, slot in enumerate(card.tensors):
         # A moving variance must not become negative.
-        scale = np.float32(0 if index in card.statistics else _PATCH_SCALE)
-        values = np.arange(min(slot.size, _MAX_VALUES_PER_TENSOR), dtype=np.int16) % 7 - 3
+        scale = np.float32(0 if index in card.statistics else _PATCH_QUANTIZATION_STEP)
+        values = np.arange(min(slot.size, _MAX_PATCH_VALUES_PER_TENSOR), dtype=np.int16) % 7 - 3
         tensors.append((scale, values))
     patch, target = assemble_patch(subject.file.read_bytes(), card.table, tensors)
     with scripted_fleet(subject, SyntheticTrainer()) as fleet:
@@ -82,7 +82,7 @@ def try_serving(subject: Subject, trainer: AnyTrainer) -> None:
     # The owner's command could restart an application, so it is replaced by a command that does nothing.
     command = shlex.join([sys.executable, "-S", "-c", "pass"]) if config.release.on_model else ""
     # There is no group, because no other account may enter the temporary directory.
-    release = ReleaseConfig(on_model=command, tolerance=_ACCEPT_ALL_TOLERANCE)
+    release = ReleaseConfig(on_model=command, tolerance=_ACCEPT_ALL_RELEASE_TOLERANCE)
     personal = replace(config.personal, batches=1) if config.personal else None
     with scripted_fleet(subject, trainer, release=release, personal=personal, trainer=config.trainer) as fleet:
         directory = fleet.store.directory / "release"

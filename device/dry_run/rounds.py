@@ -30,7 +30,7 @@ from fleetfed.shared.wire.results import Results, RoundResult, short_id
 
 _ROUND_DURATION_MS: Final = 3_600_000
 _SKETCH_SLOTS: Final = 64
-_MIN_COSINE_SIMILARITY: Final = 0.8
+_MIN_QUANTIZED_COSINE_SIMILARITY: Final = 0.8
 """The required similarity between a delta and its quantized update. Rounding alone keeps it above 0.95."""
 _MIN_VALUES_FOR_NOISE_CHECK: Final = 16
 """With at least this many values, the noise is certain to have a larger norm than the update."""
@@ -157,7 +157,9 @@ def _unmask(
 def _check_values(values: Values, scheme: Scheme, card: ModelCard) -> None:
     expected = scheme.sketch(synthetic_delta(card))
     actual = values.astype(np.float32)
-    if not np.dot(actual, expected) > _MIN_COSINE_SIMILARITY * np.linalg.norm(actual) * np.linalg.norm(expected):
+    if not np.dot(actual, expected) > _MIN_QUANTIZED_COSINE_SIMILARITY * np.linalg.norm(actual) * np.linalg.norm(
+        expected
+    ):
         raise JobFailedError("an opened update differs from the result of its training")
 
 

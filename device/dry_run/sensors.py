@@ -31,9 +31,9 @@ from fleetfed.shared.data.sensor_config import ChannelSource, SensorBroker, Sens
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.series import DEFAULT_ANOMALY_MARGIN_FACTOR, MIN_NORMAL_WINDOWS, Channel, Series
 
-_PERIOD_SECONDS: Final = 600.0
+_READING_PERIOD_SECONDS: Final = 600.0
 """This replaces the model's period, so that the readings stay valid however slowly the process starts."""
-_DEFAULT_CHANNEL: Final = Channel(name="value", range=(0.0, 1.0), max_gap=_PERIOD_SECONDS)
+_DEFAULT_CHANNEL: Final = Channel(name="value", range=(0.0, 1.0), max_gap=_READING_PERIOD_SECONDS)
 _ROWS_PER_MESSAGE: Final = 20
 
 
@@ -49,9 +49,13 @@ class SensorDryRun:
     """
 
     def __init__(self, real_sensors: SensorConfig, card: ModelCard | None, directory: Path) -> None:
-        series = card.series if card and card.series else Series(period=_PERIOD_SECONDS, channels=(_DEFAULT_CHANNEL,))
-        channels = tuple(replace(channel, max_gap=3 * _PERIOD_SECONDS) for channel in series.channels)
-        self._series = replace(series, period=_PERIOD_SECONDS, channels=channels)
+        series = (
+            card.series
+            if card and card.series
+            else Series(period=_READING_PERIOD_SECONDS, channels=(_DEFAULT_CHANNEL,))
+        )
+        channels = tuple(replace(channel, max_gap=3 * _READING_PERIOD_SECONDS) for channel in series.channels)
+        self._series = replace(series, period=_READING_PERIOD_SECONDS, channels=channels)
         self._card = replace(card, series=self._series) if card and card.series else None
         window = self._card.input_shape[0] if self._card else 1
         self._faulty_rows = window + 2
@@ -127,8 +131,8 @@ class SensorDryRun:
         faulty += rng.choice([-0.45, 0.45], faulty.shape)
         low, high = np.array([channel.range for channel in self._series.channels]).T
         values = low + shares * (high - low)
-        last = time.time() // _PERIOD_SECONDS * _PERIOD_SECONDS
-        times = [round(last - age * _PERIOD_SECONDS) for age in reversed(range(self._rows))]
+        last = time.time() // _READING_PERIOD_SECONDS * _READING_PERIOD_SECONDS
+        times = [round(last - age * _READING_PERIOD_SECONDS) for age in reversed(range(self._rows))]
         for number, start in enumerate(range(0, self._rows, _ROWS_PER_MESSAGE)):
             part = slice(start, start + _ROWS_PER_MESSAGE)
             encode = _as_lines if number % 2 else _as_json

@@ -52,7 +52,7 @@ from fleetfed.shared.wire.enrollment import (
 from fleetfed.shared.wire.envelope import digest
 
 PENDING_REQUEST_FILE: Final = "request.bin"
-_MAX_EXPIRY_MS: Final = 1 << 47
+_MAX_CERTIFICATE_EXPIRY_UNIX_MS: Final = 1 << 47
 """A day in the year 6429. With much later dates, the device's clock would overflow."""
 URL_PATH_BY_PURPOSE: Final = {Purpose.ENROLL: "/v1/enroll", Purpose.RENEW: "/v1/renew"}
 
@@ -316,7 +316,7 @@ def _checked_certificate(answer: EnrollAnswer, signer: bytes, own_key: bytes) ->
         raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the certificate does not match the request")
     if not admission.is_admitted(admission.claimed_by(certificate), certificate.fleet, answer.authority):
         raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the authority did not admit this certificate")
-    if not certificate.not_before < certificate.not_after < _MAX_EXPIRY_MS:
+    if not certificate.not_before < certificate.not_after < _MAX_CERTIFICATE_EXPIRY_UNIX_MS:
         raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the certificate has impossible dates")
     return certificate
 

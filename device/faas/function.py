@@ -17,7 +17,7 @@ from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.purposes.evaluate import evaluate_model
 from fleetfed.device.training.faas_messages import (
     CONTENT_TYPE,
-    MAX_TEXT_CHARS,
+    MAX_REPLY_TEXT_CHARS,
     SECRET_HEADER,
     Action,
     Call,
@@ -119,7 +119,7 @@ class TrainingFunction:
             _log.warning("%s: %s", call.device, error)
             problem = error.problem if isinstance(error, DataError) else DataProblem.UNREADABLE
             reply = Reply(figures=Figures(), problem=problem, text=str(error))
-        return int(HTTPStatus.OK), CONTENT_TYPE, codec.encode(replace(reply, text=reply.text[:MAX_TEXT_CHARS]))
+        return int(HTTPStatus.OK), CONTENT_TYPE, codec.encode(replace(reply, text=reply.text[:MAX_REPLY_TEXT_CHARS]))
 
     def _reply(self, call: Call, card: ModelCard, directory: Path, *, until: float) -> Reply:
         path, labels = (

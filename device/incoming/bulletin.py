@@ -8,7 +8,7 @@ from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.bulletin import BULLETIN_TOPICS, TOPIC_BY_KIND, Bulletin, Entry, MessageCache, tag_of
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 
-MAX_FETCHED_TOPICS: Final = 3
+MAX_TOPICS_FETCHED_AT_ONCE: Final = 3
 """A device's other subscriptions and a download leave this many of `limits.MAX_SUBSCRIPTIONS` free."""
 RESUBSCRIBE_AFTER_MS: Final = 60_000
 """A subscription that has delivered nothing for this long is repeated, because the broker may have rejected it."""
@@ -98,7 +98,7 @@ class BulletinReader:
     def _fetch_missing(self, now: Milliseconds) -> None:
         unanswered = [topic for topic in self._fetchable if topic in self._unanswered]
         missing = [self._topic(entry) for entry in self._latest.entries if not self.cache.has(entry)]
-        needed_topics = list(dict.fromkeys(unanswered + missing))[:MAX_FETCHED_TOPICS]
+        needed_topics = list(dict.fromkeys(unanswered + missing))[:MAX_TOPICS_FETCHED_AT_ONCE]
         finished_topics = [topic for topic in self._subscribed if topic not in needed_topics]
         if finished_topics:
             self._session.unsubscribe(*finished_topics)

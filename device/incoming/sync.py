@@ -330,7 +330,7 @@ class ModelSync:
         return True
 
     def _install(self, manifest: Manifest) -> None:
-        """Apply the patches, and make the result the latest model on disk; the one before it is kept.
+        """Apply the patches, and make the result the latest model on disk; the previous model is kept.
 
         Raises:
             RemoteProtocolError: an object cannot be used, or the policy forbids the step.

@@ -19,7 +19,7 @@ _DISK_PROBLEM_LABEL: Final = "disk_unwritable"
 """Label in the last presence of a device that stopped because its disk is full or broken."""
 _UPDATES_TO_FORGET_FAILURE: Final = 10
 """After this many successful updates, the presence no longer names the last failure of the training process."""
-_TIMING_NOISE_MS: Final = 1000
+_TRAINING_TIME_JITTER_MS: Final = 1000
 """Training time varies by this much on a busy device, so a smaller change does not trigger a new presence."""
 _STATE_BY_STOP_AS: Final = {StopAs.SLEEPING: MemberState.SLEEPING, StopAs.DISCONNECTED: MemberState.DISCONNECTED}
 
@@ -91,7 +91,7 @@ class Announcer:
     def report_speed(self, work_time: Milliseconds) -> None:
         """Announce the training time if it has changed by more than 25% and by more than one second."""
         before = self._presence.work_time
-        if abs(work_time - before) > (max(before / 4, _TIMING_NOISE_MS) if before and work_time else 0):
+        if abs(work_time - before) > (max(before / 4, _TRAINING_TIME_JITTER_MS) if before and work_time else 0):
             self._presence.work_time = work_time
             self.announce_changes()
 
@@ -118,7 +118,7 @@ class Announcer:
     def goodbye(self, stop_as: StopAs) -> bytes:
         """Return the last presence of a device that shuts down cleanly."""
         self.report_crash_loop("")
-        # A device that could not take part keeps reporting that. Rounds would wait for it if it were sleeping.
+        # A device that could not take part keeps reporting that. If it reported sleeping, rounds would wait.
         if self._presence.content().problem:
             return self._presence.ready()
         return self._presence.for_state(_STATE_BY_STOP_AS[stop_as])

@@ -57,7 +57,7 @@ class Uploader:
         self._asked = False
         self._waiting_chunks = deque(split(message_id, message, chunk=self._chunk_bytes)[start // self._chunk_bytes :])
         self._progress = Progress(len(message), done=min(start, len(message)), now=self._clock())
-        if self._may_be_slow and len(message) > limits.MAX_SHORT_MESSAGE_BYTES:
+        if self._may_be_slow and len(message) > limits.MAX_QUICK_TRANSFER_MESSAGE_BYTES:
             # Report progress now, because a later report would be queued behind the chunks.
             self._on_progress(self._progress)
         self._fill_window()

@@ -2,7 +2,7 @@
 
 Examples reach the fleet through the body of an update, which is masked and charged to the privacy ledger. Any other
 field that depends on the examples bypasses both protections. docs/reference/privacy.md explains the list, and a test
-fails if a field is missing from it.
+fails if a field is missing from the list.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.modes.interface import PrivacyRules, QuantizedUpdate
-from fleetfed.device.storage.ledger import MAX_SIGNERS, NO_SPENDING, PrivacySpending
+from fleetfed.device.storage.ledger import MAX_TRACKED_COORDINATOR_KEYS, NO_SPENDING, PrivacySpending
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.meta import private_meta
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -116,7 +116,7 @@ class DifferentialPrivacy(PrivacyRules):
         """Return the spending after this plan, which is debited once."""
         if plan_hash == spending.last_plan:
             return spending
-        latest = sorted(spending.rounds.items(), key=lambda item: item[1])[1 - MAX_SIGNERS :]
+        latest = sorted(spending.rounds.items(), key=lambda item: item[1])[1 - MAX_TRACKED_COORDINATOR_KEYS :]
         return PrivacySpending(
             participations=spending.participations + 1,
             rounds={**dict(latest), signer.hex(): self._plan.round},

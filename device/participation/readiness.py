@@ -34,7 +34,7 @@ from fleetfed.shared.system.logs import make_thread
 _log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_SECONDS: Final = 30.0
-_FIRST_LOAD_SAMPLE_SECONDS: Final = 0.5
+_FIRST_CPU_LOAD_SAMPLE_SECONDS: Final = 0.5
 _COMMAND_TIMEOUT_SECONDS: Final = 10.0
 _DEFAULT_ROUTE_HEX: Final = "00000000"
 _NO_FINGERPRINTS: Final[Fingerprints] = np.empty(0, dtype=np.uint32)
@@ -114,7 +114,7 @@ class Hardware:
         """
         if self._last_cpu_times is None:
             self._last_cpu_times = self._processor_time()
-            time.sleep(_FIRST_LOAD_SAMPLE_SECONDS)
+            time.sleep(_FIRST_CPU_LOAD_SAMPLE_SECONDS)
         previous = self._last_cpu_times
         self._last_cpu_times = self._processor_time()
         busy, total, this_process = (new - old for new, old in zip(self._last_cpu_times, previous, strict=True))

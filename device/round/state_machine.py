@@ -16,8 +16,8 @@ Rules (`docs/reference/protocol.md`, "Device"):
    end, the device asks for the receipt after every connect, whenever the gateway announces itself, and with back-off.
    It resends the same bytes if the gateway lacks them.
 2. A plan waits for its model, which may be the latest one or the one before it. A plan that newer trust metadata may
-   allow waits for that metadata, until the link has been idle for `TRUST_WAIT_MS`. A plan that compares its model with
-   the release also waits for the release's file.
+   allow waits for that metadata, until the link has been idle for `TRUST_METADATA_WAIT_MS`. A plan that compares its
+   model with the release also waits for the release's file.
 3. A later plan, the end of the round, its close at the gateway, or the plan's deadline stops training; the device then
    does not answer the plan.
 4. A rejection is final, except for `RejectReason.OVERLOADED`, which asks the device to try later. Until an update's
@@ -87,7 +87,7 @@ from fleetfed.shared.wire.messages import NO_MESSAGE_ID, DeclineReason, Outcome,
 from fleetfed.shared.wire.results import KEPT_ROUNDS, Results, short_id
 from fleetfed.shared.wire.selection import is_selected
 
-TRUST_WAIT_MS: Final = 30_000
+TRUST_METADATA_WAIT_MS: Final = 30_000
 """How long a plan waits for trust metadata. The broker sends the plan and the metadata on every connect, so this is
 long enough. A longer wait would hold up the round if the device then declines."""
 TOO_SLOW_MESSAGE: Final = "the round ended before the training finished"
@@ -214,7 +214,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 self._online = False
                 return []
             case LinkBusy():
-                self._trust_deadline = now + TRUST_WAIT_MS
+                self._trust_deadline = now + TRUST_METADATA_WAIT_MS
                 return []
             case NodeReady(retained):
                 # Ignore the retained copy: it arrives after each connect, when the device has just sent everything. A
@@ -270,7 +270,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             ]
         instructions = self._end_current_plan(now)
         self._plan = signed
-        self._trust_deadline = now + TRUST_WAIT_MS
+        self._trust_deadline = now + TRUST_METADATA_WAIT_MS
         return instructions + self._consider_plan(signed, verdict, now)
 
     @property
@@ -471,7 +471,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return requests
         self._resend_at = now + FIRST_RESEND_INTERVAL_MS
         self._resend_interval_ms = FIRST_RESEND_INTERVAL_MS
-        send_in_full = first or answer.size <= limits.MAX_SHORT_MESSAGE_BYTES
+        send_in_full = first or answer.size <= limits.MAX_QUICK_TRANSFER_MESSAGE_BYTES
         return [*requests, SendAnswer(answer) if send_in_full else AskForReceipt(answer)]
 
     def _schedule_resend(self, now: Milliseconds) -> None:
@@ -582,7 +582,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     def _record_results(self) -> list[Instruction]:
         """Record which accepted updates are counted, as far as that has become known.
 
-        The gateway publishes a round's results before the next plan, so they are nearly always known before it.
+        The gateway publishes a round's results before the next plan, so the results nearly always arrive first.
         """
         instructions: list[Instruction] = []
         for answer in self.answers:

@@ -17,7 +17,7 @@ from fleetfed.shared.model.series import Series
 
 MAX_BURST_READINGS: Final = 100_000
 """The burst size of a channel's rate limit. It lets a sensor deliver this many periods of history at once."""
-_MIN_REFILL_PER_SECOND: Final = 0.01
+_MIN_REFILL_READINGS_PER_SECOND: Final = 0.01
 """The rate limit's minimum refill rate. With a long period, the same period is charged again after every write."""
 _MAX_RESULT_DELAY_SECONDS: Final = 10.0
 
@@ -91,7 +91,7 @@ class Buffer:
         return is_new
 
     def _spend_allowance(self, now: float) -> None:
-        refill = max(now - self._refilled_at, 0) * max(2 / self._demand.period, _MIN_REFILL_PER_SECOND)
+        refill = max(now - self._refilled_at, 0) * max(2 / self._demand.period, _MIN_REFILL_READINGS_PER_SECOND)
         self._allowance = min(self._allowance + refill, MAX_BURST_READINGS)
         self._refilled_at = now
         if self._allowance < 1:

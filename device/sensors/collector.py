@@ -20,7 +20,7 @@ from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, LABELS_CHANNEL, 
 from fleetfed.shared.data.readings.recording import Recording, Stretch
 from fleetfed.shared.data.readings.store import Changes, ReadingStore
 from fleetfed.shared.data.readings.windows import Grid, join_days
-from fleetfed.shared.data.sensor_config import MAX_MACHINES, SensorConfig
+from fleetfed.shared.data.sensor_config import MAX_MACHINES_PER_DEVICE, SensorConfig
 from fleetfed.shared.errors import CorruptStateError, StorageError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Series
@@ -28,7 +28,7 @@ from fleetfed.shared.mqtt.message import Message
 
 _log = logging.getLogger(__name__)
 
-MAX_LABELS_PER_MACHINE: Final = 2000
+MAX_RECENT_LABELS_PER_MACHINE: Final = 2000
 """Limits the labels within the retention period of ordinary readings."""
 _MAX_STORED_LABELS_PER_MACHINE: Final = 10_000
 """Limits all stored labels, including those that outlast the retention period."""
@@ -37,7 +37,7 @@ _FIRST_SAVE_INTERVAL_SECONDS: Final = 2.0
 _MAX_SAVE_INTERVAL_SECONDS: Final = 600.0
 """The interval starts short, so that a new device can train soon. It grows to this limit to reduce flash wear."""
 _SAVE_INTERVAL_GROWTH_FACTOR: Final = 1.25
-_EXPIRY_INTERVAL_SECONDS: Final = 3600.0
+_EXPIRY_SWEEP_INTERVAL_SECONDS: Final = 3600.0
 _SAVE_RETRY_SECONDS: Final = 60.0
 
 
@@ -49,7 +49,7 @@ class Machine:
         monitor: computes the machine's results.
         buffers: the machine's readings, by channel.
         days: the machine's readings on earlier days, for a forecaster.
-        labels: the number of labels that count toward `MAX_LABELS_PER_MACHINE`.
+        labels: the number of labels that count toward `MAX_RECENT_LABELS_PER_MACHINE`.
         unsaved: the labels and alarms that are not stored yet.
     """
 
@@ -103,7 +103,7 @@ class Collector:
         self.write_problem = ""
         self._unremoved: set[str] = set()
         self._unrelayed: set[str] = set()
-        self.erased: deque[int] = deque(maxlen=2 * MAX_MACHINES)
+        self.erased: deque[int] = deque(maxlen=2 * MAX_MACHINES_PER_DEVICE)
         self._unsaved_count = 0
         self._saved_at = now
         self._save_interval = _FIRST_SAVE_INTERVAL_SECONDS
@@ -170,7 +170,7 @@ class Collector:
 
     def _add_reading(self, reading: Reading, now: float) -> None:
         if reading.machine not in self.machines:
-            if len(self.machines) >= MAX_MACHINES:
+            if len(self.machines) >= MAX_MACHINES_PER_DEVICE:
                 raise SkippedError(Cause.TOO_MANY_MACHINES)
             self._add_machine(reading.machine)
         machine = self.machines[reading.machine]
@@ -193,7 +193,7 @@ class Collector:
             self._unrelayed.discard(name)
         if self._relay is not None and not self._relay.send(name, label):
             self.skipped[LABELS_CHANNEL, Cause.NOT_STORED] += 1
-            if label is None and (name in self.machines or len(self._unrelayed) < MAX_MACHINES):
+            if label is None and (name in self.machines or len(self._unrelayed) < MAX_MACHINES_PER_DEVICE):
                 self._unrelayed.add(name)
 
     def _take_relayed(self, now: float) -> None:
@@ -213,7 +213,7 @@ class Collector:
         machine = self.machines.get(name)
         if machine is None:
             raise SkippedError(Cause.BAD_MACHINE)
-        if machine.labels >= MAX_LABELS_PER_MACHINE:
+        if machine.labels >= MAX_RECENT_LABELS_PER_MACHINE:
             raise SkippedError(Cause.FLOOD)
         _log.info("machine %r: %.0f s are labeled %r", name, label.before - label.since, label.label)
         if self.classes and label.find_class(self.classes) is None:
@@ -233,7 +233,7 @@ class Collector:
             was_stored = self._store.remove(name)
         except StorageError as error:
             _log.error("machine %r is not erased. If the device restarts, send `forget` again: %s", name, error)
-            if name in self.machines or len(self._unremoved) < MAX_MACHINES:
+            if name in self.machines or len(self._unremoved) < MAX_MACHINES_PER_DEVICE:
                 self._unremoved.add(name)
             if isinstance(error, CorruptStateError):
                 raise
@@ -266,7 +266,7 @@ class Collector:
         has_jumped = self._clock.jumps != previous_clock.jumps
         if has_jumped and any(self._clock.jumps):
             _log.warning("the clock has jumped, or the device was off. Readings expire by the new time in an hour")
-        if has_jumped or abs(now - self._expired_at) >= _EXPIRY_INTERVAL_SECONDS:
+        if has_jumped or abs(now - self._expired_at) >= _EXPIRY_SWEEP_INTERVAL_SECONDS:
             self._expired_at = now
             if self.save(now):
                 self._expire_readings(now)
@@ -333,6 +333,7 @@ class Collector:
             else:
                 recent = self._store.count_labels(name, now - self._config.keep_seconds)
                 room = min(
-                    MAX_LABELS_PER_MACHINE - recent, _MAX_STORED_LABELS_PER_MACHINE - self._store.count_labels(name)
+                    MAX_RECENT_LABELS_PER_MACHINE - recent,
+                    _MAX_STORED_LABELS_PER_MACHINE - self._store.count_labels(name),
                 )
-                self.machines[name].labels = MAX_LABELS_PER_MACHINE - room
+                self.machines[name].labels = MAX_RECENT_LABELS_PER_MACHINE - room

@@ -1,4 +1,4 @@
-"""Read a machine's readings at the same time on earlier days from the store. A week would not fit in memory."""
+"""Load from the store what a machine measured at this time on earlier days. A week would not fit in memory."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ class EarlierDays:
             self._rows = range(0)
 
     def rows_at(self, row: int, series: Series, buffers: Mapping[str, Buffer]) -> Array:
-        """Return the rows for one window, of shape (1, 6, channels). Raise `StorageError` as the store does."""
+        """Return the earlier days' values for the window that ends at ``row``, as `Grid.earlier_days` does.
+
+        The shape is (1, 6, channels). A `StorageError` from the store propagates.
+        """
         if row not in self._rows or series is not self._series:
             self._load(row, series, buffers)
         return self._block[None, row - self._rows.start]

@@ -14,7 +14,7 @@ from fleetfed.device.sensors.decoder import Decoder, Reading
 from fleetfed.device.sensors.link import SensorLink
 from fleetfed.device.sensors.probe import probe_broker
 from fleetfed.shared.data.readings.payloads import Cause, SkippedError, machine_of
-from fleetfed.shared.data.sensor_config import MAX_MACHINES, SensorConfig
+from fleetfed.shared.data.sensor_config import MAX_MACHINES_PER_DEVICE, SensorConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.mqtt.message import Message
@@ -94,7 +94,7 @@ class _ChannelListener:
         for reading in self._decoder.readings(message, now):
             self._counts[reading.channel] += 1
             latest = self._latest[reading.channel]
-            if reading.machine in latest or len(latest) < MAX_MACHINES:
+            if reading.machine in latest or len(latest) < MAX_MACHINES_PER_DEVICE:
                 latest[reading.machine] = reading, now - reading.time
         for key in self._decoder.skipped:
             self._examples.setdefault(key, message.payload[:_MAX_SHOWN_PAYLOAD_BYTES])

@@ -6,11 +6,11 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from fleetfed.shared.data.sensor_config import MAX_MACHINES
+from fleetfed.shared.data.sensor_config import MAX_MACHINES_PER_DEVICE
 
-_SENDER_CHANGE_SECONDS: Final = 3600.0
+_SENDER_CHANGE_SETTLE_SECONDS: Final = 3600.0
 """A sender that has been the only one for this long has replaced the previous one."""
-_MAX_TRACKED_MACHINES: Final = 4 * MAX_MACHINES
+_MAX_TRACKED_MACHINES: Final = 4 * MAX_MACHINES_PER_DEVICE
 _MAX_SENDER_FIELDS: Final = 32
 
 
@@ -27,7 +27,7 @@ class Senders:
     """The latest sender of one channel, for each machine. All times are Unix seconds.
 
     Attributes:
-        fields: the fields that last made a record ambiguous.
+        fields: the identifying fields whose values differed at the latest change of sender.
     """
 
     def __init__(self) -> None:
@@ -48,10 +48,10 @@ class Senders:
 
     def are_mixed(self, machine: str, now: float) -> bool:
         """Return whether the sender has changed recently."""
-        return machine in self._latest and abs(now - self._latest[machine].changed_at) < _SENDER_CHANGE_SECONDS
+        return machine in self._latest and abs(now - self._latest[machine].changed_at) < _SENDER_CHANGE_SETTLE_SECONDS
 
     def contradicts(self, machine: str, time: float, value: float) -> bool:
-        """Remember a reading, and return whether the previous one had another value for the same time."""
+        """Remember a reading, and return whether it differs from the first consecutive reading with this time."""
         latest = self._latest.get(machine, _LatestSender({}))
         if time != latest.time:
             latest.time = time

@@ -43,9 +43,9 @@ from fleetfed.shared.system import priority
 _log = logging.getLogger("fleetfed.device.sensors.service")
 
 _MAX_SLEEP_SECONDS: Final = 1.0
-_MAX_GRACE_SECONDS: Final = 2.0
+_MAX_LATE_READING_WAIT_SECONDS: Final = 2.0
 """A result waits at most this long for readings that are still in transit."""
-_IDLE_PERIOD_SECONDS: Final = 10.0
+_DEFAULT_RESULT_PERIOD_SECONDS: Final = 10.0
 """The time between results while no model specifies a period."""
 _MIN_STATUS_INTERVAL_SECONDS: Final = 10.0
 _HANG_TIMEOUT_SECONDS: Final = 300
@@ -122,8 +122,8 @@ class SensorService:
     def _step(self, now: float) -> float:
         """Do what is due, and return the time of the next results."""
         self._follow_models(now)
-        period = self._windows[0][0].period if self._windows else _IDLE_PERIOD_SECONDS
-        grace = min(period / 2, _MAX_GRACE_SECONDS)
+        period = self._windows[0][0].period if self._windows else _DEFAULT_RESULT_PERIOD_SECONDS
+        grace = min(period / 2, _MAX_LATE_READING_WAIT_SECONDS)
         row = math.floor((now - grace) / period)
         if row * period != self._last_time:
             self._last_time = row * period
@@ -174,7 +174,7 @@ class SensorService:
         if not self._windows:
             alarm = self._collector.machines[name].monitor.has_alarm
             return SensorResult(
-                time=iso_time(row * _IDLE_PERIOD_SECONDS), state=ResultState.LEARNING, version=0, alarm=alarm
+                time=iso_time(row * _DEFAULT_RESULT_PERIOD_SECONDS), state=ResultState.LEARNING, version=0, alarm=alarm
             )
         series, size = self._windows[0]
         window = self._collector.window(name, row, series, size, now)
@@ -286,7 +286,7 @@ def _read_training_windows(pipe: IO[bytes], service: SensorService, stop: thread
 
 
 def main() -> int:
-    """Serve the device until it ends, and return the exit code."""
+    """Serve the device's main process until that process ends, and return the exit code."""
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     signal.pthread_sigmask(signal.SIG_SETMASK, ())

@@ -14,8 +14,8 @@ from fleetfed.shared.model.series import MIN_NORMAL_WINDOWS
 Entry = Mapping[str, Any]
 
 ENTRY_KEYS: Final = ("anomaly", "machines")
-RENEWAL_SECONDS: Final = 7 * 86_400
-_RENEWAL_GROWTH_FACTOR: Final = 2
+CALIBRATION_RENEWAL_AGE_SECONDS: Final = 7 * 86_400
+_WINDOW_COUNT_GROWTH_FACTOR_TO_RENEW: Final = 2
 _MIN_EXAMPLES_FOR_FINAL_THRESHOLD: Final = 100
 """With this many held-out examples, a threshold is not recomputed until the next version. This does not apply to
 per-machine thresholds."""
@@ -33,7 +33,7 @@ def windows_to_renew(machine: Entry) -> int:
     needs_windows = "anomaly" in machine or "statistics" in machine
     if machine.get("is_inherited") or (needs_windows and not is_ready(machine)):
         return MIN_NORMAL_WINDOWS
-    return int(_RENEWAL_GROWTH_FACTOR * machine["windows"] + 1)
+    return int(_WINDOW_COUNT_GROWTH_FACTOR_TO_RENEW * machine["windows"] + 1)
 
 
 def is_provisional(about: Entry, margin: float) -> bool:
@@ -101,8 +101,8 @@ def _is_better_machine(old: Entry | None, new: Entry) -> bool:
         return not is_ready(old)
     if is_ready(old) and "anomaly" in old and old["anomaly"]["margin"] != new["anomaly"]["margin"]:
         return True
-    has_more = new["windows"] > _RENEWAL_GROWTH_FACTOR * old["windows"]
-    is_outdated = abs(new.get("time", 0) - old.get("time", 0)) >= RENEWAL_SECONDS
+    has_more = new["windows"] > _WINDOW_COUNT_GROWTH_FACTOR_TO_RENEW * old["windows"]
+    is_outdated = abs(new.get("time", 0) - old.get("time", 0)) >= CALIBRATION_RENEWAL_AGE_SECONDS
     is_repaired = not set(old.get("dead", ())) <= set(new.get("dead", ()))
     return bool(
         has_more or is_outdated or is_repaired or old.get("is_inherited") or new["last_label"] != old["last_label"]

@@ -87,7 +87,7 @@ class ReleasedVersion:
         return _read_supported_version(self.directory, "previous")
 
     def retained_versions(self) -> list[ReleasedVersion]:
-        """Return this version and those that applications used before it, the latest first; three at most."""
+        """Return this version and the ones that applications used earlier, the latest first; three at most."""
         return [
             released
             for released in (self, self.previous(), _read_supported_version(self.directory, "earlier"))

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fleetfed.device.training.anomaly import MIN_EXAMPLES, Anomaly, detect, statistics_in
+from fleetfed.device.training.anomaly import MIN_THRESHOLD_EXAMPLES, Anomaly, detect, statistics_in
 from fleetfed.shared.data.inputs import takes_raw_bytes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import detections
@@ -153,7 +153,7 @@ class LoadedModel:
             alternative = "" if self._scales_on_device else ", or pass `threshold`"
             raise ConfigError(
                 f"version {self.about['version']} has no anomaly threshold yet, because the device has fewer than "
-                f"{MIN_EXAMPLES} held-out examples. Add normal examples{alternative}"
+                f"{MIN_THRESHOLD_EXAMPLES} held-out examples. Add normal examples{alternative}"
             )
         return entry
 

@@ -49,7 +49,7 @@ from fleetfed.shared.wire.metric import Metric, worse_by
 _log = logging.getLogger(__name__)
 
 
-_MIN_STANDARD_ERRORS: Final = 3.0
+_STANDARD_ERRORS_WORSE_TO_HOLD_BACK: Final = 3.0
 """A version must be worse by this many standard errors to be held back. About one good version in a thousand is held
 back by chance."""
 _TRANSIENT_HOLDBACKS: Final = (HeldBack.UNUSABLE, HeldBack.CRASHES, HeldBack.NOT_STORED)
@@ -524,4 +524,4 @@ def is_far_worse(before: Scores, after: Scores, metric: Metric, *, tolerance: fl
     count = len(difference) + 2
     mean = difference.sum() / count
     spread = np.sqrt((np.square(difference).sum() + 2 * largest**2) / count)
-    return bool(mean * np.sqrt(count) > _MIN_STANDARD_ERRORS * spread)
+    return bool(mean * np.sqrt(count) > _STANDARD_ERRORS_WORSE_TO_HOLD_BACK * spread)

@@ -17,9 +17,9 @@ from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.wire.messages import Plan, Release
 from fleetfed.shared.wire.selection import release_for
 
-FIRST_RETRY_DELAY_MS = 10_000
+FIRST_RELEASE_RECHECK_DELAY_MS = 10_000
 """A holdback or a provisional anomaly threshold is checked again after this delay. It doubles each time."""
-MAX_RETRY_DELAY_MS: Final = 3_600_000
+MAX_RELEASE_RECHECK_DELAY_MS: Final = 3_600_000
 
 
 class ApplicationUpdater:
@@ -53,7 +53,7 @@ class ApplicationUpdater:
         self._scheduled: ReleaseChoice | None = None
         self._compared_release: Release | None = None
         self._retry_at = 0
-        self._retry_delay_ms = FIRST_RETRY_DELAY_MS
+        self._retry_delay_ms = FIRST_RELEASE_RECHECK_DELAY_MS
 
     def next_deadline(self) -> Milliseconds | None:
         """Return when to call `update` to repeat a release, in unix milliseconds; None for never."""
@@ -61,8 +61,8 @@ class ApplicationUpdater:
 
     def retry_soon(self, now: Milliseconds) -> None:
         """Reset the retry delay, because the device's data has changed."""
-        self._retry_at = min(self._retry_at, now + FIRST_RETRY_DELAY_MS)
-        self._retry_delay_ms = FIRST_RETRY_DELAY_MS
+        self._retry_at = min(self._retry_at, now + FIRST_RELEASE_RECHECK_DELAY_MS)
+        self._retry_delay_ms = FIRST_RELEASE_RECHECK_DELAY_MS
 
     def update(self, now: Milliseconds, *, reuse: bool) -> ModelInstalled | None:
         """Schedule the release of the right version, or fetch it first. Return an event if the fetch ends at once.
@@ -73,7 +73,7 @@ class ApplicationUpdater:
         """
         self._retry_at, self._retry_delay_ms = (
             now + self._retry_delay_ms,
-            min(2 * self._retry_delay_ms, MAX_RETRY_DELAY_MS),
+            min(2 * self._retry_delay_ms, MAX_RELEASE_RECHECK_DELAY_MS),
         )
         if not reuse:
             self._keep_received()
@@ -96,8 +96,8 @@ class ApplicationUpdater:
         if choice == self._scheduled and self._releases.is_settled:
             return None
         if choice != self._scheduled:
-            self._retry_at = now + FIRST_RETRY_DELAY_MS
-            self._retry_delay_ms = FIRST_RETRY_DELAY_MS
+            self._retry_at = now + FIRST_RELEASE_RECHECK_DELAY_MS
+            self._retry_delay_ms = FIRST_RELEASE_RECHECK_DELAY_MS
         self._scheduled = choice
         self._worker.when_idle(
             partial(self._releases.release, choice.model, choice.card, choice.path, decision=choice.release)

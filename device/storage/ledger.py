@@ -20,7 +20,7 @@ from fleetfed.shared.wire.envelope import KeyId
 from fleetfed.shared.wire.fields import Count
 
 _FORMAT_VERSION: Final = 1
-_MAX_ACCOUNTS: Final = 64
+_MAX_PRIVACY_ACCOUNTS: Final = 64
 _LEDGER_LOST_MESSAGE: Final = (
     "The device cannot take part in rounds without knowing its privacy spending. It needs a new identity: run "
     "`fleetfed revoke ID`, stop the device, delete its state directory, and run `fleetfed join INVITATION --replace` "
@@ -28,7 +28,7 @@ _LEDGER_LOST_MESSAGE: Final = (
 )
 
 
-MAX_SIGNERS: Final = 16
+MAX_TRACKED_COORDINATOR_KEYS: Final = 16
 """The ledger holds the last round for at most this many coordinator keys."""
 
 
@@ -45,7 +45,7 @@ class PrivacySpending:
     """
 
     participations: Count = 0
-    rounds: Annotated[dict[str, Count], Length(0, MAX_SIGNERS)] = field(default_factory=dict)
+    rounds: Annotated[dict[str, Count], Length(0, MAX_TRACKED_COORDINATOR_KEYS)] = field(default_factory=dict)
     last_plan: Annotated[bytes, Length(0, 32)] = b""
     most: Count = 0
     cost: Annotated[tuple[float, ...], Length(0, 5)] = ()
@@ -84,8 +84,8 @@ NO_SPENDING: Final = PrivacySpending()
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _LedgerFile:
     format: Annotated[int, Range(_FORMAT_VERSION, _FORMAT_VERSION)] = _FORMAT_VERSION
-    accounts: Annotated[dict[Annotated[str, Length(1, 100)], PrivacySpending], Length(0, _MAX_ACCOUNTS)] = field(
-        default_factory=dict
+    accounts: Annotated[dict[Annotated[str, Length(1, 100)], PrivacySpending], Length(0, _MAX_PRIVACY_ACCOUNTS)] = (
+        field(default_factory=dict)
     )
 
 
@@ -171,8 +171,10 @@ class Ledger:
             return after != before
 
     def _write(self, accounts: dict[str, PrivacySpending]) -> None:
-        if len(accounts) > _MAX_ACCOUNTS:
-            raise LocalProtocolError(f"{self._path}: the ledger cannot hold more than {_MAX_ACCOUNTS} fleets and tasks")
+        if len(accounts) > _MAX_PRIVACY_ACCOUNTS:
+            raise LocalProtocolError(
+                f"{self._path}: the ledger cannot hold more than {_MAX_PRIVACY_ACCOUNTS} fleets and tasks"
+            )
         write_atomic(
             self._path, add_checksum(codec.encode(_LedgerFile(accounts=accounts))), mode=0o600, disk=self._disk
         )

@@ -33,13 +33,13 @@ class AnswerOutcome(StrEnum):
     PENDING = "pending"
     """It is durable and has no receipt yet."""
     ACCEPTED = "accepted"
-    """The gateway has it on disk; `Answer.version` is the version that counts it."""
+    """The gateway has it on disk; `Answer.version` is the model version that includes the update."""
     REJECTED = "rejected"
     """The gateway rejected it."""
     UNANSWERED = "unanswered"
     """The round ended without a receipt."""
     VOID = "void"
-    """The gateway accepted it, but no version counts it."""
+    """The gateway accepted it, but no model version includes it."""
 
 
 class AnswerKind(StrEnum):
@@ -65,7 +65,7 @@ class Answer:
         reason: why the device declined, why the update was rejected or is not counted, or why its result will never be
             known; empty otherwise.
         signer: key of the coordinator that signed the plan; empty if it is not known.
-        version: the version that counts the update; 0 until that is known.
+        version: the model version that includes the update; 0 until that is known.
     """
 
     round: Positive

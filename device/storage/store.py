@@ -66,11 +66,11 @@ from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
 
 _log = logging.getLogger(__name__)
 
-_HEDGE_BYTES: Final = 32
-_MAX_KEPT_OUTCOMES: Final = 8
+_HEDGE_SECRET_BYTES: Final = 32
+_MAX_KEPT_ROUND_OUTCOMES: Final = 8
 _MAX_CHECKED_RELEASES: Final = 8
 """The record lists releases that passed the step bound, because a rollback may return to one of them."""
-_MAX_FLOOR_SIGNERS: Final = 16
+_MAX_KEYS_WITH_VERSION_FLOOR: Final = 16
 """For each coordinator key, the record holds the version to which that key raised the floor."""
 _FORMAT_VERSION: Final = 1
 _REPLACEABLE_ENTRIES: Final = ("cards", "parts", "answers", "messages", "optimizer.bin")
@@ -84,9 +84,9 @@ class _Record:
     floor: Count = 0
     models: Annotated[tuple[HeldModel, ...], Length(0, 2)] = ()
     release: HeldModel | None = None
-    outcomes: Annotated[tuple[Answer, ...], Length(0, _MAX_KEPT_OUTCOMES)] = ()
+    outcomes: Annotated[tuple[Answer, ...], Length(0, _MAX_KEPT_ROUND_OUTCOMES)] = ()
     spent: Count = 0
-    floors: Annotated[dict[str, Count], Length(0, _MAX_FLOOR_SIGNERS)] = field(default_factory=dict)
+    floors: Annotated[dict[str, Count], Length(0, _MAX_KEYS_WITH_VERSION_FLOOR)] = field(default_factory=dict)
     received: Count = field(default=0, metadata=codec.SPARSE)
     active: HeldModel | None = field(default=None, metadata=codec.SPARSE)
     checked: Annotated[tuple[HeldModel, ...], Length(0, _MAX_CHECKED_RELEASES)] = field(
@@ -191,7 +191,7 @@ class DeviceStore:
         self._lock.close()
 
     def durable_state(self) -> DurableState:
-        """Return the state from which the device's machine starts."""
+        """Return the initial state of the device's state machine."""
         latest = max(self._all_answers(), key=lambda a: a.round, default=None)
         return DurableState(
             models=self.models,
@@ -219,7 +219,9 @@ class DeviceStore:
             signer: key of the coordinator that signed it; `discard_untrusted` lowers the floor if this key loses trust.
         """
         if version > self._record.floor:
-            highest_floors = sorted(self._record.floors.items(), key=lambda item: item[1])[1 - _MAX_FLOOR_SIGNERS :]
+            highest_floors = sorted(self._record.floors.items(), key=lambda item: item[1])[
+                1 - _MAX_KEYS_WITH_VERSION_FLOOR :
+            ]
             floors = {**dict(highest_floors), signer.hex(): version} if signer else dict(highest_floors)
             self._write_record(replace(self._record, floor=version, floors=floors))
 
@@ -531,7 +533,7 @@ class DeviceStore:
         """Make the outcome of an answer durable."""
         others = tuple(a for a in self._record.outcomes if a.plan != answer.plan)
         outcomes = sorted((*others, answer), key=lambda a: a.round)
-        if len(outcomes) > _MAX_KEPT_OUTCOMES:
+        if len(outcomes) > _MAX_KEPT_ROUND_OUTCOMES:
             # The outbox needs the outcomes of all answers that it holds, however many declines followed them.
             outcomes.remove(
                 next((outcome for outcome in outcomes if not self._outbox.has_message(outcome.plan)), outcomes[0])
@@ -559,8 +561,8 @@ class DeviceStore:
         """Return the device's own secret of 32 bytes, which is created at the first call, or if its file is corrupt."""
         path = self.directory / "hedge"
         secret = path.read_bytes() if path.exists() else b""
-        if len(secret) != _HEDGE_BYTES or not any(secret):
-            secret = os.urandom(_HEDGE_BYTES)
+        if len(secret) != _HEDGE_SECRET_BYTES or not any(secret):
+            secret = os.urandom(_HEDGE_SECRET_BYTES)
             self._replace(path, secret)
         return secret
 

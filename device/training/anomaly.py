@@ -13,9 +13,9 @@ from numpy.typing import NDArray
 from fleetfed.device.training import window_score
 from fleetfed.shared.data.machine_statistics import MachineStatistics
 
-MAX_EXAMPLES: Final = 1000
+MAX_THRESHOLD_EXAMPLES: Final = 1000
 """A threshold is computed from at most this many of the latest held-out examples."""
-MIN_EXAMPLES: Final = 5
+MIN_THRESHOLD_EXAMPLES: Final = 5
 _THRESHOLD_QUANTILE: Final = 0.99
 _MIN_ERROR_THRESHOLD: Final = 1e-30
 
@@ -92,7 +92,7 @@ def detect_during_outage(window: NDArray[Any], entry: Mapping[str, Any]) -> Anom
     """
     if "precision" not in entry:
         return None
-    is_broken = np.asarray(np.isnan(window[-window_score.SCORED_ROWS :]).any(axis=0))
+    is_broken = np.asarray(np.isnan(window[-window_score.SCORED_LAST_ROWS_PER_WINDOW :]).any(axis=0))
     precision = window_score.marginalize(np.array(entry["precision"]), is_broken)
     if not precision.any():
         return None
@@ -120,7 +120,7 @@ def describe_threshold(errors: NDArray[np.float64], margin: float) -> dict[str, 
     The threshold is the conformal 99 % quantile times a margin. The quantile alone would give 1 % false alarms only on
     a machine that never drifts.
     """
-    if len(errors) < MIN_EXAMPLES or not np.isfinite(errors).all():
+    if len(errors) < MIN_THRESHOLD_EXAMPLES or not np.isfinite(errors).all():
         return None
     rank = min(math.ceil(_THRESHOLD_QUANTILE * (len(errors) + 1)), len(errors))
     threshold = max(margin * float(np.sort(errors)[rank - 1]), _MIN_ERROR_THRESHOLD)

@@ -53,7 +53,7 @@ def calibrate_detector(
     if model.card.series is not None and holdout.statistics:
         return _calibrate_windows(model, holdout, margin, interrupted, machine)
     errors = []
-    for index in np.arange(len(holdout))[-anomaly.MAX_EXAMPLES :]:
+    for index in np.arange(len(holdout))[-anomaly.MAX_THRESHOLD_EXAMPLES :]:
         if interrupted():
             raise InterruptedCheckError
         x = holdout.batch(index[None])[0]
@@ -82,7 +82,7 @@ def _calibrate_windows(
         windows[:: math.ceil(len(windows) / MAX_WINDOWS_PER_MACHINE)] * np.float32(data.scales[0])
     )
     x = x[find_without_rare_peaks(x)]
-    if len(x) < anomaly.MIN_EXAMPLES:
+    if len(x) < anomaly.MIN_THRESHOLD_EXAMPLES:
         return None
     parts = []
     for chunk in np.split(x, range(_WINDOWS_PER_CHUNK, len(x), _WINDOWS_PER_CHUNK)):
@@ -97,7 +97,7 @@ def _calibrate_windows(
     history_seconds = machine.before - machine.since if machine else len(windows) * series.period
     if history_seconds < DAY_SECONDS:
         # Ignore drifting channels: a machine that is still warming up would soon raise a false alarm.
-        levels = x[:, -window_score.SCORED_ROWS :].mean(axis=1, dtype=np.float64)
+        levels = x[:, -window_score.SCORED_LAST_ROWS_PER_WINDOW :].mean(axis=1, dtype=np.float64)
         is_ignored |= find_drifting(levels, levels.var(axis=0) + 1e-11)
     # The model needs all channels, so its reconstruction error is ignored if any channel is dead.
     error_weights = np.zeros(len(is_dead)) if is_dead.any() else window_score.fit_error_weights(errors)

@@ -127,7 +127,7 @@ def receive(channel: socket.socket) -> bytes:
 
 
 def main(channel: int, lifeline: int, trace: int) -> NoReturn:
-    """Serve the device until it ends.
+    """Serve the device's main process until that process ends.
 
     Args:
         channel: descriptor of the socket for messages.

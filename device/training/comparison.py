@@ -34,7 +34,7 @@ from fleetfed.shared.wire.metric import Metric
 
 _MAX_HOLDOUT_EXAMPLES: Final = 1 << 30
 """The summed accuracy of more examples does not fit into a meta word."""
-_MAX_ERROR_SCORE: Final = 1e38
+_MAX_ERROR_METRIC_VALUE: Final = 1e38
 
 
 def for_scoring(task: TrainingTask) -> TrainingTask:
@@ -68,7 +68,7 @@ def compare(
         scores = _balanced_accuracy(trainer, task), _balanced_accuracy(trainer, release_task)
     else:
         scores = new.score, old.score
-    max_score = _MAX_ERROR_SCORE if metric.lower_is_better else 1.0
+    max_score = _MAX_ERROR_METRIC_VALUE if metric.lower_is_better else 1.0
     if not all(0 <= score <= max_score for score in scores):
         raise cannot_compare(f"expected the {metric} to be from 0 to {max_score:g}, got {scores}")
     return Comparison(examples=old.examples, candidate=scores[0], release=scores[1])

@@ -12,9 +12,9 @@ from fleetfed.device.training.trainer import Trained, TrainingDeclinedError
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.wire.messages import DeclineReason, Plan
 
-_MIN_PARTIAL_STEPS: Final = 10
-_MIN_PARTIAL_FRACTION: Final = 0.01
-"""Partial work counts if it has `_MIN_PARTIAL_STEPS` batches, or this fraction of the planned ones."""
+_MIN_COMPLETED_STEPS: Final = 10
+_MIN_COMPLETED_STEP_FRACTION: Final = 0.01
+"""Partial work counts if it has `_MIN_COMPLETED_STEPS` batches, or this fraction of the planned ones."""
 
 
 class EmptyUpdateError(TrainingDeclinedError):
@@ -28,7 +28,7 @@ def check_contribution(trained: Trained, plan: Plan) -> None:
         TrainingDeclinedError: `CANNOT_ANSWER`. It is an `EmptyUpdateError` if no weight changed.
     """
     _check_analytics(trained, plan)
-    if trained.steps < min(_MIN_PARTIAL_STEPS, _MIN_PARTIAL_FRACTION * trained.planned):
+    if trained.steps < min(_MIN_COMPLETED_STEPS, _MIN_COMPLETED_STEP_FRACTION * trained.planned):
         problem = f"the time ran out after {trained.steps} of {trained.planned} batches. Raise training.seconds"
         raise TrainingDeclinedError(DeclineReason.CANNOT_ANSWER, problem)
     if not trained.delta.any():

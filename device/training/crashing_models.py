@@ -1,6 +1,6 @@
 """Find and remember model files that crash the TFLite runtime on this device.
 
-The coordinator runs each file before it publishes it, but possibly on a different CPU architecture, and the file may be
+The coordinator runs each file before publishing it, but possibly on a different CPU architecture, and the file may be
 malicious. A file that crashes on random numbers is not released to applications and not trained again. The device stays
 ready for other files.
 """

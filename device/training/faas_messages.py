@@ -16,7 +16,7 @@ from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 
 CONTENT_TYPE: Final = "application/octet-stream"
 SECRET_HEADER: Final = "x-fleetfed-secret"  # noqa: S105 - the name of a header
-MAX_TEXT_CHARS: Final = 4000
+MAX_REPLY_TEXT_CHARS: Final = 4000
 _MIN_SECRET_CHARS: Final = 16
 _NonNegative = Annotated[float, Range(0.0, float("inf"))]
 
@@ -101,7 +101,7 @@ class Reply:
     delta: bytes = b""
     declined: DeclineReason | None = None
     problem: DataProblem | None = None
-    text: Annotated[str, Length(0, MAX_TEXT_CHARS)] = ""
+    text: Annotated[str, Length(0, MAX_REPLY_TEXT_CHARS)] = ""
 
 
 def pack_rng(rng: np.random.Generator) -> bytes:

@@ -47,7 +47,7 @@ FIRST_RETRY_DELAY_SECONDS = 0.5
 """Each further delay is about twice as long."""
 _MAX_RETRY_DELAY_SECONDS: Final = 30.0
 _POLL_INTERVAL_SECONDS: Final = 0.1
-_TRAINING_TIME_FRACTION: Final = 0.8
+_TRAINING_FRACTION_OF_CALL_TIMEOUT: Final = 0.8
 """The function may train for this fraction of a call's time limit. It needs the rest to start and to reply."""
 _RETRYABLE_STATUSES: Final = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS})
 _REMEDIES: Final[dict[int, str]] = {
@@ -117,7 +117,7 @@ class FunctionTrainer:
                 eligibility=task.eligibility,
                 since=task.since,
                 rng=pack_rng(task.rng),
-                seconds=min(remaining_seconds, _TRAINING_TIME_FRACTION * self._config.timeout),
+                seconds=min(remaining_seconds, _TRAINING_FRACTION_OF_CALL_TIMEOUT * self._config.timeout),
             )
 
         try:

@@ -99,7 +99,7 @@ def tune(
     if not len(holdout):
         raise ConfigError("there are no held-out examples for evaluating the personal layers. Increase data.holdout")
     is_tuned = np.repeat([slot.name in names for slot in card.tensors], [slot.size for slot in card.tensors])
-    # Use one interpreter at a time, each for one purpose, because it keeps memory for every graph that it ran.
+    # Use one interpreter at a time, each for one purpose, because an interpreter keeps memory for every graph it ran.
     with Model(file, card, module=module) as model:
         weights = _run_sgd(model, is_tuned, training, batches, config, interrupted)
     with Model(file, card, module=module) as model:

@@ -55,7 +55,7 @@ CANCEL_TIMEOUT_SECONDS = 20.0
 _POLL_INTERVAL_SECONDS: Final = 0.05
 _SLOW_START_SECONDS: Final = 1.0
 """If the start takes longer than this, the gateway is asked to wait, as it is for a slow read of the examples."""
-_FROZEN_GAP_SECONDS: Final = 5.0
+_POLL_GAP_TO_ASSUME_FREEZE_SECONDS: Final = 5.0
 """A longer gap between two polls means that the device itself did not run."""
 _CHILD_STARTUP_CODE: Final = (
     "import sys; from fleetfed.device.training.child import main; main(*map(int, sys.argv[1:]))"
@@ -111,7 +111,7 @@ class TrainerProcess:
 
     Attributes:
         hang_seconds: the value of ``run.hang_seconds``.
-        failed: set when the process fails. The caller clears it when it trusts the user's code again.
+        failed: set when the process fails. The caller clears the flag once the user's code is trusted again.
         resident: memory of the process in bytes; 0 while there is none.
         peak: the peak memory of any of the processes, in bytes.
         delays: the time of this task's work that was not training time.
@@ -344,7 +344,7 @@ class _HangDetector:
         now = time.monotonic()
         gap = now - self._polled_at
         self._polled_at = now
-        if gap > _FROZEN_GAP_SECONDS:
+        if gap > _POLL_GAP_TO_ASSUME_FREEZE_SECONDS:
             _log.warning("the device was frozen or overloaded for %.0f s during its work", gap)
             self._frozen_seconds += gap
         return now - self._frozen_seconds

@@ -1,7 +1,7 @@
 """Train on the configured data with the model file's training graph, in a TFLite runtime.
 
 The runtime itself is imported only in the training process, so that an idle device does not hold it in memory. Only one
-interpreter exists at a time, each for one purpose, because it keeps memory for every graph that it ran.
+interpreter exists at a time, each for one purpose, because an interpreter keeps memory for every graph it ran.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.detection_scores import count_boxes
 from fleetfed.shared.model.interpreter import Evaluation, Model
-from fleetfed.shared.model.optimizers import NOISE_PERIOD_STEPS, Sgd, estimate_statistic
+from fleetfed.shared.model.optimizers import DROPOUT_NOISE_PERIOD_STEPS, Sgd, estimate_statistic
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.probe import random_examples
 from fleetfed.shared.model.runtime import load_runtime
@@ -55,8 +55,8 @@ from fleetfed.shared.wire.metric import Metric
 
 MAX_MEASURED_EXAMPLES: Final = 100
 """The limit is low, because each example takes a separate inference call, as in an application."""
-_EVALUATION_TIME_FACTOR: Final = 1.5
-"""The evaluation after training may take this many times as long as the one before it."""
+_FINAL_TO_FIRST_EVAL_TIME_RATIO: Final = 1.5
+"""The evaluation after training may take this many times as long as the evaluation before training."""
 _RANDOM_EXAMPLE_COUNT: Final = 8
 
 
@@ -184,14 +184,14 @@ class TfliteTrainer:
         )
 
     def _train(self, task: TrainingTask, training: Dataset, holdout: Dataset) -> Trained:
-        # Use one interpreter at a time, each for one purpose, because it keeps memory for every graph that it ran.
+        # Use one interpreter at a time, each for one purpose: an interpreter keeps memory for every graph it ran.
         memory.trim(task.card.parameters)
         # With a frozen base, reuse one interpreter: it needs little memory, and opening it takes longer than training.
         self._reused_model = self._model_for(task) if task.card.features else None
         started_at = time.monotonic() - LOAD_STATS.seconds
         before = self._evaluate(task, holdout, None)
         # Reserve time for evaluating the trained model, based on how long this evaluation took.
-        evaluation_seconds = _EVALUATION_TIME_FACTOR * (time.monotonic() - LOAD_STATS.seconds - started_at)
+        evaluation_seconds = _FINAL_TO_FIRST_EVAL_TIME_RATIO * (time.monotonic() - LOAD_STATS.seconds - started_at)
         sample = _sample_examples(len(training), task)
         steps = _StepCounts.plan(task, len(sample))
         delta = self._run_epochs(task, training, sample, steps, evaluation_seconds)
@@ -232,7 +232,7 @@ class TfliteTrainer:
         It ends when the work is done, or when only ``evaluation_seconds`` are left.
         """
         model = self._reused_model or self._model_for(task)
-        optimizer = build_optimizer(task.training, noise=int(task.rng.integers(NOISE_PERIOD_STEPS)))
+        optimizer = build_optimizer(task.training, noise=int(task.rng.integers(DROPOUT_NOISE_PERIOD_STEPS)))
         optimizer_state = OptimizerState(self._config.state / "optimizer.bin")
         if task.correction is not None:
             assert isinstance(optimizer, Sgd)

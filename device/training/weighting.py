@@ -15,15 +15,15 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.training.trainer import Trained
-from fleetfed.shared.aggregate.quantize import MIN_OUTLIER_NORM_FRACTION
+from fleetfed.shared.aggregate.quantize import MIN_OUTLIER_TO_MAX_NORM_RATIO
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Optimizer, Plan, Quantization, Training
 
-MAX_COMPENSATION_FACTOR: Final = 5.0
+MAX_PARTIAL_WORK_COMPENSATION_FACTOR: Final = 5.0
 """Partial work is compensated by at most this factor, because more would mostly amplify noise."""
 MAX_DELTA_SCALE_FACTOR: Final = 1.5
 """Compensation scales the delta by at most this factor. The remaining factor multiplies the weight."""
-_MAX_RMS_TO_CLIP_RATIO: Final = 0.8 * MIN_OUTLIER_NORM_FRACTION
+_MAX_RMS_TO_CLIP_RATIO: Final = 0.8 * MIN_OUTLIER_TO_MAX_NORM_RATIO
 """Keeps an update below the gateway's outlier threshold, with a margin for rounding noise."""
 
 
@@ -41,7 +41,7 @@ def assign_weight(trained: Trained, plan: Plan, training: Training, card: ModelC
     if training.effective_steps and trained.steps:
         scale = _step_distance(training, training.effective_steps) / _step_distance(training, trained.steps)
     elif trained.planned > trained.steps:
-        compensation = min(trained.planned / max(trained.steps, 1), MAX_COMPENSATION_FACTOR)
+        compensation = min(trained.planned / max(trained.steps, 1), MAX_PARTIAL_WORK_COMPENSATION_FACTOR)
         scale = min(compensation, MAX_DELTA_SCALE_FACTOR)
         weight *= compensation / scale
     weight = plan.train.weight_of(round(weight))

@@ -18,17 +18,20 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
 
-SCORED_ROWS: Final = 5
+SCORED_LAST_ROWS_PER_WINDOW: Final = 5
 _VARIANCE_FLOOR: Final = 0.01
 """Prevents alarms for tiny deviations where a correlation or a reconstruction has always been exact."""
-_NORMAL_QUANTILE: Final = 0.99
+_NORMAL_ERROR_LIMIT_QUANTILE: Final = 0.99
 _ERROR_MARGIN_FACTOR: Final = 3.0
 """Raises the error limit. The model was trained on the calibration windows, so later windows have larger errors."""
 
 
 def reconstruction_errors(x: Array, outputs: Array) -> Array:
     """Return errors of shape (n, channels), for windows of shape (n, rows, channels) and their reconstructions."""
-    differences = outputs.reshape(x.shape)[:, -SCORED_ROWS:].astype(np.float64) - x[:, -SCORED_ROWS:]
+    differences = (
+        outputs.reshape(x.shape)[:, -SCORED_LAST_ROWS_PER_WINDOW:].astype(np.float64)
+        - x[:, -SCORED_LAST_ROWS_PER_WINDOW:]
+    )
     return np.asarray(np.square(differences).mean(axis=1))
 
 
@@ -52,7 +55,7 @@ def fit_precision(x: Array, is_ignored: NDArray[np.bool_]) -> Array:
 
 
 def _normal_limit(values: Array) -> float:
-    return max(float(np.quantile(values, _NORMAL_QUANTILE)), 1.0)
+    return max(float(np.quantile(values, _NORMAL_ERROR_LIMIT_QUANTILE)), 1.0)
 
 
 def marginalize(precision: Array, is_ignored: NDArray[np.bool_]) -> Array:
@@ -68,7 +71,7 @@ def measure_distances(x: Array, precision: Array) -> tuple[Array, Array]:
 
     A contribution is how far the distance would fall without that channel (Alcala and Qin 2009).
     """
-    rows = x[:, -SCORED_ROWS:].astype(np.float64)
+    rows = x[:, -SCORED_LAST_ROWS_PER_WINDOW:].astype(np.float64)
     weighted = rows @ precision
     diagonal = np.where(precision.diagonal() > 0, precision.diagonal(), 1)
     return (weighted * rows).sum(axis=2).mean(axis=1), np.square(weighted).mean(axis=1) / diagonal

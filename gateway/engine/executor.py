@@ -30,7 +30,7 @@ from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.delta import encode_reply
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind, decode_message, digest, parse_header
-from fleetfed.shared.wire.limits import MAX_LISTED_DEVICES, MAX_USAGE_COUNTER
+from fleetfed.shared.wire.limits import MAX_DEVICES_LISTED_UPSTREAM, MAX_ROUND_USAGE_BYTES_OR_MS
 from fleetfed.shared.wire.masking import Cosign
 from fleetfed.shared.wire.messages import NO_MESSAGE_ID, Proposal, Receipt, Reveal
 from fleetfed.shared.wire.quarantine import encode_quarantine
@@ -43,13 +43,13 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-MAX_INLINE_VALUES: Final = 1 << 18
+MAX_UPDATE_VALUES_ON_EVENT_LOOP: Final = 1 << 18
 """Updates with at most this many values are decoded and added on the event loop, which takes a few milliseconds."""
 _WARNING_REASONS: Final = frozenset({RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST, RejectReason.UNKNOWN_VERSION})
 """These reasons are logged as warnings, because they exclude a site or a member until an operator acts."""
-_MAX_DETAIL_CHARS: Final = 500
+_MAX_REJECTION_DETAIL_CHARS: Final = 500
 """A rejection's detail is cut to this length, however many tiers have added to it."""
-_MAX_COMPRESSION_RATIO: Final = 8
+_MAX_DEVICE_LIST_TO_PLAN_SIZE_RATIO: Final = 8
 """An uncompressed device list may be this many times `MAX_PLAN_BYTES`, which is half of what receivers accept."""
 
 
@@ -300,7 +300,7 @@ class InstructionExecutor:
         self, message_id: MessageId, header: Digest, reason: RejectReason | None, detail: str = "", held: int = 0
     ) -> bytes:
         receipt = Receipt(
-            message_id=message_id, header=header, reason=reason, detail=detail[:_MAX_DETAIL_CHARS], held=held
+            message_id=message_id, header=header, reason=reason, detail=detail[:_MAX_REJECTION_DETAIL_CHARS], held=held
         )
         return self._sign(MessageKind.RECEIPT, receipt).encode()
 
@@ -422,7 +422,7 @@ class InstructionExecutor:
             signed = self._sign(MessageKind.DEVICES, body).encode()
             if (
                 len(signed) <= self._max_device_list_bytes
-                and len(body) <= _MAX_COMPRESSION_RATIO * limits.MAX_PLAN_BYTES
+                and len(body) <= _MAX_DEVICE_LIST_TO_PLAN_SIZE_RATIO * limits.MAX_PLAN_BYTES
             ) or not devices.devices:
                 break
             # Long labels made the list too large, so it gets fewer devices.
@@ -488,9 +488,11 @@ class InstructionExecutor:
             name: score for child in child_proposals for name, score in child.longest.items()
         } | round_machine.comparison.longest
         processor = dict(
-            islice((item for child in child_proposals for item in child.processor.items()), MAX_LISTED_DEVICES - 1)
+            islice(
+                (item for child in child_proposals for item in child.processor.items()), MAX_DEVICES_LISTED_UPSTREAM - 1
+            )
         )
-        processor[self._site.site] = min(self._processor.take(), MAX_USAGE_COUNTER)
+        processor[self._site.site] = min(self._processor.take(), MAX_ROUND_USAGE_BYTES_OR_MS)
         proposal = Proposal(
             plan=instruction.plan,
             headers=(
@@ -505,7 +507,7 @@ class InstructionExecutor:
             waited=dict(
                 islice(
                     chain(round_machine.late_starts().items(), *(child.waited.items() for child in child_proposals)),
-                    MAX_LISTED_DEVICES,
+                    MAX_DEVICES_LISTED_UPSTREAM,
                 )
             ),
         )
@@ -517,7 +519,12 @@ class InstructionExecutor:
 
     def _make_rejection(self, commit: ev.CommitArrived, reason: RejectReason, detail: str) -> None:
         rejection = Reveal(
-            plan=commit.plan, commit=commit.header, count=0, words=b"", reason=reason, detail=detail[:_MAX_DETAIL_CHARS]
+            plan=commit.plan,
+            commit=commit.header,
+            count=0,
+            words=b"",
+            reason=reason,
+            detail=detail[:_MAX_REJECTION_DETAIL_CHARS],
         )
         message = self._sign(MessageKind.REVEAL, rejection)
         self._finish_reveal(commit, message.id, message.encode())
@@ -593,7 +600,7 @@ class InstructionExecutor:
                 raise StorageError(f"the journal is corrupt: an accepted update cannot be added to the sum: {result}")
             on_result(result)
 
-        small = updates * total.ring.layout.dimension <= MAX_INLINE_VALUES
+        small = updates * total.ring.layout.dimension <= MAX_UPDATE_VALUES_ON_EVENT_LOOP
         start = functools.partial(self._worker.submit, run, on_done, small=small, size=size)
         if reads_journal:
             self._writer.send(start)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.engine.executor import MAX_INLINE_VALUES, InstructionExecutor
+from fleetfed.gateway.engine.executor import MAX_UPDATE_VALUES_ON_EVENT_LOOP, InstructionExecutor
 from fleetfed.gateway.engine.work_queues import WorkQueue
 from fleetfed.gateway.machine.state_machine import GatewayMachine
 from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
@@ -487,7 +487,7 @@ class GatewayReceiver:
             else:
                 self._on_event(result)
 
-        self._worker.submit(decode, on_decoded, small=values <= MAX_INLINE_VALUES, size=size)
+        self._worker.submit(decode, on_decoded, small=values <= MAX_UPDATE_VALUES_ON_EVENT_LOOP, size=size)
 
     # --- Above ---------------------------------------------------------------------------------------------------
 

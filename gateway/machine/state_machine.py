@@ -3,7 +3,7 @@
 Rules (docs/reference/protocol.md, Gateway):
 
 - A plan is valid if its round number exceeds all earlier ones. It is published at the site once the model that it names
-  is served there; until then it waits (``waiting``).
+  is served there; until then, the plan waits (``waiting``).
 - If a plan selects more devices than one sum can hold, it is published with a narrower selection.
 - In a secure round, the site invites either a full cohort or no device. After a start, the gateway waits for the
   retained presence messages before it decides to invite no device.

@@ -126,13 +126,13 @@ class DeviceListing:
                 if away
                 else device_list.devices
             )
-        has_too_many = len(devices) > limits.MAX_LISTED_DEVICES
+        has_too_many = len(devices) > limits.MAX_DEVICES_LISTED_UPSTREAM
         if has_too_many:
             # Devices with a problem come first, since operators look for those.
             devices.sort(
                 key=lambda device: device.state is MemberState.READY and device.outcome is DeviceOutcome.ACCEPTED
             )
-            del devices[limits.MAX_LISTED_DEVICES :]
+            del devices[limits.MAX_DEVICES_LISTED_UPSTREAM :]
         self._budget_used_until = (
             max(now, self._budget_used_until)
             + 1000 * (_LIST_OVERHEAD_BYTES + _BYTES_PER_DEVICE * len(devices)) // BUDGET_BYTES_PER_SECOND

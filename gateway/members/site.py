@@ -360,4 +360,4 @@ class Members:
 
 def _cap_count(count: int) -> int:
     """Clamp a count to what its field can hold, since child gateways may report any number."""
-    return min(count, limits.MAX_TALLY)
+    return min(count, limits.MAX_REPORTED_COUNT)

@@ -24,7 +24,7 @@ from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, decode_words
 from fleetfed.shared.aggregate.body import decode_body, max_body
 from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.meta import MetaSum
-from fleetfed.shared.aggregate.quantize import MIN_OUTLIER_NORM_FRACTION
+from fleetfed.shared.aggregate.quantize import MIN_OUTLIER_TO_MAX_NORM_RATIO
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import HeaderFields, MessageId, SignedHeader, decode_signed, open_body, parse_header
 from fleetfed.shared.wire.messages import Reveal, Robust
@@ -35,7 +35,7 @@ REVEAL_ZSTD_LEVEL: Final = 3
 _REVEAL_OVERHEAD_BYTES: Final = 4096
 _MAX_IN_MEMORY_MATRIX_BYTES: Final = 1 << 25
 """A larger matrix of updates is mapped from a file."""
-_MAX_REPORTED_NORMS: Final = 8
+_MAX_UPDATE_NORMS_PER_PROPOSAL: Final = 8
 """A proposal names this many of the updates with the largest norms."""
 
 
@@ -229,9 +229,10 @@ def compare_norms(lengths: Mapping[str, UpdateNorm]) -> SiteComparison:
     outliers = {
         device: ratio
         for device, ratio in ratios.items()
-        if ratio > robust.UPDATE_OUTLIER_FACTOR and lengths[device].relative_norm > MIN_OUTLIER_NORM_FRACTION
+        if ratio > robust.UPDATE_OUTLIER_NORM_TO_MEDIAN_RATIO
+        and lengths[device].relative_norm > MIN_OUTLIER_TO_MAX_NORM_RATIO
     }
     others = sorted((device for device in ratios if device not in outliers), key=lambda name: (-ratios[name], name))
     return SiteComparison(
-        outliers=outliers, longest={device: ratios[device] for device in others[:_MAX_REPORTED_NORMS]}
+        outliers=outliers, longest={device: ratios[device] for device in others[:_MAX_UPDATE_NORMS_PER_PROPOSAL]}
     )

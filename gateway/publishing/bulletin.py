@@ -9,7 +9,7 @@ from typing import Final
 from fleetfed.shared.wire.bulletin import BULLETIN_TOPICS, MessageCache
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 
-MAX_HOLD_SECONDS: Final = 0.25
+MAX_WAIT_FOR_NEXT_PLAN_SECONDS: Final = 0.25
 """A change waits this long for the next plan, so that both share one bulletin."""
 
 
@@ -37,7 +37,7 @@ class BulletinPublisher:
         return self._changed.is_set()
 
     def publish(self, broadcast: Broadcast, message: bytes, *, patch: bytes = b"") -> None:
-        """Retain a signed message on its topic now, and add it to a bulletin within `MAX_HOLD_SECONDS`.
+        """Retain a signed message on its topic now, and add it to a bulletin within `MAX_WAIT_FOR_NEXT_PLAN_SECONDS`.
 
         Args:
             broadcast: one of the bulletin's topics.
@@ -52,11 +52,11 @@ class BulletinPublisher:
         self._flushed.clear()
 
     async def run(self) -> None:
-        """Publish pending changes if no plan flushes them within `MAX_HOLD_SECONDS`. Runs until cancelled."""
+        """Until cancelled, publish the changes that no plan flushes within `MAX_WAIT_FOR_NEXT_PLAN_SECONDS`."""
         while True:
             await self._changed.wait()
             try:
-                async with asyncio.timeout(MAX_HOLD_SECONDS):
+                async with asyncio.timeout(MAX_WAIT_FOR_NEXT_PLAN_SECONDS):
                     await self._flushed.wait()
             except TimeoutError:
                 self.flush()

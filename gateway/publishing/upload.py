@@ -99,7 +99,7 @@ class Upload:
         # The reply may be queued behind a model download, so wait for a round trip first.
         await probe(self._connection)
         message = self._read()
-        if message is not None and len(message) > limits.MAX_SHORT_MESSAGE_BYTES:
+        if message is not None and len(message) > limits.MAX_QUICK_TRANSFER_MESSAGE_BYTES:
             self._asked = True
             await self._connection.publish(self.topic, inquiry(message))
         else:

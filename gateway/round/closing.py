@@ -8,7 +8,7 @@ from typing import Final
 
 from fleetfed.gateway.round.participant import Participant, ParticipantState, Tally
 from fleetfed.shared.clock import Milliseconds
-from fleetfed.shared.wire.messages import STRAGGLER_WAIT_FACTOR, Plan
+from fleetfed.shared.wire.messages import STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO, Plan
 
 IMMEDIATELY_MS: Final = 0
 """A Unix time that is always in the past."""
@@ -143,7 +143,7 @@ def _time_taken_by_answered(plan: Plan, site: SiteProgress) -> Milliseconds:
 
 def _answer_time(plan: Plan) -> Milliseconds:
     """Return the time in which a ready device trains and sends its update; 0 if the plan sets no limit."""
-    return round(1000 * STRAGGLER_WAIT_FACTOR * plan.seconds)
+    return round(1000 * STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO * plan.seconds)
 
 
 def _ceil_fraction(fraction: float, devices: int) -> int:

@@ -13,7 +13,7 @@ from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.devices import DeviceOutcome
 
-_LATE_START_MS: Final = 5_000
+_MIN_REPORTED_START_DELAY_MS: Final = 5_000
 """A proposal reports a device that became ready at least this long after the round opened."""
 
 
@@ -64,7 +64,7 @@ def late_starts(record: SavedRound, devices: Participants, *, opened: Millisecon
         if ready_at is None:
             ready_at = opened
         wait_ms = ready_at - record.plan.opened
-        if wait_ms >= _LATE_START_MS:
+        if wait_ms >= _MIN_REPORTED_START_DELAY_MS:
             seconds[name] = wait_ms // 1000
     return seconds
 

@@ -19,7 +19,7 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import MessageId
 from fleetfed.shared.wire.results import (
     KEPT_ROUNDS,
-    MAX_LISTED_UPDATES,
+    MAX_LISTED_LEFT_OUT_UPDATES,
     Results,
     RoundResult,
     contains_id,
@@ -50,7 +50,7 @@ class SiteRound:
 
     def published(self) -> RoundResult:
         """Return the result to broadcast. If many updates are left out, it lists only the child gateways' updates."""
-        if len(b"".join(self.result.left_out.values())) <= 8 * MAX_LISTED_UPDATES:
+        if len(b"".join(self.result.left_out.values())) <= 8 * MAX_LISTED_LEFT_OUT_UPDATES:
             return self.result
         below = unpack_ids(self.below)
         left_out_below = {reason: unpack_ids(names) & below for reason, names in self.result.left_out.items()}

@@ -141,7 +141,7 @@ class SavedRound:
 def _cap_counts(counts: Counter[str]) -> dict[str, int]:
     """Clamp the counts to what a proposal can hold, since child gateways may report any number."""
     return {
-        label: min(count, limits.MAX_TALLY)
+        label: min(count, limits.MAX_REPORTED_COUNT)
         for label, count in counts.most_common(_MAX_REASONS_PER_PROPOSAL)
         if count > 0
     }

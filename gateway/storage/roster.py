@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 MAX_AWAY_MS: Final = 60 * 86_400_000
 """A device that has been away for this long is dropped from the file. No round would still wait for it."""
-MIN_REFRESH_INTERVAL_MS: Final = 3_600_000
+MIN_TIMESTAMP_WRITE_INTERVAL_MS: Final = 3_600_000
 """Writes that change only times are at least this far apart, to spare flash memory."""
 
 
@@ -98,7 +98,7 @@ class RosterFile:
     def save(self, now: Milliseconds, *, is_last: bool = False) -> None:
         """Write the file if the membership has changed.
 
-        Times are written every `MIN_REFRESH_INTERVAL_MS`, and when ``is_last`` is set.
+        Times are written every `MIN_TIMESTAMP_WRITE_INTERVAL_MS`, and when ``is_last`` is set.
         """
         roster = SiteRoster(devices={})
         for name, device in self._members.devices():
@@ -113,7 +113,7 @@ class RosterFile:
                 software=device.presence.software,
                 release=device.presence.release,
             )
-        is_due = is_last or abs(now - self._written_at) >= MIN_REFRESH_INTERVAL_MS
+        is_due = is_last or abs(now - self._written_at) >= MIN_TIMESTAMP_WRITE_INTERVAL_MS
         if roster != self._stored and (is_due or roster.membership() != self._stored.membership()):
             try:
                 write_atomic(self._path, codec.encode(roster))

@@ -35,7 +35,7 @@ from fleetfed.shared.model.untrained import has_trained_layers
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire import limits
 
-DEFAULT_BATCH: Final = 16
+DEFAULT_BATCH_SIZE: Final = 16
 FROZEN_TYPES: Final = ("float32", "float16", "int8")
 STANDARDIZE_ON_DEVICE: Final = "device"
 """The value of the option ``standardize`` that selects `scaled_on_device`."""

@@ -35,7 +35,7 @@ _IN_PLACE_OPERATORS = frozenset(
     }
 )
 """In tflite-runtime 2.14, these operations may write their result into an input's memory."""
-_MIN_APPROXIMATE_MERGE_BYTES = 4096
+_MIN_BYTES_TO_MERGE_SIMILAR_TENSORS = 4096
 """Constants of at least this size are also merged if they differ only by rounding."""
 
 
@@ -175,7 +175,7 @@ def _deduplicate_buffers(model: Any) -> None:
         content = content_of(model.buffers[number])
         if content in index_by_content:
             return index_by_content[content]
-        if numeric and len(content) >= _MIN_APPROXIMATE_MERGE_BYTES:
+        if numeric and len(content) >= _MIN_BYTES_TO_MERGE_SIMILAR_TENSORS:
             # The converter folds a frozen layer into its neighbors once per signature, in a different order each time,
             # so the copies differ by rounding.
             values = np.frombuffer(content, np.float32)

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
 
-_MAX_ATTEMPTS = 4
+_MAX_WEIGHT_SEARCH_ATTEMPTS = 4
 
 
 def with_sentinels(
@@ -31,7 +31,7 @@ def with_sentinels(
         ConfigError: a weight was not found exactly once.
     """
     reason = ""
-    for seed in range(_MAX_ATTEMPTS):
+    for seed in range(_MAX_WEIGHT_SEARCH_ATTEMPTS):
         rng = np.random.default_rng([seed, 0x5E471E1])
         sentinels = [rng.uniform(0.5, 1.0, size=shape).astype(np.float32) for shape in shapes.values()]
         data = write(sentinels)

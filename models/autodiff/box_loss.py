@@ -16,11 +16,11 @@ import numpy as np
 from fleetfed.models.autodiff import functions as f
 from fleetfed.models.autodiff.shapes import slice_axis, take
 from fleetfed.models.autodiff.tensor import Tensor, no_gradients, reduce_sum
-from fleetfed.shared.model.boxes import MAX_BOXES, Objects
+from fleetfed.shared.model.boxes import MAX_LABELED_BOXES_PER_PICTURE, Objects
 
-_CLAIM_QUALITY_FRACTION: Final = 0.8
+_MIN_MATCH_TO_BEST_QUALITY_RATIO: Final = 0.8
 """A label claims the candidates whose quality reaches this fraction of its best candidate's."""
-_SCORE_EXPONENT: Final = 0.1
+_CLASS_SCORE_EXPONENT_IN_QUALITY: Final = 0.1
 """Weights the score in a candidate's quality. By overlap alone, a label would claim many candidates that the original
 model has learned to reject."""
 _LOSS_SCALE: Final = 0.1
@@ -33,9 +33,12 @@ def box_losses(scores: Tensor, targets: Tensor, objects: Objects) -> Tensor:
     boxes = [slice_axis(used, 2, column, column + 1) for column in range(4)]
     logits = slice_axis(used, 2, 4, None)
     with no_gradients(scores.graph):
-        labels = [slice_axis(targets, 2, column, column + 1).reshape(-1, 1, MAX_BOXES) for column in range(5)]
+        labels = [
+            slice_axis(targets, 2, column, column + 1).reshape(-1, 1, MAX_LABELED_BOXES_PER_PICTURE)
+            for column in range(5)
+        ]
         log_score = -f.softplus(-f.reduce_max(logits, 2))
-        claims = _claims(_iou(boxes, labels[1:]) * f.exp(log_score * _SCORE_EXPONENT))
+        claims = _claims(_iou(boxes, labels[1:]) * f.exp(log_score * _CLASS_SCORE_EXPONENT_IN_QUALITY))
         label, *target_boxes = (reduce_sum(claims * field, [2]) for field in labels)
         is_class = f.relu(1.0 - f.absolute(label - np.array(objects.trained, np.float32)))
         target_scores = _iou(boxes, target_boxes) * is_class
@@ -45,10 +48,10 @@ def box_losses(scores: Tensor, targets: Tensor, objects: Objects) -> Tensor:
 
 def _claims(quality: Tensor) -> Tensor:
     """Return 1 where a label claims a candidate, of shape (n, candidates, labels). No candidate has two labels."""
-    near_best = quality * f.step(quality - f.reduce_max(quality, 1) * _CLAIM_QUALITY_FRACTION)
+    near_best = quality * f.step(quality - f.reduce_max(quality, 1) * _MIN_MATCH_TO_BEST_QUALITY_RATIO)
     is_best = 1.0 - f.step(f.maximum(f.reduce_max(near_best, 2), 1e-12) - near_best)
     # If several labels fit equally well, the first wins.
-    ranks = is_best * np.arange(MAX_BOXES, 0, -1, dtype=np.float32)
+    ranks = is_best * np.arange(MAX_LABELED_BOXES_PER_PICTURE, 0, -1, dtype=np.float32)
     return f.step(ranks - f.maximum(f.reduce_max(ranks, 2) - 0.5, 0.5))
 
 

@@ -17,9 +17,9 @@ from fleetfed.models.autodiff.tensor import Gradient, Tensor, broadcast, element
 
 _MAX_DEPTHWISE_CHANNELS: Final = 4096
 """Both runtimes hang on a depthwise convolution with a non-constant kernel and more than 4,832 channels."""
-_PATCH_VALUES_PER_CHUNK: Final = 1 << 19
-"""A convolution's patches are gathered in chunks of this size, unless that exceeds `_MAX_PATCH_CHUNKS` chunks."""
-_MAX_PATCH_CHUNKS: Final = 4
+_IMAGE_PATCH_VALUES_PER_CHUNK: Final = 1 << 19
+"""A convolution's patches are gathered in chunks of this size, unless that exceeds `_MAX_IMAGE_PATCH_CHUNKS` chunks."""
+_MAX_IMAGE_PATCH_CHUNKS: Final = 4
 
 
 def matmul(a: Tensor, b: Tensor, *, transpose_a: bool = False, transpose_b: bool = False) -> Tensor:
@@ -160,8 +160,8 @@ def _patches(x: Tensor, window: Window) -> Iterator[tuple[slice, Tensor]]:
     corners = pixels(window.positions(x), window.strides)
     offsets = pixels(window.size, window.dilations)
     chunks = min(
-        math.ceil(examples * len(corners) * len(offsets) * channels / _PATCH_VALUES_PER_CHUNK),
-        _MAX_PATCH_CHUNKS,
+        math.ceil(examples * len(corners) * len(offsets) * channels / _IMAGE_PATCH_VALUES_PER_CHUNK),
+        _MAX_IMAGE_PATCH_CHUNKS,
         examples,
     )
     # The indices are computed at run time, so that the file need not store one for each pixel of each patch.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fleetfed.models.assembly.built import (
-    DEFAULT_BATCH,
+    DEFAULT_BATCH_SIZE,
     BuiltModel,
     InputRange,
     assemble,
@@ -64,7 +64,7 @@ class BuiltPaths:
 def build(
     model: keras.Model,
     *,
-    batch: int = DEFAULT_BATCH,
+    batch: int = DEFAULT_BATCH_SIZE,
     name: str = "",
     class_names: Sequence[str] = (),
     loss: Any = None,

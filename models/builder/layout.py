@@ -18,7 +18,7 @@ from fleetfed.models.assembly.problems import CannotBuildError, Problem
 from fleetfed.models.builder.trace import READ_VARIABLE_OPERATION, Program
 from fleetfed.shared.model.card import TensorKind
 
-TARGET_PART_VALUES = 65_536
+TARGET_WEIGHTS_PER_KERNEL_PART = 65_536
 """A dense kernel is split into parts of about this size, so that a part and its temporaries fit in a CPU cache."""
 MAX_PARTS_PER_KERNEL = 16
 
@@ -105,7 +105,7 @@ def _may_be_split(program: Program, index: int) -> bool:
 
 def _split_kernel(index: int, name: str, shape: tuple[int, ...], split: bool) -> Iterator[Piece]:
     size = shape[0] * shape[1] if split else 0
-    count = min(-(-size // TARGET_PART_VALUES), MAX_PARTS_PER_KERNEL, shape[0])
+    count = min(-(-size // TARGET_WEIGHTS_PER_KERNEL_PART), MAX_PARTS_PER_KERNEL, shape[0])
     if count <= 1:
         yield Piece(index, None, name, shape, TensorKind.TRAINED)
         return

@@ -23,10 +23,10 @@ Tensor = Any
 _WEIGHTED_OPERATION_PATTERN: Final = re.compile(r"MatMul|Conv|Einsum|While|TensorList|PartitionedCall")
 _NORMALIZATION_OPERATION_PATTERN: Final = re.compile(r"Rsqrt|FusedBatchNorm")
 """Operations of batch and layer normalization, which adapt to any scale."""
-_MIN_UNSCALED_GAIN: Final = 0.25
-_MAX_UNSCALED_GAIN: Final = 8.0
+_MIN_INPUT_GAIN_DEEMED_UNSCALED: Final = 0.25
+_MAX_INPUT_GAIN_DEEMED_UNSCALED: Final = 8.0
 """A gain between these limits indicates a model for values around 1. ImageNet's standardization has a gain of 4.5."""
-_MAX_UNSCALED_OFFSET: Final = 10.0
+_MAX_INPUT_OFFSET_DEEMED_UNSCALED: Final = 10.0
 
 
 def scaled_inputs(programs: Programs) -> list[Input]:
@@ -104,7 +104,11 @@ def _classify_scaling(at_zero: Any, at_one: Any, *, normalizes: bool) -> Scaling
         return Scaling.OTHER
     gain = np.abs(at_one - at_zero)[changed]
     offset = np.abs(at_zero)[changed]
-    if ((gain < _MIN_UNSCALED_GAIN) | (offset > _MAX_UNSCALED_OFFSET * gain)).all():
+    if ((gain < _MIN_INPUT_GAIN_DEEMED_UNSCALED) | (offset > _MAX_INPUT_OFFSET_DEEMED_UNSCALED * gain)).all():
         return Scaling.RAW
-    is_unscaled = (gain >= _MIN_UNSCALED_GAIN) & (gain <= _MAX_UNSCALED_GAIN) & (offset <= _MAX_UNSCALED_OFFSET)
+    is_unscaled = (
+        (gain >= _MIN_INPUT_GAIN_DEEMED_UNSCALED)
+        & (gain <= _MAX_INPUT_GAIN_DEEMED_UNSCALED)
+        & (offset <= _MAX_INPUT_OFFSET_DEEMED_UNSCALED)
+    )
     return Scaling.NONE if is_unscaled.all() and not normalizes else Scaling.OTHER

@@ -37,13 +37,13 @@ from fleetfed.shared.model.table import write_weights
 Floats = NDArray[np.float32]
 Array = NDArray[Any]
 
-RELATIVE_TOLERANCE = 1e-3
+GRADIENT_RELATIVE_TOLERANCE = 1e-3
 """A file is rejected if a tensor's gradient has this relative error. A correct file stays below 1e-5."""
 _LOSS_RELATIVE_TOLERANCE = 1e-2
 _MAX_RANDOM_BATCHES = 3
-_FLOAT32_ERROR_FACTOR = 3.0
+_MAX_FILE_TO_TENSORFLOW_ERROR_RATIO = 3.0
 """A file's error may be this many times the error of TensorFlow's own float32."""
-_GRADIENT_NORM_FLOOR_FRACTION = 1e-2
+_TENSOR_TO_GRADIENT_NORM_RATIO_FLOOR = 1e-2
 """A tensor's error is relative to at least this fraction of the whole gradient's norm. A bias before a normalization
 has a true gradient of zero, so its computed gradient is only rounding error."""
 
@@ -121,7 +121,7 @@ class _Verification:
         """Compare loss, gradients and moving statistics for a batch with this many real examples."""
         worst_tensor = ""
         worst_error = np.inf
-        limit = RELATIVE_TOLERANCE
+        limit = GRADIENT_RELATIVE_TOLERANCE
         for draw in range(_MAX_RANDOM_BATCHES):
             feeds = self._examples(draw)
             w = np.random.default_rng(draw).uniform(0.5, 1.5, self._card.batch).astype(np.float32)
@@ -131,16 +131,20 @@ class _Verification:
             self._check_statistics(built, feeds, w)
             loss_error = _relative_error(loss, expected_loss)
             worst_tensor, worst_error = self._worst_tensor(actual, expected)
-            if loss_error < _LOSS_RELATIVE_TOLERANCE and worst_error < RELATIVE_TOLERANCE / 10:
+            if loss_error < _LOSS_RELATIVE_TOLERANCE and worst_error < GRADIENT_RELATIVE_TOLERANCE / 10:
                 return
             # A file's error may be somewhat larger than that of TensorFlow's own float32.
             exact_loss, exact = self._float64_reference(feeds, w, count) or (expected_loss, expected)
             loss_limit = max(
-                _LOSS_RELATIVE_TOLERANCE, _FLOAT32_ERROR_FACTOR * _relative_error(expected_loss, exact_loss)
+                _LOSS_RELATIVE_TOLERANCE,
+                _MAX_FILE_TO_TENSORFLOW_ERROR_RATIO * _relative_error(expected_loss, exact_loss),
             )
             self._check("the loss", loss, exact_loss, limit=loss_limit)
             worst_tensor, worst_error = self._worst_tensor(actual, exact)
-            limit = max(RELATIVE_TOLERANCE, _FLOAT32_ERROR_FACTOR * self._worst_tensor(expected, exact)[1])
+            limit = max(
+                GRADIENT_RELATIVE_TOLERANCE,
+                _MAX_FILE_TO_TENSORFLOW_ERROR_RATIO * self._worst_tensor(expected, exact)[1],
+            )
             if worst_error < limit:
                 return
         raise self._mismatch_error(f"the gradient of {worst_tensor}", worst_error, limit)
@@ -246,12 +250,12 @@ class _Verification:
     def _worst_tensor(self, actual: Floats, expected: Floats) -> tuple[str, float]:
         """Return the tensor whose gradient has the largest error, and that error."""
         errors = {"": 0.0}
-        floor = _GRADIENT_NORM_FLOOR_FRACTION * float(np.linalg.norm(expected))
+        floor = _TENSOR_TO_GRADIENT_NORM_RATIO_FLOOR * float(np.linalg.norm(expected))
         for slot, part in zip(self._card.tensors, self._card.table.splits(), strict=True):
             errors[slot.name] = distance(actual[part], expected[part], floor)
         return max(errors.items(), key=lambda item: np.inf if np.isnan(item[1]) else item[1])
 
-    def _check(self, subject: str, actual: Any, expected: Any, limit: float = RELATIVE_TOLERANCE) -> None:
+    def _check(self, subject: str, actual: Any, expected: Any, limit: float = GRADIENT_RELATIVE_TOLERANCE) -> None:
         if not np.isfinite(expected).all():
             raise ConfigError(
                 f"model {self._card.name}: the file cannot be verified, because {subject} is NaN or infinite in Keras "

@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.assembly.built import DEFAULT_BATCH, BuiltModel, assemble
+from fleetfed.models.assembly.built import DEFAULT_BATCH_SIZE, BuiltModel, assemble
 from fleetfed.models.assembly.problems import CannotBuildError
 from fleetfed.models.autodiff.program import Program
 from fleetfed.models.autodiff.signatures import write_program
@@ -48,7 +48,7 @@ _CLASS_LAYER_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.ADAM, lear
 _DETECTOR_HIDDEN_LAYERS_LEARNING_RATE: Final = 0.01
 _DETECTOR_BATCH_SIZE: Final = 4
 """A camera has few labeled pictures, and a larger batch would leave it one step per round."""
-_NEW_HEAD_GAIN: Final = 8.0
+_NEW_HEAD_WEIGHT_MULTIPLIER: Final = 8.0
 """Scales a new head's weights, so that the head learns about as fast at the fine-tuning rate as it would alone."""
 _VERIFIED_EXAMPLES: Final = 4
 
@@ -65,7 +65,7 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         return _build_object_detector(
             data, original, family, replace(options, batch=options.batch or _DETECTOR_BATCH_SIZE)
         )
-    options = replace(options, batch=options.batch or DEFAULT_BATCH)
+    options = replace(options, batch=options.batch or DEFAULT_BATCH_SIZE)
     _check_trainable(original, options)
     source = data
     notes_on_labels: list[str] = []
@@ -93,7 +93,7 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         raise ConfigError("it has no weights to train. Choose a later tensor with --output-tensor")
     is_fine_tuned = len(layers) > 1 and is_trained
     new_tensors = range(len(original.tensors), len(network.tensors))
-    gains = dict.fromkeys(new_tensors, _NEW_HEAD_GAIN if is_fine_tuned else 1.0)
+    gains = dict.fromkeys(new_tensors, _NEW_HEAD_WEIGHT_MULTIPLIER if is_fine_tuned else 1.0)
     normalizations = {}
     if options.examples is not None:
         normalizations = normalization.restore(network, layers[:-1], by_input(x, inputs))

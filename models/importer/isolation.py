@@ -22,8 +22,8 @@ from fleetfed.shared.errors import FleetFedError
 
 _log = logging.getLogger(__name__)
 
-_BASE_CPU_SECONDS: Final = 30
-_CPU_SECONDS_PER_MB: Final = 30
+_BASE_CPU_LIMIT_SECONDS: Final = 30
+_CPU_LIMIT_SECONDS_PER_MODEL_MB: Final = 30
 """The CPU time limit is the base plus this per MB, at batch size 16. On a laptop, real models need under a tenth."""
 _MAX_LOGGED_STDERR_LINES: Final = 20
 _MIN_MEMORY_LIMIT_BYTES: Final = 4 << 30
@@ -42,7 +42,9 @@ def import_model(data: bytes, options: ImportOptions) -> BuiltModel:
     Raises:
         CannotBuildError: the file is corrupt, cannot be trained, or does not fit the options.
     """
-    seconds = int((_BASE_CPU_SECONDS + _CPU_SECONDS_PER_MB * len(data) / 1e6) * max(options.batch / 16, 1))
+    seconds = int(
+        (_BASE_CPU_LIMIT_SECONDS + _CPU_LIMIT_SECONDS_PER_MODEL_MB * len(data) / 1e6) * max(options.batch / 16, 1)
+    )
     with tempfile.TemporaryDirectory(prefix="fleetfed-import-") as directory:
         result_file = Path(directory, "answer")
         process = subprocess.run(

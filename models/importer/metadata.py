@@ -16,18 +16,18 @@ from fleetfed.shared.model.flatbuffer import Table
 from fleetfed.shared.model.pixels import Pixels
 
 # Field indices and enum values from that schema.
-_MODEL_SUBGRAPHS_FIELD: Final = 3
-_SUBGRAPH_INPUTS_FIELD: Final = 2
-_SUBGRAPH_OUTPUTS_FIELD: Final = 3
+_MODEL_SUBGRAPH_METADATA_FIELD: Final = 3
+_SUBGRAPH_INPUT_METADATA_FIELD: Final = 2
+_SUBGRAPH_OUTPUT_METADATA_FIELD: Final = 3
 _TENSOR_PROCESS_UNITS_FIELD: Final = 4
 _TENSOR_FILES_FIELD: Final = 6
-_UNIT_TYPE_FIELD: Final = 0
-_UNIT_OPTIONS_FIELD: Final = 1
+_PROCESS_UNIT_TYPE_FIELD: Final = 0
+_PROCESS_UNIT_OPTIONS_FIELD: Final = 1
 _NORMALIZATION_MEAN_FIELD: Final = 0
 _NORMALIZATION_STD_FIELD: Final = 1
 _FILE_NAME_FIELD: Final = 0
 _FILE_TYPE_FIELD: Final = 2
-_NORMALIZATION_UNIT_TYPE: Final = 1
+_NORMALIZATION_PROCESS_UNIT_TYPE: Final = 1
 _AXIS_LABELS_FILE_TYPE: Final = 2
 _MAX_VECTOR_ENTRIES: Final = 64
 
@@ -65,13 +65,16 @@ def read_metadata(data: bytes) -> Metadata:
 def parse_metadata(content: bytes, inputs: list[int], outputs: list[int]) -> Metadata:
     """Read the metadata of a graph with these input and output tensors. Raise `ValueError` if it is corrupt."""
     metadata = Metadata()
-    for graph in _entries(Table.root(content, b"M001"), _MODEL_SUBGRAPHS_FIELD)[:1]:
-        for number, tensor in zip(inputs, _entries(graph, _SUBGRAPH_INPUTS_FIELD), strict=False):
+    for graph in _entries(Table.root(content, b"M001"), _MODEL_SUBGRAPH_METADATA_FIELD)[:1]:
+        for number, tensor in zip(inputs, _entries(graph, _SUBGRAPH_INPUT_METADATA_FIELD), strict=False):
             for unit in _entries(tensor, _TENSOR_PROCESS_UNITS_FIELD):
-                options = unit.table(_UNIT_OPTIONS_FIELD)
-                if options is not None and unit.integer(_UNIT_TYPE_FIELD, "u1") == _NORMALIZATION_UNIT_TYPE:
+                options = unit.table(_PROCESS_UNIT_OPTIONS_FIELD)
+                if (
+                    options is not None
+                    and unit.integer(_PROCESS_UNIT_TYPE_FIELD, "u1") == _NORMALIZATION_PROCESS_UNIT_TYPE
+                ):
                     metadata.pixels.setdefault(number, _pixels(options))
-        for number, tensor in zip(outputs, _entries(graph, _SUBGRAPH_OUTPUTS_FIELD), strict=False):
+        for number, tensor in zip(outputs, _entries(graph, _SUBGRAPH_OUTPUT_METADATA_FIELD), strict=False):
             for file in _entries(tensor, _TENSOR_FILES_FIELD):
                 if file.integer(_FILE_TYPE_FIELD, "i1") == _AXIS_LABELS_FILE_TYPE:
                     metadata.label_files.setdefault(

@@ -77,7 +77,7 @@ class Network:
         nodes = needed_operators(self.nodes, outputs.values())
         used = {tensor for node in nodes for tensor in node.inputs}
         inputs = {name: tensor for name, tensor in self.inputs.items() if tensor in used}
-        # A constant that the rest of the file also reads must not be trained, because that would change the rest.
+        # Do not train a constant that other parts of the file also read, because their results would change too.
         tensors = list(self.tensors)
         kept_numbers = {node.number for node in nodes}
         for node in self.nodes:

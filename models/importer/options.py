@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fleetfed.models.assembly.built import DEFAULT_BATCH, InputRange, check_options
+from fleetfed.models.assembly.built import DEFAULT_BATCH_SIZE, InputRange, check_options
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task
 
@@ -62,7 +62,7 @@ class ImportOptions:
     columns: Sequence[str] = ()
 
     def __post_init__(self) -> None:
-        check_options(self.batch or DEFAULT_BATCH, self.frozen, self.input_range)
+        check_options(self.batch or DEFAULT_BATCH_SIZE, self.frozen, self.input_range)
         if self.objective and self.objective not in _IMPORTABLE_TASKS:
             raise ConfigError(f"`objective` must be one of {', '.join(_IMPORTABLE_TASKS)}, not {self.objective!r}")
         if self.last_layers < 0:

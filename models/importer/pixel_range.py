@@ -10,9 +10,9 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Scaling
 from fleetfed.shared.model.pixels import COMMON_PIXEL_RANGES, UNKNOWN_PIXEL_RANGE, Pixels
 
-_MAX_UNCALIBRATED_FRACTION: Final = 0.1
+_MAX_UNCOVERED_PIXEL_RANGE_FRACTION: Final = 0.1
 """The fraction of a range that calibration may have missed, because its pictures had no pure black or white."""
-_ZERO_POINT_SHIFT_FRACTION: Final = 1.5 / 255
+_ZERO_POINT_SHIFT_FRACTION_OF_RANGE: Final = 1.5 / 255
 """The fraction of a range by which a quantizer may shift the limits, so that 0 is exactly representable."""
 _VALUE_PRESERVING_OPERATORS: Final = ("QUANTIZE", "RESHAPE", "TRANSPOSE", "EXPAND_DIMS")
 
@@ -43,7 +43,7 @@ def with_pixel_range(model_input: Input, declared: Pixels | None, *, is_trained:
     pixels = declared or usual
     if pixels is None:
         return unknown, "the file does not specify a usual range"
-    if limits and len(pixels.black) == 1 and _matches(limits, pixels, max_gap=_ZERO_POINT_SHIFT_FRACTION):
+    if limits and len(pixels.black) == 1 and _matches(limits, pixels, max_gap=_ZERO_POINT_SHIFT_FRACTION_OF_RANGE):
         # Use the exact limits, so that each byte maps to one quantization step, as if it were passed in unchanged.
         pixels = Pixels(black=(round(limits[0], 6),), white=(round(limits[1], 6),))
     source = "the file's metadata specifies that"
@@ -84,8 +84,10 @@ def quantized_range(network: Network, number: int) -> tuple[float, ...]:
     return ()
 
 
-def _matches(limits: tuple[float, ...], pixels: Pixels, *, max_gap: float = _MAX_UNCALIBRATED_FRACTION) -> bool:
+def _matches(
+    limits: tuple[float, ...], pixels: Pixels, *, max_gap: float = _MAX_UNCOVERED_PIXEL_RANGE_FRACTION
+) -> bool:
     """Return whether ``limits`` lie within a pixel range, and miss at most the fraction ``max_gap`` of it."""
     black, white = pixels.range
     gaps = (limits[0] - black) / (white - black), (white - limits[1]) / (white - black)
-    return min(gaps) >= -_ZERO_POINT_SHIFT_FRACTION and sum(map(abs, gaps)) <= max_gap
+    return min(gaps) >= -_ZERO_POINT_SHIFT_FRACTION_OF_RANGE and sum(map(abs, gaps)) <= max_gap

@@ -26,7 +26,7 @@ _MIN_EXAMPLES: Final = 16
 _MIN_DETECTOR_PICTURES: Final = 10
 """The minimum for an object detector is lower, because `MAX_REHEARSAL_BYTES` holds only 13 pictures of 640 x 640."""
 _HELD_OUT_FRACTION: Final = 0.2
-_UNLIKELY_LOGIT: Final = -10.0
+_MAX_ADDED_CLASS_TARGET_LOGIT: Final = -10.0
 
 
 def attach_examples(built: BuiltModel, examples: Dataset, data: bytes, network: Network) -> BuiltModel:
@@ -90,7 +90,7 @@ def _logits(built: BuiltModel, examples: Dataset, held_out_count: int, data: byt
         raise ConfigError("its output has NaN or infinity for some of the examples. Check their range")
     y: Array = logits.astype(np.float32)
     if card.added_classes:
-        y[..., -card.added_classes :] = np.minimum(y.min(axis=-1, keepdims=True), _UNLIKELY_LOGIT)
+        y[..., -card.added_classes :] = np.minimum(y.min(axis=-1, keepdims=True), _MAX_ADDED_CLASS_TARGET_LOGIT)
     # Rounding alone can change a third of a quantized file's answers. So take the held-out answers from the trainable
     # float32 file: any later disagreement is then caused by training.
     with Model(built.data, card) as model:

@@ -16,7 +16,7 @@ _STATEFUL_OPERATORS: Final = frozenset({"READ_VARIABLE", "SVDF", "RNN", "LSTM", 
 _CONTROL_FLOW_OPERATORS: Final = frozenset({"WHILE", "IF"})
 _RANDOM_OPERATORS: Final = frozenset({"RANDOM_UNIFORM", "RANDOM_STANDARD_NORMAL", "MULTINOMIAL"})
 _EDGE_TPU_OPERATOR: Final = "edgetpu-custom-op"
-_MAX_LISTED_ITEMS: Final = 8
+_MAX_LISTED_OPERATORS_OR_TENSORS: Final = 8
 
 
 def choose_outputs(network: Network, requested: Sequence[str]) -> Network:
@@ -61,7 +61,7 @@ def find_problems(network: Network, *, has_decoder: bool = False) -> list[Proble
     first_of_kind: dict[str, Node] = {}
     for node in _unsupported(network):
         first_of_kind.setdefault(node.kind, node)
-    for node in list(first_of_kind.values())[:_MAX_LISTED_ITEMS]:
+    for node in list(first_of_kind.values())[:_MAX_LISTED_OPERATORS_OR_TENSORS]:
         problems.append(_operator_problem(network, node))
     return problems
 
@@ -137,4 +137,4 @@ def _list_candidates(network: Network) -> str:
         tensor = network.tensors[number]
         if number in usable and tensor.is_real:
             candidates.append(f"{number} ({tensor.name!r}, shape {tensor.shape})")
-    return ", ".join(candidates[:_MAX_LISTED_ITEMS])
+    return ", ".join(candidates[:_MAX_LISTED_OPERATORS_OR_TENSORS])

@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.models.assembly.features import DEFAULT_MAX_FEATURES, reason_not_to_cache
+from fleetfed.models.assembly.features import DEFAULT_MAX_FEATURES_PER_EXAMPLE, reason_not_to_cache
 from fleetfed.models.autodiff.graph import Graph
 from fleetfed.models.autodiff.program import Base, Program, Variables, Weight
 from fleetfed.models.autodiff.shapes import concatenate, slice_axis, take
@@ -54,7 +54,7 @@ class Trainable:
         *,
         normalizations: Mapping[str, Weight],
         gains: Mapping[int, float],
-        max_features: int = DEFAULT_MAX_FEATURES,
+        max_features: int = DEFAULT_MAX_FEATURES_PER_EXAMPLE,
         rounds_base: bool = False,
     ) -> None:
         self._max_features = max_features

@@ -24,7 +24,7 @@ _FLOAT_RELATIVE_TOLERANCE: Final = 2e-3
 """Rounding in float32 explains an error up to this size. A correct file usually stays below 1e-5."""
 _QUANTIZED_RELATIVE_TOLERANCE: Final = 0.05
 _MAX_RMS_ERROR_QUANTIZATION_STEPS: Final = 1.5
-_GRADIENT_RATIO_TOLERANCE: Final = 0.1
+_GRADIENT_CHECK_RELATIVE_TOLERANCE: Final = 0.1
 _LOSS_CHANGE_FRACTIONS: Final = (1e-3, 1e-4, 1e-2, 1e-5, 1e-1)
 """Finite-difference steps to try, as fractions of the loss. Large ones cross ReLU kinks; small ones round away."""
 _REPORT_BUG_MESSAGE: Final = "The file was not written. Please report this as a bug"
@@ -170,7 +170,7 @@ def verify_gradient(model: Model, x: Array) -> float:
             losses.append(model.evaluate(x, y).loss_sum / len(x))
         expected = float((probes[0].astype(np.float64) - probes[1]) @ gradient)
         ratios.append((losses[0] - losses[1]) / max(expected, 1e-300))
-        if abs(ratios[-1] - 1) < _GRADIENT_RATIO_TOLERANCE:
+        if abs(ratios[-1] - 1) < _GRADIENT_CHECK_RELATIVE_TOLERANCE:
             return ratios[-1]
     closest = min(ratios, key=lambda ratio: abs(ratio - 1))
     raise ConfigError(

@@ -14,7 +14,7 @@ from fleetfed.models.assembly.names import valid_name
 from fleetfed.shared import config
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard, Scaling
-from fleetfed.shared.model.series import MAX_CHANNELS, MAX_ROWS, Channel, Period, Series, ValidRange
+from fleetfed.shared.model.series import MAX_CHANNELS, MAX_WINDOW_ROWS, Channel, Period, Series, ValidRange
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system import extras
 
@@ -48,8 +48,8 @@ class Description:
 
     model: str
     period: Period
-    window: Annotated[int, Range(2, MAX_ROWS)] | None = None
-    horizon: Annotated[int, Range(0, MAX_ROWS)] = 0
+    window: Annotated[int, Range(2, MAX_WINDOW_ROWS)] | None = None
+    horizon: Annotated[int, Range(0, MAX_WINDOW_ROWS)] = 0
     classes: Annotated[tuple[Annotated[str, Length(1, 100)], ...], Length(0, 256)] = ()
     channels: Annotated[dict[str, ChannelTable], Length(1, MAX_CHANNELS)]
 

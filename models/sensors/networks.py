@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.models.assembly.built import DEFAULT_BATCH, BuiltModel, assemble
+from fleetfed.models.assembly.built import DEFAULT_BATCH_SIZE, BuiltModel, assemble
 from fleetfed.models.autodiff import functions as f
 from fleetfed.models.autodiff.products import matmul
 from fleetfed.models.autodiff.program import Program, Variables, Weight
@@ -34,9 +34,9 @@ _CLASSIFIER_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.SGD, learni
 _HIDDEN_UNITS: Final = 64
 _MAX_LATENT_UNITS: Final = 8
 _FORECASTER_HIDDEN_UNITS: Final = 32
-_RECENT_ROWS: Final = 3
-_SUMMARY_BLOCKS: Final = 4
-_MIN_SPREAD_FRACTION: Final = 1e-3
+_FORECASTER_RECENT_INPUT_ROWS: Final = 3
+_FORECASTER_AVERAGED_ROW_BLOCKS: Final = 4
+_MIN_SPREAD_TO_CHANNEL_RANGE_RATIO: Final = 1e-3
 """The fraction of a channel's range that counts as the spread of a constant window."""
 
 
@@ -50,7 +50,7 @@ def build_network(name: str, series: Series, window: int, classes: Sequence[str]
         program = _detector(window, len(series.channels))
     data, card = write_program(
         program,
-        batch=DEFAULT_BATCH,
+        batch=DEFAULT_BATCH_SIZE,
         clip=False,
         metadata={},
         name=name,
@@ -93,7 +93,7 @@ def _forecaster(series: Series, window: int) -> Program:
     """
     channels = len(series.channels)
     widths = _widths(series)
-    inputs = _RECENT_ROWS + _SUMMARY_BLOCKS + EARLIER_DAY_ROWS + channels
+    inputs = _FORECASTER_RECENT_INPUT_ROWS + _FORECASTER_AVERAGED_ROW_BLOCKS + EARLIER_DAY_ROWS + channels
 
     def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
         x = feeds["x"]
@@ -124,9 +124,9 @@ def _forecaster(series: Series, window: int) -> Program:
 def _summarize(x: Tensor) -> Tensor:
     """Return the three rows before the last, and the mean of each of the window's first four fifths."""
     rows = x.shape[1]
-    recent = take(x, 1, np.maximum(np.arange(-_RECENT_ROWS, 0) + rows - 1, 0))
-    size = max(rows // (_SUMMARY_BLOCKS + 1), 1)
-    starts = [min(number * size, rows - 1) for number in range(_SUMMARY_BLOCKS)]
+    recent = take(x, 1, np.maximum(np.arange(-_FORECASTER_RECENT_INPUT_ROWS, 0) + rows - 1, 0))
+    size = max(rows // (_FORECASTER_AVERAGED_ROW_BLOCKS + 1), 1)
+    starts = [min(number * size, rows - 1) for number in range(_FORECASTER_AVERAGED_ROW_BLOCKS)]
     return concatenate([recent, *(_mean_over_rows(slice_axis(x, 1, start, start + size)) for start in starts)], 1)
 
 
@@ -195,4 +195,4 @@ def _mean_over_rows(x: Tensor) -> Tensor:
 
 
 def _spread(x: Tensor) -> Tensor:
-    return f.sqrt(_mean_over_rows(f.square(x)) + _MIN_SPREAD_FRACTION**2)
+    return f.sqrt(_mean_over_rows(f.square(x)) + _MIN_SPREAD_TO_CHANNEL_RANGE_RATIO**2)

@@ -17,8 +17,8 @@ from fleetfed.shared.data.readings.recording import Stretch
 from fleetfed.shared.data.readings.windows import DAY_SECONDS, row_of
 from fleetfed.shared.model.arrays import Array
 
-_WARNING_TIME_FRACTION: Final = 0.25
-_GRACE_WINDOWS: Final = 2
+_FALSE_ALARM_OR_OUTAGE_FRACTION_TO_WARN: Final = 0.25
+_GRACE_WINDOWS_AFTER_FAULT: Final = 2
 """Alarms are not false for this many windows after a fault: one still contains the fault, one is the off-delay."""
 
 
@@ -237,12 +237,12 @@ def _format_figures(figures: Figures) -> dict[str, str]:
 def _advice(figures: Figures, outages: list[Alarm]) -> list[str]:
     """Return warnings about figures that usually mean a wrong setup."""
     warnings = []
-    if (figures.false_time_in_alarm or 0) > _WARNING_TIME_FRACTION:
+    if (figures.false_time_in_alarm or 0) > _FALSE_ALARM_OR_OUTAGE_FRACTION_TO_WARN:
         warnings.append(
             "much of the replay is in alarm. If the machines were healthy, the first part lacks some of their usual "
             "states, such as a whole day. Pass a longer log, or raise --learn"
         )
-    if (figures.time_missing or 0) + (figures.time_stuck or 0) > _WARNING_TIME_FRACTION:
+    if (figures.time_missing or 0) + (figures.time_stuck or 0) > _FALSE_ALARM_OR_OUTAGE_FRACTION_TO_WARN:
         longest = max(outages, key=lambda outage: outage.before - outage.since)
         warnings.append(
             f"much of the replay has a broken sensor, and does not train. In the longest outage, {longest.channel}. "
@@ -273,7 +273,7 @@ def _worst_month(results: Array) -> float | None:
 
 
 def _grace_seconds(backtest: Backtest, log: MachineLog) -> float:
-    return _GRACE_WINDOWS * backtest.run.card.window * log.series.period
+    return _GRACE_WINDOWS_AFTER_FAULT * backtest.run.card.window * log.series.period
 
 
 def _between(results: Array, since: float, before: float) -> slice:

@@ -1,4 +1,7 @@
-"""Choose the time, machine, label and channels among the columns of exports, or ask for them."""
+"""Find the time, machine, label and channel columns of exported logs.
+
+If a column is unclear, an error names the option to pass.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class Hints:
         period: the seconds between the model's rows.
         channels: the columns or tags to keep, even if they are constant.
         files: ``machines`` if each file is a machine, or ``parts`` if all belong to one.
-        learn: the length in seconds of the initial training period, from which the detector's definition is proposed.
+        learn: the length in seconds of the initial training period. The proposed detector is derived from its data.
     """
 
     time_column: str = ""

@@ -33,9 +33,9 @@ from fleetfed.shared.model.series import Series
 __all__ = ["Exports", "Hints", "read_exports"]
 
 _LOG_SUFFIXES: Final = frozenset({".csv", ".tsv", ".txt", ".log", ".dat", ".jsonl", ".ndjson", ".json"})
-_STRAY_DISTANCE_SECONDS: Final = 365 * 86_400
-_MAX_STRAY_FRACTION: Final = 0.01
-_EARLY_END_FRACTION: Final = 0.9
+_STRAY_TIMESTAMP_DISTANCE_SECONDS: Final = 365 * 86_400
+_MAX_STRAY_TIMESTAMP_FRACTION: Final = 0.01
+_CHANNEL_EARLY_END_FRACTION_OF_LOG: Final = 0.9
 _RECORDS_PER_PROGRESS_UPDATE: Final = 5000
 
 
@@ -279,8 +279,11 @@ def _join(parts: list[Part], skipped: Skipped) -> dict[str, Array]:
 def _without_stray_times(readings: dict[str, Array], skipped: Skipped) -> dict[str, Array]:
     """Skip a few readings that are over a year from all others, such as those of a logger whose clock was not set."""
     times = max(readings.values(), key=len)["time"]
-    trimmed_count = int(_MAX_STRAY_FRACTION * len(times))
-    first, last = times[trimmed_count] - _STRAY_DISTANCE_SECONDS, times[-1 - trimmed_count] + _STRAY_DISTANCE_SECONDS
+    trimmed_count = int(_MAX_STRAY_TIMESTAMP_FRACTION * len(times))
+    first, last = (
+        times[trimmed_count] - _STRAY_TIMESTAMP_DISTANCE_SECONDS,
+        times[-1 - trimmed_count] + _STRAY_TIMESTAMP_DISTANCE_SECONDS,
+    )
     filtered = {name: values[(values["time"] >= first) & (values["time"] <= last)] for name, values in readings.items()}
     for name, values in readings.items():
         if len(filtered[name]) < len(values):
@@ -301,7 +304,7 @@ def _describe_early_ends(machines: dict[str, Recording]) -> list[str]:
         start = min(readings["time"][0] for readings in recording.readings.values())
         ends = {name: readings["time"][-1] for name, readings in recording.readings.items()}
         for name, end in ends.items():
-            if end - start < _EARLY_END_FRACTION * (max(ends.values()) - start):
+            if end - start < _CHANNEL_EARLY_END_FRACTION_OF_LOG * (max(ends.values()) - start):
                 notes.append(f"{machine!r} has no reading of {name} after {datetime.fromtimestamp(end, UTC):%F %R}.")
     return notes
 

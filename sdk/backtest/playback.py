@@ -31,7 +31,7 @@ from fleetfed.shared.model.series import MIN_NORMAL_WINDOWS, Series
 
 STATES: Final = tuple(ResultState)
 _MAX_VALUES_PER_BATCH: Final = 1 << 19
-_MAX_ROWS: Final = 100_000_000
+_MAX_ROWS_PER_MACHINE: Final = 100_000_000
 
 
 def result_dtype(series: Series) -> np.dtype[Any]:
@@ -81,7 +81,7 @@ class MachineLog:
         self.keep_seconds = (config.sensors or SensorConfig()).keep_seconds
         self.capacity_seconds = config.readings_bytes // (READING_DTYPE.itemsize * len(series.channels)) * series.period
         self.grid = Grid(series, recording, min(self.keep_seconds, self.capacity_seconds))
-        self.rows = self.grid.rows_of_any_channel(_MAX_ROWS)
+        self.rows = self.grid.rows_of_any_channel(_MAX_ROWS_PER_MACHINE)
         silent = [channel_name for channel_name in series.names if not len(recording.readings.get(channel_name, ()))]
         if silent or not len(self.rows):
             raise ConfigError(f"machine {name} has no valid reading of {', '.join(silent or series.names)}")
@@ -172,7 +172,7 @@ class ReplayedMachine:
         # Each row adds at most one window.
         doubled = rows[0] + calibration.windows_to_renew(self.entry) - window_count
         ready = rows[0] + (MIN_NORMAL_WINDOWS - window_count if has_alarms(self._card) else 0)
-        due = row_of(self.entry["time"] + calibration.RENEWAL_SECONDS, series.period) - 1
+        due = row_of(self.entry["time"] + calibration.CALIBRATION_RENEWAL_AGE_SECONDS, series.period) - 1
         if dead := self.entry.get("dead"):
             values = self._log.grid.values(np.insert(rows, 0, rows[0] - 1))[:, np.isin(series.names, dead)]
             has_new_value = (np.isfinite(values[1:]) & (values[1:] != values[:-1])).any(axis=1)
@@ -243,8 +243,8 @@ class ReplayedMachine:
 
 def _checks_after(time: float) -> Iterator[float]:
     """Yield the Unix times at which a device looks for a better calibration, after a release at this time."""
-    pause_ms = updater.FIRST_RETRY_DELAY_MS
+    pause_ms = updater.FIRST_RELEASE_RECHECK_DELAY_MS
     while True:
         time += pause_ms / 1000
         yield time
-        pause_ms = min(2 * pause_ms, updater.MAX_RETRY_DELAY_MS)
+        pause_ms = min(2 * pause_ms, updater.MAX_RELEASE_RECHECK_DELAY_MS)

@@ -15,7 +15,7 @@ from fleetfed.shared.data.readings.stuck import is_switch
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.series import MAX_CHANNELS, MAX_ROWS
+from fleetfed.shared.model.series import MAX_CHANNELS, MAX_WINDOW_ROWS
 
 _WEEK_SECONDS: Final = 7 * 86_400
 _ROUND_PERIODS_SECONDS: Final = (
@@ -40,11 +40,11 @@ _ROUND_PERIODS_SECONDS: Final = (
     3600,
     86_400,
 )
-_MAX_GAP_STEPS: Final = 5
-_MAX_RANGE_LIMIT: Final = 1e15
-_MAX_STRAY_READINGS: Final = 3
-_MIN_DISTINCT_VALUES: Final = 8
-_COUNTER_RISES_PER_RESET: Final = 50
+_MAX_GAP_READING_INTERVALS: Final = 5
+_MAX_CHANNEL_RANGE_BOUND: Final = 1e15
+_MAX_STRAY_EARLY_TIMESTAMPS: Final = 3
+_MIN_DISTINCT_VALUES_FOR_OUTLIERS: Final = 8
+_MIN_COUNTER_RISES_PER_RESET: Final = 50
 
 
 class Proposal(NamedTuple):
@@ -109,7 +109,7 @@ def _beginning(machine: dict[str, Array], learn: float) -> dict[str, Array]:
     """Return the first ``learn`` seconds. By default, return the first third of the log, but at most a week."""
     times = max(machine.values(), key=len)["time"]
     # Skip the first few readings, so that one with a wrong, early timestamp does not define the start.
-    start = times[min(_MAX_STRAY_READINGS, len(times) - 1)]
+    start = times[min(_MAX_STRAY_EARLY_TIMESTAMPS, len(times) - 1)]
     end = start + (learn or min(_WEEK_SECONDS, (times[-1] - start) / 3))
     return {
         name: readings[: np.searchsorted(readings["time"], end, side="right")] for name, readings in machine.items()
@@ -128,13 +128,13 @@ def _objection(readings: list[Array], machine_count: int) -> str:
         return "constant at first"
     # A single rise from zero is a switch that was turned on, not a counter.
     is_switch = rises <= len(readings) and any(machine["value"][0] == 0 for machine in readings)
-    return "counting up" if not is_switch and _COUNTER_RISES_PER_RESET * falls <= rises else ""
+    return "counting up" if not is_switch and _MIN_COUNTER_RISES_PER_RESET * falls <= rises else ""
 
 
 def _far_values(readings: list[Array]) -> list[float]:
     """Return the lowest or highest value if it is farther from the other values than their whole span."""
     values = np.unique(np.concatenate([np.zeros(0), *(machine["value"] for machine in readings)]))
-    if len(values) < _MIN_DISTINCT_VALUES:
+    if len(values) < _MIN_DISTINCT_VALUES_FOR_OUTLIERS:
         return []
     span = values[-2] - values[1]
     # Zero is usually a machine that is off.
@@ -162,20 +162,20 @@ def _period(steps: list[Array]) -> float:
 def _max_gap(readings: list[Array], steps: Array, period: float) -> float:
     """Return five intervals for a regular sensor, or three times the longest silence for one that reports changes."""
     if not len(steps):
-        return MAX_ROWS * period
+        return MAX_WINDOW_ROWS * period
     values = np.concatenate([machine["value"] for machine in readings])
     never_repeats = all(np.diff(machine["value"]).all() for machine in readings)
     if is_switch(values) and (never_repeats or not _is_regular(steps)):
-        return MAX_ROWS * period
+        return MAX_WINDOW_ROWS * period
     # With so few distinct values, a regular sensor would sometimes send the same value twice in a row.
     reports_changes = never_repeats and 2 * len(np.unique(values)) < len(values)
-    gap = _MAX_GAP_STEPS * max(period, float(np.median(steps)))
+    gap = _MAX_GAP_READING_INTERVALS * max(period, float(np.median(steps)))
     if reports_changes or not _is_regular(steps):
         gap = max(gap, 3 * float(steps.max()))
-    return min(round(gap, 2), MAX_ROWS * period)
+    return min(round(gap, 2), MAX_WINDOW_ROWS * period)
 
 
 def _limit(readings: list[Array]) -> float:
     """Return a power of ten far above the readings, but not huge: a constant channel is scaled by its range."""
     largest = max([10.0, *(float(np.abs(machine["value"]).max()) for machine in readings)])
-    return min(10.0 ** math.ceil(math.log10(10 * largest)), _MAX_RANGE_LIMIT)
+    return min(10.0 ** math.ceil(math.log10(10 * largest)), _MAX_CHANNEL_RANGE_BOUND)

@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 import numpy as np
 
 from fleetfed.device.sensors import monitor
-from fleetfed.device.training.anomaly import MIN_EXAMPLES
+from fleetfed.device.training.anomaly import MIN_THRESHOLD_EXAMPLES
 from fleetfed.device.training.calibrate import InferenceModel
 from fleetfed.device.training.written_back import open_as_application
 from fleetfed.sdk.backtest import timeline
@@ -24,7 +24,7 @@ from fleetfed.sdk.simulation.simulate import simulate
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings.examples import MachineExamples
 from fleetfed.shared.data.readings.recording import Recording
-from fleetfed.shared.data.sensor_config import MAX_MACHINES
+from fleetfed.shared.data.sensor_config import MAX_MACHINES_PER_DEVICE
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
@@ -32,7 +32,7 @@ from fleetfed.shared.model.card import ModelCard, Scaling
 from fleetfed.shared.model.series import DEFAULT_ANOMALY_MARGIN_FACTOR, MIN_NORMAL_WINDOWS, Series
 
 FIRST_RELEASE_ROUNDS: Final = 20
-RENEWAL_ROUNDS: Final = 3
+ROUNDS_PER_LATER_RELEASE: Final = 3
 FLEET: Final = "fleet"
 ALONE: Final = "alone"
 NO_MODEL: Final = "no model"
@@ -122,7 +122,7 @@ def replay(
     logs, problems = _usable_logs(recordings, series, options.data)
     problems += _check_capacity(logs) + _check_period(logs)
     spans = {name: log.span for name, log in logs.items()}
-    min_rows = card.window + series.horizon + (MIN_NORMAL_WINDOWS if has_alarms(card) else MIN_EXAMPLES)
+    min_rows = card.window + series.horizon + (MIN_NORMAL_WINDOWS if has_alarms(card) else MIN_THRESHOLD_EXAMPLES)
     times = timeline.plan(spans, series.period, card.window, options.learn, options.renew, min_rows=min_rows)
     has_alone = options.alone and len(logs) > 1
     has_baseline = options.baseline and card.is_detector
@@ -189,7 +189,9 @@ class _Fleet:
                 self._serve(self._stand_in, since, before, on_rows)
                 continue
             stored = (machine.examples(times.starts[name] + since) for name, machine in self.machines.items())
-            if examples := [machine_examples for machine_examples in stored if len(machine_examples.x) >= MIN_EXAMPLES]:
+            if examples := [
+                machine_examples for machine_examples in stored if len(machine_examples.x) >= MIN_THRESHOLD_EXAMPLES
+            ]:
                 self._train(examples)
             with open_as_application(self.run.model, self.run.card) as model:
                 self._serve(model if self._version else None, since, before, on_rows)
@@ -209,7 +211,7 @@ class _Fleet:
         if self.run.card.classes:
             taught.update(number for machine_examples in examples for number in set(machine_examples.y.tolist()))
         is_new = not self._version or taught.keys() - self.taught.keys()
-        rounds = FIRST_RELEASE_ROUNDS if is_new else RENEWAL_ROUNDS
+        rounds = FIRST_RELEASE_ROUNDS if is_new else ROUNDS_PER_LATER_RELEASE
         settings: dict[str, Any] = {"holdout": self._options.data.holdout, "seed": self._options.seed}
         if len(examples) == 1:
             settings["mode"] = "plain"
@@ -248,8 +250,10 @@ def _usable_logs(
 def _check_capacity(logs: Mapping[str, MachineLog]) -> list[str]:
     """Return a warning if one device could not store all machines. The replay gives each its own device."""
     log = next(iter(logs.values()))
-    if len(logs) > MAX_MACHINES:
-        return [f"one device serves at most {MAX_MACHINES} of these {len(logs)} machines. Use several devices"]
+    if len(logs) > MAX_MACHINES_PER_DEVICE:
+        return [
+            f"one device serves at most {MAX_MACHINES_PER_DEVICE} of these {len(logs)} machines. Use several devices"
+        ]
     seconds = log.capacity_seconds / len(logs)
     if len(logs) == 1 or seconds >= log.keep_seconds:
         return []

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-_MIN_NOTICEABLE_GAIN: Final = 0.01
+_MIN_FLEET_VS_ALONE_SCORE_DIFFERENCE: Final = 0.01
 
 
 class Table(NamedTuple):
@@ -50,11 +50,11 @@ def percent(share: float | None) -> str:
 def verdict(fleet: Mapping[str, float], alone: Mapping[str, float]) -> str:
     """Return a sentence on whether federation beats training alone, from each machine's score. Higher is better."""
     gains = [fleet[name] - alone[name] for name in fleet]
-    better = sum(gain > _MIN_NOTICEABLE_GAIN for gain in gains)
-    worse = sum(gain < -_MIN_NOTICEABLE_GAIN for gain in gains)
+    better = sum(gain > _MIN_FLEET_VS_ALONE_SCORE_DIFFERENCE for gain in gains)
+    worse = sum(gain < -_MIN_FLEET_VS_ALONE_SCORE_DIFFERENCE for gain in gains)
     counts = f"Of {len(gains)} scored machines, {better} do better in the fleet than alone, and {worse} do worse."
     return (
         counts
-        if sum(gains) > _MIN_NOTICEABLE_GAIN * len(gains)
+        if sum(gains) > _MIN_FLEET_VS_ALONE_SCORE_DIFFERENCE * len(gains)
         else f"{counts} On average, federation does not pay here."
     )

@@ -28,7 +28,7 @@ from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import MessageKind
-from fleetfed.shared.wire.limits import COMMAND_PART_BYTES
+from fleetfed.shared.wire.limits import FILE_BYTES_PER_COMMAND
 from fleetfed.shared.wire.messages import BlobRef, Manifest
 from fleetfed.shared.wire.progress import Progress
 from fleetfed.shared.wire.topics import CLOUD_SITE, BlobTopic, Broadcast, BroadcastTopic, SiteTopics, parse
@@ -78,7 +78,7 @@ async def uploaded(client: ControlClient, model: bytes, card: bytes, patch: byte
 
     async def upload(name: ModelFile, data: bytes, offset: int) -> None:
         await client.ask(
-            UploadPart(name=name, size=len(data), offset=offset, data=data[offset : offset + COMMAND_PART_BYTES])
+            UploadPart(name=name, size=len(data), offset=offset, data=data[offset : offset + FILE_BYTES_PER_COMMAND])
         )
 
     async with transfer_turn(client.config.identity):
@@ -102,7 +102,7 @@ async def download_version(client: ControlClient, version: int) -> FetchedModel:
             parts[offset] = part.data
             return part.size
 
-        await _transfer_in_parts("download", fetch, await fetch(0), start=COMMAND_PART_BYTES)
+        await _transfer_in_parts("download", fetch, await fetch(0), start=FILE_BYTES_PER_COMMAND)
         return b"".join(parts[offset] for offset in sorted(parts))
 
     async with transfer_turn(client.config.identity):
@@ -114,18 +114,18 @@ async def _transfer_in_parts(
 ) -> None:
     """Call ``transfer`` with the offset of each part of a file of ``size`` bytes, beginning at ``start``."""
     progress = Progress(size, done=min(start, size), now=steady_ms())
-    offsets = iter(range(start, size, COMMAND_PART_BYTES))
+    offsets = iter(range(start, size, FILE_BYTES_PER_COMMAND))
 
     async def work() -> None:
         for offset in offsets:
             # Slow down after half of the allowed burst: the coordinator drops commands above an operator's rate limit.
             pause = (
                 _MAX_PARTS_IN_FLIGHT / MAX_MESSAGES_PER_SECOND
-                if offset > MAX_BURST_MESSAGES // 2 * COMMAND_PART_BYTES
+                if offset > MAX_BURST_MESSAGES // 2 * FILE_BYTES_PER_COMMAND
                 else 0
             )
             await asyncio.gather(transfer(offset), asyncio.sleep(pause))
-            if progress.advance(COMMAND_PART_BYTES, steady_ms()):
+            if progress.advance(FILE_BYTES_PER_COMMAND, steady_ms()):
                 _log.warning("slow %s: %s", direction, progress)
 
     workers = [asyncio.create_task(work()) for _ in range(_MAX_PARTS_IN_FLIGHT)]

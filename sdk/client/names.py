@@ -10,7 +10,7 @@ from typing import Final
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.sdk.client.hub import Hub
 from fleetfed.shared.control.access import controls_fleet
-from fleetfed.shared.control.commands import MAX_NAME_MATCHES, ListDevices
+from fleetfed.shared.control.commands import MAX_DEVICE_NAME_MATCHES, ListDevices
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.admission import DEVICE_ID_PREFIX
 from fleetfed.shared.trust.device_names import looks_like_id, safe_name
@@ -58,10 +58,11 @@ def search_names(query: ListDevices, names: Mapping[str, str]) -> tuple[ListDevi
         return query, ""
     search_text = query.search.lower()
     matches = [device for device, name in names.items() if search_text in name.lower()]
-    closest = nsmallest(MAX_NAME_MATCHES, matches, key=lambda device: (len(names[device]), device))
+    closest = nsmallest(MAX_DEVICE_NAME_MATCHES, matches, key=lambda device: (len(names[device]), device))
     warning = ""
-    if len(matches) > MAX_NAME_MATCHES:
+    if len(matches) > MAX_DEVICE_NAME_MATCHES:
         warning = (
-            f"{len(matches):,} names match, but only {MAX_NAME_MATCHES:,} are included. Search for more of the name."
+            f"{len(matches):,} names match, but only {MAX_DEVICE_NAME_MATCHES:,} are included. "
+            "Search for more of the name."
         )
     return replace(query, named=tuple(closest)), warning

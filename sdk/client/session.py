@@ -1,7 +1,7 @@
 """Keep one of an operator's processes connected to the broker.
 
 The broker keeps no persistent session for the process, and messages are acknowledged on arrival. If a message is lost,
-the code that waits for it requests it again.
+the waiting code repeats its request.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from fleetfed.shared.wire import limits, tasks
 
 _log = logging.getLogger(__name__)
 
-_DIAGNOSIS_STEP_SECONDS: Final = 1.5
+_DIAGNOSIS_STEP_TIMEOUT_SECONDS: Final = 1.5
 """The timeout of each diagnosis step. It is short, because the caller has already waited for its own timeout."""
 
 
@@ -98,7 +98,7 @@ class OperatorSession:
     async def diagnose(self) -> str:
         """Return why there is no connection."""
         return self._rejection or await in_daemon_thread(
-            partial(diagnose, self._addresses.config, timeout=_DIAGNOSIS_STEP_SECONDS)
+            partial(diagnose, self._addresses.config, timeout=_DIAGNOSIS_STEP_TIMEOUT_SECONDS)
         )
 
     async def publish(self, topic: str, payload: bytes) -> None:

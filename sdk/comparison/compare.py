@@ -55,7 +55,7 @@ def compare(
     validation: Data | Evaluate | None = None,
     progress: Progress,
 ) -> Comparison:
-    """Compare the run that ended with this model file and history. `Run.compare` describes the rest."""
+    """Compare the run that ended with this model file and history. `Run.compare` has the details."""
     if not (rows := experiment.rows(history)):
         raise ConfigError("cannot compare the run: no round made a version. See `reason` in its history")
     with tempfile.TemporaryDirectory(prefix="fleetfed-") as directory:

@@ -14,7 +14,7 @@ from fleetfed.shared.wire.metric import AP50_KEY, PER_CLASS_METRICS, Metric
 
 _FRACTION_METRICS: Final = (Metric.ACCURACY, *PER_CLASS_METRICS)
 _MAX_PLOTTED_CLASSES: Final = 10
-_LOG_SCALE_MIN_RATIO: Final = 100
+_MAX_TO_MIN_METRIC_RATIO_FOR_LOG_AXIS: Final = 100
 """The ratio of the largest to the smallest score above which the plot is logarithmic."""
 
 
@@ -127,7 +127,11 @@ class Comparison:
             else:
                 axes.axhline(row.metrics.get(self.metric, math.nan), linestyle="--", **style)
         scores = [score for line in axes.lines for score in line.get_ydata() if math.isfinite(score)]
-        if self.metric not in _FRACTION_METRICS and scores and 0 < _LOG_SCALE_MIN_RATIO * min(scores) < max(scores):
+        if (
+            self.metric not in _FRACTION_METRICS
+            and scores
+            and 0 < _MAX_TO_MIN_METRIC_RATIO_FOR_LOG_AXIS * min(scores) < max(scores)
+        ):
             axes.set_yscale("log")
         axes.set(xlabel="round", ylabel=self.metric)
         axes.xaxis.get_major_locator().set_params(integer=True)

@@ -39,7 +39,7 @@ _HISTORY_SECONDS: Final = 900
 """Each pump delivers earlier readings at the start, so that the demo does not have to wait for data."""
 _READINGS_PER_MESSAGE: Final = 300
 _PLOTTED_RESULTS_PER_PHASE: Final = 10
-_WAIT_TIMEOUT_SECONDS: Final = 300.0
+_DEMO_STEP_TIMEOUT_SECONDS: Final = 300.0
 
 
 class Plant:
@@ -213,11 +213,11 @@ class Plant:
 @asynccontextmanager
 async def _timeout_waiting_for(description: str) -> AsyncIterator[None]:
     try:
-        async with asyncio.timeout(_WAIT_TIMEOUT_SECONDS):
+        async with asyncio.timeout(_DEMO_STEP_TIMEOUT_SECONDS):
             yield
     except TimeoutError:
         raise CommandFailedError(
-            f"no {description} arrived within {_WAIT_TIMEOUT_SECONDS:g} s. See the devices' logs"
+            f"no {description} arrived within {_DEMO_STEP_TIMEOUT_SECONDS:g} s. See the devices' logs"
         ) from None
 
 

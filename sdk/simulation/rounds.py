@@ -45,7 +45,7 @@ from fleetfed.shared.wire.selection import is_selected, site_fraction
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
 """Computes the fleet's delta, of shape (parameters,), from each device's (weight, delta) by device id."""
-_MAX_SELECTION_DRAWS = 100
+_MAX_DEVICE_SELECTION_ATTEMPTS = 100
 _MAX_WARNED_DEVICES = 3
 
 Pace = Callable[[str, int], float | None]
@@ -201,7 +201,7 @@ class SimulatedRounds:
         for device in self.devices:
             if plan.eligibility.labels.items() <= device.labels.items():
                 sites[device.labels.get(SITE_LABEL, "")][device.id] = device.id
-        for _ in range(_MAX_SELECTION_DRAWS):
+        for _ in range(_MAX_DEVICE_SELECTION_ATTEMPTS):
             fractions = {
                 site: site_fraction(plan, selection_seed, site, ready=site_devices, others={})
                 for site, site_devices in sites.items()

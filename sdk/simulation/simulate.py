@@ -48,7 +48,7 @@ from fleetfed.shared.wire.messages import Robust
 from fleetfed.shared.wire.metric import BASELINE_WARNINGS, BestScore, Score
 
 _TASKS_PER_WORKER: Final = 4
-_MAX_CONSECUTIVE_ABORTS: Final = 10
+_MAX_CONSECUTIVE_ABORTED_ROUNDS: Final = 10
 _Plans = Iterator[tuple[SignedPlan, Collection[str] | None]]
 """Yields each round's plan and its devices. None means that the plan selects the devices."""
 
@@ -484,7 +484,7 @@ def _run_rounds(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Ite
                 or best.is_final(config.early_stopping)
             ):
                 return
-            if consecutive_aborts == _MAX_CONSECUTIVE_ABORTS:
+            if consecutive_aborts == _MAX_CONSECUTIVE_ABORTED_ROUNDS:
                 warnings.warn(
                     f"the run stopped after {consecutive_aborts} aborted rounds in a row: {row['reason']}", stacklevel=3
                 )

@@ -54,18 +54,18 @@ from fleetfed.shared.wire.messages import DataQuery
 from fleetfed.shared.wire.metric import Metric
 
 _FIXED_POINT_SCALE: Final = 1 << 16
-_LOG2_SCALE: Final = 1 << 8
+_LOG2_FIXED_POINT_SCALE: Final = 1 << 8
 _MIN_LOG2_RMS: Final = -24
 _LOG2_RMS_RANGE: Final = 32
-_MAX_WORD_VALUE: Final = (1 << 46) - 1
+_MAX_UINT64_VALUE_PER_DEVICE: Final = (1 << 46) - 1
 _HOLDOUT_WORDS_SLICE: Final = slice(4, 7)
-_BLINDED_EXAMPLES_THRESHOLD: Final = 1 << 36
+_MIN_BLINDED_HOLDOUT_COUNT: Final = 1 << 36
 """No real sum has this many held-out examples. A blinded word is lower with a probability of 2**-28."""
-_SCALAR_WORDS: Final = 8
-_MAX_LOG2_WORK: Final = 64
-BASELINE_WORDS: Final = 2
-COMPARISON_WORDS: Final = 3
-DP_META_WORDS: Final = 1
+_SCALAR_UINT64_COUNT: Final = 8
+_MAX_LOG2_WEIGHTED_EXAMPLES: Final = 64
+BASELINE_UINT64_COUNT: Final = 2
+COMPARISON_UINT64_COUNT: Final = 3
+DP_META_UINT64_COUNT: Final = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -199,14 +199,14 @@ class MetaLayout:
     query: DataQuery | None = None
 
     def __post_init__(self) -> None:
-        if min(self.sizes, default=1) < 1 or not 1 <= self.weight_cap <= _MAX_WORD_VALUE:
+        if min(self.sizes, default=1) < 1 or not 1 <= self.weight_cap <= _MAX_UINT64_VALUE_PER_DEVICE:
             raise ValueError(f"the metadata layout is invalid: {self}")
 
     @property
     def words(self) -> int:
         """The number of meta words."""
         if self.private:
-            return DP_META_WORDS
+            return DP_META_UINT64_COUNT
         return meta_words(len(self.sizes), self.analytics) + self._answer_words
 
     @property
@@ -248,7 +248,7 @@ class MetaLayout:
         t = len(self.sizes)
         if not 1 <= c.weight <= self.weight_cap or c.examples < 0:
             raise ValueError(f"the weight ({c.weight}) or the example count ({c.examples}) is out of range")
-        if not 0 <= c.holdout_examples <= _MAX_WORD_VALUE:
+        if not 0 <= c.holdout_examples <= _MAX_UINT64_VALUE_PER_DEVICE:
             raise ValueError(f"the number of held-out examples ({c.holdout_examples}) is out of range")
         score = c.holdout_score
         if not self.metric.lower_is_better:
@@ -260,20 +260,23 @@ class MetaLayout:
             raise ValueError(f"expected {t} clip counts and {t} RMS values, got {len(c.clipped)} and {len(c.log2_rms)}")
         if any(not 0 <= n <= size for n, size in zip(c.clipped, self.sizes, strict=True)):
             raise ValueError("the number of clipped values exceeds the size of the tensor")
-        if len(c.answer) != self._answer_words or not all(0 <= word <= _MAX_WORD_VALUE for word in c.answer):
+        if len(c.answer) != self._answer_words or not all(
+            0 <= word <= _MAX_UINT64_VALUE_PER_DEVICE for word in c.answer
+        ):
             raise ValueError(
-                f"the answer has {len(c.answer)} words, expected {self._answer_words} between 0 and {_MAX_WORD_VALUE}"
+                f"the answer has {len(c.answer)} words, "
+                f"expected {self._answer_words} between 0 and {_MAX_UINT64_VALUE_PER_DEVICE}"
             )
         requested = self._requested_analytics
         words = [
             1,
             c.weight,
-            min(c.examples, _MAX_WORD_VALUE),
+            min(c.examples, _MAX_UINT64_VALUE_PER_DEVICE),
             _to_fixed_point(c.training_loss * c.weight),
             c.holdout_examples,
             _to_fixed_point(score * c.holdout_examples),
             _to_fixed_point(c.holdout_loss * c.holdout_examples),
-            round(min(math.log2(max(c.weight * c.examples, 1)), _MAX_LOG2_WORK) * _LOG2_SCALE),
+            round(min(math.log2(max(c.weight * c.examples, 1)), _MAX_LOG2_WEIGHTED_EXAMPLES) * _LOG2_FIXED_POINT_SCALE),
             *c.clipped,
             *(_encode_log2_rms(value) for value in c.log2_rms),
             *(_encode_baseline(c) if requested.baseline else ()),
@@ -303,25 +306,25 @@ class MetaLayout:
         values = [int(word) for word in words]
         requested = self._requested_analytics
         sections = self._sections
-        n, weight, examples, training_loss, holdout_examples, score, loss, work = values[:_SCALAR_WORDS]
+        n, weight, examples, training_loss, holdout_examples, score, loss, work = values[:_SCALAR_UINT64_COUNT]
         t = len(self.sizes)
-        clipped = values[_SCALAR_WORDS : _SCALAR_WORDS + t]
-        logs = values[_SCALAR_WORDS + t : meta_words(t)]
+        clipped = values[_SCALAR_UINT64_COUNT : _SCALAR_UINT64_COUNT + t]
+        logs = values[_SCALAR_UINT64_COUNT + t : meta_words(t)]
         _check_count(n, count)
         _check_range("weight", weight, n, n * self.weight_cap)
         for name, value in (("examples", examples), ("training_loss", training_loss), ("holdout_loss", loss)):
-            _check_range(name, value, 0, n * _MAX_WORD_VALUE)
-        _check_range("log2_work", work, 0, n * _MAX_LOG2_WORK * _LOG2_SCALE)
-        _check_range("holdout_examples", holdout_examples, 0, n * _MAX_WORD_VALUE)
+            _check_range(name, value, 0, n * _MAX_UINT64_VALUE_PER_DEVICE)
+        _check_range("log2_work", work, 0, n * _MAX_LOG2_WEIGHTED_EXAMPLES * _LOG2_FIXED_POINT_SCALE)
+        _check_range("holdout_examples", holdout_examples, 0, n * _MAX_UINT64_VALUE_PER_DEVICE)
         _check_range(
             "holdout_score",
             score,
             0,
-            n * _MAX_WORD_VALUE if self.metric.lower_is_better else holdout_examples * _FIXED_POINT_SCALE,
+            n * _MAX_UINT64_VALUE_PER_DEVICE if self.metric.lower_is_better else holdout_examples * _FIXED_POINT_SCALE,
         )
         for i, (size, value, log) in enumerate(zip(self.sizes, clipped, logs, strict=True)):
             _check_range(f"clipped[{i}]", value, 0, n * size)
-            _check_range(f"log2_rms[{i}]", log, 0, n * _LOG2_RMS_RANGE * _LOG2_SCALE)
+            _check_range(f"log2_rms[{i}]", log, 0, n * _LOG2_RMS_RANGE * _LOG2_FIXED_POINT_SCALE)
         answer = tuple(values[sections.answer])
         if self.query:
             ANSWER_FORMATS[self.query.kind].check(self.query, answer, count=n)
@@ -337,8 +340,8 @@ class MetaLayout:
             if requested.baseline
             else None,
             clipped=tuple(value / (n * size) for value, size in zip(clipped, self.sizes, strict=True)),
-            log2_rms=tuple(log / _LOG2_SCALE / n + _MIN_LOG2_RMS for log in logs),
-            work=2.0 ** (work / _LOG2_SCALE / n) / self.weight_cap,
+            log2_rms=tuple(log / _LOG2_FIXED_POINT_SCALE / n + _MIN_LOG2_RMS for log in logs),
+            work=2.0 ** (work / _LOG2_FIXED_POINT_SCALE / n) / self.weight_cap,
             comparison=_decode_comparison(requested, values[sections.comparison], n),
             profile=decode_profile(requested, values[sections.profile], count=n),
             answer=answer,
@@ -367,7 +370,7 @@ class MetaLayout:
     def clear_blinded_holdout(self, words: Words) -> None:
         """Zero the held-out words of an unmasked sum in place, if a device has blinded them."""
         for group in self._holdout_groups:
-            if words[group.start] >= _BLINDED_EXAMPLES_THRESHOLD:
+            if words[group.start] >= _MIN_BLINDED_HOLDOUT_COUNT:
                 words[group] = 0
 
     def cap_holdout(self, total: Words, device_words: Sequence[Words]) -> Words:
@@ -410,7 +413,7 @@ def private_meta(count: int = 1) -> Words:
 
 def meta_words(tensors: int, analytics: AnalyticsQuery | None = None) -> int:
     """Return the number of meta words for a model of this many tensors, in a plan with this analytics query."""
-    words = _SCALAR_WORDS + 2 * tensors
+    words = _SCALAR_UINT64_COUNT + 2 * tensors
     if analytics is not None:
         words += sum(_analytics_lengths(analytics))
     return words
@@ -419,8 +422,8 @@ def meta_words(tensors: int, analytics: AnalyticsQuery | None = None) -> int:
 def _analytics_lengths(analytics: AnalyticsQuery) -> tuple[int, ...]:
     """Return the lengths of the answers to an analytics query, in the order of `_Sections`."""
     return (
-        BASELINE_WORDS * analytics.baseline,
-        COMPARISON_WORDS * analytics.compares_means,
+        BASELINE_UINT64_COUNT * analytics.baseline,
+        COMPARISON_UINT64_COUNT * analytics.compares_means,
         profile_words(analytics),
         count_words(analytics.release_counts),
         count_words(analytics.counts),
@@ -452,8 +455,8 @@ def _encode_baseline(contribution: Contribution) -> tuple[int, int]:
 
 def _decode_baseline(words: Sequence[int], holdout_examples: int, count: int) -> float | None:
     examples, error = words
-    _check_range("baseline_examples", examples, 0, count * _MAX_WORD_VALUE)
-    _check_range("baseline_error", error, 0, count * _MAX_WORD_VALUE)
+    _check_range("baseline_examples", examples, 0, count * _MAX_UINT64_VALUE_PER_DEVICE)
+    _check_range("baseline_error", error, 0, count * _MAX_UINT64_VALUE_PER_DEVICE)
     # A baseline on different examples than the model's would not be comparable.
     return error / _FIXED_POINT_SCALE / examples if 0 < examples == holdout_examples else None
 
@@ -462,7 +465,7 @@ def _encode_comparison(analytics: AnalyticsQuery, comparison: Comparison | None)
     if not analytics.compares_means:
         return ()
     if comparison is None:
-        return (0,) * COMPARISON_WORDS
+        return (0,) * COMPARISON_UINT64_COUNT
     examples = comparison.examples
     return examples, _to_fixed_point(comparison.candidate * examples), _to_fixed_point(comparison.release * examples)
 
@@ -471,9 +474,9 @@ def _decode_comparison(analytics: AnalyticsQuery, words: Sequence[int], count: i
     if analytics.compare is None or not words:
         return None
     examples, candidate, release = words
-    _check_range("compared_examples", examples, 0, count * _MAX_WORD_VALUE)
+    _check_range("compared_examples", examples, 0, count * _MAX_UINT64_VALUE_PER_DEVICE)
     max_score = (
-        min(count, examples) * _MAX_WORD_VALUE
+        min(count, examples) * _MAX_UINT64_VALUE_PER_DEVICE
         if analytics.compare.metric.lower_is_better
         else examples * _FIXED_POINT_SCALE
     )
@@ -491,13 +494,13 @@ def _decode_comparison(analytics: AnalyticsQuery, words: Sequence[int], count: i
 def _to_fixed_point(value: float) -> int:
     if not value >= 0:
         raise ValueError(f"a loss or error metric must be a non-negative number, not {value}")
-    return round(min(value * _FIXED_POINT_SCALE, float(_MAX_WORD_VALUE)))
+    return round(min(value * _FIXED_POINT_SCALE, float(_MAX_UINT64_VALUE_PER_DEVICE)))
 
 
 def _encode_log2_rms(value: float) -> int:
     if math.isnan(value):
         raise ValueError("log2_rms is NaN")
-    return round((min(max(value - _MIN_LOG2_RMS, 0.0), float(_LOG2_RMS_RANGE))) * _LOG2_SCALE)
+    return round((min(max(value - _MIN_LOG2_RMS, 0.0), float(_LOG2_RMS_RANGE))) * _LOG2_FIXED_POINT_SCALE)
 
 
 def _check_count(n: int, count: int | None) -> None:

@@ -21,9 +21,9 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 
 _FIXED_POINT_SCALE: Final = 1 << 20
-_WORD_VALUE_LIMIT: Final = 1 << 46
+_UINT64_VALUE_LIMIT_PER_DEVICE: Final = 1 << 46
 """One contribution's word is below this, like every meta word."""
-_SIGN_OFFSET: Final = _WORD_VALUE_LIMIT // 2
+_SIGN_OFFSET: Final = _UINT64_VALUE_LIMIT_PER_DEVICE // 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +58,7 @@ def encode_profile(analytics: AnalyticsQuery, profile: Sequence[float]) -> list[
     words = [1]
     for feature in profile:
         value = min(max(round(feature * _FIXED_POINT_SCALE), -_SIGN_OFFSET), _SIGN_OFFSET - 1)
-        words += (value + _SIGN_OFFSET, *divmod(value * value, _WORD_VALUE_LIMIT))
+        words += (value + _SIGN_OFFSET, *divmod(value * value, _UINT64_VALUE_LIMIT_PER_DEVICE))
     return words
 
 
@@ -66,20 +66,20 @@ def decode_profile(analytics: AnalyticsQuery, words: Sequence[int], *, count: in
     """Decode the summed words of ``count`` devices, or return None if none of them made a profile.
 
     Raises:
-        RemoteProtocolError: `OUT_OF_RANGE`: this many devices cannot have sent these words.
+        RemoteProtocolError: `OUT_OF_RANGE`: the sums are impossible for the given number of devices.
     """
     if not analytics.features:
         return None
     classes = analytics.classes
     devices = words[0]
     _require(
-        devices <= count and max(words) <= devices * (_WORD_VALUE_LIMIT - 1),
+        devices <= count and max(words) <= devices * (_UINT64_VALUE_LIMIT_PER_DEVICE - 1),
         "the data profile has a value that is too large",
     )
     if not devices:
         return None
     sums = [word - devices * _SIGN_OFFSET for word in words[1::3]]
-    squares = [high * _WORD_VALUE_LIMIT + low for high, low in zip(words[2::3], words[3::3], strict=True)]
+    squares = [high * _UINT64_VALUE_LIMIT_PER_DEVICE + low for high, low in zip(words[2::3], words[3::3], strict=True)]
     # This stays in integers: floats would lose a small variance next to a large mean.
     spreads = [devices * square - total * total for total, square in zip(sums, squares, strict=True)]
     _require(min(spreads) >= 0 and (devices > 1 or not any(spreads)), "the data profile has an impossible variance")

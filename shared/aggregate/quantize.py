@@ -27,7 +27,7 @@ from fleetfed.shared.errors import LocalProtocolError
 _CHUNK_COORDINATES: Final = 1 << 15
 """Apart from its results, quantization needs only three scratch vectors of this length."""
 
-MIN_OUTLIER_NORM_FRACTION: Final = 0.25
+MIN_OUTLIER_TO_MAX_NORM_RATIO: Final = 0.25
 """An update whose norm is below this fraction of the grid's largest possible norm is never an outlier."""
 
 _MIN_RMS_GRID_STEPS: Final = 1 / 8

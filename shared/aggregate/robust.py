@@ -27,9 +27,9 @@ Vector = NDArray[np.float64]
 
 MIN_ROBUST_INPUTS: Final = 3
 """Two inputs are too few: if they disagree, either may be the honest one."""
-UPDATE_OUTLIER_FACTOR: Final = 5.0
+UPDATE_OUTLIER_NORM_TO_MEDIAN_RATIO: Final = 5.0
 """The multiple of its site's median norm above which an update is an outlier."""
-SUM_OUTLIER_FACTOR: Final = 3.0
+SUM_OUTLIER_NORM_TO_MEDIAN_RATIO: Final = 3.0
 """The multiple of the fleet's median norm above which a site's sum raises a warning."""
 _MAX_SORT_CELLS: Final = 1 << 22
 """A matrix is sorted in blocks of at most this size, which is 32 MB as float64."""

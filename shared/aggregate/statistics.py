@@ -32,7 +32,7 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.arrays import blocks
-from fleetfed.shared.wire.analytics import MAX_LABELS, StatisticsQuery
+from fleetfed.shared.wire.analytics import MAX_STATISTICS_CLASS_NAMES, StatisticsQuery
 
 if TYPE_CHECKING:
     from fleetfed.shared.data.dataset import Dataset
@@ -43,16 +43,16 @@ Counts = NDArray[np.int64]
 _DIGIT_BITS: Final = 46
 _FIXED_POINT_SCALE: Final = 1 << 32
 _SIGN_OFFSET: Final = 1 << (2 * _DIGIT_BITS - 1)
-_WIDTH_WORDS: Final = 24
-_LABELS_START_WORD: Final = _WIDTH_WORDS + 2
-_MOMENTS_START_WORD: Final = _LABELS_START_WORD + MAX_LABELS + 1
-_MOMENT_WORDS_PER_FEATURE: Final = 8
+_FEATURE_COUNT_BITS: Final = 24
+_LABEL_COUNTS_START_INDEX: Final = _FEATURE_COUNT_BITS + 2
+_MOMENTS_START_INDEX: Final = _LABEL_COUNTS_START_INDEX + MAX_STATISTICS_CLASS_NAMES + 1
+_MOMENT_UINT64_VALUES_PER_FEATURE: Final = 8
 _MAX_SAMPLED_VALUES: Final = 1 << 16
 _RARE_VALUE_FRACTION: Final = 0.01
-_MAX_ERROR_CODES: Final = 3
+_MAX_SENSOR_ERROR_CODES: Final = 3
 _MIN_VALUES_FOR_SPREAD: Final = 20
-_SPREAD_MARGIN_FACTOR: Final = 5
-_MAGNITUDE_MARGIN_FACTOR: Final = 100
+_PLAUSIBLE_MARGIN_TO_SPREAD_RATIO: Final = 5
+_PLAUSIBLE_MARGIN_TO_MAGNITUDE_RATIO: Final = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -107,11 +107,11 @@ class Statistics:
 def statistics_words(query: StatisticsQuery) -> int:
     """Return the number of words that answer a query."""
     if not query.features:
-        return _WIDTH_WORDS
+        return _FEATURE_COUNT_BITS
     return (
-        _MOMENTS_START_WORD
-        + query.features * (_MOMENT_WORDS_PER_FEATURE + query.bins)
-        + query.targets * _MOMENT_WORDS_PER_FEATURE
+        _MOMENTS_START_INDEX
+        + query.features * (_MOMENT_UINT64_VALUES_PER_FEATURE + query.bins)
+        + query.targets * _MOMENT_UINT64_VALUES_PER_FEATURE
     )
 
 
@@ -121,7 +121,7 @@ def encode_statistics(query: StatisticsQuery, data: Dataset) -> tuple[int, ...]:
     There are no words if the examples do not have the query's number of features and targets.
     """
     width = sum(part.shape[-1] for part in data.all_inputs.values())
-    words = _to_digits(width, _WIDTH_WORDS, bits=1)
+    words = _to_digits(width, _FEATURE_COUNT_BITS, bits=1)
     if width != query.features:
         return () if query.features else tuple(words)
     targets = data.all_targets
@@ -145,14 +145,16 @@ def encode_statistics(query: StatisticsQuery, data: Dataset) -> tuple[int, ...]:
 def _count_labels(data: Dataset, class_names: Sequence[str]) -> Counts:
     class_index = {name.casefold(): number for number, name in enumerate(class_names)}
     # Without a model, a device numbers its classes in order of appearance, so map them to the query's indices.
-    numbers = np.array([class_index.get(name.casefold(), MAX_LABELS) for name in data.names], dtype=np.intp)
-    counts = np.zeros(MAX_LABELS + 1, dtype=np.int64)
+    numbers = np.array(
+        [class_index.get(name.casefold(), MAX_STATISTICS_CLASS_NAMES) for name in data.names], dtype=np.intp
+    )
+    counts = np.zeros(MAX_STATISTICS_CLASS_NAMES + 1, dtype=np.int64)
     are_classes = data.batch(np.arange(1))[1].dtype.kind == "i"
     for block in blocks(data.all_targets):
-        labels = block.ravel().astype(np.intp) if are_classes else np.full(block.size, MAX_LABELS)
+        labels = block.ravel().astype(np.intp) if are_classes else np.full(block.size, MAX_STATISTICS_CLASS_NAMES)
         if data.names:
-            labels = np.append(numbers, MAX_LABELS)[np.minimum(labels, len(numbers))]
-        counts += np.bincount(np.minimum(labels, MAX_LABELS), minlength=MAX_LABELS + 1)
+            labels = np.append(numbers, MAX_STATISTICS_CLASS_NAMES)[np.minimum(labels, len(numbers))]
+        counts += np.bincount(np.minimum(labels, MAX_STATISTICS_CLASS_NAMES), minlength=MAX_STATISTICS_CLASS_NAMES + 1)
     return counts
 
 
@@ -170,15 +172,15 @@ def plausible_range(values: NDArray[Any]) -> tuple[float, float]:
     # Overlapping windows repeat a reading once per window row, so a value with that many copies is still rare.
     rare_count = min(max(int(_RARE_VALUE_FRACTION * ordered.size), sample[0].size), ordered.size // 4)
     distinct = np.unique(ordered)
-    code_count = min(_MAX_ERROR_CODES, len(distinct) - 1)
+    code_count = min(_MAX_SENSOR_ERROR_CODES, len(distinct) - 1)
     low, high = (
         float(min(ordered[rare_count], distinct[code_count])),
         float(max(ordered[-1 - rare_count], distinct[-1 - code_count])),
     )
     if low < high and ordered.size >= _MIN_VALUES_FOR_SPREAD:
-        margin = _SPREAD_MARGIN_FACTOR * (high - low)
+        margin = _PLAUSIBLE_MARGIN_TO_SPREAD_RATIO * (high - low)
     else:
-        margin = _MAGNITUDE_MARGIN_FACTOR * max(abs(low), abs(high), 1.0)
+        margin = _PLAUSIBLE_MARGIN_TO_MAGNITUDE_RATIO * max(abs(low), abs(high), 1.0)
     return low - margin, high + margin
 
 
@@ -220,31 +222,32 @@ def _from_digits(digits: Sequence[int]) -> int:
 
 def majority_width(words: Sequence[int], *, count: int) -> int:
     """Return the number of features that more than half of ``count`` devices have, if such a majority exists."""
-    return sum((2 * votes > count) << position for position, votes in enumerate(words[:_WIDTH_WORDS]))
+    return sum((2 * votes > count) << position for position, votes in enumerate(words[:_FEATURE_COUNT_BITS]))
 
 
 def check_statistics(query: StatisticsQuery, words: Sequence[int], *, count: int) -> None:
     """Check the summed words of ``count`` devices.
 
     Raises:
-        RemoteProtocolError: `OUT_OF_RANGE`: this many devices cannot have sent these words.
+        RemoteProtocolError: `OUT_OF_RANGE`: the sums are impossible for the given number of devices.
     """
     _require(
-        max(words[: _LABELS_START_WORD - 1]) <= count and max(words) < count << _DIGIT_BITS, "a count is too large"
+        max(words[: _LABEL_COUNTS_START_INDEX - 1]) <= count and max(words) < count << _DIGIT_BITS,
+        "a count is too large",
     )
     if query.features:
-        _require(words[_WIDTH_WORDS] == count, "a contributor did not answer")
+        _require(words[_FEATURE_COUNT_BITS] == count, "a contributor did not answer")
         decode_statistics(query, words, count=count)
 
 
 def decode_statistics(query: StatisticsQuery, words: Sequence[int], *, count: int) -> Statistics:
     """Decode the summed answers of ``count`` devices to a query with features. Raises like `check_statistics`."""
-    devices, examples = words[_WIDTH_WORDS:_LABELS_START_WORD]
-    labels = np.array(words[_LABELS_START_WORD:_MOMENTS_START_WORD], dtype=np.int64)
-    end = _MOMENTS_START_WORD + (query.features + query.targets) * _MOMENT_WORDS_PER_FEATURE
+    devices, examples = words[_FEATURE_COUNT_BITS:_LABEL_COUNTS_START_INDEX]
+    labels = np.array(words[_LABEL_COUNTS_START_INDEX:_MOMENTS_START_INDEX], dtype=np.int64)
+    end = _MOMENTS_START_INDEX + (query.features + query.targets) * _MOMENT_UINT64_VALUES_PER_FEATURE
     rows = [
-        words[start : start + _MOMENT_WORDS_PER_FEATURE]
-        for start in range(_MOMENTS_START_WORD, end, _MOMENT_WORDS_PER_FEATURE)
+        words[start : start + _MOMENT_UINT64_VALUES_PER_FEATURE]
+        for start in range(_MOMENTS_START_INDEX, end, _MOMENT_UINT64_VALUES_PER_FEATURE)
     ]
     mean, variance = _means_and_variances(rows, devices)
     counts = np.array([row[:2] for row in rows[: query.features]], dtype=np.int64)

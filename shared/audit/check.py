@@ -33,7 +33,7 @@ def read_logs(
         path: the current log.
         identity: the identity of the service that writes the log. For a coordinator's log, an operator's identity works
             too. With None, the signers are not checked.
-        since: a time in unix milliseconds. Corruption or a missing log is reported only if it dates from then on.
+        since: a time in unix milliseconds. Corruption or a missing log is reported only if it is not older than this.
         entry_filter: whether to return an entry.
 
     Returns:

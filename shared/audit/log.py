@@ -59,7 +59,7 @@ TRIM_EVENT: Final = "log.trim"
 """This entry announces that the oldest entries are deleted. A trimmed log without this entry fails verification."""
 MAX_LINE_BYTES: Final = 8192
 _CHECK_INTERVAL_SECONDS: Final = 30.0
-_MAX_ABOUT_CHARS: Final = 2000
+_MAX_ENTRY_DETAILS_CHARS: Final = 2000
 _INITIAL_HASH: Final = "0" * 64
 """The hash before the first entry."""
 _LINE_END_TEMPLATE: Final = ',"hash":"{}"}}\n'
@@ -528,7 +528,9 @@ def _encode(entry: AuditEntry) -> bytes:
         "at": datetime.fromtimestamp(entry.at / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "who": entry.who[:100],
         "what": entry.what[:100],
-        "about": entry.about if len(about) <= _MAX_ABOUT_CHARS else {"shortened": about[:_MAX_ABOUT_CHARS]},
+        "about": entry.about
+        if len(about) <= _MAX_ENTRY_DETAILS_CHARS
+        else {"shortened": about[:_MAX_ENTRY_DETAILS_CHARS]},
     }
     if entry.rejected:
         value["rejected"] = entry.rejected[:100]

@@ -18,7 +18,7 @@ from fleetfed.shared.control.errors import CommandError, CommandFailedError
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range, SchemaError
-from fleetfed.shared.trust.expiry import MAX_EXPIRIES, Expiry
+from fleetfed.shared.trust.expiry import MAX_REPORTED_EXPIRY_DATES, Expiry
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.codec import MUST_UNDERSTAND, written_fields
@@ -28,7 +28,7 @@ from fleetfed.shared.wire.metric import Metric
 
 R = TypeVar("R")
 
-MAX_NAME_MATCHES: Final = 1000
+MAX_DEVICE_NAME_MATCHES: Final = 1000
 """The maximum number of devices that one search can find by name."""
 _INT32_MAX: Final = 2**31 - 1
 Count = Annotated[int, Range(0, _INT32_MAX)]
@@ -199,7 +199,7 @@ class QueryStatistics(Change[replies.EvaluationStarted]):
 
 @dataclass(frozen=True, kw_only=True)
 class GetStatistics(Query[replies.StatisticsPage]):
-    """Return the summed words of the latest statistics round."""
+    """Return the uint64 sums of the latest statistics round."""
 
     command = Command.DATA_RESULT
     round: Positive
@@ -378,7 +378,7 @@ class ListDevices(Query[replies.DevicePage]):
     software: Text = field(default="", metadata=MUST_UNDERSTAND)
     behind: bool = field(default=False, metadata=MUST_UNDERSTAND)
     search: Text = field(default="", metadata=MUST_UNDERSTAND)
-    named: Annotated[tuple[Id, ...], Length(0, MAX_NAME_MATCHES)] = field(default=(), metadata=MUST_UNDERSTAND)
+    named: Annotated[tuple[Id, ...], Length(0, MAX_DEVICE_NAME_MATCHES)] = field(default=(), metadata=MUST_UNDERSTAND)
     after: Text = ""
     limit: Positive = 500
 
@@ -473,7 +473,7 @@ class PublishTrust(Change[replies.TrustStatus]):
 
     command = Command.KEYS_PUBLISH
     bundle: bytes
-    expiries: Annotated[tuple[Expiry, ...], Length(0, MAX_EXPIRIES)] | None = None
+    expiries: Annotated[tuple[Expiry, ...], Length(0, MAX_REPORTED_EXPIRY_DATES)] | None = None
 
 
 _OPERATION_CLASSES: Final[tuple[type[Operation[Any]], ...]] = (

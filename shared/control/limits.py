@@ -6,8 +6,8 @@ from collections.abc import Collection, Sequence
 from enum import StrEnum
 from typing import Final
 
-_WINDOW_ROUNDS: Final = 5
-_MIN_ROUNDS_TO_WARN: Final = 3
+_WARNING_WINDOW_ROUNDS: Final = 5
+_MIN_LIMITED_ROUNDS_TO_WARN: Final = 3
 
 
 class Limit(StrEnum):
@@ -79,17 +79,17 @@ def limit_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
     Args:
         rounds: The ``limits`` of each round that made a version, oldest first.
     """
-    recent = rounds[-_WINDOW_ROUNDS:]
+    recent = rounds[-_WARNING_WINDOW_ROUNDS:]
     last = rounds[-1] if rounds else ()
     return [
         warning
         for limit, warning in _WARNING_MESSAGES.items()
-        if sum(limit in applied_limits for applied_limits in recent) >= _MIN_ROUNDS_TO_WARN
+        if sum(limit in applied_limits for applied_limits in recent) >= _MIN_LIMITED_ROUNDS_TO_WARN
         or (limit in _IMMEDIATE_WARNING_LIMITS and limit in last)
     ]
 
 
 def past_warnings(rounds: Sequence[Collection[str]]) -> list[str]:
     """Return every warning that `limit_warnings` gave after any of these rounds, without duplicates."""
-    windows = (rounds[max(end - _WINDOW_ROUNDS, 0) : end] for end, last in enumerate(rounds, start=1) if last)
+    windows = (rounds[max(end - _WARNING_WINDOW_ROUNDS, 0) : end] for end, last in enumerate(rounds, start=1) if last)
     return list(dict.fromkeys(warning for window in windows for warning in limit_warnings(window)))

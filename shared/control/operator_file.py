@@ -32,5 +32,5 @@ def find_operator_file(path: str | Path | None = None) -> Path | None:
 
 
 def operator_file(path: str | Path | None = None) -> Path:
-    """Return the result of `find_operator_file`, or else the user's path, so that reading it reports it as missing."""
+    """Return the result of `find_operator_file`, or else the user's path, so that a later error can name a file."""
     return find_operator_file(path) or user_operator_file()

@@ -58,7 +58,7 @@ class TrustStatus(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class ComparisonRow(Reply):
-    """The scores of a version and of the then-active release, on the same examples.
+    """The scores of a version and of the release that was active at the time, on the same examples.
 
     Attributes:
         held_out: Whether the scores come from the devices' held-out examples instead of the validation set.
@@ -215,7 +215,8 @@ class RoundStatus(RunSummary):
     """The full status of the coordinator.
 
     Attributes:
-        devices_not_ready, rejected: Counts of devices and of messages, by reason.
+        devices_not_ready: The number of devices that are not ready, by reason.
+        rejected: The number of rejected messages, by reason.
         awaited: The members that the open round waits for.
         absent: The members that rounds no longer wait for.
         policy_gaps: The ways in which the policy allows less privacy than the rounds use.
@@ -261,7 +262,7 @@ class ContributorPage(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class StatisticsPage(Reply):
-    """A page of the summed words of a statistics round, and their total number."""
+    """A page of the uint64 sums of a statistics round, and their total number."""
 
     words: tuple[int, ...]
     total: int
@@ -359,7 +360,7 @@ class PublishedVersion(VersionRow):
 
 @dataclass(frozen=True, kw_only=True)
 class VersionDetails(VersionRow):
-    """A version with facts from its card and its round. ``file`` is a path on the coordinator's machine."""
+    """A version with details from its card and its round. ``file`` is a path on the coordinator's machine."""
 
     parameters: int
     input_shape: tuple[int, ...]
@@ -536,7 +537,7 @@ class GatewayPage(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class DeviceRow(DeviceSummary):
-    """A device, with the gateway that lists it, the time of that list, and notes for operators."""
+    """A device, with the gateway that lists it, the time of that list (``told``), and notes for operators."""
 
     gateway: str
     told: Milliseconds
@@ -627,7 +628,7 @@ class Withdrawal(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class Withdrawals(Withdrawal):
-    """A withdrawal from the command's task, and those from the fleet's ``other_tasks`` by name."""
+    """A device's withdrawal from the command's task. ``other_tasks`` has its other withdrawals, by task name."""
 
     other_tasks: dict[str, Withdrawal] = field(default_factory=dict)
 

@@ -59,7 +59,8 @@ class _Labels:
         nearby = [
             path for path in paths if parent.is_relative_to(path.parent) or path.parent == parent.parent / "images"
         ]
-        # A split without a list of names uses another split's. Otherwise, its indices would be read as the model's.
+        # A split without a list of names uses another split's list. Otherwise, its class indices would be mistaken for
+        # the model's class indices.
         names = (
             read_names(self._directory / path for path in nearby)
             or read_names(self._directory / path for path in paths)

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from fleetfed.shared.data.files import text_of
 from fleetfed.shared.errors import ConfigError
 
-_MAX_FILE_CHARS: Final = 1 << 18
-_MAX_ITEM_CHARS: Final = 300
+_MAX_CLASS_NAMES_FILE_CHARS: Final = 1 << 18
+_MAX_CLASS_NAME_ENTRY_CHARS: Final = 300
 _YAML_SUFFIXES: Final = (".yaml", ".yml")
 _QUOTED_PATTERN: Final = r"""'(?:[^']|'')*'|"(?:[^"\\]|\\.)*\""""
 _COMMENT_PATTERN: Final = re.compile(rf"(?<!\w)({_QUOTED_PATTERN})|(?:^|\s)#.*")
@@ -61,10 +61,10 @@ def read_names(paths: Iterable[Path]) -> Names | None:
 
 def _read(path: Path) -> dict[int, str]:
     with text_of(path) as file:
-        text = file.read(_MAX_FILE_CHARS + 1)
+        text = file.read(_MAX_CLASS_NAMES_FILE_CHARS + 1)
     try:
-        if len(text) > _MAX_FILE_CHARS:
-            raise ValueError(f"the file has more than {_MAX_FILE_CHARS:,} characters")
+        if len(text) > _MAX_CLASS_NAMES_FILE_CHARS:
+            raise ValueError(f"the file has more than {_MAX_CLASS_NAMES_FILE_CHARS:,} characters")
         if path.suffix == ".json":
             return {
                 int(category["id"]): category["name"].strip() for category in json.loads(text).get("categories", ())
@@ -92,7 +92,7 @@ def _parse_yaml(text: str) -> dict[int, str]:
         items = value.splitlines()
     names = {}
     for position, item in enumerate(filter(str.strip, items)):
-        parts = _ITEM_PATTERN.fullmatch(item) if len(item) <= _MAX_ITEM_CHARS else None
+        parts = _ITEM_PATTERN.fullmatch(item) if len(item) <= _MAX_CLASS_NAME_ENTRY_CHARS else None
         if parts is None:
             raise ValueError(f"expected a name, found {item.strip()[:40]!r}")
         names[int(parts[1] or position)] = _unquote(parts[2])

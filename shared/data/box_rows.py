@@ -11,12 +11,12 @@ import numpy as np
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, ExamplesError
-from fleetfed.shared.model.boxes import MAX_BOXES, MAX_CLASSES, Objects
+from fleetfed.shared.model.boxes import MAX_CLASSES, MAX_LABELED_BOXES_PER_PICTURE, Objects
 
 ROW_FORMAT: Final = "class, center x, center y, width, height"
 _MAX_OVERHANG_FRACTION: Final = 0.1
 """A box that extends further beyond the picture's edge is probably in another format, such as corner coordinates."""
-_ROUNDING_TOLERANCE: Final = 1e-3
+_NEGLIGIBLE_OVERHANG_FRACTION: Final = 1e-3
 
 
 def check_row(row: Sequence[float], classes: int = MAX_CLASSES) -> None:
@@ -36,9 +36,12 @@ def check_row(row: Sequence[float], classes: int = MAX_CLASSES) -> None:
 
 def as_target(rows: Sequence[Sequence[float]]) -> Array:
     """Pad one picture's rows. Raise `ValueError` for too many: a dropped object would be learned as background."""
-    if len(rows) > MAX_BOXES:
-        raise ValueError(f"expected at most {MAX_BOXES} boxes, found {len(rows)}. Cut the picture into smaller ones")
-    target = np.zeros((MAX_BOXES, 5), np.float32)
+    if len(rows) > MAX_LABELED_BOXES_PER_PICTURE:
+        raise ValueError(
+            f"expected at most {MAX_LABELED_BOXES_PER_PICTURE} boxes, found {len(rows)}. "
+            "Cut the picture into smaller ones"
+        )
+    target = np.zeros((MAX_LABELED_BOXES_PER_PICTURE, 5), np.float32)
     target[: len(rows)] = np.reshape(rows, (-1, 5))
     return target
 
@@ -52,7 +55,7 @@ def is_ragged(y: Any, pictures: int) -> bool:
 
 
 def stack(y: Any, where: str) -> Array:
-    """Return the rows of each picture as one padded array, with at least `MAX_BOXES` rows for each.
+    """Return the rows of each picture as one padded array, with at least `MAX_LABELED_BOXES_PER_PICTURE` rows for each.
 
     Raises:
         DataError: the boxes are not rows of five numbers.
@@ -66,7 +69,7 @@ def stack(y: Any, where: str) -> Array:
     for index, rows in enumerate(pictures):
         if rows.shape != (0,) and rows.shape[1:] != (5,):
             raise DataError(DataProblem.UNFIT, f"{expected}, but example {index + 1} has shape {rows.shape}. {remedy}")
-    padded = np.zeros((len(pictures), max([MAX_BOXES, *map(len, pictures)]), 5), np.float32)
+    padded = np.zeros((len(pictures), max([MAX_LABELED_BOXES_PER_PICTURE, *map(len, pictures)]), 5), np.float32)
     for target, rows in zip(padded, pictures, strict=True):
         target[: len(rows)] = rows.reshape(-1, 5)
     return padded
@@ -79,7 +82,7 @@ def fit(y: Array, objects: Objects, where: str) -> tuple[Array, list[str]]:
         DataError: the shape is wrong. It is an `ExamplesError` if individual pictures have unusable boxes.
     """
     padded = stack(y, where)
-    targets = padded[:, :MAX_BOXES]
+    targets = padded[:, :MAX_LABELED_BOXES_PER_PICTURE]
     is_valid = np.ones(len(y), np.bool_)
     message = ""
     for index, picture in enumerate(padded):
@@ -104,7 +107,7 @@ def _clip(target: Array) -> int:
     center = target[:, 1:3]
     size = target[:, 3:]
     low, high = np.maximum(center - size / 2, 0), np.minimum(center + size / 2, 1)
-    is_outside = (size - (high - low) > _ROUNDING_TOLERANCE).any(axis=1)
+    is_outside = (size - (high - low) > _NEGLIGIBLE_OVERHANG_FRACTION).any(axis=1)
     target[is_outside, 1:] = np.hstack([(low + high) / 2, high - low])[is_outside]
     return int(is_outside.sum())
 

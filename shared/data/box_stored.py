@@ -1,4 +1,7 @@
-"""Boxes in the example store. An application has no model card, so it stores class names, and the device maps them."""
+"""Bounding boxes in the example store.
+
+An application does not know the model's classes, so it stores class names. The device converts them to class indices.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.boxes import MAX_BOXES
+from fleetfed.shared.model.boxes import MAX_LABELED_BOXES_PER_PICTURE
 
 Boxes = Iterable[Iterable[Any]]
 """For each box of a picture: its class name or number, center x, center y, width and height."""
@@ -36,7 +39,7 @@ def pack_boxes(boxes: Boxes) -> dict[str, Array]:
         target = rows.as_target([row for _, row in named_rows])
     except ValueError as error:
         raise ConfigError(f"boxes: {error}") from error
-    names = [name for name, _ in named_rows] + [""] * (MAX_BOXES - len(named_rows))
+    names = [name for name, _ in named_rows] + [""] * (MAX_LABELED_BOXES_PER_PICTURE - len(named_rows))
     return {"y": target, _NAMES_ARRAY_KEY: np.array(names)}
 
 

@@ -1,7 +1,8 @@
 """Keep decoded images and audio on disk, because the training process ends between rounds.
 
-An entry is written once, when its file is first read. Each load deletes the entries that it did not use, so the memory
-limit bounds the cache too. A missing or corrupt entry only costs time, so files are written without fsync.
+An entry is written once, when its file is first read. Each load deletes the entries that it did not use. A load must
+fit in the memory limit, so the cache stays about that small. A missing or corrupt entry only costs time, so files are
+written without fsync.
 """
 
 from __future__ import annotations
@@ -66,7 +67,10 @@ class Cache:
 
 
 def delete_orphans(root: Path, files: Iterable[object]) -> None:
-    """Delete the entries of files that are not in ``files``. If the listing fails midway, the rest count as absent."""
+    """Delete the entries of files that are not in ``files``.
+
+    If iterating ``files`` raises `OSError`, the entries of the files not yet seen are deleted too.
+    """
     names = [path.name for path in root.glob("*")]
     if not names:
         return

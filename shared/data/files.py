@@ -45,7 +45,7 @@ _IDX_TYPES: Final[dict[int, np.dtype[Any]]] = {
     0x0D: np.dtype(">f4"),
     0x0E: np.dtype(">f8"),
 }
-_MAX_UNCHECKED_COLUMNS: Final = 10
+_MAX_COLUMNS_WITHOUT_ORDER_CHECK: Final = 10
 """The order of this many numbered columns is not checked, because they may be different sensors."""
 _MAX_CACHED_LABELS: Final = 65_536
 """No model has more classes than this."""
@@ -232,9 +232,9 @@ def _open_decompressed(path: Path) -> IO[bytes]:
 def head_of(path: Path) -> bytes:
     """Return the first bytes of a file's content, which identify its format."""
     with suppress(EOFError, zlib.error, gzip.BadGzipFile), _open_decompressed(path) as file:
-        return file.read(unsupported.HEAD_BYTES)
+        return file.read(unsupported.FORMAT_DETECTION_BYTES)
     with path.open("rb") as file:
-        return GzipLog(file).read(unsupported.HEAD_BYTES) or b""
+        return GzipLog(file).read(unsupported.FORMAT_DETECTION_BYTES) or b""
 
 
 @contextmanager
@@ -650,7 +650,7 @@ class _Rows:
         return self._label, DataError(DataProblem.UNFIT, str(located))
 
     def _diagnose(self, line: int, cells: list[str]) -> tuple[int | None, ConfigError]:
-        """Return the column whose value was rejected, and why. The column is None if no single one is at fault."""
+        """Return the column whose value was rejected, and why. The column is None if the error is not in one column."""
         table = self._table
         for column, cell in zip(self._numeric_columns, cells, strict=True):
             ignorable_column = table.names[column] if column in self._columns else ""
@@ -672,7 +672,7 @@ def _check_order(names: Sequence[str], where: str) -> None:
             digits = name.removeprefix(stem)
             numbers.setdefault(stem, []).append(int(digits[-9:]))
     for stem, suffixes in numbers.items():
-        if len(suffixes) <= _MAX_UNCHECKED_COLUMNS or suffixes == sorted(suffixes, reverse=True):
+        if len(suffixes) <= _MAX_COLUMNS_WITHOUT_ORDER_CHECK or suffixes == sorted(suffixes, reverse=True):
             continue
         for before, after in itertools.pairwise(suffixes):
             if before > after:

@@ -15,7 +15,7 @@ Fingerprints = NDArray[np.uint32]
 """One number for each example, shape (n,)."""
 
 _BLOCK_EXAMPLES: Final = 1 << 16
-_MAX_COPIES_PER_DRAW: Final = 8
+_MAX_DUPLICATES_KEPT_TOGETHER: Final = 8
 """Up to this many copies of an example get the same draw."""
 
 
@@ -55,17 +55,17 @@ def draw(fingerprints: Fingerprints, seed: int) -> Fingerprints:
     """Return a uniform random number for each example that depends only on its content and the seed.
 
     An input that occurs very often is a common value, such as a combination of a few switches, and not one example. Its
-    copies beyond `_MAX_COPIES_PER_DRAW` get independent draws, so that no holdout set takes all of them.
+    copies beyond `_MAX_DUPLICATES_KEPT_TOGETHER` get independent draws, so that no holdout set takes all of them.
     """
     draws = _mix(fingerprints ^ _mix(np.array([seed], dtype=np.uint32)))
     ordered = np.sort(draws)
-    if (ordered[_MAX_COPIES_PER_DRAW:] == ordered[:-_MAX_COPIES_PER_DRAW]).any():
+    if (ordered[_MAX_DUPLICATES_KEPT_TOGETHER:] == ordered[:-_MAX_DUPLICATES_KEPT_TOGETHER]).any():
         order = np.argsort(draws, kind="stable")
         for start in range(0, len(draws), _BLOCK_EXAMPLES):
             block = ordered[start : start + _BLOCK_EXAMPLES]
             copy = (np.arange(start, start + len(block)) - np.searchsorted(ordered, block)).astype(np.uint32)
             draws[order[start : start + _BLOCK_EXAMPLES]] = np.where(
-                copy < _MAX_COPIES_PER_DRAW, block, _mix(block + copy)
+                copy < _MAX_DUPLICATES_KEPT_TOGETHER, block, _mix(block + copy)
             )
     return draws
 

@@ -28,9 +28,9 @@ from fleetfed.shared.system import progress
 from fleetfed.shared.system.plugins import load_function
 
 _ORIGINS_KEY: Final = ("origins", "")
-_MAX_EMPTY_BATCHES: Final = 1000
+_MAX_CONSECUTIVE_EMPTY_BATCHES: Final = 1000
 """After this many consecutive empty batches, a sensor is assumed to have no more examples."""
-_MAX_YIELD_FACTOR: Final = 100
+_MAX_YIELD_TO_MEMORY_LIMIT_RATIO: Final = 100
 """A function that yields more than this multiple of the memory limit is assumed to never return."""
 _COMMON_LABEL_KEYS: Final = ("labels", "label", "targets", "target")
 """The usual names of the targets in the batches of PyTorch and Hugging Face."""
@@ -171,11 +171,16 @@ def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterato
                 total_bytes += batch.nbytes
                 yield batch.map(objects_as_text)
         if config.function and (
-            empty_streak > _MAX_EMPTY_BATCHES or total_bytes > _MAX_YIELD_FACTOR * config.max_mib * MIB
+            empty_streak > _MAX_CONSECUTIVE_EMPTY_BATCHES
+            or total_bytes > _MAX_YIELD_TO_MEMORY_LIMIT_RATIO * config.max_mib * MIB
         ):
             if not total_bytes:
                 intake.check_unusable(0)
-            problem = "only empty batches" if empty_streak else f"more than {_MAX_YIELD_FACTOR} times data.max_mib"
+            problem = (
+                "only empty batches"
+                if empty_streak
+                else f"more than {_MAX_YIELD_TO_MEMORY_LIMIT_RATIO} times data.max_mib"
+            )
             raise DataError(DataProblem.MISSING, f"{where} yields {problem}; it must return when it has no more data")
 
 

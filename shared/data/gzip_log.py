@@ -1,7 +1,7 @@
 """Read gzip-compressed text, and continue after truncated or corrupt members.
 
 A logger appends a new member whenever it opens the file. A power cut leaves the previous member without its end, and
-the standard reader then fails. Here a null byte stands for each lost line, so that the line counts as unusable.
+the standard reader then fails. Here a null byte replaces each lost line, so that the line counts as unusable.
 """
 
 from __future__ import annotations

@@ -18,14 +18,14 @@ from fleetfed.shared.model.table import INT32
 _BYTE_SCALE: Final = 1.0 / 255.0
 _MAX_SAMPLED_VALUES: Final = 1 << 18
 """About this many values are compared with the model's range."""
-_OUT_OF_RANGE_FACTOR: Final = 3.0
+_OUTLIER_TO_EXPECTED_MAX_RATIO: Final = 3.0
 """A value beyond this multiple of the model's largest expected value is a peak, or is in another unit."""
-_ERROR_CODE_FACTOR: Final = 100.0
+_ERROR_CODE_TO_EXPECTED_MAX_RATIO: Final = 100.0
 """A value beyond this multiple of the largest expected value is an error code or corrupt. It would dominate
 training."""
-_MAX_PEAK_FRACTION: Final = 0.1
+_MAX_OUTLIER_VALUES_FRACTION: Final = 0.1
 """At most this fraction of the nonzero values may be peaks. In another unit, nearly all of them would be that large."""
-_NEGATIVE_NOISE_FRACTION: Final = 0.25
+_NEGATIVE_NOISE_TO_RANGE_RATIO: Final = 0.25
 """If a range begins at 0, sensor noise may fall below it by this fraction of the range's maximum."""
 _MAX_NEGATIVE_VALUES_FRACTION: Final = 1 / 3
 """At most this fraction of the values may be more negative than noise. More suggests standardized or centered data."""
@@ -182,7 +182,7 @@ def _check_token_ids(x: Array, expected: Input, where: str) -> Array:
 def _check_error_codes(x: Array, factor: float, expected: Input, where: str) -> None:
     """Raise `ExamplesError` for the examples with a value that cannot be a measurement."""
     low, high = expected.range
-    limit = _ERROR_CODE_FACTOR * max(abs(low), abs(high)) / abs(factor)
+    limit = _ERROR_CODE_TO_EXPECTED_MAX_RATIO * max(abs(low), abs(high)) / abs(factor)
     if max(float(x.max()), -float(x.min())) > limit:
         is_valid = examples_passing(x, lambda block: np.abs(block.astype(np.float64)) <= limit)
         first_invalid = int(np.argmin(is_valid))
@@ -247,15 +247,16 @@ def _compare_range(signed: Array, expected: Input, where: str) -> tuple[str, ...
     values = np.abs(signed)
     unit = f" ({expected.unit})" if expected.unit else ""
     problem = f"values reach ±{values.max():.4g}, but the model expects {low:g} to {high:g}{unit}"
-    far_count = int((values > _OUT_OF_RANGE_FACTOR * largest).sum())
-    if far_count > _MAX_PEAK_FRACTION * np.count_nonzero(values):
+    far_count = int((values > _OUTLIER_TO_EXPECTED_MAX_RATIO * largest).sum())
+    if far_count > _MAX_OUTLIER_VALUES_FRACTION * np.count_nonzero(values):
         remedy = "set `scale` to the factor that converts your values to that range"
         if (low, high) == (0, 1):
             remedy += f" ({_BYTE_SCALE:.8f} for values from 0 to 255)"
         raise DataError(DataProblem.UNFIT, f"{where}: {problem}; {remedy}")
     if (
         low == 0
-        and np.count_nonzero(signed < -_NEGATIVE_NOISE_FRACTION * high) > _MAX_NEGATIVE_VALUES_FRACTION * signed.size
+        and np.count_nonzero(signed < -_NEGATIVE_NOISE_TO_RANGE_RATIO * high)
+        > _MAX_NEGATIVE_VALUES_FRACTION * signed.size
     ):
         problem = (
             f"values range from {signed.min():.4g} to {signed.max():.4g}, but the model expects 0 to {high:g}{unit}"

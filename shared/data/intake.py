@@ -17,7 +17,7 @@ from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 _Form = TypeVar("_Form", bound=Hashable)
 
 MIB: Final = 1 << 20
-MAX_UNUSABLE_FRACTION: Final = 0.25
+MAX_UNUSABLE_EXAMPLE_FRACTION: Final = 0.25
 _EXAMPLE_OVERHEAD_BYTES: Final = 32
 """The holdout split and the training order take at most this much memory per example."""
 
@@ -84,10 +84,11 @@ class Intake:
         """
         cause = self._cause
         skipped = self.unusable - self._already_checked - excused
-        if skipped > MAX_UNUSABLE_FRACTION * (usable + skipped):
+        if skipped > MAX_UNUSABLE_EXAMPLE_FRACTION * (usable + skipped):
             problem = cause.problem if isinstance(cause, DataError) else DataProblem.UNREADABLE
             share = (
-                f"{skipped} of {usable + skipped} examples are unusable, and the limit is {MAX_UNUSABLE_FRACTION:.0%}"
+                f"{skipped} of {usable + skipped} examples are unusable, "
+                f"and the limit is {MAX_UNUSABLE_EXAMPLE_FRACTION:.0%}"
             )
             raise DataError(problem, f"{cause}. {share}")
         if final:

@@ -23,7 +23,7 @@ _WINSORIZE_FRACTION: Final = 0.01
 """This fraction of the values is clipped at each end."""
 _OUTLIER_STDS: Final = 20.0
 """A rare value beyond this many standard deviations is a sensor error."""
-_MAX_OUTLIER_FRACTION: Final = 0.25
+_MAX_OUTLIER_EXAMPLE_FRACTION: Final = 0.25
 """If a larger fraction of the examples has outliers, these count as the machine's normal peaks."""
 _MIN_RECURRING_PEAKS: Final = 3
 
@@ -92,7 +92,7 @@ def find_plausible(x: Array, statistics: MachineStatistics) -> NDArray[np.bool_]
     """Return False for each example with an outlier, which would dominate the gradient and the threshold."""
     distance = _OUTLIER_STDS * statistics.std
     is_plausible = examples_passing(x, lambda block: np.abs(block - statistics.mean) <= distance)
-    if is_plausible.mean() < 1 - _MAX_OUTLIER_FRACTION:
+    if is_plausible.mean() < 1 - _MAX_OUTLIER_EXAMPLE_FRACTION:
         is_plausible = examples_passing(x, lambda block: np.abs(block - statistics.mean) <= _OUTLIER_STDS * distance)
     return is_plausible
 
@@ -105,5 +105,5 @@ def find_without_rare_peaks(standardized: Array) -> NDArray[np.bool_]:
     """
     is_far = (np.abs(standardized) > _OUTLIER_STDS).any(axis=1)
     peaks = (np.diff(is_far, axis=0, prepend=0) == 1).sum(axis=0)
-    is_error = (peaks < _MIN_RECURRING_PEAKS) & (is_far.mean(axis=0) <= _MAX_OUTLIER_FRACTION)
+    is_error = (peaks < _MIN_RECURRING_PEAKS) & (is_far.mean(axis=0) <= _MAX_OUTLIER_EXAMPLE_FRACTION)
     return ~np.asarray((is_far & is_error).any(axis=1))

@@ -20,7 +20,7 @@ from fleetfed.shared.data.cache import Cache, key_of
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import SourcedBatch, of_records
-from fleetfed.shared.data.intake import MAX_UNUSABLE_FRACTION, Intake, most_frequent
+from fleetfed.shared.data.intake import MAX_UNUSABLE_EXAMPLE_FRACTION, Intake, most_frequent
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
@@ -33,7 +33,7 @@ _PILLOW_FORMATS: Final = ("PNG", "JPEG", "BMP", "GIF", "TIFF", "WEBP", "PPM")
 _PILLOW_MODES_BY_CHANNELS: Final = {1: "L", 3: "RGB", 4: "RGBA"}
 _MAX_PREVIEW_SIDE_PIXELS: Final = 64
 """Without a model, images are limited to this height and width, so that photos fit in memory."""
-_RECENT_FILE_COUNT: Final = 1000
+_RECENT_FILES_TO_SAMPLE_FROM: Final = 1000
 _SAMPLED_HEADER_COUNT: Final = 31
 """This many headers of recent files are read to find the most frequent sample rate, bit depth and shape."""
 
@@ -115,7 +115,7 @@ class _Reader:
         self._cache = Cache(intake.config.cache, "model" if targets.card else "statistics")
         self._decoder = _choose_decoder(directory, entries, intake.config, targets)
         classes = [path.parts[0] for path, _, _ in entries if len(path.parts) > 1]
-        most_have_labels = len(entries) - len(classes) <= MAX_UNUSABLE_FRACTION * len(entries)
+        most_have_labels = len(entries) - len(classes) <= MAX_UNUSABLE_EXAMPLE_FRACTION * len(entries)
         self._is_labeled = labels is not None or targets.needed or (targets.card is None and most_have_labels)
         longest_label = max(map(len, classes), default=1)
         self._label_dtype = f"U{longest_label}"
@@ -185,7 +185,7 @@ class _Reader:
 
 
 def _choose_decoder(directory: Path, entries: list[Entry], config: DataConfig, targets: Targets) -> _Images | _Audio:
-    recent = [path for path, _, _ in entries[-_RECENT_FILE_COUNT:]]
+    recent = [path for path, _, _ in entries[-_RECENT_FILES_TO_SAMPLE_FROM:]]
     # Sample by the hash of the path, so that adding a file rarely changes the sample.
     recent.sort(key=key_of)
     sample = [directory / path for path in recent[:_SAMPLED_HEADER_COUNT]]

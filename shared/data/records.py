@@ -22,7 +22,7 @@ from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints
-from fleetfed.shared.data.intake import MAX_UNUSABLE_FRACTION, Intake, most_frequent
+from fleetfed.shared.data.intake import MAX_UNUSABLE_EXAMPLE_FRACTION, Intake, most_frequent
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import first_names, read_lines
 from fleetfed.shared.errors import ConfigError
@@ -269,7 +269,7 @@ def _json_columns(rows: list[dict[str, Any]], ignored: set[str]) -> _Columns:
     for name, count in key_counts.items():
         if name.casefold() not in ignored:
             column = _stack([row.get(name) for row in rows])
-            columns[name] = column._replace(is_stray=count <= MAX_UNUSABLE_FRACTION * len(rows))
+            columns[name] = column._replace(is_stray=count <= MAX_UNUSABLE_EXAMPLE_FRACTION * len(rows))
     return columns
 
 

@@ -21,7 +21,7 @@ from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.scores import answers_of, score_examples
 from fleetfed.shared.wire.metric import AGREEMENT_KEY
 
-_MIN_AGREEMENT_FRACTION: Final = 0.6
+_MIN_AGREEMENT_WITH_ORIGINAL: Final = 0.6
 """The limit is low, because even a good version disagrees on about a fifth of the examples. These are the ones on which
 the original is unsure and often wrong."""
 
@@ -66,13 +66,13 @@ def measure_agreement(file: bytes, card: ModelCard) -> dict[str, float]:
 
 def agreement_warnings(metrics: Mapping[str, float]) -> list[str]:
     """Return a warning if the metrics of the latest version show a large fall of its agreement."""
-    if metrics.get(AGREEMENT_KEY, 1.0) >= _MIN_AGREEMENT_FRACTION:
+    if metrics.get(AGREEMENT_KEY, 1.0) >= _MIN_AGREEMENT_WITH_ORIGINAL:
         return []
     remedy = "Lower learning_rate, or import the file with more --examples"
     if metrics.get("epsilon") or metrics.get("epsilon_spent"):
         remedy = "The DP noise can cause this. Lower privacy.clip, or use more devices"
     warning = (
-        f"the latest version agrees with the original file on less than {_MIN_AGREEMENT_FRACTION:.0%} of "
+        f"the latest version agrees with the original file on less than {_MIN_AGREEMENT_WITH_ORIGINAL:.0%} of "
         "the held-out rehearsal "
         f"examples, so it may have forgotten classes. {remedy}"
     )

@@ -16,8 +16,8 @@ from typing import Final
 
 EARLIEST_VALID_UNIX_SECONDS: Final = 1e9
 """A clock that shows an earlier time was never set."""
-_JUMP_CONFIRMATION_SECONDS: Final = 3600.0
-_MIN_JUMP_SECONDS: Final = 7200.0
+_CLOCK_JUMP_CONFIRMATION_SECONDS: Final = 3600.0
+_MIN_CLOCK_JUMP_SECONDS: Final = 7200.0
 """A smaller step of the clock is trusted immediately."""
 
 CLOCK_SCHEMA_SQL: Final = """
@@ -45,15 +45,15 @@ class RetentionClock:
 
     def after(self, now: float) -> RetentionClock:
         """Return the state after the system clock has shown this time."""
-        if now <= self.believed - _MIN_JUMP_SECONDS:
+        if now <= self.believed - _MIN_CLOCK_JUMP_SECONDS:
             return self._after_backward_jump(now)
         if now <= self.believed:
             return replace(self, behind=None)
-        if now < self.believed + _MIN_JUMP_SECONDS:
+        if now < self.believed + _MIN_CLOCK_JUMP_SECONDS:
             return self._trust(now)
         if self.ahead is None or now < self.ahead:
             return replace(self, ahead=now, behind=None)
-        if now >= self.ahead + _JUMP_CONFIRMATION_SECONDS:
+        if now >= self.ahead + _CLOCK_JUMP_CONFIRMATION_SECONDS:
             return self._trust(self.ahead).after(now)
         return replace(self, behind=None)
 
@@ -61,7 +61,7 @@ class RetentionClock:
         # `ahead` stays, because a board without a battery starts every boot in the past.
         if self.behind is None or now < self.behind or self.behind < EARLIEST_VALID_UNIX_SECONDS <= now:
             return replace(self, behind=now)
-        if now >= max(self.behind + _JUMP_CONFIRMATION_SECONDS, EARLIEST_VALID_UNIX_SECONDS):
+        if now >= max(self.behind + _CLOCK_JUMP_CONFIRMATION_SECONDS, EARLIEST_VALID_UNIX_SECONDS):
             return self._trust(self.behind).after(now)
         return self
 
@@ -122,7 +122,7 @@ class DatedRows:
         cutoff = clock.cutoff(keep_seconds, now)
         if clock.behind is None:
             # A row written while the clock was ahead has expired if any later row has.
-            future = max(clock.highest, now) + _MIN_JUMP_SECONDS
+            future = max(clock.highest, now) + _MIN_CLOCK_JUMP_SECONDS
             last_expired = f"SELECT max(+id) FROM {self.table} WHERE {self.time} < ?"
             db.execute(f"DELETE FROM {self.table} WHERE {self.time} > ? AND id < ({last_expired})", (future, cutoff))
         db.execute(f"DELETE FROM {self.table} WHERE {self.time} < ?", (cutoff,))

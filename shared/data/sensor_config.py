@@ -11,7 +11,7 @@ from typing import Annotated, Final
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range
 
-MAX_MACHINES: Final = 32
+MAX_MACHINES_PER_DEVICE: Final = 32
 """The limit on the machines that one device serves."""
 _DEFAULT_KEEP_DAYS: Final = 28.0
 _Text = Annotated[str, Length(0, 500)]

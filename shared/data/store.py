@@ -37,8 +37,8 @@ CREATE TABLE retention (keep INTEGER NOT NULL, keep_days REAL NOT NULL, keep_per
 LOCK_TIMEOUT_SECONDS: Final = 30.0
 """The longest wait for another process's transaction."""
 _DAY_SECONDS: Final = 86_400
-_BATCH_BYTES: Final = 1 << 20
-_MAX_ID_GAP: Final = 100_000
+_READ_BATCH_BYTES: Final = 1 << 20
+_MAX_EXAMPLE_ID_GAP: Final = 100_000
 """After this many consecutive ids without an intact example, the reader expects no more."""
 
 
@@ -102,7 +102,7 @@ def batches(directory: Path, intake: Intake) -> Iterator[SourcedBatch]:
         last_intact_id = 0
         batch_size = 1
         corrupt_error = ConfigError(f"{directory}: an example is corrupt. If many are, rename the directory")
-        while last_id < min(end or 0, last_intact_id + _MAX_ID_GAP):
+        while last_id < min(end or 0, last_intact_id + _MAX_EXAMPLE_ID_GAP):
             try:
                 rows = connection.execute(query, (last_id, end, oldest, batch_size)).fetchall()
             except sqlite3.DatabaseError as error:
@@ -123,7 +123,7 @@ def batches(directory: Path, intake: Intake) -> Iterator[SourcedBatch]:
                 try:
                     examples.append(_Example(unpack(packed), (example_id, added_at)))
                     last_intact_id = last_id
-                    batch_size = min(batch_size + 1, 1 + _BATCH_BYTES // len(packed))
+                    batch_size = min(batch_size + 1, 1 + _READ_BATCH_BYTES // len(packed))
                 except ValueError:
                     intake.skip(corrupt_error)
             for _, same_shape in itertools.groupby(examples, _Example.shapes):

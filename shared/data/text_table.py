@@ -26,7 +26,7 @@ from fleetfed.shared.system import progress
 MAX_LINE_CHARS: Final = 16 << 20
 """Keeps a file without line breaks from filling the memory."""
 _MAX_LINES_PER_ROW: Final = 100
-"""A quotation mark that stays open for more lines belongs to a truncated line."""
+"""If a quoted cell spans more lines than this, its closing quotation mark is assumed to be lost."""
 _SEPARATORS: Final = ",;\t|"
 _CELL_ERROR_PATTERN: Final = re.compile(r"#(N/?A|NV|[A-Z0/]+[!?])")
 """Matches a spreadsheet's error value, which begins like a comment."""
@@ -223,7 +223,7 @@ class TextTable:
         return any(line.count(self.separator) == len(self.names) - 1 for _, line in lines)
 
     def lines(self) -> Iterator[str]:
-        """Yield the text of each row, without an unnamed first column, in which pandas renumbers the rows."""
+        """Yield the text of each row. Drop an unnamed first column: it is pandas's row index, which can change."""
         for _, line in self._lines:
             if _is_comment(line):
                 continue

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-HEAD_BYTES: Final = 512
+FORMAT_DETECTION_BYTES: Final = 512
 """Bytes at the start of a file that `explain_file` needs."""
 USE_FUNCTION_REMEDY: Final = (
     "set data.function to a function (module:name) that reads it and returns (x, y). See docs/how-to/data.md"
@@ -74,7 +74,7 @@ def explain_file(path: Path, head: bytes) -> str:
 
     Args:
         path: the file's path.
-        head: the file's first `HEAD_BYTES` bytes, after any gzip decompression.
+        head: the file's first `FORMAT_DETECTION_BYTES` bytes, after any gzip decompression.
     """
     for signature, name, remedy in _FORMAT_SIGNATURES:
         if re.match(signature, head, re.DOTALL):

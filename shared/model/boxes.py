@@ -3,7 +3,8 @@
 A *box* is four numbers: center x, center y, width and height, as fractions of the picture from 0 to 1.
 
 - The output has the shape (candidates, 4 + classes): a box, and the probability of each class.
-- A target has the shape (`MAX_BOXES`, 5): a class and a box, as in a YOLO label file. Rows of zeros pad it.
+- A target has the shape (`MAX_LABELED_BOXES_PER_PICTURE`, 5): a class and a box, as in a YOLO label file. Rows of zeros
+  pad it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length, Range
 
-MAX_BOXES: Final = 64
+MAX_LABELED_BOXES_PER_PICTURE: Final = 64
 """The maximum number of labeled boxes in one picture."""
 MAX_CLASSES: Final = 4096
 MAX_DETECTIONS: Final = 300

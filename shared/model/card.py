@@ -17,10 +17,10 @@ from typing import Annotated, TypedDict
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.attachments import MAX_REHEARSAL_BYTES, Origin, Rehearsal
-from fleetfed.shared.model.boxes import MAX_BOXES, Objects
+from fleetfed.shared.model.boxes import MAX_LABELED_BOXES_PER_PICTURE, Objects
 from fleetfed.shared.model.compiled import OptimizerSettings
 from fleetfed.shared.model.pixels import BYTE_PIXEL_RANGE, UNIT_PIXEL_RANGE, Pixels, picture_shape
-from fleetfed.shared.model.series import MAX_ROWS, Series, find_normal_class
+from fleetfed.shared.model.series import MAX_WINDOW_ROWS, Series, find_normal_class
 from fleetfed.shared.model.table import FLOAT32, INT32, TensorSlot, WeightTable
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
@@ -44,9 +44,9 @@ BASE_SIGNATURES = ("base", "head")
 """A file with `Features` has these signatures too."""
 FEATURES_NAME = "base_features"
 """The name of a frozen base's outputs, in signatures and in structured arrays of examples."""
-MAX_FEATURE_VALUES = 1 << 22
+MAX_FEATURE_VALUES_PER_EXAMPLE = 1 << 22
 
-_MAX_COLUMNS = 4096
+_MAX_INPUT_COLUMNS = 4096
 _Text = Annotated[str, Length(0, 100)]
 _Size = Annotated[int, Range(1, 1 << 24)]
 _Shape = Annotated[tuple[_Size, ...], Length(0, 5)]
@@ -121,7 +121,7 @@ class Input:
     range: Annotated[tuple[float, ...], Length(0, 2)] = ()
     unit: _Text = ""
     scaling: Scaling = Scaling.NONE
-    columns: Annotated[tuple[_Text, ...], Length(0, _MAX_COLUMNS)] = ()
+    columns: Annotated[tuple[_Text, ...], Length(0, _MAX_INPUT_COLUMNS)] = ()
     mean: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
     std: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
     pixels: Pixels | None = field(default=None, metadata=codec.MUST_UNDERSTAND)
@@ -143,7 +143,7 @@ class Input:
     def takes_columns(self, names: Sequence[str]) -> bool:
         """Return whether these can be the `columns`: one distinct name for each value, and few enough for a card."""
         distinct_names = {name.casefold() for name in names if 0 < len(name) <= 100}
-        fits = len(names) <= _MAX_COLUMNS and len("".join(names).encode()) <= limits.MAX_MANIFEST_BYTES // 4
+        fits = len(names) <= _MAX_INPUT_COLUMNS and len("".join(names).encode()) <= limits.MAX_MANIFEST_BYTES // 4
         return fits and len(names) == len(distinct_names) == math.prod(self.shape)
 
 
@@ -209,7 +209,7 @@ class Output:
     @property
     def rehearsed_shape(self) -> tuple[int, ...]:
         """Shape of the original's answer to one rehearsal example: its logits, or its detections as a target."""
-        return (MAX_BOXES, 5) if self.objects else self.shape
+        return (MAX_LABELED_BOXES_PER_PICTURE, 5) if self.objects else self.shape
 
     @property
     def target_shape(self) -> tuple[int, ...] | None:
@@ -223,7 +223,7 @@ class Output:
             case Task.MULTI_LABEL | Task.REGRESSION:
                 return self.shape
             case Task.OBJECT_DETECTION:
-                return (MAX_BOXES, 5)
+                return (MAX_LABELED_BOXES_PER_PICTURE, 5)
             case Task.CUSTOM:
                 return self.custom_target
 
@@ -293,7 +293,7 @@ class Features:
         sha256: the hash of the base's operators and weights. It does not depend on the head.
     """
 
-    size: Annotated[int, Range(1, MAX_FEATURE_VALUES)]
+    size: Annotated[int, Range(1, MAX_FEATURE_VALUES_PER_EXAMPLE)]
     inputs: Annotated[tuple[_Text, ...], Length(0, 16)] = ()
     sha256: Annotated[bytes, Length(32, 32)]
 
@@ -632,8 +632,11 @@ class ModelCard:
         if len(self.inputs) != 1 or len(self.outputs) != 1 or self.inputs[0].dtype != FLOAT32:
             return "a model of channels needs one input of measured values, and one output"
         row = (len(self.series.channels),)
-        if self.input_shape[1:] != row or not 0 < self.window <= MAX_ROWS:
-            return f"the input must have shape (window, {row[0]}) and at most {MAX_ROWS} rows, not {self.input_shape}"
+        if self.input_shape[1:] != row or not 0 < self.window <= MAX_WINDOW_ROWS:
+            return (
+                f"the input must have shape (window, {row[0]}) and at most {MAX_WINDOW_ROWS} rows, "
+                f"not {self.input_shape}"
+            )
         is_classifier = self.task is Task.CLASSIFICATION and self.output.target_shape == ()
         if self.series.horizon and (self.task, self.output.shape) != (Task.REGRESSION, row):
             return f"a forecaster must be a regression of shape {row}, not a {self.task} of shape {self.output.shape}"

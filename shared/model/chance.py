@@ -9,7 +9,7 @@ from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire.metric import Metric
 
-_MIN_CLIP_SAMPLES: Final = 4000
+_MIN_AUDIO_INPUT_SAMPLES: Final = 4000
 """Half a second of telephone audio."""
 _MIN_ACCURACY_MARGIN: Final = 0.03
 """With many classes, a few lucky answers are already several times the chance level."""
@@ -43,7 +43,10 @@ def likely_causes(card: ModelCard) -> str:
 
 
 def _takes_sound(card: ModelCard) -> bool:
-    return len(card.inputs) == 1 and math.prod(card.inputs[0].shape) == max(card.inputs[0].shape) >= _MIN_CLIP_SAMPLES
+    return (
+        len(card.inputs) == 1
+        and math.prod(card.inputs[0].shape) == max(card.inputs[0].shape) >= _MIN_AUDIO_INPUT_SAMPLES
+    )
 
 
 def is_near_chance(accuracy: float, chance: float) -> bool:

@@ -37,7 +37,7 @@ MAX_LOG_LOSS: Final = -math.log(_PROBABILITY_EPSILON)
 _TOTAL_HISTOGRAM_BINS: Final = 512
 """All curves of a model share these bins. They take 8 KB of a masked update."""
 _MIN_BINS_PER_CURVE: Final = 48
-_LINEAR_LOGIT_RANGE: Final = 0.3
+_EQUAL_WIDTH_BINS_MAX_LOGIT: Final = 0.3
 """Within this logit distance from chance level, bins are about equally wide."""
 
 
@@ -186,7 +186,9 @@ def _bins(probabilities: Numbers, query: CountQuery) -> NDArray[np.intp]:
     0.9999.
     """
     odds = probabilities / (1 - probabilities) * (1 if query.multi_label else query.classes - 1)
-    position: Numbers = np.arcsinh(np.log(odds) / _LINEAR_LOGIT_RANGE) / math.asinh(MAX_LOG_LOSS / _LINEAR_LOGIT_RANGE)
+    position: Numbers = np.arcsinh(np.log(odds) / _EQUAL_WIDTH_BINS_MAX_LOGIT) / math.asinh(
+        MAX_LOG_LOSS / _EQUAL_WIDTH_BINS_MAX_LOGIT
+    )
     return ((position + 1) / 2 * query.bins).astype(np.intp).clip(0, query.bins - 1)
 
 

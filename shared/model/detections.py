@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.boxes import MAX_BOXES, Objects
+from fleetfed.shared.model.boxes import MAX_LABELED_BOXES_PER_PICTURE, Objects
 
 DETECTION_DTYPE: Final = np.dtype([("label", "i4"), ("score", "f4"), ("box", "f4", (4,))])
 SAME_OBJECT_MIN_IOU: Final = 0.5
@@ -76,8 +76,8 @@ def detect(candidates: Array, objects: Objects, min_score: float = 0.0) -> Array
 
 def as_target(candidates: Array, objects: Objects) -> NDArray[np.float32]:
     """Return one picture's detections at the threshold, as if they were its labels."""
-    detections = detect(candidates, objects, objects.threshold)[:MAX_BOXES]
-    target = np.zeros((MAX_BOXES, 5), np.float32)
+    detections = detect(candidates, objects, objects.threshold)[:MAX_LABELED_BOXES_PER_PICTURE]
+    target = np.zeros((MAX_LABELED_BOXES_PER_PICTURE, 5), np.float32)
     target[: len(detections)] = np.column_stack([detections["label"], detections["box"]])
     return target
 

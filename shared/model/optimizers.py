@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 
 Floats = NDArray[np.float32]
 
-NOISE_PERIOD_STEPS: Final = 4091
+DROPOUT_NOISE_PERIOD_STEPS: Final = 4091
 """Dropout's noise repeats with this period. It is a prime, small enough that the file's float32 products stay exact.
 """
 
@@ -127,7 +127,7 @@ def step_constants(optimizer: Optimizer, step: int) -> dict[str, np.float32]:
         "decay": optimizer.lr * optimizer.weight_decay,
         "clip": optimizer.clip_norm or float(np.finfo(np.float32).max),
         "mu": optimizer.proximal,
-        "step": (optimizer.noise + step) % NOISE_PERIOD_STEPS,
+        "step": (optimizer.noise + step) % DROPOUT_NOISE_PERIOD_STEPS,
         "live": optimizer.live_statistics,
     }
     return {name: np.float32(value) for name, value in values.items()}

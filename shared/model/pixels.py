@@ -19,7 +19,7 @@ _MIN_GRAYSCALE_SIDE_PIXELS: Final = 8
 """An input without a channel axis is a picture if both sides are at least this long. Sensor windows have fewer
 channels."""
 _MAX_PIXEL_MAGNITUDE: Final = 1e9
-_MIN_UNCLIPPED_FRACTION: Final = 0.6
+_MIN_UNCLIPPED_RANGE_FRACTION: Final = 0.6
 
 
 class PictureShape(NamedTuple):
@@ -81,7 +81,7 @@ class Pixels:
         if not limits:
             return False
         black, white = self.range
-        return min(limits[-1], white) - max(limits[0], black) < _MIN_UNCLIPPED_FRACTION * (white - black)
+        return min(limits[-1], white) - max(limits[0], black) < _MIN_UNCLIPPED_RANGE_FRACTION * (white - black)
 
     def apply(self, pictures: NDArray[np.uint8], shape: tuple[int, ...]) -> NDArray[np.float32]:
         """Return the float32 input for one picture of the input's ``shape``, or for a batch of shape (n, *shape)."""

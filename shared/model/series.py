@@ -14,7 +14,7 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec
 
 MAX_CHANNELS: Final = 64
-MAX_ROWS: Final = 4096
+MAX_WINDOW_ROWS: Final = 4096
 """The maximum length of a window, a horizon or a gap, in periods."""
 DEFAULT_ANOMALY_MARGIN_FACTOR: Final = 1.4
 """The default of ``release.anomaly_margin``."""
@@ -58,7 +58,7 @@ class Series:
     """
 
     period: Period
-    horizon: Annotated[int, Range(0, MAX_ROWS)] = 0
+    horizon: Annotated[int, Range(0, MAX_WINDOW_ROWS)] = 0
     channels: Annotated[tuple[Channel, ...], Length(1, MAX_CHANNELS)]
     earlier_days: bool = field(default=False, metadata=codec.MUST_UNDERSTAND)
 
@@ -89,8 +89,8 @@ class Series:
                 return f"channel {channel.name!r} needs a name of letters, digits, _ and -, and a printable unit"
             if not low < high:
                 return f"the range of channel {channel.name} must rise, but is {low:g} to {high:g}"
-            if not self.period <= channel.max_gap <= MAX_ROWS * self.period:
-                limits = f"{self.period:g} to {MAX_ROWS * self.period:g} seconds"
+            if not self.period <= channel.max_gap <= MAX_WINDOW_ROWS * self.period:
+                limits = f"{self.period:g} to {MAX_WINDOW_ROWS * self.period:g} seconds"
                 return f"max_gap of channel {channel.name} must be {limits}, but is {channel.max_gap:g}"
         return ""
 

@@ -3,8 +3,8 @@
 The bound is a root mean square over all values. The moving statistics of normalization layers count as unchanged,
 because only the data determines their size. The bound holds for every step of a chain of patches. It also holds for the
 total distance from the member's current version: by the triangle inequality, n versions may move at most n times the
-bound. At most `MAX_STEPS` versions count, because the signer of manifests chooses the version numbers. Otherwise, a
-large jump in the number would permit an arbitrary model.
+bound. At most `MAX_COUNTED_VERSION_STEPS` versions count, because the signer of manifests chooses the version numbers.
+Otherwise, a large jump in the number would permit an arbitrary model.
 
 A rollback skips as many version numbers as its distance needs. The bound does not apply to a file that the owners name
 (`Policy.models`), to another architecture that they allow, or on a device that has no model yet.
@@ -24,7 +24,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.table import WeightTable
 from fleetfed.shared.trust.policy import Policy
 
-MAX_STEPS: Final = 256
+MAX_COUNTED_VERSION_STEPS: Final = 256
 """A difference of version numbers counts as at most this many steps. Real training moves less, even over more versions.
 """
 _ROUNDING_TOLERANCE_FACTOR: Final = 1 + 1e-9
@@ -48,8 +48,11 @@ class StepBound:
     models: frozenset[bytes] = frozenset()
 
     def versions_for(self, rms: float) -> int:
-        """Return the fewest version numbers, up to `MAX_STEPS`, that a step of this root mean square must span."""
-        return next((n for n in range(1, MAX_STEPS) if not self.max_rms or rms <= self.max_rms * n), MAX_STEPS)
+        """Return how many versions a step of this root mean square must span, at most `MAX_COUNTED_VERSION_STEPS`."""
+        return next(
+            (n for n in range(1, MAX_COUNTED_VERSION_STEPS) if not self.max_rms or rms <= self.max_rms * n),
+            MAX_COUNTED_VERSION_STEPS,
+        )
 
     def check(self, rms: float, *, versions: int, description: str) -> None:
         """Reject a step that is too large.
@@ -64,7 +67,7 @@ class StepBound:
         """
         if not self.max_rms:
             return
-        steps = min(max(versions, 1), MAX_STEPS)
+        steps = min(max(versions, 1), MAX_COUNTED_VERSION_STEPS)
         # The negation also rejects NaN.
         if not rms <= self.max_rms * steps * _ROUNDING_TOLERANCE_FACTOR:
             raise RemoteProtocolError(

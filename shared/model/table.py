@@ -28,7 +28,7 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import limits
 
-_BLOCK_BYTES = 1 << 16
+_NON_WEIGHT_BLOCK_BYTES = 1 << 16
 FLOAT32 = "float32"
 INT32 = "int32"
 _FLOAT32_BYTES = 4
@@ -124,7 +124,8 @@ class WeightTable:
         ends = [*(slot.offset for slot in slots), len(view)]
         for start, end in zip(starts, ends, strict=True):
             yield from (
-                view[position : min(position + _BLOCK_BYTES, end)] for position in range(start, end, _BLOCK_BYTES)
+                view[position : min(position + _NON_WEIGHT_BLOCK_BYTES, end)]
+                for position in range(start, end, _NON_WEIGHT_BLOCK_BYTES)
             )
 
     def validate(self, file_bytes: int) -> None:

@@ -14,9 +14,9 @@ from fleetfed.shared.model.table import read_weights
 
 _UNNAMED_ARRAY_PATTERN: Final = re.compile(r"\d{4,}\.\w+")
 _IMPORTED_KERNEL_PATTERN: Final = re.compile(r"(conv_2d|fully_connected|transpose_conv)_\d+/kernel")
-_MAX_UNIFORM_PEAK_FACTOR: Final = 1.8
+_MAX_UNTRAINED_PEAK_TO_RMS_RATIO: Final = 1.8
 """The largest of uniform random values is 1.73 times their root mean square. Training leaves larger ones."""
-_MIN_FILTER_VALUES: Final = 32
+_MIN_FILTER_WEIGHTS_TO_JUDGE: Final = 32
 """Fewer values do not show their distribution."""
 
 
@@ -90,11 +90,11 @@ def _has_uniform_filters(tensors: dict[str, NDArray[np.float32]]) -> bool:
     """
     peaks = []
     for name, kernel in tensors.items():
-        if _IMPORTED_KERNEL_PATTERN.fullmatch(name) and kernel[0].size >= _MIN_FILTER_VALUES:
+        if _IMPORTED_KERNEL_PATTERN.fullmatch(name) and kernel[0].size >= _MIN_FILTER_WEIGHTS_TO_JUDGE:
             bias = tensors.get(name.replace("/kernel", "/bias"))
             if name.startswith("fully") and bias is not None and np.abs(bias).max() > 1.1 / math.sqrt(kernel[0].size):
                 return False
             filters = np.abs(kernel.reshape(len(kernel), -1), dtype=np.float64)
             rms = np.sqrt(np.square(filters).mean(1))
             peaks.append(np.median(filters.max(1) / np.maximum(rms, 1e-30)))
-    return bool(peaks) and bool(max(peaks) < _MAX_UNIFORM_PEAK_FACTOR)
+    return bool(peaks) and bool(max(peaks) < _MAX_UNTRAINED_PEAK_TO_RMS_RATIO)

@@ -32,7 +32,7 @@ BIAS_ROLE: Final = "bias"
 BATCH_NORM_ROLES: Final = ("gamma", "beta", "moving_mean", "moving_variance")
 BATCH_NORM_EPSILON: Final = 1e-3
 """The same as in Keras."""
-_MAX_SCALE_GROWTH_FACTOR: Final = 256.0
+_MAX_QUANTIZATION_SCALE_GROWTH_FACTOR: Final = 256.0
 """Limits a kernel's largest scale. Activations keep their scales, and runtimes reject scales that differ too much."""
 
 Floats = NDArray[np.float32]
@@ -213,7 +213,7 @@ def _store_layer(layer: OriginLayer, tensors: Mapping[str, StoredTensor], values
         raise too_large
     grid = tensors[KERNEL_ROLE].grid if KERNEL_ROLE in values else None
     if grid is not None and not layer.keeps_scales:
-        limit = _MAX_SCALE_GROWTH_FACTOR * float(grid.scale.max())
+        limit = _MAX_QUANTIZATION_SCALE_GROWTH_FACTOR * float(grid.scale.max())
         _widen_scales(tensors[KERNEL_ROLE], tensors.get(BIAS_ROLE), values)
         if not grid.scale.max() <= limit:
             raise too_large

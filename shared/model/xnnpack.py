@@ -21,7 +21,7 @@ _PROBE_MODEL: Final = base64.b64decode(
     "IAAAABAAAAAQAAAAwADAAIAAAAAAAEAAwAAAAIAAAADAAAAAEAAABhAAAAAQAAAAEAAAABAAAAEAAAAAwADAALAAAAAAAEAAwAAAAOAAAAAAAADg=="
 )
 """A .tflite of two LOGISTIC operators in a row, on one float32. Its tensors are numbered 0, 1 and 2."""
-_INNER_TENSOR_INDEX: Final = 1
+_PROBE_MIDDLE_TENSOR_INDEX: Final = 1
 _STARTED_MESSAGE_PATTERN: Final = re.compile(r"^INFO: Created TensorFlow Lite XNNPACK delegate for CPU\.$")
 """The runtime prints this once per process. Filtering it during the probe is therefore enough."""
 
@@ -44,7 +44,7 @@ def start_xnnpack(runtime: ModuleType) -> Xnnpack:
         interpreter = runtime.Interpreter(model_content=_PROBE_MODEL, num_threads=1)
         interpreter.allocate_tensors()
     try:
-        interpreter.get_tensor(_INNER_TENSOR_INDEX)
+        interpreter.get_tensor(_PROBE_MIDDLE_TENSOR_INDEX)
     except ValueError:
         # The runtime allocates no tensor between two operators that it has delegated.
         return Xnnpack.IN_USE

@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_LOOP_TIMEOUT_SECONDS: Final = 5.0
+_EVENT_LOOP_TIMEOUT_SECONDS: Final = 5.0
 """A healthy event loop responds within this time."""
 _MAX_CONNECTIONS: Final = 64
 _MAX_REQUEST_BYTES: Final = 8192
@@ -75,7 +75,7 @@ class MonitoringServer:
     """
 
     def __init__(
-        self, config: MonitoringConfig, role: MonitoredRole, *, timeout_seconds: float = _LOOP_TIMEOUT_SECONDS
+        self, config: MonitoringConfig, role: MonitoredRole, *, timeout_seconds: float = _EVENT_LOOP_TIMEOUT_SECONDS
     ) -> None:
         self.port = 0
         self._role_loop = asyncio.get_running_loop()

@@ -31,7 +31,7 @@ _DAY_MS: Final = 86_400_000
 CLUSTER_HINT: Final = "In a cluster, check that every node is running"
 _WARNING_REPEAT_SECONDS: Final = 3600.0
 """After this time, the same reason is logged as a warning again."""
-_SUSPICIOUS_SHORT_CONNECTIONS: Final = 4
+_SHORT_CONNECTIONS_TO_SUSPECT_TAKEOVER: Final = 4
 _SHORT_CONNECTION_SECONDS: Final = 90.0
 """Several connections in a row that are shorter than this suggest that another process uses the same identity.
 This guess is needed because Mosquitto 2.0.11 does not report that a session was taken over, and no MQTT 3.1.1 broker
@@ -130,7 +130,7 @@ class ConnectionFailureLog:
     @property
     def suspects_duplicate(self) -> bool:
         """Return whether connections end so often that another process may be the cause."""
-        return self._short_connections >= _SUSPICIOUS_SHORT_CONNECTIONS
+        return self._short_connections >= _SHORT_CONNECTIONS_TO_SUSPECT_TAKEOVER
 
     def connected(self) -> None:
         """Record that there is a connection."""

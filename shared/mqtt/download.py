@@ -28,7 +28,7 @@ _SLOW_LINK_CHUNK_INTERVAL_MS: Final = 2_000
 """A link counts as slow if two chunks are further apart than this."""
 _MAX_WINDOW_TRANSFER_MS: Final = 16_000
 """The window shrinks so that the link transfers its chunks within this time."""
-_RETRIES_BEFORE_REQUEST: Final = 2
+_RETRIES_BEFORE_REPUBLISH_REQUEST: Final = 2
 """After this many unanswered subscriptions, the site's node is asked to publish again."""
 _MAX_CHUNK_TIMEOUT_MS: Final = 60_000
 _MAX_REQUESTED_CHUNKS: Final = 64
@@ -165,7 +165,7 @@ class Download:
             return
         self._unanswered_retries += 1
         self._last_chunk_ms = now
-        if self._unanswered_retries >= _RETRIES_BEFORE_REQUEST:
+        if self._unanswered_retries >= _RETRIES_BEFORE_REPUBLISH_REQUEST:
             self._link.request_chunks(self.ref.digest, tuple(sorted(self._missing)[:_MAX_REQUESTED_CHUNKS]))
         self._fill_window(resubscribe=self._subscribed)
 

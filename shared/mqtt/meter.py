@@ -17,7 +17,7 @@ from typing import Final
 # linux/tcp.h, struct tcp_info. Offsets never move: fields are only added at its end.
 _BYTES_ACKED_OFFSET: Final = 120
 _BYTES_RECEIVED_OFFSET: Final = 128
-_NOT_SENT_OFFSET: Final = 144
+_BYTES_NOT_SENT_OFFSET: Final = 144
 _BYTES_SENT_OFFSET: Final = 200
 _FULL_TCP_INFO_BYTES: Final = 216
 
@@ -49,7 +49,7 @@ def kernel_count(sock: socket.socket) -> ByteCount | None:
     (received,) = struct.unpack_from("=Q", info, _BYTES_RECEIVED_OFFSET)
     if len(info) >= _FULL_TCP_INFO_BYTES:
         # Bytes that the kernel still buffers count as sent, so that the last packet before a close is included.
-        (waiting,) = struct.unpack_from("=I", info, _NOT_SENT_OFFSET)
+        (waiting,) = struct.unpack_from("=I", info, _BYTES_NOT_SENT_OFFSET)
         sent, retransmitted = struct.unpack_from("=QQ", info, _BYTES_SENT_OFFSET)
         return ByteCount(sent - retransmitted + waiting, received)
     (acked,) = struct.unpack_from("=Q", info, _BYTES_ACKED_OFFSET)

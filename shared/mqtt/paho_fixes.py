@@ -30,7 +30,7 @@ extras.require_version(
     "paho-mqtt", paho.mqtt.__version__, [PAHO_VERSION], remedy=f"pip install 'paho-mqtt=={PAHO_VERSION}.*'"
 )
 
-_HANDSHAKE_TIMEOUT_FACTOR: Final = 3
+_HANDSHAKE_TO_SOCKET_TIMEOUT_RATIO: Final = 3
 """The TLS handshake gets this multiple of the socket's timeout, because it carries 5 kB in two round trips."""
 _CONTROL_FRAME_FIRST_OCTETS: Final = (0x88, 0x8A)
 """WebSocket close and pong frames."""
@@ -107,7 +107,7 @@ class _Stream(ssl.SSLSocket):
         try:
             if self.on_socket is not None:
                 self.on_socket(self)
-            self.settimeout(timeout and _HANDSHAKE_TIMEOUT_FACTOR * timeout)
+            self.settimeout(timeout and _HANDSHAKE_TO_SOCKET_TIMEOUT_RATIO * timeout)
             super().do_handshake(block)
         except BaseException:
             self.close()

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 from fleetfed.shared.mqtt.errors import SessionLostError
 
 UNUSED_TOPIC_FILTER: Final = "ff1/probe"
-_IDLE_RESPONSE_SECONDS: Final = 2.5
+_MAX_IDLE_LINK_ROUND_TRIP_SECONDS: Final = 2.5
 """A link that answers a probe within this time is idle."""
 
 
@@ -40,7 +40,7 @@ async def wait_while_busy(link: Link, futures: Collection[asyncio.Future[Any]], 
 
     The link is probed every ``seconds``, and the wait ends early if the link is idle or lost.
     """
-    idle_response_seconds = _IDLE_RESPONSE_SECONDS
+    idle_response_seconds = _MAX_IDLE_LINK_ROUND_TRIP_SECONDS
     while not (await asyncio.wait(futures, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]:
         began = time.monotonic()
         with contextlib.suppress(SessionLostError):

@@ -17,7 +17,7 @@ from fleetfed.shared.mqtt.errors import PACKET_TOO_LARGE_CODE, QUOTA_CODES, Brok
 
 _log = logging.getLogger(__name__)
 
-_USED_QUOTA_FRACTION: Final = 0.75
+_USABLE_RATE_QUOTA_FRACTION: Final = 0.75
 """The client uses this share of a rate quota. The rest is headroom for packets that the network delivers in bursts, and
 for the client's probes."""
 MAX_REQUEST_ATTEMPTS: Final = 5
@@ -34,7 +34,7 @@ _LOG_REPEAT_SECONDS: Final = 60.0
 
 def interval_for_rate(rate: float) -> float:
     """Return the seconds between two events that keep well within ``rate`` per second."""
-    return 1 / rate / _USED_QUOTA_FRACTION
+    return 1 / rate / _USABLE_RATE_QUOTA_FRACTION
 
 
 def reconnect_pause(config: ConnectionConfig) -> float:

@@ -22,7 +22,7 @@ _MAX_BACKOFF_DOUBLINGS: Final = 16
 _FIRST_TAKEOVER_PAUSE_SECONDS: Final = 10.0
 _MAX_TAKEOVER_PAUSE_SECONDS: Final = 900.0
 """After a takeover, the client pauses and leaves the connection to the other process with its identity."""
-_BRIEF_REFUSAL_SECONDS: Final = 60.0
+_REFUSED_SECONDS_BEFORE_LONG_PAUSES: Final = 60.0
 _MAX_REFUSED_PAUSE_SECONDS: Final = 900.0
 _TAKEOVER_RESET_SECONDS: Final = 3600.0
 """A connection that lasts this long resets the count of takeovers."""
@@ -76,7 +76,7 @@ class Backoff:
         soon.
         """
         delay = self.delay()
-        if self._refused_seconds >= _BRIEF_REFUSAL_SECONDS:
+        if self._refused_seconds >= _REFUSED_SECONDS_BEFORE_LONG_PAUSES:
             longest = min(self._refused_seconds, _MAX_REFUSED_PAUSE_SECONDS)
             delay = self._rng.uniform(longest / 2, longest)
         self._refused_seconds += delay

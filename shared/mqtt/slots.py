@@ -9,14 +9,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-SLOTS_PER_OPERATOR: Final = 16
+CONNECTION_SLOTS_PER_OPERATOR: Final = 16
 SLOT_SEPARATOR: Final = "@"
 """No id and no ``client_id_prefix`` contains it, so a slot never has the name of a member."""
 
 
 def slot_names(operator: str) -> list[str]:
     """Return the common names of an operator's slots. They are also user names and client ids at the broker."""
-    return [f"{operator}{SLOT_SEPARATOR}{number}" for number in range(1, SLOTS_PER_OPERATOR + 1)]
+    return [f"{operator}{SLOT_SEPARATOR}{number}" for number in range(1, CONNECTION_SLOTS_PER_OPERATOR + 1)]
 
 
 def member_of(name: str) -> str:

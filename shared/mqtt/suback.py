@@ -18,7 +18,7 @@ from fleetfed.shared.mqtt.reasons import ReasonCode
 
 _log = logging.getLogger(__name__)
 
-SLOW_FAILURE_SECONDS: Final = 2.0
+MIN_SECONDS_TO_TREAT_AS_TIMEOUT: Final = 2.0
 """A failure without a reason that takes this long counts as a timeout. Retries are therefore at least this far apart.
 On a slow link, a denial can take as long, and is retried too."""
 MAX_ATTEMPTS_PER_FILTER: Final = 8
@@ -50,7 +50,7 @@ async def subscribe_with_retries(
         await pacer.subscribing()
         began = time.monotonic()
         codes = dict(zip(filters, await send(filters), strict=False))
-        may_retry = attempt < attempts and time.monotonic() - began >= SLOW_FAILURE_SECONDS
+        may_retry = attempt < attempts and time.monotonic() - began >= MIN_SECONDS_TO_TREAT_AS_TIMEOUT
         failed = []
         for topic_filter in filters:
             code = codes.get(topic_filter, ReasonCode.UNSPECIFIED)

@@ -7,7 +7,7 @@ from typing import Final
 
 from fleetfed.shared.clock import Milliseconds
 
-_MIN_RETURNS_FOR_CONFLICT: Final = 3
+_MIN_PROCESS_COMEBACKS_FOR_CONFLICT: Final = 3
 """A replaced process must come back this often to prove that two processes share an identity.
 
 A lower number would give false alarms: redelivered presences can make each of two processes appear to return once.
@@ -35,5 +35,5 @@ class IdentityConflict:
         if session == self.session:
             return self
         returns = self.returns + (session == self.replaced)
-        is_conflict = returns >= _MIN_RETURNS_FOR_CONFLICT and returns > self.returns
+        is_conflict = returns >= _MIN_PROCESS_COMEBACKS_FOR_CONFLICT and returns > self.returns
         return IdentityConflict(session, self.session, returns, now if is_conflict else self.at)

@@ -17,8 +17,8 @@ MAX_BURST_MESSAGES: Final = 200
 _OVERLOAD_RECEIPT_INTERVAL_SECONDS: Final = 10.0
 _REJECTED_PRESENCE_DELAY_MS: Final = 10_000
 """A member's last rejected presence is accepted once the member has sent no further presence for this long."""
-_MAX_KEPT_PRESENCES: Final = 1000
-_MAX_KEPT_PRESENCE_BYTES: Final = 4096
+_MAX_KEPT_REJECTED_PRESENCES: Final = 1000
+_MAX_KEPT_REJECTED_PRESENCE_BYTES: Final = 4096
 """An honest presence has a few hundred bytes."""
 
 
@@ -45,8 +45,8 @@ class MemberLimits:
             # A presence is sent once and holds until the next one. Keep it for `due`, or the member would stay unknown.
             if (
                 topic.verb is Verb.STATE
-                and len(payload) <= _MAX_KEPT_PRESENCE_BYTES
-                and len(self._rejected_presences) < _MAX_KEPT_PRESENCES
+                and len(payload) <= _MAX_KEPT_REJECTED_PRESENCE_BYTES
+                and len(self._rejected_presences) < _MAX_KEPT_REJECTED_PRESENCES
             ):
                 self._rejected_presences[topic] = payload, now
             raise

@@ -25,7 +25,7 @@ class RateLimiter:
         return len(self._levels)
 
     def spend(self, sender: str, *, now: float, cost: float = 1.0) -> float:
-        """Charge ``cost`` to ``sender``; return the seconds until it is within its limit again, 0 if it is."""
+        """Charge ``cost`` to ``sender``; return the seconds until it is within its limit again, or 0."""
         level = self._level(sender, now) + cost
         # The sender moves to the end, so that the first one is the one that was quiet for longest.
         self._levels.pop(sender, None)
@@ -35,7 +35,7 @@ class RateLimiter:
         return max(0.0, (level - self._burst) / self._rate)
 
     def allows(self, sender: str, *, now: float, cost: float = 1.0) -> bool:
-        """Charge ``sender`` if it is within its limit; return whether it is. A rejected call is not charged."""
+        """Return whether ``sender`` is within its limit, and charge it if so. A rejected call is not charged."""
         level = self._level(sender, now)
         if level > self._burst:
             # Move the sender to the end, so that it is not evicted. Store `now`, so that the bucket keeps draining

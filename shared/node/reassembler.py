@@ -1,6 +1,6 @@
 """Reassemble the chunks of many members into verified messages, in bounded memory.
 
-The first chunk has the whole header, which is verified and admitted before memory is reserved for the rest. Each member
+The first chunk has the whole header, which is verified and admitted before memory is reserved for the body. Each member
 can send one message at a time. All incomplete messages share a memory budget. Once it is used up, new messages are
 rejected as `OVERLOADED`, and their senders try again later.
 """

@@ -33,7 +33,7 @@ from fleetfed.shared.system.fatal import single_error
 from fleetfed.shared.system.files import lock_directory, write_unsynced
 from fleetfed.shared.system.logs import in_task, set_log_identity
 from fleetfed.shared.system.memory import peak_mb
-from fleetfed.shared.system.on_demand import POLL_SECONDS, IdleWatch, Workload
+from fleetfed.shared.system.on_demand import EXIT_CHECK_INTERVAL_SECONDS, IdleWatch, Workload
 from fleetfed.shared.system.state_directory import check_format, task_directory
 from fleetfed.shared.system.systemd import Notifier, run_watchdog
 from fleetfed.shared.trust.certificates import Certificate
@@ -279,7 +279,7 @@ class Service(ABC):
                 _log.info("the %s is exiting: %s", self._role, reason)
                 self._fall_asleep()
                 self.stop()
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(EXIT_CHECK_INTERVAL_SECONDS)
 
     def _fall_asleep(self) -> None:
         for service in self.every_task.values():

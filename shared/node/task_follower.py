@@ -19,7 +19,7 @@ _TASKS_FILE: Final = "tasks.txt"
 def stored_tasks(state: Path) -> tuple[str, ...]:
     """Return the tasks that `follow_tasks` stored last. A corrupt line is skipped, and the next presence repairs it."""
     lines = (state / _TASKS_FILE).read_text(errors="replace").split() if (state / _TASKS_FILE).exists() else []
-    return tuple(dict.fromkeys(filter(tasks.is_name, lines)))[: limits.MAX_TASKS]
+    return tuple(dict.fromkeys(filter(tasks.is_name, lines)))[: limits.MAX_NAMED_TASKS_PER_FLEET]
 
 
 def follow_tasks(service: Service, state: Path, node: Presence | None) -> None:

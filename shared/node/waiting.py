@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 STATE_UNREADABLE: Final = "state_unreadable"
 """The problem that a member's presence reports if a state file is corrupt, missing or not accessible."""
 _FILE_POLL_SECONDS: Final = 0.5
-_RETRY_INTERVAL_MS: Final = 600_000
+_SERVICE_START_RETRY_INTERVAL_MS: Final = 600_000
 """The service tries again after this time even if no file changed. This covers errors without a file to watch, such as
 those of a database."""
 _COMMON_STATUS_KEYS: Final = ("role", "id", "software", "pid", "updated", "not_ready_reason", "rss_mb_max")
@@ -121,7 +121,7 @@ class WaitingService(Service):
         return [self._watch(), *(session.run() for session in self._sessions.values())]
 
     async def _watch(self) -> None:
-        until = steady_ms() + _RETRY_INTERVAL_MS
+        until = steady_ms() + _SERVICE_START_RETRY_INTERVAL_MS
         while steady_ms() < until:
             await asyncio.sleep(_FILE_POLL_SECONDS)
             if _stamps(self._error.paths) != self._stamps:

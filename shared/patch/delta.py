@@ -46,16 +46,16 @@ from fleetfed.shared.wire.compression import compress, decompress_within
 
 _FIXED_BITS_CLIP_RMS_FACTOR: Final = 14.0
 """With a fixed bit width below 16, differences are clipped at this multiple of the step's rms."""
-_MIN_KEPT_VARIANCE_FRACTION: Final = 0.001
+_MIN_NEW_TO_OLD_LAYER_VARIANCE_RATIO: Final = 0.001
 _MIN_DEFAULT_BUDGET_BYTES: Final = 40_000
 _DEFAULT_BITS_PER_WEIGHT: Final = 3.0
 _COARSENESS_FACTORS: Final = tuple(2 ** (step / 8) for step in range(57))
 """The factors by which the spacing of all quantization levels may grow to meet the budget."""
-_FINEST_LEVEL_RMS_FRACTION: Final = 0.25
+_MIN_LEVEL_SPACING_TO_RMS_RATIO: Final = 0.25
 """The smallest level spacing of the largest layer, in units of its step's rms."""
 _LARGE_LAYER_WEIGHTS: Final = 4096
 """A layer with fewer weights has finer levels even if it is the largest, because its errors do not average out."""
-_SKETCH_LEVEL_RMS_FRACTION: Final = 0.5
+_MIN_SKETCH_LEVEL_SPACING_TO_RMS_RATIO: Final = 0.5
 """The smallest level spacing of a sketch, in units of its rms. Rounding then adds 4 % to the sketch's own noise."""
 
 _HEADER_STRUCT: Final = struct.Struct("<4sH4s32s")
@@ -189,7 +189,7 @@ def make_patch(
             if sketches and sketches[i].slots < slot.size and (sketch := sketches[i].unlift(step[span])) is not None:
                 part = sketch.astype(np.float64)
                 step_rms = rms(sketch)
-                finest = _SKETCH_LEVEL_RMS_FRACTION
+                finest = _MIN_SKETCH_LEVEL_SPACING_TO_RMS_RATIO
                 # Drop the previous residual. This sketch cannot represent it, because the previous sketch had another
                 # seed.
                 target_step[span] = step[span]
@@ -197,7 +197,7 @@ def make_patch(
         elif frozen:
             part[:] = 0
         elif kind is TensorKind.VARIANCE:
-            lowest = (_MIN_KEPT_VARIANCE_FRACTION - 1) * _weights(base, slot).astype(np.float64)
+            lowest = (_MIN_NEW_TO_OLD_LAYER_VARIANCE_RATIO - 1) * _weights(base, slot).astype(np.float64)
             np.maximum(part, lowest.reshape(slot.shape), out=part)
         changes.append(_Change(target=part, rms=step_rms, level=finest, kind=kind, dither=dither))
 
@@ -294,7 +294,7 @@ def target_of(patch: bytes | bytearray | memoryview) -> bytes:
 
 def _finest_level(layer: int, layers: Sequence[int]) -> float:
     """Return the smallest level spacing of a layer with this many weights, in units of its step's rms."""
-    return _FINEST_LEVEL_RMS_FRACTION * math.pow(layer / max(*layers, _LARGE_LAYER_WEIGHTS), 0.75)
+    return _MIN_LEVEL_SPACING_TO_RMS_RATIO * math.pow(layer / max(*layers, _LARGE_LAYER_WEIGHTS), 0.75)
 
 
 def _encode(tensors: Sequence[tuple[np.float32, Values]]) -> bytes:

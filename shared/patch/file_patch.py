@@ -28,8 +28,8 @@ from fleetfed.shared.wire.compression import compress, decompress
 
 MAGIC: Final = b"FFP2"
 _HEADER_STRUCT: Final = struct.Struct("<4s32s32s")
-_WORD_BYTES: Final = 4
-_WORDS_PER_BLOCK: Final = 1 << 16
+_UINT32_BYTES: Final = 4
+_UINT32_VALUES_PER_BLOCK: Final = 1 << 16
 """Patching in blocks lets a small device hold no more than two copies of the file."""
 
 
@@ -44,12 +44,12 @@ def make_file_patch(base: bytes, target: bytes) -> bytes:
             f"a patch needs files of the same size, but the base is {len(base)} bytes and the target is {len(target)} "
             "bytes"
         )
-    words = len(base) // _WORD_BYTES
+    words = len(base) // _UINT32_BYTES
     differences = np.frombuffer(target, dtype="<i4", count=words) - np.frombuffer(base, dtype="<i4", count=words)
     zigzag = ((differences << 1) ^ (differences >> 31)).astype("<i4")
-    planes = zigzag.view(np.uint8).reshape(words, _WORD_BYTES).T
+    planes = zigzag.view(np.uint8).reshape(words, _UINT32_BYTES).T
     header = _HEADER_STRUCT.pack(MAGIC, hashlib.sha256(base).digest(), hashlib.sha256(target).digest())
-    return header + compress(planes.tobytes() + target[_WORD_BYTES * words :])
+    return header + compress(planes.tobytes() + target[_UINT32_BYTES * words :])
 
 
 def apply_file_patch(base: bytes | bytearray | memoryview, patch: bytes | bytearray | memoryview) -> bytearray:
@@ -73,13 +73,13 @@ def apply_file_patch(base: bytes | bytearray | memoryview, patch: bytes | bytear
         raise RemoteProtocolError(RejectReason.WRONG_MODEL, "the patch was made for a different base file")
     content = decompress(memoryview(patch)[_HEADER_STRUCT.size :], size=len(base))
     new = bytearray(base)
-    words = len(base) // _WORD_BYTES
-    planes = np.frombuffer(content, dtype=np.uint8, count=_WORD_BYTES * words).reshape(_WORD_BYTES, words)
+    words = len(base) // _UINT32_BYTES
+    planes = np.frombuffer(content, dtype=np.uint8, count=_UINT32_BYTES * words).reshape(_UINT32_BYTES, words)
     values = np.frombuffer(new, dtype="<u4", count=words)
-    for start in range(0, words, _WORDS_PER_BLOCK):
-        zigzag = np.ascontiguousarray(planes[:, start : start + _WORDS_PER_BLOCK].T).view("<u4")[:, 0]
-        values[start : start + _WORDS_PER_BLOCK] += (zigzag >> 1) ^ -(zigzag & 1)
-    new[_WORD_BYTES * words :] = content[_WORD_BYTES * words :]
+    for start in range(0, words, _UINT32_VALUES_PER_BLOCK):
+        zigzag = np.ascontiguousarray(planes[:, start : start + _UINT32_VALUES_PER_BLOCK].T).view("<u4")[:, 0]
+        values[start : start + _UINT32_VALUES_PER_BLOCK] += (zigzag >> 1) ^ -(zigzag & 1)
+    new[_UINT32_BYTES * words :] = content[_UINT32_BYTES * words :]
     if hashlib.sha256(new).digest() != target_sha256:
         raise RemoteProtocolError(RejectReason.BODY_MISMATCH, "the patched file does not have the expected hash")
     return new

@@ -1,8 +1,8 @@
 """A lower bound on the privacy cost of a plan's noise, to detect a claimed epsilon that is too small.
 
 The coordinator's accountant (dp-accounting, with SciPy) computes the epsilon that a plan promises. Devices and gateways
-have neither library, and cannot trust the coordinator, since the noise is meant to protect them from it. So they check
-the claim in pure Python. `docs/reference/privacy.md` ("Accounting") explains the bounds.
+have neither library, and cannot trust the coordinator, since the noise is meant to protect them from the coordinator.
+So they check the claim in pure Python. `docs/reference/privacy.md` ("Accounting") explains the bounds.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 RENYI_ORDERS: Final = (*range(2, 513), 1024, 2048, 4096)
 """Only integers, because the theorem on Skellam noise is stated only for integer orders."""
-_DISCRETIZATION_SIGMA_LEVELS: Final = 2.5
+_ROUNDING_SIGMA_IN_GRID_LEVELS: Final = 2.5
 """The standard deviation of the rounding that turns a continuous Gaussian into a discrete one."""
 _EPSILON_TOLERANCE_FRACTION: Final = 1e-4
 """A promised epsilon may be too small by this fraction, because an accountant's root finding is not exact."""
@@ -36,8 +36,9 @@ class Parameters(Protocol):
 
 def continuous_variance(sigma: float) -> float:
     """Return the variance of the continuous Gaussian equivalent to a discrete one of parameter ``sigma``."""
-    # For a smaller sigma there is no such Gaussian, and the plan is rejected anyway (`mechanism.MIN_SIGMA_LEVELS`).
-    return max(sigma * sigma - _DISCRETIZATION_SIGMA_LEVELS * _DISCRETIZATION_SIGMA_LEVELS, 1e-9)
+    # For a smaller sigma there is no such Gaussian, and the plan is rejected anyway
+    # (`mechanism.MIN_NOISE_SIGMA_IN_GRID_LEVELS`).
+    return max(sigma * sigma - _ROUNDING_SIGMA_IN_GRID_LEVELS * _ROUNDING_SIGMA_IN_GRID_LEVELS, 1e-9)
 
 
 def gaussian_precision(parameters: Parameters) -> float:

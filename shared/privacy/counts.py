@@ -15,7 +15,7 @@ import numpy as np
 from fleetfed.shared.aggregate.quantize import Floats
 from fleetfed.shared.wire.analytics import CountQuery
 
-COUNTS_NORM_FRACTION: Final = 0.3
+COUNTS_NORM_TO_CLIP_NORM_RATIO: Final = 0.3
 """The L2 norm of a device's counts, as a fraction of the clipping norm. Squared norms add, so the delta may use 0.95 of
 the clipping norm."""
 
@@ -34,9 +34,9 @@ def append_counts(delta: Floats, query: CountQuery, values: Sequence[float], *, 
     counts = np.array(values or np.zeros(query.size), dtype=np.float64)
     # The first count, the number of targets, would take most of the norm. Zero it unless perplexity needs it.
     counts[0] *= query.log_loss
-    counts *= COUNTS_NORM_FRACTION * norm / max(float(np.linalg.norm(counts)), 1.0)
+    counts *= COUNTS_NORM_TO_CLIP_NORM_RATIO * norm / max(float(np.linalg.norm(counts)), 1.0)
     delta_norm = float(np.linalg.norm(delta.astype(np.float64)))
-    max_delta_norm = norm * math.sqrt(1 - COUNTS_NORM_FRACTION**2)
+    max_delta_norm = norm * math.sqrt(1 - COUNTS_NORM_TO_CLIP_NORM_RATIO**2)
     was_clipped = max_delta_norm < delta_norm < math.inf
     return np.concatenate(
         [delta * (max_delta_norm / delta_norm) if was_clipped else delta, counts], dtype=delta.dtype

@@ -33,7 +33,7 @@ from fleetfed.shared.secure.kdf import KEY_BYTES, Label, derive
 from fleetfed.shared.wire.messages import Mode, Plan, Robust
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
-MIN_SIGMA_LEVELS: Final = 4.0
+MIN_NOISE_SIGMA_IN_GRID_LEVELS: Final = 4.0
 """With less noise, a discrete Gaussian or a Skellam share is not close enough to what the accounting assumes."""
 
 
@@ -101,10 +101,10 @@ def check_privacy(plan: Plan) -> None:
         )
     sigma = device_sigma(privacy) or coordinator_sigma(privacy)
     max_sigma = noise.MAX_SKELLAM_SIGMA if privacy.mechanism is Mechanism.DEVICES else noise.MAX_SIGMA
-    if not MIN_SIGMA_LEVELS <= sigma <= max_sigma:
+    if not MIN_NOISE_SIGMA_IN_GRID_LEVELS <= sigma <= max_sigma:
         raise ValueError(
             f"the noise scale ({sigma:g} quantization levels) is outside the supported range of "
-            f"{MIN_SIGMA_LEVELS:g} to {max_sigma:g}"
+            f"{MIN_NOISE_SIGMA_IN_GRID_LEVELS:g} to {max_sigma:g}"
         )
     check_promise(privacy, plan.train.noised_coordinates)
 

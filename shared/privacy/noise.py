@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.privacy import tables
-from fleetfed.shared.privacy.tables import GUIDE_BITS, ThresholdTable
+from fleetfed.shared.privacy.tables import GUIDE_TABLE_INDEX_BITS, ThresholdTable
 from fleetfed.shared.secure.kdf import Label, derive
 from fleetfed.shared.secure.prg import add_mask
 
@@ -27,11 +27,11 @@ MAX_SIGMA: Final = float(1 << 40)
 MAX_SKELLAM_SIGMA: Final = 4 * tables.MAX_SIGMA
 """The sigma of a sum of sixteen draws from the widest table. Variances add, so it is four times the table's sigma."""
 
-_NARROW_DRAW_SIGMA: Final = 4096.0
-_WIDE_DRAW_FACTOR: Final = 1024
+_FINE_NOISE_COMPONENT_SIGMA: Final = 4096.0
+_COARSE_NOISE_COMPONENT_MULTIPLIER: Final = 1024
 _SAMPLES_PER_BLOCK: Final = 1 << 15
 _MAX_LINEAR_SEARCH_STEPS: Final = 3
-_GUIDE_SHIFT_BITS: Final = np.uint64(64 - GUIDE_BITS)
+_GUIDE_SHIFT_BITS: Final = np.uint64(64 - GUIDE_TABLE_INDEX_BITS)
 
 Integers = NDArray[np.int64]
 
@@ -53,9 +53,12 @@ def discrete_gaussian(count: int, sigma: float, key: bytes) -> Integers:
     factor = 1
     draw = 0
     while sigma > tables.MAX_SIGMA:
-        _add_samples(total, tables.discrete_gaussian(_NARROW_DRAW_SIGMA), _draw_key(key, draw), factor)
-        sigma = math.sqrt(sigma * sigma - _NARROW_DRAW_SIGMA * _NARROW_DRAW_SIGMA) / _WIDE_DRAW_FACTOR
-        factor = factor * _WIDE_DRAW_FACTOR
+        _add_samples(total, tables.discrete_gaussian(_FINE_NOISE_COMPONENT_SIGMA), _draw_key(key, draw), factor)
+        sigma = (
+            math.sqrt(sigma * sigma - _FINE_NOISE_COMPONENT_SIGMA * _FINE_NOISE_COMPONENT_SIGMA)
+            / _COARSE_NOISE_COMPONENT_MULTIPLIER
+        )
+        factor = factor * _COARSE_NOISE_COMPONENT_MULTIPLIER
         draw = draw + 1
     _add_samples(total, tables.discrete_gaussian(sigma), _draw_key(key, draw), factor)
     return total

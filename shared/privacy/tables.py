@@ -20,8 +20,8 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-UNIFORM_BITS: Final = 128
-GUIDE_BITS: Final = 16
+RANDOM_BITS_PER_SAMPLE: Final = 128
+GUIDE_TABLE_INDEX_BITS: Final = 16
 MIN_SIGMA: Final = 0.05
 MAX_SIGMA: Final = 8192.0
 """A table with this sigma has 1.2e5 thresholds and takes 2 MB."""
@@ -39,8 +39,8 @@ class ThresholdTable:
     Attributes:
         high: upper 64 bits of each threshold in ascending order, uint64, followed by a sentinel.
         low: lower 64 bits, uint64, of the same length.
-        guide: for each prefix of `GUIDE_BITS` bits, the number of thresholds with a smaller prefix, int32. A search
-            starts at that index.
+        guide: for each prefix of `GUIDE_TABLE_INDEX_BITS` bits, the number of thresholds with a smaller prefix, int32.
+            A search starts at that index.
     """
 
     high: NDArray[np.uint64]
@@ -67,13 +67,13 @@ def _table(weights: list[int]) -> ThresholdTable:
     thresholds = []
     for weight in weights:
         cumulative += weight
-        threshold = ((cumulative << UNIFORM_BITS) + total // 2) // total
-        if threshold >> UNIFORM_BITS:
+        threshold = ((cumulative << RANDOM_BITS_PER_SAMPLE) + total // 2) // total
+        if threshold >> RANDOM_BITS_PER_SAMPLE:
             break
         thresholds.append(threshold)
     high = np.array([threshold >> 64 for threshold in thresholds] + [_LOW_64_BITS_MASK], dtype=np.uint64)
     low = np.array([threshold & _LOW_64_BITS_MASK for threshold in thresholds] + [_LOW_64_BITS_MASK], dtype=np.uint64)
-    bins = np.arange(1 << GUIDE_BITS, dtype=np.uint64) << np.uint64(64 - GUIDE_BITS)
+    bins = np.arange(1 << GUIDE_TABLE_INDEX_BITS, dtype=np.uint64) << np.uint64(64 - GUIDE_TABLE_INDEX_BITS)
     guide: Any = np.searchsorted(high[:-1], bins, side="left").astype(np.int32)
     return ThresholdTable(high=high, low=low, guide=guide)
 

@@ -21,10 +21,10 @@ from fleetfed.shared.system import extras
 
 _NONCE: Final = b"\0\0\0\0LibsodiumDRG"
 _MAX_STREAM_BYTES: Final = 1 << 38
-_WORDS_PER_BLOCK: Final = 1 << 14
+_UINT64_VALUES_PER_BLOCK: Final = 1 << 14
 """The input, the stream and the target (128 KiB each) then stay in the L2 cache."""
 _MAX_OPEN_STREAMS: Final = 64
-_ZERO_BLOCK: Final = memoryview(bytes(8 * _WORDS_PER_BLOCK))
+_ZERO_BLOCK: Final = memoryview(bytes(8 * _UINT64_VALUES_PER_BLOCK))
 
 
 def add_masks(words: Words, keys: Iterable[bytes], *, negate: bool = False) -> None:
@@ -66,10 +66,10 @@ def add_mask(words: Words, key: bytes, *, negate: bool = False) -> None:
 
 def _add_batch(words: Words, encryptors: list[Any], combine: np.ufunc) -> None:
     # Apply all streams to one piece of the vector before the next, so that it stays in the cache.
-    buffer = bytearray(8 * min(_WORDS_PER_BLOCK, words.size))
+    buffer = bytearray(8 * min(_UINT64_VALUES_PER_BLOCK, words.size))
     stream = np.frombuffer(buffer, dtype="<u8")
-    for start in range(0, words.size, _WORDS_PER_BLOCK):
-        part = words[start : start + _WORDS_PER_BLOCK]
+    for start in range(0, words.size, _UINT64_VALUES_PER_BLOCK):
+        part = words[start : start + _UINT64_VALUES_PER_BLOCK]
         zeros = _ZERO_BLOCK[: 8 * part.size]
         masks = stream[: part.size]
         for encryptor in encryptors:

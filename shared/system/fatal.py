@@ -35,7 +35,7 @@ _MESSAGE_BY_SQLITE_CODE: Final = {
 }
 _CORRUPTION_SQLITE_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 """SQLITE_ERROR means a missing table or column. The statements are constant, so the stored schema has changed."""
-_MIN_FREE_BYTES: Final = 1 << 20
+_MIN_FREE_DISK_BYTES: Final = 1 << 20
 """With less free space, the disk counts as full. SQLite may report a full disk as an I/O error, because it maps files
 into memory."""
 
@@ -74,7 +74,7 @@ def disk_remedy(error: BaseException, directory: Path) -> str:
             remedy = _MESSAGE_BY_SQLITE_CODE.get(getattr(cause, "sqlite_errorcode", 0) & 0xFF, "")
             return (
                 _DISK_FULL_MESSAGE
-                if remedy == _IO_ERROR_MESSAGE and shutil.disk_usage(directory).free < _MIN_FREE_BYTES
+                if remedy == _IO_ERROR_MESSAGE and shutil.disk_usage(directory).free < _MIN_FREE_DISK_BYTES
                 else remedy
             )
         cause = cause.__cause__
@@ -91,7 +91,7 @@ def find_disk_problem(directory: Path) -> str:
         return f"{directory}: {_READ_ONLY_MESSAGE}"
     free_blocks = disk.f_bavail if os.geteuid() else disk.f_bfree
     # Some file systems report no size.
-    if disk.f_blocks and free_blocks * disk.f_frsize < _MIN_FREE_BYTES:
+    if disk.f_blocks and free_blocks * disk.f_frsize < _MIN_FREE_DISK_BYTES:
         return f"{directory}: the disk is full; free some space"
     return ""
 

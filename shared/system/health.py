@@ -22,7 +22,7 @@ MIN_WRITE_INTERVAL_SECONDS: Final = 0.25
 """With this delay, a burst of changes causes only one write of the status file."""
 STALE_STATUS_SECONDS: Final = 60.0
 """An older status file means that the process is dead or hangs."""
-_MAX_TOUCH_SECONDS: Final = 90.0
+_MAX_RUNNING_STATUS_FILE_AGE_SECONDS: Final = 90.0
 """A file touched within this time shows a running service. Even a device touches its file every minute."""
 WAITING_MESSAGE: Final = "takes part in no round:"
 """Marks the problem of a service that runs only to report that it cannot read its state."""
@@ -118,7 +118,7 @@ def with_disk_problem(status: dict[str, Any], path: Path) -> dict[str, Any]:
     problem = find_disk_problem(path.parent)
     if not problem:
         return status
-    is_fresh = unix_ms() / 1000 - path.stat().st_mtime < _MAX_TOUCH_SECONDS
+    is_fresh = unix_ms() / 1000 - path.stat().st_mtime < _MAX_RUNNING_STATUS_FILE_AGE_SECONDS
     is_running = is_fresh and status.get("state") != "stopped" and not find_dead_process(status)
     if is_running and os.statvfs(path).f_flag & os.ST_RDONLY:
         # Only this reader's mount is read-only.

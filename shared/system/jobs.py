@@ -11,7 +11,7 @@ class Job(StrEnum):
     BOOT = "boot"
     """Start when the machine boots. The package's ``postinst`` checks this."""
     CONNECTION = "connection"
-    """Connect to the fleet's broker. `fleetfed join` checks this, and `fleetfed.device.trial` checks the rest."""
+    """Connect to the fleet's broker. `fleetfed join` checks this, and `fleetfed.device.trial` checks the jobs below."""
     TRAINING = "training"
     """Train the latest model on the device's data."""
     MASKING = "masking"

@@ -24,9 +24,9 @@ from typing import Any, Final
 
 from fleetfed.shared.system.console import printable, printable_block, to_json
 
-_MAX_REJECTIONS_PER_WINDOW: Final = 10
+_MAX_LOGGED_REJECTIONS_PER_WINDOW: Final = 10
 """Further rejections of the same kind are only counted."""
-_WINDOW_SECONDS: Final = 60.0
+_REJECTION_LOG_WINDOW_SECONDS: Final = 60.0
 _MAX_REJECTION_KINDS: Final = 1000
 """A kind is a combination of logger, reason and sender. Kinds beyond this limit are counted together."""
 
@@ -162,7 +162,7 @@ class RejectionLimit(logging.Filter):
             if key not in self._windows and len(self._windows) >= _MAX_REJECTION_KINDS:
                 key = record.name, "several reasons", ""
             window = self._windows.setdefault(key, _Window(record.created, record.levelno))
-            if window.logged < _MAX_REJECTIONS_PER_WINDOW:
+            if window.logged < _MAX_LOGGED_REJECTIONS_PER_WINDOW:
                 window.logged += 1
                 return True
             window.suppressed += 1
@@ -174,7 +174,7 @@ class RejectionLimit(logging.Filter):
             # Windows are ordered by start time, so stop at the first one that is still open.
             ended = []
             for key, window in self._windows.items():
-                if 0 <= now - window.since < _WINDOW_SECONDS:
+                if 0 <= now - window.since < _REJECTION_LOG_WINDOW_SECONDS:
                     break
                 ended.append((key, window))
             for key, _ in ended:

@@ -21,10 +21,10 @@ _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
 _MMAP_THRESHOLD_BYTES: Final = 128 * 1024
-_REUSE_MMAP_THRESHOLD_BYTES: Final = 1 << 20
+_HEAP_REUSE_MMAP_THRESHOLD_BYTES: Final = 1 << 20
 _MADV_DONTNEED: Final = 4
 
-_MIN_PARAMETERS_TO_TRIM: Final = 250_000
+_MIN_MODEL_PARAMETERS_TO_TRIM_HEAP: Final = 250_000
 """For a model of at least this size, `trim` frees enough memory to be worth its 20 ms."""
 _SMALL_MODEL_CALLS_PER_TRIM: Final = 50
 """Even a small model needs an occasional trim, because Python's free lists otherwise grow by 2 kB per round."""
@@ -83,11 +83,11 @@ def configure_allocator(*, reuse: bool = False) -> None:
     mallopt = _libc("mallopt")
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
-        mallopt(_M_MMAP_THRESHOLD, _REUSE_MMAP_THRESHOLD_BYTES if reuse else _MMAP_THRESHOLD_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, 2 * _REUSE_MMAP_THRESHOLD_BYTES if reuse else _MMAP_THRESHOLD_BYTES)
+        mallopt(_M_MMAP_THRESHOLD, _HEAP_REUSE_MMAP_THRESHOLD_BYTES if reuse else _MMAP_THRESHOLD_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, 2 * _HEAP_REUSE_MMAP_THRESHOLD_BYTES if reuse else _MMAP_THRESHOLD_BYTES)
 
 
-def trim(parameters: int = _MIN_PARAMETERS_TO_TRIM) -> None:
+def trim(parameters: int = _MIN_MODEL_PARAMETERS_TO_TRIM_HEAP) -> None:
     """Return freed memory to the system, together with pages of program code.
 
     Most imported code runs only at the start. Its pages are clean copies of files, so they can be dropped: the kernel
@@ -97,7 +97,7 @@ def trim(parameters: int = _MIN_PARAMETERS_TO_TRIM) -> None:
         parameters: the size of the model that was in memory. For a small one, most calls do nothing.
     """
     if (
-        parameters < _MIN_PARAMETERS_TO_TRIM and next(_trim_calls) % _SMALL_MODEL_CALLS_PER_TRIM
+        parameters < _MIN_MODEL_PARAMETERS_TO_TRIM_HEAP and next(_trim_calls) % _SMALL_MODEL_CALLS_PER_TRIM
     ) or not _is_saving_memory.is_set():
         return
     gc.collect()
@@ -119,7 +119,7 @@ def release_clean_pages(parameters: int) -> None:
     """
     madvise = _libc("madvise")
     if (
-        parameters < _MIN_PARAMETERS_TO_TRIM
+        parameters < _MIN_MODEL_PARAMETERS_TO_TRIM_HEAP
         or not _is_saving_memory.is_set()
         or madvise is None
         or not sys.platform.startswith("linux")

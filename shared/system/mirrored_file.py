@@ -52,7 +52,7 @@ class MirroredFile:
         return content
 
     def write(self, content: bytes) -> None:
-        """Make ``content`` durable. After a power cut, `read` returns it or the content before it."""
+        """Make ``content`` durable. After a power cut, `read` returns either ``content`` or the previous content."""
         self._sequence += 1
         data = add_checksum(_PREFIX_STRUCT.pack(self._sequence, len(content)) + content)
         first = self.paths[self._sequence % 2]

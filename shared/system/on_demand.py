@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 IDLE_EXIT_SECONDS = 3.0
 """A process exits after this time without work. The delay lets the retained messages arrive after a connect."""
-POLL_SECONDS: Final = 0.1
+EXIT_CHECK_INTERVAL_SECONDS: Final = 0.1
 """The interval between two calls of `IdleWatch.is_over`."""
-DEFAULT_WAIT_SECONDS: Final = 60.0
+DEFAULT_WAIT_FOR_SERVICES_SECONDS: Final = 60.0
 """The default of ``--wait``."""
 WAIT_HELP: Final = "how long to wait for the broker and for services that start later"
 

@@ -14,7 +14,7 @@ from fleetfed.shared.system.fatal import database_error
 from fleetfed.shared.system.files import DISK
 
 _MAX_ROWID: Final = 1 << 40
-_EXACT_SEARCH_ROWS: Final = 1000
+_UNREADABLE_ROWIDS_BEFORE_SKIPPING: Final = 1000
 """After this many unreadable row IDs, the search takes growing steps. Otherwise a corrupt last page would make it try
 every ID up to `_MAX_ROWID`."""
 
@@ -72,7 +72,7 @@ def _find_rowids(source: sqlite3.Connection, path: Path, table: str, *, step: in
         if rows is not None and step * rows[0][0] >= step * position:
             position = last_readable = rows[0][0]
             yield position
-        position += step * (1 + abs(position - last_readable) // _EXACT_SEARCH_ROWS)
+        position += step * (1 + abs(position - last_readable) // _UNREADABLE_ROWIDS_BEFORE_SKIPPING)
 
 
 def _try_query(source: sqlite3.Connection, path: Path, query: str, rowid: int) -> list[Any] | None:

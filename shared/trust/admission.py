@@ -77,7 +77,7 @@ def admit(grant: Grant, public_key: bytes, endorsement: bytes) -> AdmittedDevice
     """Return the device that a grant and the result of `endorse` describe. No signature is checked."""
     name = grant.device or derived_id(public_key)
     digest = hashlib.blake2b(grant.key + name.encode(), digest_size=8, person=b"ff-serial").digest()
-    # The remainder 0 stands for the whole invitation in a revocation list.
+    # Avoid the remainder 0, which revokes the whole invitation in a revocation list.
     remainder = int.from_bytes(digest) % (SERIALS_PER_INVITATION - 1) + 1
     return AdmittedDevice(
         id=name,

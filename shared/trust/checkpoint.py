@@ -8,7 +8,7 @@ from typing import Annotated
 
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire.fields import Bytes32
-from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_BYTES, MAX_ROOTS
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_METADATA_BYTES, MAX_ROOT_METADATA_VERSIONS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,8 +50,8 @@ class TrustCheckpoint:
         bundle: The last accepted bundle; empty for none. A later root may have replaced its keys.
     """
 
-    root: Annotated[bytes, Length(1, MAX_ROOT_BYTES)]
-    known_roots: Annotated[tuple[Bytes32, ...], Length(1, MAX_ROOTS)]
+    root: Annotated[bytes, Length(1, MAX_ROOT_METADATA_BYTES)]
+    known_roots: Annotated[tuple[Bytes32, ...], Length(1, MAX_ROOT_METADATA_VERSIONS)]
     floor: TargetsFloor
     bundle: Annotated[bytes, Length(0, MAX_BUNDLE_BYTES)] = b""
 

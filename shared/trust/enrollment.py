@@ -30,7 +30,7 @@ from fleetfed.shared.wire.hub import MAX_COMMAND_BYTES, HubCommand
 T = TypeVar("T")
 
 _KEY_BYTES: Final = 32
-_OVERHEAD_BYTES: Final = 4 + _KEY_BYTES + SIGNATURE_BYTES
+_SIGNED_MESSAGE_HEADER_BYTES: Final = 4 + _KEY_BYTES + SIGNATURE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Seal(Generic[T]):
             raise RemoteProtocolError(
                 RejectReason.TOO_LARGE, f"the message is {len(data)} bytes, but the limit is {self.limit}"
             )
-        if len(data) < _OVERHEAD_BYTES:
+        if len(data) < _SIGNED_MESSAGE_HEADER_BYTES:
             raise RemoteProtocolError(RejectReason.TRUNCATED, f"the message is too short ({len(data)} bytes)")
         if data[:4] != self.magic:
             raise RemoteProtocolError(
@@ -86,8 +86,8 @@ class Seal(Generic[T]):
         signer_key = data[4 : 4 + _KEY_BYTES]
         if key is not None and signer_key != key:
             raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the message was signed by an unexpected key")
-        signature = data[4 + _KEY_BYTES : _OVERHEAD_BYTES]
-        encoded = data[_OVERHEAD_BYTES:]
+        signature = data[4 + _KEY_BYTES : _SIGNED_MESSAGE_HEADER_BYTES]
+        encoded = data[_SIGNED_MESSAGE_HEADER_BYTES:]
         if not is_valid_signature(signer_key, self._signed_bytes(signer_key, encoded), signature):
             raise RemoteProtocolError(
                 RejectReason.BAD_SIGNATURE, "the message was not signed by the key specified in it"

@@ -15,7 +15,7 @@ METADATA_LIFETIME_DAYS: Final = 425
 """The lifetime of the trust metadata that the owners sign: one year, plus the warning period `EXPIRY_NOTICE_MS`."""
 EXPIRY_NOTICE_MS: Final = 60 * DAY_MS
 """Warnings begin this long before an expiry."""
-MAX_EXPIRIES: Final = 100
+MAX_REPORTED_EXPIRY_DATES: Final = 100
 """The maximum number of expiry dates that are sent to the coordinator. The earliest ones are sent."""
 
 

@@ -22,7 +22,7 @@ from fleetfed.shared.trust.verifier import Authority
 POLICY_FILE: Final = "policy.toml"
 AUTHORITIES_FILE: Final = "authorities.toml"
 
-_MAX_HASHES: Final = 1000
+_MAX_HASHES_PER_POLICY_LIST: Final = 1000
 
 T = TypeVar("T")
 Hex32 = Annotated[str, Length(64, 64)]
@@ -114,9 +114,10 @@ def _hashes(hex_hashes: Any, where: str) -> tuple[bytes, ...]:
         raise ConfigError(
             f"{where}: expected hashes (64 hex digits each); add one with `fleetfed keys policy allow-model`"
         )
-    if len(hex_hashes) > _MAX_HASHES:
+    if len(hex_hashes) > _MAX_HASHES_PER_POLICY_LIST:
         raise ConfigError(
-            f"{where}: at most {_MAX_HASHES} hashes are allowed; remove those that no device needs anymore"
+            f"{where}: at most {_MAX_HASHES_PER_POLICY_LIST} hashes are allowed; "
+            "remove those that no device needs anymore"
         )
     try:
         return tuple(bytes.fromhex(text) for text in hex_hashes)

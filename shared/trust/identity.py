@@ -52,7 +52,7 @@ class Identity:
         certificate, encoded_certificate: the key's certificate, parsed and encoded.
         authority_key: the offline authority's public key.
         issuer_key: the public key of the enrollment service that issued the certificate; empty if the authority did.
-        spent: participations with which this member's privacy ledger begins (docs/how-to/enrollment.md).
+        spent: the number of rounds that this member's privacy ledger counts from the start (docs/how-to/enrollment.md).
         root: the pinned root of the fleet's trust metadata; empty only while the identity is being issued.
         bundle: what the owners had signed when the identity was issued.
         revocations: the signed revocation list at that time (in its short form for a device); empty for none.
@@ -72,7 +72,9 @@ class Identity:
 
     @classmethod
     def load(cls, directory: Path, *, role: Role | None = None) -> Identity:
-        """Read an identity directory and check that its parts fit each other. `OPERATOR_ROLES` count as operators.
+        """Read an identity directory and check that its parts fit each other.
+
+        If ``role`` is `Role.OPERATOR`, any role in `OPERATOR_ROLES` is accepted.
 
         Raises:
             ConfigError: a file is missing or corrupt, belongs to another key, or does not have the given ``role``.

@@ -33,7 +33,7 @@ from fleetfed.shared.trust.verifier import Authority, Trust
 from fleetfed.shared.version import FORMAT_VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
-from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_BYTES, TrustBundle
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_METADATA_BYTES, TrustBundle
 
 _Part = Metadata[Root] | Metadata[Targets] | Metadata[Snapshot] | Metadata[Timestamp]
 
@@ -171,7 +171,7 @@ class TrustSet:
             self.root = data
             self._known_roots.append(_digest_of(new))
             if not self._floor_applies(self._floor):
-                # Discard the snapshot with the floor, because it lists the same targets version and would enforce it.
+                # Discard the snapshot too, because it would keep enforcing the floor's targets version.
                 self._current = None
                 self._floor = TargetsFloor()
 
@@ -333,9 +333,10 @@ def decode_stored(data: bytes) -> tuple[TrustBundle, str]:
 
 
 def _first_root(data: bytes) -> Metadata[Root]:
-    if len(data) > MAX_ROOT_BYTES:
+    if len(data) > MAX_ROOT_METADATA_BYTES:
         raise RemoteProtocolError(
-            RejectReason.TOO_LARGE, f"the root metadata is {len(data)} bytes, but the limit is {MAX_ROOT_BYTES}"
+            RejectReason.TOO_LARGE,
+            f"the root metadata is {len(data)} bytes, but the limit is {MAX_ROOT_METADATA_BYTES}",
         )
     root = tuf.parse(Root, data)
     tuf.verify(root, root.signed, Root.type)

@@ -103,7 +103,7 @@ class Signer:
             extension: kind-specific signed bytes.
         """
         raw = bytes(body) if isinstance(body, bytes | memoryview) else codec.encode(body)
-        as_delta = kind in _BULLETIN_KINDS and len(raw) <= limits.MAX_SHORT_MESSAGE_BYTES
+        as_delta = kind in _BULLETIN_KINDS and len(raw) <= limits.MAX_QUICK_TRANSFER_MESSAGE_BYTES
         compressed = (
             compress(raw, level=_ZSTD_LEVEL) if len(raw) >= _MIN_COMPRESSED_BODY_BYTES and not as_delta else raw
         )

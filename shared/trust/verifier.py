@@ -132,7 +132,7 @@ class _UnreadableList:
 
 
 class Verifier:
-    """Verifier of one fleet's messages: it trusts the authority and the members that it certified and did not revoke.
+    """Verifier of one fleet's messages: trusts the authority, and its certified members that are not revoked.
 
     Args:
         fleet: the fleet's name.
@@ -215,7 +215,7 @@ class Verifier:
 
     @property
     def list_problem(self) -> str:
-        """Why the stored revocation list cannot be read, until it is replaced; otherwise empty."""
+        """Why the stored revocation list cannot be read. Empty if the list is readable or has been replaced."""
         return self._unreadable_list.reason if self._unreadable_list else ""
 
     def is_revoked(self, serial: int) -> bool:

@@ -25,14 +25,14 @@ _UNVERIFIED_SIGNATURE_REASONS: Final = frozenset(
 RETRYABLE_REASONS: Final = _UNVERIFIED_SIGNATURE_REASONS | {RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST}
 """Newer metadata may lift these rejections. It names the authorities, the coordinators and the policy, and its time of
 issue sets a clock that is behind."""
-MAX_MESSAGES_PER_TOPIC: Final = 4
+MAX_WAITING_MESSAGES_PER_TOPIC: Final = 4
 
 
 def with_unverified(waiting: list[bytes], payload: bytes) -> list[bytes]:
     """Append an unverified ``payload`` to a copy of a topic's waiting messages. At the limit, replace the last one."""
     if waiting[-1:] == [payload]:
         return waiting
-    return [*waiting[: MAX_MESSAGES_PER_TOPIC - 1], payload]
+    return [*waiting[: MAX_WAITING_MESSAGES_PER_TOPIC - 1], payload]
 
 
 class PendingBroadcasts:
@@ -70,7 +70,7 @@ class PendingBroadcasts:
     def rejected(self, topic: str, payload: bytes, reason: RejectReason | None) -> None:
         """Record which prerequisites could lift a rejection, so that `take_missing` returns them."""
         # A refetched prerequisite can cause the same rejection again, which must not start a loop.
-        rejected_hashes = self._rejected.setdefault(topic, deque(maxlen=MAX_MESSAGES_PER_TOPIC))
+        rejected_hashes = self._rejected.setdefault(topic, deque(maxlen=MAX_WAITING_MESSAGES_PER_TOPIC))
         if reason in RETRYABLE_REASONS and hash(payload) not in rejected_hashes:
             rejected_hashes.append(hash(payload))
             self._missing.add(Broadcast.TRUST)

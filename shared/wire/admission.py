@@ -37,7 +37,7 @@ class Grant:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdmittedDevice:
-    """The fields of an enrolled device's certificate that the hub cannot choose. ``admission`` proves the others."""
+    """The certificate fields of an enrolled device that the hub cannot choose, and ``admission`` as their proof."""
 
     id: Id
     site: Id

@@ -12,11 +12,11 @@ from fleetfed.shared.wire.codec import MUST_UNDERSTAND, SPARSE
 from fleetfed.shared.wire.fields import Bytes32, Positive
 from fleetfed.shared.wire.metric import COUNTED_METRICS, Metric
 
-MAX_CLASSES: Final = 100
-MAX_CHANNELS: Final = 64
+MAX_LABEL_HISTOGRAM_CLASSES: Final = 100
+MAX_MEASURED_INPUT_CHANNELS: Final = 64
 MAX_FEATURES: Final = 1024
-MAX_LABELS: Final = 256
-MAX_BINS: Final = 64
+MAX_STATISTICS_CLASS_NAMES: Final = 256
+MAX_FEATURE_HISTOGRAM_BINS: Final = 64
 MAX_COUNTED_CLASSES: Final = 256
 MAX_CONFUSION_MATRIX_CLASSES: Final = 32
 """A confusion matrix with this many classes takes 8 KB of a masked update."""
@@ -44,15 +44,15 @@ class StatisticsQuery:
     Attributes:
         features: the number of features that an example must have. With 0, devices report only their feature count.
         class_names: the class names, if labels are strings.
-        bins: the bins of each feature's histogram; 0 for no histograms.
+        bins: the number of bins in each feature's histogram; 0 for no histograms.
         low, high: the first and the last edge of each histogram.
         targets: the number of values that an example's target must have; 0 for no moments of the targets.
     """
 
     kind: Literal["statistics"] = "statistics"
     features: Annotated[int, Range(0, MAX_FEATURES)] = 0
-    class_names: Annotated[tuple[Annotated[str, Length(1, 100)], ...], Length(0, MAX_LABELS)] = ()
-    bins: Annotated[int, Range(0, MAX_BINS)] = 0
+    class_names: Annotated[tuple[Annotated[str, Length(1, 100)], ...], Length(0, MAX_STATISTICS_CLASS_NAMES)] = ()
+    bins: Annotated[int, Range(0, MAX_FEATURE_HISTOGRAM_BINS)] = 0
     low: Annotated[tuple[Annotated[float, Range(-1e40, 1e40)], ...], Length(0, MAX_FEATURES)] = ()
     high: Annotated[tuple[Annotated[float, Range(-1e40, 1e40)], ...], Length(0, MAX_FEATURES)] = ()
     targets: Annotated[int, Range(0, MAX_FEATURES)] = field(default=0, metadata=MUST_UNDERSTAND)
@@ -65,7 +65,7 @@ class StatisticsQuery:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CountQuery:
-    """The counts of a classifier's predictions from which its metrics follow (`fleetfed.shared.model.counts`).
+    """Which predictions of a classifier to count, to compute its metrics (`fleetfed.shared.model.counts`).
 
     Attributes:
         classes: The number of classes whose correct and wrong predictions are counted, or 0 for none.
@@ -107,19 +107,20 @@ class CountQuery:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AnalyticsQuery:
-    """The measurements that a plan requests. In a secure round, a device without the counts or profile declines.
+    """The measurements that a plan requests. In a secure round, a device that lacks counts or a profile declines.
 
     Attributes:
-        classes: bins of the label histogram; class ``c`` counts in bin ``c % classes``. 0 for no histogram.
-        channels: input channels whose mean and standard deviation are measured. These are the first ones along the last
-            axes of the model's float inputs.
+        classes: the number of bins in the label histogram; class ``c`` counts in bin ``c % classes``. 0 for no
+            histogram.
+        channels: the number of input channels whose mean and standard deviation are measured. These are the first ones
+            along the last axes of the model's float inputs.
         compare: the release to compare the plan's model with; None for none.
         counts: the predictions to count on the held-out examples, for the plan's model; None for none.
         baseline: whether to measure a regression's trivial baseline on the held-out examples.
     """
 
-    classes: Annotated[int, Range(0, MAX_CLASSES)] = 0
-    channels: Annotated[int, Range(0, MAX_CHANNELS)] = 0
+    classes: Annotated[int, Range(0, MAX_LABEL_HISTOGRAM_CLASSES)] = 0
+    channels: Annotated[int, Range(0, MAX_MEASURED_INPUT_CHANNELS)] = 0
     compare: ComparisonQuery | None = field(default=None, metadata=MUST_UNDERSTAND)
     counts: CountQuery | None = field(default=None, metadata=SPARSE)
     baseline: bool = field(default=False, metadata=MUST_UNDERSTAND)

@@ -77,8 +77,8 @@ class Bulletin:
         Raises:
             RemoteProtocolError: `MALFORMED`, `TRUNCATED` or `TOO_LARGE`.
         """
-        if len(payload) > limits.MAX_SHORT_MESSAGE_BYTES:
-            detail = f"the bulletin is {len(payload)} bytes, but the limit is {limits.MAX_SHORT_MESSAGE_BYTES}"
+        if len(payload) > limits.MAX_QUICK_TRANSFER_MESSAGE_BYTES:
+            detail = f"the bulletin is {len(payload)} bytes, but the limit is {limits.MAX_QUICK_TRANSFER_MESSAGE_BYTES}"
             raise RemoteProtocolError(RejectReason.TOO_LARGE, detail)
         offset = len(_MAGIC) + 1
         entries = []
@@ -118,7 +118,7 @@ class MessageCache:
         return entry.kind in self.messages and tag_of(self.messages[entry.kind]) == entry.tag
 
     def write(
-        self, current: Iterable[bytes], *, patch: bytes = b"", limit: int = limits.MAX_SHORT_MESSAGE_BYTES
+        self, current: Iterable[bytes], *, patch: bytes = b"", limit: int = limits.MAX_QUICK_TRANSFER_MESSAGE_BYTES
     ) -> Bulletin:
         """Return the next bulletin, and keep its messages.
 
@@ -128,7 +128,9 @@ class MessageCache:
             limit: the maximum size of the bulletin in bytes. Deltas that do not fit are omitted.
         """
         message_by_entry = {Entry(header_of(message).fields.kind, tag_of(message)): message for message in current}
-        free_bytes = min(limit, limits.MAX_SHORT_MESSAGE_BYTES) - len(Bulletin(tuple(message_by_entry)).encode())
+        free_bytes = min(limit, limits.MAX_QUICK_TRANSFER_MESSAGE_BYTES) - len(
+            Bulletin(tuple(message_by_entry)).encode()
+        )
         has_new_manifest = any(entry.kind is MessageKind.MANIFEST and not self.has(entry) for entry in message_by_entry)
         if not has_new_manifest or len(patch) > min(MAX_INLINE_PATCH_BYTES, free_bytes // 2):
             patch = b""

@@ -2,7 +2,7 @@
 
 A chunk is ``frame (28 bytes) ‖ data``. The frame has the message's id, the chunk's index and the message's size. Chunks
 carry no checksum, because the hash in the signed header covers the body. `Assembler` therefore verifies the header,
-which is always entirely in chunk 0, before it reserves memory for the rest.
+which is always entirely in chunk 0, before it reserves memory for the body.
 
 A sender without a receipt does not repeat a long message. It sends an `inquiry`, which arrives behind all its chunks,
 and then only the chunks that the receiver reports as missing.
@@ -48,12 +48,12 @@ def split(message_id: bytes, message: bytes, *, chunk: int = limits.CHUNK_DATA_B
     """Cut a message into frames of at most ``chunk`` bytes of data each.
 
     Raises:
-        LocalProtocolError: the message needs more than `limits.MAX_CHUNKS` chunks.
+        LocalProtocolError: the message needs more than `limits.MAX_CHUNKS_PER_TRANSFER` chunks.
     """
     count = max(1, -(-len(message) // chunk))
-    if count > limits.MAX_CHUNKS:
+    if count > limits.MAX_CHUNKS_PER_TRANSFER:
         raise LocalProtocolError(
-            f"a {len(message)}-byte message needs {count} chunks, but the limit is {limits.MAX_CHUNKS}"
+            f"a {len(message)}-byte message needs {count} chunks, but the limit is {limits.MAX_CHUNKS_PER_TRANSFER}"
         )
     view = memoryview(message)
     return [
@@ -87,7 +87,7 @@ def parse_chunk(frame: bytes) -> Chunk:
     magic, message_id, index, count, size = _FRAME_STRUCT.unpack_from(frame)
     if magic != _MAGIC or not 0 <= index < count:
         raise RemoteProtocolError(RejectReason.MALFORMED, "the chunk has an invalid magic number or index")
-    if count > limits.MAX_CHUNKS:
+    if count > limits.MAX_CHUNKS_PER_TRANSFER:
         raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the message has too many chunks ({count})")
     data = memoryview(frame)[FRAME_BYTES:]
     last = index == count - 1

@@ -18,8 +18,8 @@ _BLOCK_HEADER_BYTES: Final = 3
 _RLE_BLOCK_TYPE: Final = 1
 _CHECKSUM_BYTES: Final = 4
 _CONTENT_BYTES_PER_ALLOWED_BLOCK: Final = 1024
-_SPARE_BLOCKS: Final = 64
-_MIN_WINDOW_BYTES: Final = 1 << 20
+_EXTRA_ALLOWED_BLOCKS_PER_FRAME: Final = 64
+_MIN_ZSTD_WINDOW_LIMIT_BYTES: Final = 1 << 20
 
 
 def compress(data: bytes | bytearray | memoryview, *, level: int | None = None) -> bytes:
@@ -98,13 +98,15 @@ def decompress(
         raise RemoteProtocolError(RejectReason.DECOMPRESSION, detail)
     if parameters.dict_id:
         raise RemoteProtocolError(RejectReason.DECOMPRESSION, "zstd dictionaries are not supported")
-    _check_blocks(raw, header, parameters.has_checksum, _SPARE_BLOCKS + size // _CONTENT_BYTES_PER_ALLOWED_BLOCK)
+    _check_blocks(
+        raw, header, parameters.has_checksum, _EXTRA_ALLOWED_BLOCKS_PER_FRAME + size // _CONTENT_BYTES_PER_ALLOWED_BLOCK
+    )
     if size == 0:
         return b""
     try:
-        content = zstandard.ZstdDecompressor(dictionary, max_window_size=max(size, _MIN_WINDOW_BYTES)).decompress(
-            raw, max_output_size=size
-        )
+        content = zstandard.ZstdDecompressor(
+            dictionary, max_window_size=max(size, _MIN_ZSTD_WINDOW_LIMIT_BYTES)
+        ).decompress(raw, max_output_size=size)
     except zstandard.ZstdError as error:
         raise RemoteProtocolError(RejectReason.DECOMPRESSION, str(error)) from error
     if len(content) != size:

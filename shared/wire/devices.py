@@ -1,4 +1,4 @@
-"""The device list: what a gateway reports of each device below it. It is for operators, and sent rarely.
+"""The device list: what a gateway reports of each device in its subtree. It is for operators, and sent rarely.
 
 The device count has only numbers, and changes with every answer. This list names the devices. Only the estimate of how
 many devices a round selects depends on it.
@@ -17,11 +17,14 @@ from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.fields import Count, Id, Millis
 from fleetfed.shared.wire.messages import MemberStatus
 
-MAX_LABEL_CHARACTERS: Final = 400
+MAX_LABEL_CHARACTERS_PER_DEVICE: Final = 400
 """A gateway forwards at most this many characters of one device's label names and values."""
 
 Labels = Annotated[
-    dict[Annotated[str, Length(0, MAX_LABEL_CHARACTERS)], Annotated[str, Length(0, MAX_LABEL_CHARACTERS)]],
+    dict[
+        Annotated[str, Length(0, MAX_LABEL_CHARACTERS_PER_DEVICE)],
+        Annotated[str, Length(0, MAX_LABEL_CHARACTERS_PER_DEVICE)],
+    ],
     Length(0, 32),
 ]
 
@@ -48,11 +51,11 @@ class DeviceSummary(MemberStatus):
         heard: when the device last sent a message unprompted, by the gateway's clock; 0 for none since the gateway
             started.
         contested: when two programs last used its identity at once, by the gateway's clock; 0 for never.
-        absence: milliseconds for which it was last off or resting; 0 if its gateway has not seen it return.
-        labels: the device's labels, as many as fit `MAX_LABEL_CHARACTERS`.
-        round: the last round that invited it; 0 for none since the gateway started.
-        version: the model version that it last trained, or declined to train.
-        outcome, reason: how that round ended for it. A DP round omits reasons that reveal something about its data.
+        absence: the length in milliseconds of the device's last time offline or resting; 0 if no return was seen.
+        labels: the device's labels, as many as fit `MAX_LABEL_CHARACTERS_PER_DEVICE`.
+        round: the last round that invited the device; 0 for none since the gateway started.
+        version: the model version that the device last trained, or declined to train.
+        outcome, reason: how ``round`` ended for the device. A DP round omits reasons that reveal anything about data.
     """
 
     id: Id
@@ -78,14 +81,14 @@ class DeviceList:
     """
 
     at: Millis = 0
-    devices: Annotated[tuple[DeviceSummary, ...], Length(0, limits.MAX_LISTED_DEVICES)] = ()
+    devices: Annotated[tuple[DeviceSummary, ...], Length(0, limits.MAX_DEVICES_LISTED_UPSTREAM)] = ()
     truncated: bool = False
 
 
 def truncate_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    """Return the first labels, by name, that together fit `MAX_LABEL_CHARACTERS`."""
+    """Return the first labels, by name, that together fit `MAX_LABEL_CHARACTERS_PER_DEVICE`."""
     truncated: dict[str, str] = {}
-    free_characters = MAX_LABEL_CHARACTERS
+    free_characters = MAX_LABEL_CHARACTERS_PER_DEVICE
     for name, value in sorted(labels.items()):
         free_characters -= len(name) + len(value)
         if free_characters < 0:

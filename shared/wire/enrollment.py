@@ -15,7 +15,7 @@ from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE_BYTES, SIGNATURE_BYTES
 from fleetfed.shared.wire.fields import Bytes16, Bytes32, Millis
 from fleetfed.shared.wire.limits import KIB, MAX_ID_CHARACTERS, MAX_PLAN_BYTES
-from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_BYTES
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_METADATA_BYTES
 
 MAX_REQUEST_BYTES: Final = 4 * KIB
 """A larger request is rejected before it is parsed."""
@@ -25,7 +25,7 @@ MAX_DEVICE_NAME_CHARACTERS: Final = 64
 IMAGE_PREFIX: Final = "image:"
 """Marks a hardware name that all boards from one disk image may share."""
 
-EXHAUSTED_PARTICIPATIONS: Final = 1 << 32
+PARTICIPATIONS_MARKING_BUDGET_SPENT: Final = 1 << 32
 """This is more than any plan allows, so a ledger with this count admits no round that counts participations."""
 
 
@@ -48,7 +48,7 @@ class EnrollRequest:
         hardware: name of this piece of hardware, such as a serial number or a machine id.
         tls_request: PKCS#10 request (DER) for the key that logs in at the broker.
         invitation, endorsement: the invitation's public key, and its signature of the device's key; empty to renew.
-        certificate: the certificate to renew, from which a new hub learns the device; empty to enroll.
+        certificate: the certificate to renew; empty to enroll. It identifies the device to a new hub.
         nonce: random, so that no two requests are equal by accident.
         issued_at: unix milliseconds; 0 from a device without a clock.
         name: the name by which people know the device; empty to withhold it. A hub keeps the first one.
@@ -77,7 +77,7 @@ class EnrollAnswer:
         certificate: the fleet certificate of the device's key.
         tls_certificate: certificate (PEM) for the login at the broker; its common name is the id.
         tls_authorities: authorities (PEM) that certify the broker and this service.
-        spent: participations that the device's privacy ledger begins with; a device ignores it in a renewal.
+        spent: the number of rounds that the device's privacy ledger counts from the start; ignored in a renewal.
         root, bundle: the fleet's trust metadata, for the device to pin; empty in a renewal.
         revocations: the short revocation list that the device starts with; empty for none, and in a renewal.
         broker_host, broker_port: the broker of the device's site. An empty host is the hub, and port 0 is unknown.
@@ -89,8 +89,8 @@ class EnrollAnswer:
     certificate: Annotated[bytes, Length(1, MAX_CERTIFICATE_BYTES)]
     tls_certificate: Annotated[bytes, Length(1, 8 * KIB)]
     tls_authorities: Annotated[bytes, Length(1, 32 * KIB)]
-    spent: Annotated[int, Range(0, EXHAUSTED_PARTICIPATIONS)] = 0
-    root: Annotated[bytes, Length(0, MAX_ROOT_BYTES)]
+    spent: Annotated[int, Range(0, PARTICIPATIONS_MARKING_BUDGET_SPENT)] = 0
+    root: Annotated[bytes, Length(0, MAX_ROOT_METADATA_BYTES)]
     bundle: Annotated[bytes, Length(0, MAX_BUNDLE_BYTES)]
     revocations: Annotated[bytes, Length(0, MAX_PLAN_BYTES)] = b""
     broker_host: Annotated[str, Length(0, 253)] = ""

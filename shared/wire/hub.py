@@ -12,15 +12,15 @@ from fleetfed.shared.clock import DAY_MS, Milliseconds
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.admission import AdmittedDevice, Grant
 from fleetfed.shared.wire.codec import SPARSE
-from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS
+from fleetfed.shared.wire.enrollment import PARTICIPATIONS_MARKING_BUDGET_SPENT
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE_BYTES
 from fleetfed.shared.wire.fields import Bytes32, Id
 from fleetfed.shared.wire.limits import MAX_PLAN_BYTES, MAX_REVOCATION_ENTRIES, MIB
-from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_BYTES
+from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_METADATA_BYTES
 
 MAX_COMMAND_BYTES: Final = 32 * MIB
 """This also limits a reply."""
-MAX_LIFETIME_MS: Final = 3650 * DAY_MS
+MAX_INVITATION_LIFETIME_MS: Final = 3650 * DAY_MS
 MAX_INVITATION_USES: Final = 100_000
 _Names = Annotated[tuple[str, ...], Length(0, MAX_REVOCATION_ENTRIES)]
 
@@ -30,7 +30,9 @@ class InviteDevices:
     """Let devices enroll with an invitation. Only the authority's key may sign this.
 
     Attributes:
-        uses, lifetime, spent: As for `Enroller.add_token`.
+        uses: The number of devices that may enroll.
+        lifetime: How long the invitation is valid, in milliseconds.
+        spent: The number of rounds that each device's privacy ledger counts from the start. See `Enroller.add_token`.
         root, bundle: The owners' trust metadata, which the invitation pins.
         revocations: The short revocation list, which the invitation also pins; empty for none.
     """
@@ -38,9 +40,9 @@ class InviteDevices:
     op: Literal["invite"] = "invite"
     grant: Grant
     uses: Annotated[int, Range(1, MAX_INVITATION_USES)] = 1
-    lifetime: Annotated[int, Range(1, MAX_LIFETIME_MS)]
-    spent: Annotated[int, Range(0, EXHAUSTED_PARTICIPATIONS)] | None = None
-    root: Annotated[bytes, Length(1, MAX_ROOT_BYTES)]
+    lifetime: Annotated[int, Range(1, MAX_INVITATION_LIFETIME_MS)]
+    spent: Annotated[int, Range(0, PARTICIPATIONS_MARKING_BUDGET_SPENT)] | None = None
+    root: Annotated[bytes, Length(1, MAX_ROOT_METADATA_BYTES)]
     bundle: Annotated[bytes, Length(1, MAX_BUNDLE_BYTES)]
     revocations: Annotated[bytes, Length(0, MAX_PLAN_BYTES)] = b""
 
@@ -152,7 +154,7 @@ class EnrolledRow:
     """An enrolled device and its latest certificate.
 
     Attributes:
-        spent: Participations from before its enrollment.
+        spent: The number of rounds counted against the device's privacy budget before it enrolled.
         revoked: When the authority signed the current list, if the list revokes the device; otherwise 0.
         locked_out: When an operator locked it out, or 0.
     """
@@ -172,7 +174,7 @@ class HubReply:
     """The result of a command.
 
     Attributes:
-        invitations, devices: Those that the command created or listed.
+        invitations, devices: The invitations and devices that the command created or listed.
         admitted: The devices that the command found.
         files: A broker's files, by name.
         names: The names of devices, by ID.

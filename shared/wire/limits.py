@@ -14,7 +14,7 @@ CHUNK_DATA_BYTES: Final = 120 * KIB
 """This size is on the throughput plateau of every broker measured. With its frame, a chunk stays under the 128 KiB that
 the strictest managed broker allows."""
 
-MAX_SHORT_MESSAGE_BYTES: Final = 16 * KIB
+MAX_QUICK_TRANSFER_MESSAGE_BYTES: Final = 16 * KIB
 """A short message fits one TLS record. Timeouts add no transfer time for it, and a retry repeats all of it."""
 
 SLOWEST_LINK_BYTES_PER_SECOND: Final = 1000
@@ -23,7 +23,7 @@ SLOWEST_LINK_BYTES_PER_SECOND: Final = 1000
 MAX_PACKET_BYTES: Final = 256 * KIB
 """Largest MQTT packet that a broker of the fleet accepts."""
 
-MAX_TASKS: Final = 8
+MAX_NAMED_TASKS_PER_FLEET: Final = 8
 """Named tasks in a fleet, in addition to the default task."""
 MAX_SUBSCRIPTIONS: Final = 10
 """The subscriptions per connection, including those for downloads. The strictest managed broker allows no more."""
@@ -55,12 +55,12 @@ MAX_PROPOSAL_BYTES: Final = 64 * MIB
 MAX_PROPOSED_HEADER_BYTES: Final = 4608
 
 MAX_COHORT_DEVICES: Final = 100_000
-"""Contributors to one round at one gateway."""
+"""The maximum number of contributors to one round at one gateway."""
 
 MAX_BLOB_BYTES: Final = 256 * MIB
 """A model file or patch, compressed or not."""
 
-MAX_CHUNKS: Final = 8192
+MAX_CHUNKS_PER_TRANSFER: Final = 8192
 MAX_PATCHES_PER_MANIFEST: Final = 16
 
 MICRO_CHUNK_BYTES: Final = 4 * KIB
@@ -70,28 +70,28 @@ MAX_MICRO_FILE_BYTES: Final = 8 * MIB
 """The size limit of a release for microcontrollers."""
 
 MAX_TENSORS: Final = 1024
-MAX_LISTED_DEVICES: Final = 4000
+MAX_DEVICES_LISTED_UPSTREAM: Final = 4000
 """A gateway names at most this many devices upstream, so that the list fits one packet."""
 MAX_REVOCATION_ENTRIES: Final = 100_000
 MAX_QUARANTINED_DEVICES: Final = 1000
 
 MAX_LISTED_MISSING_MEMBERS: Final = 20
-"""The missing members that a device count or a status names. It also limits the listed sites below the minimum
-cohort."""
-MAX_USAGE_COUNTER: Final = (1 << 32) - 1
+"""The maximum number of missing members that a device count or a status names. It also limits the listed sites below
+the minimum cohort."""
+MAX_ROUND_USAGE_BYTES_OR_MS: Final = (1 << 32) - 1
 """The maximum bytes or milliseconds that a member can report for one round."""
-MAX_TALLY: Final = 1 << 53
+MAX_REPORTED_COUNT: Final = 1 << 53
 """The largest count in a device count or a proposal. A float holds it exactly, and a sum of a few fits 64 bits."""
 
 MAX_MSGPACK_ITEMS: Final = 100_000
 """Elements of any one msgpack array or map; counted before the decoder allocates them."""
-COMMAND_PART_BYTES: Final = 48 * 1024
+FILE_BYTES_PER_COMMAND: Final = 48 * 1024
 """This much of a file fits into one command or response."""
 
 
 def transfer_seconds(size: int) -> float:
     """Return the seconds to add to a timeout for a transfer of ``size`` bytes whose progress cannot be observed."""
-    return size / SLOWEST_LINK_BYTES_PER_SECOND if size > MAX_SHORT_MESSAGE_BYTES else 0.0
+    return size / SLOWEST_LINK_BYTES_PER_SECOND if size > MAX_QUICK_TRANSFER_MESSAGE_BYTES else 0.0
 
 
 def max_proposal(cohort_cap: int) -> int:

@@ -47,7 +47,7 @@ class BlobRef:
         digest: BLAKE2b-256 of the object as published (compressed); its first 16 bytes name its topics.
         size: bytes as published.
         raw_size: bytes once decompressed with zstd.
-        chunk: bytes of every chunk but the last.
+        chunk: the size in bytes of every chunk but the last.
         parts: the first 16 bytes of each chunk's BLAKE2b-256, concatenated, so that only a corrupt chunk is fetched
             again.
     """
@@ -56,7 +56,7 @@ class BlobRef:
     size: Annotated[int, Range(1, limits.MAX_BLOB_BYTES)]
     raw_size: Annotated[int, Range(1, limits.MAX_BLOB_BYTES)]
     chunk: Annotated[int, Range(1, limits.CHUNK_DATA_BYTES)]
-    parts: Annotated[bytes, Length(16, 16 * limits.MAX_CHUNKS)]
+    parts: Annotated[bytes, Length(16, 16 * limits.MAX_CHUNKS_PER_TRANSFER)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,8 +79,8 @@ class Release:
         card, file: the model card and the whole file.
         decided: when the release was chosen. This time always increases, even for a return to an old version.
         fraction, labels, sites: a device uses the release if it matches all three. Empty ``sites`` means every site.
-        rollback: the latest version up to this one that `fleetfed model rollback` made; 0 for none. A device that uses
-            an earlier version takes this release even if it scores worse.
+        rollback: the latest version created by `fleetfed model rollback` that is not newer than ``version``; 0 for
+            none. A device with a version older than ``rollback`` takes this release even if the release scores worse.
     """
 
     version: Positive
@@ -119,10 +119,10 @@ class Manifest:
         full_version, full_sha256: the version that ``full`` holds, and its file's hash. That file has ``size`` bytes,
             like every version with the same card.
         patches: consecutive patches, oldest first, that end at ``version``; possibly none. If ``full_version`` is
-            older, they begin at or before it, so that patching ``full`` gives ``version``.
+            older than ``version``, the patches include every step between the two.
         releases: versions for applications; a device uses the first one that it matches. Without any, applications keep
             their model.
-        created: when it was published.
+        created: when this version was published.
         metrics: the coordinator's evaluation: the loss, and a `Metric`.
     """
 
@@ -150,7 +150,7 @@ class Mode(StrEnum):
     PLAIN = "plain"
     """The gateway reads every update."""
     SECURE = "secure"
-    """Masked vector to the gateway, mask seed to the coordinator (`masking`): neither reads an update alone."""
+    """The gateway gets the masked update, and the coordinator the mask's seed. Neither can read the update alone."""
 
 
 class Optimizer(StrEnum):
@@ -184,9 +184,9 @@ _DEFAULT_ADAMW_WEIGHT_DECAY: Final = 0.004
 """Keras's default."""
 
 
-STRAGGLER_WAIT_FACTOR: Final = 1.2
-"""A quorum waits for stragglers for this multiple of the plan's training time. By then, they have sent their partial
-work."""
+STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO: Final = 1.2
+"""A gateway with a quorum waits for stragglers until this multiple of the plan's training time has passed. By then,
+they have sent their partial work."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -224,8 +224,9 @@ class Training(LocalWork):
     """The settings for training on a device in one round. docs/reference/settings.md describes them.
 
     Attributes:
-        live_statistics: Whether batch normalization uses each batch's statistics and updates the model's. If false, the
-            model's statistics are used and stay frozen. The coordinator derives it from ``statistics_rounds``.
+        live_statistics: Whether batch normalization uses each batch's statistics and updates the model's moving
+            statistics. If false, the moving statistics are used and stay frozen. The coordinator derives it from
+            ``statistics_rounds``.
     """
 
     live_statistics: bool = True
@@ -241,7 +242,7 @@ class Training(LocalWork):
 
     @property
     def decay(self) -> float:
-        """The current weight decay."""
+        """The effective weight decay: ``weight_decay``, or with AdamW, Keras's default if that is 0."""
         return self.weight_decay or (_DEFAULT_ADAMW_WEIGHT_DECAY if self.optimizer is Optimizer.ADAMW else 0.0)
 
 
@@ -275,7 +276,7 @@ class Eligibility:
         fraction: the probability that a device is selected. `selection.is_selected` draws it from the plan, so that
             device, gateway and coordinator agree.
         labels: what the device's own labels must contain.
-        minimum_examples: fewest training examples.
+        minimum_examples: the minimum number of training examples.
         quarantine: BLAKE2b-256 of the round's `QuarantineList`; empty if no device is quarantined.
     """
 
@@ -297,14 +298,14 @@ class Quantization:
     """The quantization scale shared by all updates in a round, so that they can be added as integers.
 
     Attributes:
-        bits: signed bits of a coordinate, `secagg` section 3.2: values in ±(2^(bits-1)-1).
-        lane_bits: bits of a lane of a uint64 word.
-        clips: per tensor of the card, the largest magnitude a coordinate may have before it is clipped.
+        bits: the bit width of one quantized value, including its sign: ±(2^(bits-1)-1), as in `secagg` section 3.2.
+        lane_bits: the bits reserved for each value (its lane) when several are packed into one uint64.
+        clips: for each tensor of the card, the magnitude at which its values are clipped.
         weight_cap: weights are clamped to this, and contributions scaled by weight / weight_cap.
-        statistics: tensors of the card that hold moving statistics. They are averaged, but never used to judge an
-            update, because an unusual but honest sensor has unusual statistics.
-        usual_work: the work that the clips assume: a typical device's examples over all epochs, times its weight /
-            weight_cap. A device that does more lowers its weight until its update fits. 0 disables this.
+        statistics: the indices of the card's tensors that hold moving statistics. They are averaged, but never used to
+            judge an update, because an unusual but honest sensor has unusual statistics.
+        usual_work: examples * epochs * weight / weight_cap of a typical device. ``clips`` is sized for this amount of
+            training. A device that does more lowers its weight until its update fits. 0 disables this.
     """
 
     bits: Annotated[int, Range(2, 16)]
@@ -323,9 +324,9 @@ class Quorum:
 
     Attributes:
         fraction: a leaf gateway closes once this fraction of the devices that it expects has answered.
-        overdue: the fraction that suffices once the stragglers have had twice their training time, unless one is
-            asleep.
-        minimum: fewest contributors, fleet-wide, for the result to become a version.
+        overdue: a leaf gateway also closes if this fraction has answered after twice the allowed time, unless a missing
+            device has a known reason to be late.
+        minimum: the minimum number of contributors, fleet-wide, for the result to become a version.
         share: ``minimum`` as a fraction of the fleet's selected devices. A gateway sees only its own site, so it waits
             for updates from this fraction of its devices.
         cohort_cap: maximum contributors to one gateway's sum. A gateway with more devices narrows the selection
@@ -341,12 +342,12 @@ class Quorum:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelPurpose:
-    """The part of a purpose that names the model which devices need.
+    """The base class of the purposes that need a model.
 
     Attributes:
         model_version, model_sha256: the model that devices start from.
-        since: the version after which only rounds have changed the model. Any training state that a device kept from
-            before it is invalid.
+        since: the latest version that came from a file or a rollback, and not from training. Training state that a
+            device kept from an earlier version is invalid.
         metric: what the model is measured by.
         analytics: what else devices measure, to be summed with their updates; None for nothing.
     """
@@ -368,12 +369,13 @@ class TrainPurpose(ModelPurpose):
     """The purpose of a round in which devices train a model, and send their deltas.
 
     Attributes:
-        dimension: trainable values in the model.
+        dimension: the number of trainable values in the model.
         training: how devices train.
         training_for: how devices with certain labels train; the first entry that matches a device applies.
         privacy: the differential privacy that devices, gateways and coordinator uphold; None for none.
-        sketch: the slots of each tensor's count sketch. If present, updates also have a checksum, and lanes may be too
-            narrow for ``cohort_cap`` updates. Empty sends every value.
+        sketch: the number of slots in each tensor's count sketch; empty to send every value. With a sketch, updates
+            have a checksum that detects an overflow, so lanes need not hold the worst-case sum of ``cohort_cap``
+            updates.
         robust: the rule that replaces the mean, at the gateways of a plain round and at the coordinator.
     """
 
@@ -432,7 +434,7 @@ class Plan:
         nonce: random bytes, so that each round selects different devices.
         secure: how updates are masked; present in secure mode, and only there.
         policy: version of the pinned policy that the plan follows.
-        wait: the seconds for which a quorum waits for stragglers in a round without training.
+        wait: the seconds that devices have for their work in a round without training; 0 for no limit.
     """
 
     round: Positive
@@ -560,7 +562,7 @@ class DeclineReason(StrEnum):
     OUT_OF_MEMORY = "out_of_memory"
     """The device's training process ran out of memory."""
     CANNOT_ANSWER = "cannot_answer"
-    """The device would add only zeros to something that the plan sums, so it must not count toward the cohort."""
+    """The device cannot compute a value that the plan asks for. Sending zeros would wrongly count toward the cohort."""
 
 
 DATA_REASONS: Final = frozenset(
@@ -597,12 +599,12 @@ class Receipt:
 
     The tier that accepts a message has stored it durably, so its sender may forget it.
 
-    With a ``message_id`` of zeros and the reason ``quarantined``, a gateway tells a device that the plan with the hash
-    ``header`` leaves it out. With the reason ``revoked``, it tells the device of its revocation
-    (`revocations.revoked_header`).
+    A gateway also sends receipts that answer no message (`NO_MESSAGE_ID`). The reason ``quarantined`` means that the
+    device is excluded from the plan whose hash is ``header``. The reason ``revoked`` means that the device's
+    certificate is revoked (`revocations.revoked_header`).
 
     Attributes:
-        held: with the reason ``incomplete``, the bytes from the message's start that need not be sent again.
+        held: with the reason ``incomplete``, the number of bytes already received. The sender resumes at this offset.
     """
 
     message_id: Bytes16
@@ -619,9 +621,9 @@ class Proposal:
     Attributes:
         outliers: devices whose updates failed the norm check, with their norms in units of the site's median.
         longest: in plain mode, devices whose updates have the largest norms for their weight, in units of the site's
-            median. They count, but are suspected first if the model diverges.
+            median. Their updates are summed, but these devices are suspected first if the model diverges.
         processor: by site, milliseconds of processor time that its gateway has used since its last proposal.
-        waited: for devices that became ready late, the seconds from the round's opening until then.
+        waited: for each device that became ready late, how many seconds after the round's opening it became ready.
     """
 
     plan: Bytes32
@@ -633,9 +635,10 @@ class Proposal:
     outliers: Annotated[dict[Id, float], Length(0, limits.MAX_COHORT_DEVICES)] = field(default_factory=dict)
     longest: Annotated[dict[Id, float], Length(0, limits.MAX_COHORT_DEVICES)] = field(default_factory=dict)
     processor: Annotated[
-        dict[Id, Annotated[int, Range(0, limits.MAX_USAGE_COUNTER)]], Length(0, limits.MAX_LISTED_DEVICES)
+        dict[Id, Annotated[int, Range(0, limits.MAX_ROUND_USAGE_BYTES_OR_MS)]],
+        Length(0, limits.MAX_DEVICES_LISTED_UPSTREAM),
     ] = field(default_factory=dict)
-    waited: Annotated[dict[Id, Tally], Length(0, limits.MAX_LISTED_DEVICES)] = field(default_factory=dict)
+    waited: Annotated[dict[Id, Tally], Length(0, limits.MAX_DEVICES_LISTED_UPSTREAM)] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -661,7 +664,7 @@ class Reveal:
 
     Attributes:
         commit: header hash of the commit.
-        count: contributors in the sum; equals the sum's own count word.
+        count: the number of contributors. It must equal the counter stored in ``words``.
         words: the sum's uint64 words: packed and compressed in plain mode (`aggregate.accumulator.encode_words`), the
             masked words themselves, little-endian, in secure mode.
         reason, detail: why the gateway rejects the whole commit. There is then no sum, and the count is 0.
@@ -707,21 +710,23 @@ class MemberStatus:
         clock_offset: milliseconds that the member's clock is ahead of the fleet's, as it measured; 0 also for unknown.
         problem: why a device takes no part, as a stable label: a `DataProblem`, the `DeclineReason` of a training
             process that keeps failing, ``disk_unwritable`` if it stopped because its disk is full or broken,
-            ``state_unreadable``, ``crash_loop``, ``sensor_crash_loop``, or the condition for which it rests; empty for
-            no problem.
+            ``state_unreadable``, ``crash_loop``, ``sensor_crash_loop``, or, in the state ``resting``, the condition
+            that is not met; empty for no problem.
         failure: the `DeclineReason` with which a device's training process last failed; cleared after ten further
             updates.
         failure_round: the round in which that failure occurred.
         held_back: why applications on a device do not get its latest model, as a stable label; empty if they do.
         work_time: the estimated milliseconds that a device needs for the whole work of a plan, from its last training.
-            It is 0 if unknown, and once the device has a privacy ledger, because it reveals the number of examples.
+            It is 0 if unknown. A device with a privacy ledger also reports 0, because the time would reveal its number
+            of examples.
         transfer: ``download`` or ``upload`` while a device transfers a model or an update over a slow link;
             ``reading`` while reading the examples delays training; else empty.
         transfer_percent: the progress of that transfer.
         skipped: ``unusable_examples`` if a device skips any, or else ``oldest_examples`` if not all fit its memory.
         unusable: the number of unusable examples; 0 if the policy withholds it.
-        too_old: a field that the member must understand and does not; empty for none.
-        release: the released version that a device last received, even if it holds it back; 0 for none or unknown.
+        too_old: the name of a must-understand field that the member's software does not know; empty for none.
+        release: the version of the latest release that a device received, even if its applications do not get that
+            release; 0 for none or unknown.
         labels: a device's own labels.
     """
 
@@ -757,15 +762,15 @@ class Presence(MemberStatus):
     """A member's retained state and last will. It is unsigned, and only affects whether rounds wait for the member.
 
     Attributes:
-        session: random per process.
+        session: a random number that identifies the process.
         connection: counts the process's connection attempts.
         serial: the serial number of the member's certificate, so that no round waits for a revoked member; 0 for
             unknown.
-        until: when that certificate expires, after which no revocation list names it; 0 for unknown.
+        until: when the member's certificate expires; 0 for unknown. Revocation lists omit expired certificates.
         node_serial: the serial number of the gateway certificate that a device has, so that its receipts can omit the
             certificate; 0 for none.
-        on_demand: whether this node exits when it is idle. Members that run on demand stay until it reports
-            ``sleeping``.
+        on_demand: whether this gateway or coordinator exits when idle. Its on-demand members keep running until its
+            state is ``sleeping``.
         tasks: the named tasks that this node serves.
         format: the member's format version. `fleetfed.shared.wire.presence` reads a presence of any format.
     """
@@ -776,22 +781,24 @@ class Presence(MemberStatus):
     until: Millis = 0
     node_serial: Count = 0
     on_demand: bool = False
-    tasks: Annotated[tuple[Id, ...], Length(0, limits.MAX_TASKS)] = field(default=(), metadata=SPARSE)
+    tasks: Annotated[tuple[Id, ...], Length(0, limits.MAX_NAMED_TASKS_PER_FLEET)] = field(default=(), metadata=SPARSE)
     format: Count = FORMAT_VERSION
 
     def is_stale_will(self, last: Presence | None) -> bool:
-        """Return whether this is the will of a connection that was replaced before ``last``, as Sparkplug's bdSeq does.
+        """Return whether this is a will from another process or an older connection than ``last``.
 
-        A cluster can deliver the will from one node after the presence that the member sent through another.
+        A broker cluster can deliver an old will after the presence that the member sent through another node. Sparkplug
+        uses bdSeq for the same check.
         """
         if self.state is not MemberState.LOST or last is None:
             return False
         return self.session != last.session or self.connection < last.connection
 
     def is_outdated(self, now: Milliseconds) -> bool:
-        """Return whether this is the last presence of a member that no broker admits anymore.
+        """Return whether the certificate named in this presence has expired.
 
-        A will is never outdated. Its member may have renewed the certificate since, and no round waits for that member.
+        A will is never outdated, because the member may have renewed its certificate after setting the will. Keeping a
+        will is harmless, because rounds do not wait for lost members.
         """
         return self.state is not MemberState.LOST and 0 < self.until < now
 
@@ -818,9 +825,11 @@ class DeviceCount:
     Attributes:
         site: the site that the gateway serves.
         level: 0 for a gateway that serves only devices, else its child gateways' highest level plus one.
-        devices, ready, sleeping, resting, not_ready, lost: devices in the whole subtree.
+        devices, ready, sleeping, resting, not_ready, lost: the numbers of devices in the whole subtree, in total and by
+            state.
         model_version: the version being served.
-        round, answered, expected: progress of the round that is open in the subtree; zeros for none.
+        round, answered, expected: the round that is open in the subtree, and the numbers of devices that have answered
+            and that are expected; zeros for none.
         missing: some members that have not answered that round, awaited ones first.
     """
 
@@ -844,7 +853,7 @@ class Need:
     """An unsigned request for chunks that a member cannot get from the broker."""
 
     digest: Bytes32
-    missing: Annotated[tuple[Annotated[int, Range(0, limits.MAX_CHUNKS - 1)], ...], Length(1, 64)]
+    missing: Annotated[tuple[Annotated[int, Range(0, limits.MAX_CHUNKS_PER_TRANSFER - 1)], ...], Length(1, 64)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -860,9 +869,9 @@ class Revocations:
     """The authority's signed, retained list of revoked serial numbers. Its ``version`` never decreases.
 
     Attributes:
-        serials: a multiple of 2^32 stands for an invitation and all its devices.
-        for_devices: the entries of ``serials`` not known to belong to devices. The short list has only these.
-        devices: ids of enrolled devices that may have a serial number which the hub withholds.
+        serials: the revoked serial numbers. A multiple of 2^32 revokes an invitation and all devices that used it.
+        for_devices: the serial numbers that are sent to devices, in the short list. Devices' own numbers are omitted.
+        devices: enrolled devices that are revoked by id, because the hub may withhold some of their serial numbers.
     """
 
     version: Positive
@@ -953,11 +962,11 @@ class ShortSite:
     Attributes:
         site: the site's id.
         devices: the number of devices that are likely to send an update in a round.
-        needed: fewest devices in a sum.
+        needed: the minimum number of devices in a sum.
         owners, owners_needed: the actual and required numbers of distinct owners.
-        reasons: how many of its other devices take no part, and why: a `MemberState`, ``quarantined``,
-            ``absent`` in the last rounds, or other ``labels``.
-        quarantined: some of its devices that an operator can release.
+        reasons: the number of the site's devices that take no part, by reason. The keys are a `MemberState`,
+            ``quarantined``, ``absent`` (missed the last rounds) or ``labels`` (the labels do not match).
+        quarantined: the ids of some of the site's quarantined devices.
     """
 
     site: Id
@@ -977,7 +986,7 @@ class Status:
         state: the coordinator machine's state.
         round: the current or last round.
         version: the current model version.
-        accepted, expected: devices in the current round.
+        accepted, expected: the numbers of accepted and of expected devices in the current round.
         waiting_for: why no round is open, or why the open one does not end; empty if nothing is awaited.
         missing: some of the members that have not answered the open round; the awaited ones first.
         next_round: when the next round may begin, if the coordinator waits only for that time; else 0.

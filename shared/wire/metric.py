@@ -238,7 +238,7 @@ def baseline_warnings(rounds: Mapping[int, Mapping[str, object]]) -> list[str]:
         rounds: The metrics of recent rounds, by the version that each made, or by 0 if it made none.
     """
     latest = max(rounds, default=0)
-    # A published model has a version that no round made, so the count of five rounds restarts after it.
+    # No round makes the version that an operator publishes, so publishing restarts the count of five rounds.
     if not all(latest - age in rounds for age in range(_ROUNDS_BEFORE_BASELINE_WARNING)):
         return []
     return missed_baselines(rounds[latest])

@@ -39,11 +39,11 @@ class Privacy:
         clip: the L2 bound on the integers that one device sends, in quantization steps. `privacy.clipping` derives the
             bound on a delta before rounding.
         noise_multiplier: the standard deviation of the noise in the sum, divided by ``clip``.
-        max_participations: rounds that one device may take part in, ever, under this guarantee.
+        max_participations: the total number of rounds that one device may take part in under this guarantee.
         min_separation: the minimum number of rounds from one participation to the next; 1 allows every round.
         sums: for `GATEWAYS`, the maximum number of noisy sums in one round. It sizes the lanes and does not affect the
             guarantee.
-        honest: for `DEVICES`, devices whose noise is certain to be in the sum; the noise of each is
+        honest: for `DEVICES`, the number of devices whose noise is certain to be in the sum. The noise of each is
             ``noise_multiplier * clip / sqrt(honest)``.
         epsilon, delta: the guarantee over ``max_participations`` rounds, according to the coordinator's accountant.
     """

@@ -2,9 +2,9 @@
 
 A receipt confirms that a message is durable. These results report whether a model version includes it. Almost all
 accepted updates count, so only the exceptions are listed. Each tier publishes its own results: the coordinator to its
-gateways, and each gateway to its devices and child gateways. A gateway lists at most `MAX_LISTED_UPDATES` of its
-devices' updates per round. Beyond that, each device asks about its own update, so its traffic does not grow with its
-site.
+gateways, and each gateway to its devices and child gateways. A gateway lists at most `MAX_LISTED_LEFT_OUT_UPDATES` of
+its devices' updates per round. Beyond that, each device asks about its own update, so its traffic does not grow with
+its site.
 
 >>> result = RoundResult(round=7, plan=bytes(8), version=8, left_out={"outlier": short_id(b"d" * 16)})
 >>> result.reason_against(b"d" * 16), result.reason_against(b"e" * 16)
@@ -22,8 +22,8 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.fields import Count, Label, Positive
 
 KEPT_ROUNDS: Final = 8
-"""Rounds whose results are published. A device that was away for longer does not learn what became of its update."""
-MAX_LISTED_UPDATES: Final = 8
+"""The number of rounds whose results are published. A device that is away longer never learns its update's result."""
+MAX_LISTED_LEFT_OUT_UPDATES: Final = 8
 _SHORT_ID_BYTES: Final = 8
 _REQUEST_MAGIC: Final = b"FFA1"
 
@@ -93,7 +93,7 @@ class Results:
         rounds: oldest first.
         closed: the first 8 bytes of the hash of the last plan for which this gateway takes no more proposals or
             updates. It is set if the gateway has child gateways, or if the round is full. Empty at the coordinator.
-        about: in the answer to a `result_request`, the update that the request asked about.
+        about: in the answer to a `result_request`, the first 8 bytes of the id of the update in question.
     """
 
     rounds: Annotated[tuple[RoundResult, ...], Length(0, KEPT_ROUNDS)] = ()

@@ -23,7 +23,7 @@ from fleetfed.shared.wire.messages import Eligibility, Plan, Release
 _DRAW_RANGE = 2**64
 _FRACTIONS_STRUCT = struct.Struct("<4sdd")
 _MAGIC = b"FFN1"
-_COHORT_FILL_FRACTION = 0.9
+_SELECTED_FRACTION_OF_CAPACITY = 0.9
 """A round with too many devices selects this fraction of its capacity. The rest is for devices that connect while it is
 open."""
 SPARE_DEVICES = 1
@@ -55,7 +55,7 @@ def fraction_within_capacity(plan: Plan, plan_hash: Digest, *, devices: Iterable
         plan: The plan, as narrowed upstream.
         plan_hash: The header hash of the plan.
         devices: The ids of the devices that could send an update to this gateway and are not quarantined.
-        others: The number of such devices below child gateways, whose ids are not known.
+        others: The number of such devices at child gateways, whose ids are not known.
     """
     capacity = plan.quorum.cohort_cap
     fraction = plan.eligibility.fraction
@@ -73,7 +73,7 @@ def fraction_within_capacity(plan: Plan, plan_hash: Digest, *, devices: Iterable
         return min(fraction, mean / count)
     if draws[capacity] >= fraction * _DRAW_RANGE:
         return fraction
-    selected = min(capacity, max(math.ceil(_COHORT_FILL_FRACTION * capacity), needed))
+    selected = min(capacity, max(math.ceil(_SELECTED_FRACTION_OF_CAPACITY * capacity), needed))
     return (draws[selected - 1] + draws[selected]) / 2 / _DRAW_RANGE
 
 

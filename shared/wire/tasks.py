@@ -48,7 +48,7 @@ Parts = Mapping[str, bytes | None]
 
 @dataclass(frozen=True, slots=True)
 class _Bundle:
-    parts: Annotated[dict[str, bytes | None], Length(0, limits.MAX_TASKS + 1)]
+    parts: Annotated[dict[str, bytes | None], Length(0, limits.MAX_NAMED_TASKS_PER_FLEET + 1)]
 
 
 def is_name(text: str) -> bool:
@@ -69,8 +69,10 @@ def check_names(names: Collection[str]) -> None:
             raise ConfigError(
                 f"the task name {name!r} is invalid. Use a letter from a-z, then up to 23 of a-z, 0-9, '_' and '-'"
             )
-    if len(names) > limits.MAX_TASKS:
-        raise ConfigError(f"there are {len(names)} named tasks, but the limit is {limits.MAX_TASKS}. Remove one first")
+    if len(names) > limits.MAX_NAMED_TASKS_PER_FLEET:
+        raise ConfigError(
+            f"there are {len(names)} named tasks, but the limit is {limits.MAX_NAMED_TASKS_PER_FLEET}. Remove one first"
+        )
 
 
 def is_fleet_wide(topic: str) -> bool:

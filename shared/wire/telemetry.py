@@ -28,10 +28,10 @@ class Telemetry:
         trained: milliseconds of training; 0 with a privacy ledger.
         model_version: the version that the device has; 0 for none.
         released_version: the version that its applications use; 0 for none, and with a privacy ledger.
-        rounds: finished rounds by outcome.
-        reasons: why rounds were declined or rejected.
-        rejected: messages that the device itself rejected, by reason.
-        participations, most: the count in its privacy ledger, and the ledger's limit; 0 before the first DP round.
+        rounds: the number of finished rounds, by outcome.
+        reasons: the number of declined or rejected rounds, by reason.
+        rejected: the number of messages that the device itself rejected, by reason.
+        participations, most: the number of rounds in its privacy ledger, and their limit; 0 before the first DP round.
     """
 
     started: Millis = 0

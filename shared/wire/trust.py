@@ -15,11 +15,11 @@ from fleetfed.shared.wire.limits import KIB
 
 MAX_BUNDLE_BYTES: Final = 120 * KIB
 """A larger bundle is rejected before it is parsed."""
-MAX_ROOT_BYTES: Final = 32 * KIB
-MAX_ROOTS: Final = 1024
-MAX_PART_BYTES: Final = 64 * KIB
+MAX_ROOT_METADATA_BYTES: Final = 32 * KIB
+MAX_ROOT_METADATA_VERSIONS: Final = 1024
+MAX_NON_ROOT_METADATA_BYTES: Final = 64 * KIB
 
-Part = Annotated[bytes, Length(0, MAX_PART_BYTES)]
+Part = Annotated[bytes, Length(0, MAX_NON_ROOT_METADATA_BYTES)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,8 +34,10 @@ class TrustBundle:
         format: the format number of the software that built the bundle.
     """
 
-    roots: Annotated[tuple[Annotated[bytes, Length(1, MAX_ROOT_BYTES)], ...], Length(1, MAX_ROOTS)]
-    targets: Annotated[bytes, Length(1, MAX_PART_BYTES)]
+    roots: Annotated[
+        tuple[Annotated[bytes, Length(1, MAX_ROOT_METADATA_BYTES)], ...], Length(1, MAX_ROOT_METADATA_VERSIONS)
+    ]
+    targets: Annotated[bytes, Length(1, MAX_NON_ROOT_METADATA_BYTES)]
     snapshot: Part = b""
     timestamp: Part = b""
     files: Annotated[dict[Annotated[str, Length(1, 64)], Part], Length(0, 16)] = field(default_factory=dict)

@@ -1,7 +1,7 @@
 """The signed extension of an update's header: the model it was computed from and its quantization scale.
 
-It is in the header, not in the body, because a gateway checks all of it against the plan before it reserves a byte for
-the body, and because the coordinator verifies headers whose bodies it never sees.
+The extension is in the header for two reasons. A gateway checks it against the plan before reserving memory for the
+body. And the coordinator verifies headers whose bodies it never sees.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader
-from fleetfed.shared.wire.limits import MAX_USAGE_COUNTER
+from fleetfed.shared.wire.limits import MAX_ROUND_USAGE_BYTES_OR_MS
 from fleetfed.shared.wire.messages import Plan
 
 _EXTENSION_STRUCT: Final = struct.Struct("<BBBII32s32s")
@@ -23,13 +23,13 @@ _USAGE_STRUCT: Final = struct.Struct("<IIII")
 PLAIN_MODE_CODE: Final = 0
 SECURE_MODE_CODE: Final = 1
 
-BOX_BYTES: Final = 113
+SEALED_KEY_BYTES: Final = 113
 """One sealed key: the tag, the key, the binding, and 48 bytes that libsodium adds."""
-_MAX_BOXES: Final = 2
+_MAX_SEALED_KEYS: Final = 2
 
 
 class Usage(NamedTuple):
-    """What a device has used since its last accepted update, as it reports it.
+    """The resources that a device reports having used since its last accepted update.
 
     Attributes:
         sent, received: bytes on its connection, excluding the previous update and this one.
@@ -50,12 +50,12 @@ class UpdateExtension:
     Attributes:
         mode: code of the plan's mode: `PLAIN_MODE_CODE` or `SECURE_MODE_CODE`.
         bits, lane_bits: as in the plan.
-        dimension: values in the vector; the plan's, or fewer where it takes a subset.
-        meta_words: whole words after the lanes, as `aggregate.meta` lays them out.
+        dimension: the number of values in the vector. It can be less than the plan's ``dimension``.
+        meta_words: the number of uint64 words after the packed values, as `aggregate.meta` lays them out.
         plan: header hash of the plan.
         model_sha256: the model file that training began with.
-        boxes: sealed keys, each `BOX_BYTES` long. Plain mode has none. Secure mode has the body's key for the gateway
-            and the seed for the coordinator.
+        boxes: sealed keys, each `SEALED_KEY_BYTES` long. Plain mode has none. Secure mode has the body's key for the
+            gateway and the seed for the coordinator.
         usage: input for the cost report; None if the device withholds it.
     """
 
@@ -74,7 +74,7 @@ class UpdateExtension:
         usage = (
             b""
             if self.usage is None
-            else _USAGE_STRUCT.pack(*(min(counter, MAX_USAGE_COUNTER) for counter in self.usage))
+            else _USAGE_STRUCT.pack(*(min(counter, MAX_ROUND_USAGE_BYTES_OR_MS) for counter in self.usage))
         )
         return self.fixed() + b"".join(self.boxes) + usage
 
@@ -100,11 +100,11 @@ class UpdateExtension:
         if header.fields.kind is not MessageKind.UPDATE or len(header.extension) < EXTENSION_BYTES:
             raise RemoteProtocolError(RejectReason.MALFORMED, "the header's update extension is missing or incomplete")
         mode, bits, lane_bits, dimension, meta_words, plan, model = _EXTENSION_STRUCT.unpack_from(header.extension)
-        count, usage_bytes = divmod(len(header.extension) - EXTENSION_BYTES, BOX_BYTES)
-        if usage_bytes not in (0, _USAGE_STRUCT.size) or count > _MAX_BOXES:
+        count, usage_bytes = divmod(len(header.extension) - EXTENSION_BYTES, SEALED_KEY_BYTES)
+        if usage_bytes not in (0, _USAGE_STRUCT.size) or count > _MAX_SEALED_KEYS:
             detail = f"the update extension has an invalid length ({len(header.extension)} bytes)"
             raise RemoteProtocolError(RejectReason.MALFORMED, detail)
-        starts = range(EXTENSION_BYTES, len(header.extension) - usage_bytes, BOX_BYTES)
+        starts = range(EXTENSION_BYTES, len(header.extension) - usage_bytes, SEALED_KEY_BYTES)
         return cls(
             mode=mode,
             bits=bits,
@@ -113,7 +113,7 @@ class UpdateExtension:
             meta_words=meta_words,
             plan=Digest(plan),
             model_sha256=model,
-            boxes=tuple(header.extension[start : start + BOX_BYTES] for start in starts),
+            boxes=tuple(header.extension[start : start + SEALED_KEY_BYTES] for start in starts),
             usage=Usage(*_USAGE_STRUCT.unpack(header.extension[-usage_bytes:])) if usage_bytes else None,
         )
 

@@ -11,7 +11,7 @@ from fleetfed.broker.acl import Access, parse_acl
 from fleetfed.broker.config import BrokerConfig
 from fleetfed.broker.inventory import BrokerMember, Inventory
 from fleetfed.broker.permissions import permissions
-from fleetfed.broker.render import MAX_EXACT_DEVICES, acl_warnings, pattern_sites, render_acl
+from fleetfed.broker.render import MAX_SITE_DEVICES_WITH_USER_BLOCKS, acl_warnings, pattern_sites, render_acl
 from fleetfed.shared.mqtt.slots import slot_names
 from fleetfed.shared.wire.topics import VERB_RULES, MemberKind
 from tests.broker.certificates import Authority
@@ -25,7 +25,7 @@ def devices(site: str, count: int) -> dict[str, BrokerMember]:
     return {f"d-{site}-{number}": BrokerMember(MemberKind.DEVICE, site) for number in range(count)}
 
 
-LARGE = devices("north", MAX_EXACT_DEVICES + 1)
+LARGE = devices("north", MAX_SITE_DEVICES_WITH_USER_BLOCKS + 1)
 WHOLE_FLEET = Inventory(
     fleet="demo",
     sites={"_": "c-main", "north": "g-north", "south": "g-south"},
@@ -146,7 +146,7 @@ def test_pattern_acl_grants_unknown_certificates_device_access_and_warns() -> No
 
 
 def test_a_site_keeps_exact_blocks_where_patterns_would_not_help() -> None:
-    small = replace(ONE_SITE, members=devices("north", MAX_EXACT_DEVICES))
+    small = replace(ONE_SITE, members=devices("north", MAX_SITE_DEVICES_WITH_USER_BLOCKS))
     one_of_many = replace(ONE_SITE, denied=tuple(devices("south", 3000)))
     for inventory in (small, one_of_many):
         assert render_acl(inventory) == render_acl(inventory, exact=True)

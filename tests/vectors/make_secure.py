@@ -20,7 +20,7 @@ from fleetfed.shared.secure import masking
 from fleetfed.shared.secure.box import Recipient, SealSecret
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.envelope import HeaderFields, MessageKind
-from fleetfed.shared.wire.update import BOX_BYTES, EXTENSION_BYTES, SECURE_MODE_CODE, UpdateExtension
+from fleetfed.shared.wire.update import EXTENSION_BYTES, SEALED_KEY_BYTES, SECURE_MODE_CODE, UpdateExtension
 
 HERE = Path(__file__).parent
 
@@ -84,7 +84,7 @@ def update(device: int, lane_bits: int) -> bytes:
         MessageKind.UPDATE,
         fill,
         body_size=masking.body_size(layout.n_words),
-        extension_size=EXTENSION_BYTES + BOX_BYTES * len(Recipient),
+        extension_size=EXTENSION_BYTES + SEALED_KEY_BYTES * len(Recipient),
         now=make_wire.NOW,
         round=4,
         lifetime=60_000,

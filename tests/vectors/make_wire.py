@@ -16,7 +16,7 @@ from fleetfed.shared.wire import messages as m
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import Digest, MessageKind
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
-from fleetfed.shared.wire.update import BOX_BYTES, SECURE_MODE_CODE, UpdateExtension, Usage
+from fleetfed.shared.wire.update import SEALED_KEY_BYTES, SECURE_MODE_CODE, UpdateExtension, Usage
 
 NOW = 1_790_000_000_000
 AUTHORITY = SigningKey.from_seed(bytes(range(32)))
@@ -214,7 +214,7 @@ def make() -> dict[str, Any]:
                 meta_words=9,
                 plan=PLAN,
                 model_sha256=b"s" * 32,
-                boxes=tuple(bytes([reader]) * BOX_BYTES for reader in b"GC") if masked else (),
+                boxes=tuple(bytes([reader]) * SEALED_KEY_BYTES for reader in b"GC") if masked else (),
             ).encode()
         elif kind is MessageKind.MICRO_RELEASE:
             extension = micro.encode_extension(version=7, decided=NOW)

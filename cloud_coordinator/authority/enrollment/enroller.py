@@ -44,7 +44,13 @@ from fleetfed.shared.trust.identity import TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.invitation import pin
 from fleetfed.shared.trust.keys import unreadable_file_error
 from fleetfed.shared.wire.admission import AdmittedDevice, Grant
-from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS, IMAGE_PREFIX, EnrollAnswer, EnrollRequest, Purpose
+from fleetfed.shared.wire.enrollment import (
+    IMAGE_PREFIX,
+    PARTICIPATIONS_MARKING_BUDGET_SPENT,
+    EnrollAnswer,
+    EnrollRequest,
+    Purpose,
+)
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _ANSWER_RETENTION_MS: Final = 30 * DAY_MS
@@ -230,7 +236,11 @@ class Enroller:
                     f"`fleetfed revoke {predecessor.id}`",
                 )
         # A device that lost its keys may have lost its ledger too, so its spent budget is unknown.
-        spent = token.spent_rounds if token.spent_rounds is not None else (EXHAUSTED_PARTICIPATIONS if earlier else 0)
+        spent = (
+            token.spent_rounds
+            if token.spent_rounds is not None
+            else (PARTICIPATIONS_MARKING_BUDGET_SPENT if earlier else 0)
+        )
         device = Device(
             **asdict(admitted),
             tls_key=tls_key,

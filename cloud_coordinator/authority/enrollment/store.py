@@ -315,7 +315,7 @@ class EnrollmentStore:
         return self._select(IssuedCertificate, "WHERE device = ? ORDER BY number", device)
 
     def forget_certificates(self) -> None:
-        """Delete a certificate once two newer ones were issued after it expired.
+        """Delete a certificate once two newer ones have been issued since its expiry.
 
         Two are required so that one renewal under a wrong clock cannot delete a valid certificate. A certificate that
         is deleted can no longer be revoked.

@@ -28,9 +28,9 @@ from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, TrustBundle
 _P = TypeVar("_P", Metadata[Snapshot], Metadata[Timestamp])
 
 TIMESTAMP_LIFETIME_MS: Final = DAY_MS
-SNAPSHOT_LIFETIME_MS: Final = 7 * DAY_MS
+TUF_SNAPSHOT_LIFETIME_MS: Final = 7 * DAY_MS
 _MAX_CLOCK_SKEW_MS: Final = 60_000
-_RETRY_DELAY_MS: Final = 600_000
+_METADATA_RENEWAL_RETRY_DELAY_MS: Final = 600_000
 
 
 class OnlineTrust:
@@ -112,7 +112,7 @@ class OnlineTrust:
             RemoteProtocolError: the owners' part has expired, or this version does not understand the bundle.
             ConfigError: the identity directory lacks keys that the root lists.
         """
-        self.due = now + _RETRY_DELAY_MS
+        self.due = now + _METADATA_RENEWAL_RETRY_DELAY_MS
         if self._unknown_field:
             # Do not sign: encoding the bundle again would drop the unknown field for the whole fleet.
             raise TooOldError(self._unknown_field)
@@ -125,9 +125,11 @@ class OnlineTrust:
         # Ignore metadata that a removed key signed. Its version number does not count either.
         timestamp_before = _signed_by(timestamp_key, self._timestamp())
         snapshot_before = _signed_by(snapshot_key, self._snapshot())
-        if fresh or snapshot_before is None or _needs_renewal(snapshot_before, SNAPSHOT_LIFETIME_MS, now):
+        if fresh or snapshot_before is None or _needs_renewal(snapshot_before, TUF_SNAPSHOT_LIFETIME_MS, now):
             listed = {tuf.TARGETS_METADATA_FILE: parts.targets}
-            new_snapshot = authoring.snapshot(_next_version(snapshot_before, now), now + SNAPSHOT_LIFETIME_MS, listed)
+            new_snapshot = authoring.snapshot(
+                _next_version(snapshot_before, now), now + TUF_SNAPSHOT_LIFETIME_MS, listed
+            )
             tuf.sign(new_snapshot, snapshot_key)
             snapshot = new_snapshot.to_bytes()
         elif (

@@ -19,7 +19,7 @@ from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.tuf import Metadata, Root, Targets
 from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES
 
-_MAX_EXPORT_BYTES: Final = 4 * MAX_BUNDLE_BYTES
+_MAX_SIGNING_EXPORT_FILE_BYTES: Final = 4 * MAX_BUNDLE_BYTES
 
 
 class _Request(TypedDict):
@@ -131,9 +131,9 @@ def policy_in(path: Path) -> str:
 
 def _read(path: Path) -> _Request:
     try:
-        if path.stat().st_size > _MAX_EXPORT_BYTES:
+        if path.stat().st_size > _MAX_SIGNING_EXPORT_FILE_BYTES:
             raise ConfigError(
-                f"{path} is larger than {_MAX_EXPORT_BYTES} bytes, "
+                f"{path} is larger than {_MAX_SIGNING_EXPORT_FILE_BYTES} bytes, "
                 "so it was not written by `fleetfed keys sign --export`"
             )
         request: _Request = json.loads(path.read_text("utf-8-sig"))

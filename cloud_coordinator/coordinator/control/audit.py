@@ -19,6 +19,6 @@ def audit_part(log: AuditLog, command: ListAudit) -> AuditPart:
     try:
         with files[command.file].open("rb") as file:
             file.seek(command.offset)
-            return AuditPart(data=file.read(limits.COMMAND_PART_BYTES))
+            return AuditPart(data=file.read(limits.FILE_BYTES_PER_COMMAND))
     except OSError as error:
         raise CommandError("storage", f"cannot read {command.file}: {error.strerror}") from error

@@ -22,8 +22,8 @@ from fleetfed.shared.wire.messages import READING_DATA, MemberState, MemberStatu
 
 _MAX_PAGE_BYTES: Final = 100_000
 """The maximum size of a page before compression. Such a page fits into one packet, even with long labels."""
-_CLOCK_OFFSET_WARNING_MS: Final = 60_000
-_SHARED_IDENTITY_WARNING_MS: Final = 3_600_000
+_MIN_CLOCK_OFFSET_TO_WARN_MS: Final = 60_000
+_SHARED_IDENTITY_WARNING_LIFETIME_MS: Final = 3_600_000
 """How long to warn after two processes used one identity. They disconnect each other at least every 15 minutes."""
 _PROBLEM_STATES: Final = frozenset({MemberState.LOST, MemberState.DISCONNECTED, MemberState.NOT_READY})
 _PROBLEM_OUTCOMES: Final = frozenset(
@@ -108,13 +108,13 @@ def member_notes(*, contested: Milliseconds, clock_offset: Milliseconds, now: Mi
     remarks = []
     if _is_contested(contested, now):
         remarks.append("two processes use this identity")
-    if abs(clock_offset) >= _CLOCK_OFFSET_WARNING_MS:
+    if abs(clock_offset) >= _MIN_CLOCK_OFFSET_TO_WARN_MS:
         remarks.append(f"clock {format_duration(clock_offset)} {'ahead' if clock_offset > 0 else 'behind'}")
     return remarks
 
 
 def _is_contested(contested: Milliseconds, now: Milliseconds) -> bool:
-    return contested > 0 and contested > now - _SHARED_IDENTITY_WARNING_MS
+    return contested > 0 and contested > now - _SHARED_IDENTITY_WARNING_LIFETIME_MS
 
 
 def _is_healthy(device: DeviceSummary, now: Milliseconds) -> bool:
@@ -126,7 +126,7 @@ def _is_healthy(device: DeviceSummary, now: Milliseconds) -> bool:
         or device.failure
         or device.too_old
         or _is_contested(device.contested, now)
-        or abs(device.clock_offset) >= _CLOCK_OFFSET_WARNING_MS
+        or abs(device.clock_offset) >= _MIN_CLOCK_OFFSET_TO_WARN_MS
     )
 
 

@@ -170,11 +170,11 @@ class ModelCommands:
 
         def read() -> FilePart:
             if not command.offset or not self.blobs.path(blob).exists():
-                # This verifies the object, and fetches it if only the object store has it.
+                # This verifies the object, and fetches it if the only copy is in the object store.
                 self.blobs.get(blob)
             with self.blobs.path(blob).open("rb") as file:
                 file.seek(command.offset)
-                return FilePart(data=file.read(limits.COMMAND_PART_BYTES), size=file.seek(0, os.SEEK_END))
+                return FilePart(data=file.read(limits.FILE_BYTES_PER_COMMAND), size=file.seek(0, os.SEEK_END))
 
         return await in_thread(read)
 

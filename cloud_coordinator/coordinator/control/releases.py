@@ -16,7 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistr
 from fleetfed.cloud_coordinator.coordinator.release.rollout import rollout_of, verdict_of
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord
-from fleetfed.cloud_coordinator.coordinator.training.metrics import MAX_SCORE_NOISE
+from fleetfed.cloud_coordinator.coordinator.training.metrics import MAX_USABLE_METRIC_NOISE
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.cloud_coordinator.coordinator.training.votes import CANNOT_END_RUN_MESSAGE
 from fleetfed.shared.control import commands
@@ -60,7 +60,7 @@ class ReleaseCommands:
         last = next((record for record in reversed(self.history) if record.version), None)
         score = None if last is None else Score.of(last.report)
         is_unconfirmed = score is not None and not score.confirmed
-        if last is not None and is_unconfirmed and last.report.get(NOISE_KEY, 0) > MAX_SCORE_NOISE:
+        if last is not None and is_unconfirmed and last.report.get(NOISE_KEY, 0) > MAX_USABLE_METRIC_NOISE:
             warnings.append(
                 "held-out scores have too much DP noise to decide the target or early stopping. Use more "
                 "devices in each round or a larger epsilon, or configure a [validation] set"

@@ -42,9 +42,9 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Plan
 
-_MAX_IDS_PER_RESPONSE: Final = 1000
+_MAX_DEVICE_IDS_PER_RESPONSE: Final = 1000
 """This many ids of maximum length fit into one response."""
-_MAX_WORDS_PER_RESPONSE: Final = 10_000
+_MAX_UINT64_VALUES_PER_RESPONSE: Final = 10_000
 _STATES_BETWEEN_ROUNDS: Final = frozenset({State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED})
 
 
@@ -155,7 +155,9 @@ class RoundCommands:
         if stored is None or stored.round != command.round:
             raise CommandError("no_such_round", f"round {command.round} is not the latest statistics round. Ask again.")
         words = np.frombuffer(stored.words, dtype="<u8")
-        return StatisticsPage(words=tuple(words[command.skip :][:_MAX_WORDS_PER_RESPONSE].tolist()), total=len(words))
+        return StatisticsPage(
+            words=tuple(words[command.skip :][:_MAX_UINT64_VALUES_PER_RESPONSE].tolist()), total=len(words)
+        )
 
     async def _request(self, event: events.MeasurementRequested) -> Callable[[], EvaluationStarted]:
         machine = self.machine
@@ -215,7 +217,7 @@ class RoundCommands:
             )
         devices = sorted(member.device for exchange in self.store.exchanges(number) for member in exchange.contributors)
         return ContributorPage(
-            devices=tuple(devices[command.skip : command.skip + _MAX_IDS_PER_RESPONSE]), total=len(devices)
+            devices=tuple(devices[command.skip : command.skip + _MAX_DEVICE_IDS_PER_RESPONSE]), total=len(devices)
         )
 
     def _settings(self, overrides: Table) -> RoundConfig:

@@ -20,7 +20,7 @@ _COUNT_RATIO_METRICS: Final = frozenset(
     name for metric in PER_CLASS_METRICS for name in (metric.value, metric.of_holdout)
 )
 """Scores that are ratios of per-class counts. An unrounded ratio would reveal both counts."""
-_RATIO_DECIMAL_PLACES: Final = 2
+_PUBLISHED_METRIC_DECIMAL_PLACES: Final = 2
 
 
 def without_counts(reply: _T) -> _T:
@@ -82,10 +82,12 @@ def _rounded_baseline(metrics: Table) -> Table:
         return {}
     to_integer = math.ceil if Score(Metric.ACCURACY, accuracy, baseline=baseline).misses_baseline else math.floor
     return {
-        Metric.ACCURACY.of_holdout_baseline: to_integer(baseline * 10**_RATIO_DECIMAL_PLACES)
-        / 10**_RATIO_DECIMAL_PLACES
+        Metric.ACCURACY.of_holdout_baseline: to_integer(baseline * 10**_PUBLISHED_METRIC_DECIMAL_PLACES)
+        / 10**_PUBLISHED_METRIC_DECIMAL_PLACES
     }
 
 
 def _redact_score(name: str, value: Any) -> Any:
-    return round(value, _RATIO_DECIMAL_PLACES) if name in _COUNT_RATIO_METRICS and value is not None else value
+    return (
+        round(value, _PUBLISHED_METRIC_DECIMAL_PLACES) if name in _COUNT_RATIO_METRICS and value is not None else value
+    )

@@ -77,7 +77,7 @@ _MAX_TIMEOUT_BACKOFF_MS: Final = 3_600_000
 _MAX_CLOCK_SETBACK_MS: Final = 60_000
 """An open round is aborted if the clock is set back to more than this before its start."""
 
-_GATEWAY_SETTLE_MS: Final = 250
+_WAIT_FOR_MORE_GATEWAYS_MS: Final = 250
 """How long to delay the next round after a gateway first connects. Gateways connect one by one after a start, so an
 immediate round could be over before the second gateway connects."""
 
@@ -170,7 +170,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _opens_at(self) -> Milliseconds:
         """The earliest time of the next round; a measurement does not wait for the interval."""
         return (
-            min(self._next_round_not_before, self._waiting_since + _GATEWAY_SETTLE_MS)
+            min(self._next_round_not_before, self._waiting_since + _WAIT_FOR_MORE_GATEWAYS_MS)
             if self.run.measurement
             else self._next_round_not_before
         )
@@ -238,7 +238,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         """Return whether a round is open, or is due and waits for the fleet."""
         if self.round is not None:
             return Workload.BUSY
-        due = self.state is State.WAITING and self._opens_at <= now + _GATEWAY_SETTLE_MS
+        due = self.state is State.WAITING and self._opens_at <= now + _WAIT_FOR_MORE_GATEWAYS_MS
         return Workload.EXPECTED if due else Workload.NONE
 
     def waits_until(self) -> dict[str, int]:
@@ -381,7 +381,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _retry_soon(self, now: Milliseconds) -> None:
         """Open the next round without delay: the operator may have fixed the cause of the last failures."""
         self._failures = self._timed_out_round_count = 0
-        self._next_round_not_before = min(self._next_round_not_before, now + _GATEWAY_SETTLE_MS)
+        self._next_round_not_before = min(self._next_round_not_before, now + _WAIT_FOR_MORE_GATEWAYS_MS)
         self._waiting_since = now
 
     def _schedule_next(self, now: Milliseconds, seconds: float) -> list[Instruction]:
@@ -418,7 +418,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._adjust_for_clock_change(now)
         if not event.gateways <= self._seen_gateways:
             self._seen_gateways |= event.gateways
-            self._next_round_not_before = max(self._next_round_not_before, now + _GATEWAY_SETTLE_MS)
+            self._next_round_not_before = max(self._next_round_not_before, now + _WAIT_FOR_MORE_GATEWAYS_MS)
             self._waiting_since = now
         if self.state is State.COLLECTING and self.round is not None:
             self.round.awaited -= event.stopped - self.round.exchanges.keys()

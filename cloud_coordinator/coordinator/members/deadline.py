@@ -15,7 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import MAX_SETTING_S
 from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
-from fleetfed.shared.wire.messages import STRAGGLER_WAIT_FACTOR, MemberState
+from fleetfed.shared.wire.messages import STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO, MemberState
 
 _MAX_DEADLINE_WARNINGS: Final = 5
 
@@ -61,8 +61,8 @@ def deadline_advice(
         if not failing and sum(times.working for times in group) >= needed:
             continue
         seconds = _seconds_to_collect(needed, group, now)
-        if config.deadline < seconds <= MAX_SETTING_SECONDS / STRAGGLER_WAIT_FACTOR:
-            suggested_deadline = 60 * math.ceil(STRAGGLER_WAIT_FACTOR * seconds / 60)
+        if config.deadline < seconds <= MAX_SETTING_SECONDS / STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO:
+            suggested_deadline = 60 * math.ceil(STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO * seconds / 60)
             warnings.append(
                 f"{name} needs about {suggested_deadline} s to collect {needed} updates, but the deadline is "
                 f"{config.deadline:g} s. Unless devices have failed, "

@@ -30,7 +30,7 @@ MAX_TRACKED_GATEWAYS: Final = 10_000
 MAX_TRACKED_DEVICES: Final = 200_000
 """Each device that is tracked by name takes about 700 bytes."""
 
-_MIN_CLOCKS_TO_OUTVOTE: Final = 3
+_MIN_MEMBERS_TO_OUTVOTE_OWN_CLOCK: Final = 3
 """With fewer members, there is no warning that the coordinator's clock is wrong."""
 _CLOCK_TOLERANCE_MS: Final = 60_000
 """Clocks that differ by at most this much are considered to agree."""
@@ -170,10 +170,10 @@ class KnownFleet:
             sleeping=frozenset(gateways[MemberState.SLEEPING]),
             stopped=frozenset(gateways[MemberState.NOT_READY] | revoked),
             shut_down=frozenset(gateways[MemberState.DISCONNECTED] - revoked),
-            devices=min(devices, limits.MAX_TALLY),
-            resting=min(resting, limits.MAX_TALLY),
-            lost=min(lost, limits.MAX_TALLY),
-            known=min(known_devices, limits.MAX_TALLY),
+            devices=min(devices, limits.MAX_REPORTED_COUNT),
+            resting=min(resting, limits.MAX_REPORTED_COUNT),
+            lost=min(lost, limits.MAX_REPORTED_COUNT),
+            known=min(known_devices, limits.MAX_REPORTED_COUNT),
             tiers=min(1 + highest_level, _MAX_GATEWAY_TIERS),
         )
 
@@ -185,7 +185,7 @@ class KnownFleet:
                 offsets.add([presence.clock_offset])
         for index in self.indexes.values():
             offsets.add(index.clock_offsets)
-        if len(offsets) < _MIN_CLOCKS_TO_OUTVOTE:
+        if len(offsets) < _MIN_MEMBERS_TO_OUTVOTE_OWN_CLOCK:
             return ""
         # Check the usual case first, because one extreme offset slows the search for the median.
         if 2 * _count_near(offsets, 0) > len(offsets):
@@ -356,7 +356,7 @@ def is_available(device: DeviceSummary, deadline_ms: float, now: Milliseconds) -
 
 def _total(counts: Iterable[int]) -> int:
     """Return the sum of counts that gateways claim, clamped to the range of the wire format's field."""
-    return min(sum(counts), limits.MAX_TALLY)
+    return min(sum(counts), limits.MAX_REPORTED_COUNT)
 
 
 def _count_near(offsets: SortedLists, offset: Milliseconds) -> int:

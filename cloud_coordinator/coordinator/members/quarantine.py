@@ -38,7 +38,7 @@ class QuarantinedDevice:
     Attributes:
         reason: The reason, as operators see it.
         since: When the quarantine began, in unix milliseconds.
-        round: The round after which it was quarantined.
+        round: The last round before the device was quarantined.
         by: The operator, or empty for an automatic quarantine.
     """
 

@@ -6,7 +6,7 @@ An invalid sum does not show who spoiled it, and a round reveals only one sum. S
 2. Once a sum is valid, half of those devices return on trial. They stay if the sums stay valid. Otherwise they are left
    out again and split in half, and each half gets its own trial.
 3. If the trial of a single unit (usually one device) fails, that unit is a suspect. It gets another trial after
-   `RETRY_AFTER_VALID_SUMS` valid sums.
+   `VALID_SUMS_BEFORE_SUSPECT_RETRIAL` valid sums.
 
 A suspect is not proven guilty: a gateway can frame a device by spoiling exactly the sums that include it.
 """
@@ -22,9 +22,9 @@ from typing import Final
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import digest
 
-RETRY_AFTER_VALID_SUMS: Final = 20
+VALID_SUMS_BEFORE_SUSPECT_RETRIAL: Final = 20
 """After this many further valid sums, suspects return on trial, or a search without suspects ends."""
-_MAX_TRIAL_SUMS: Final = 16
+_MAX_VALID_SUMS_PER_TRIAL: Final = 16
 _MAX_LEFT_OUT_DEVICES: Final = limits.MAX_QUARANTINED_DEVICES // 2
 """Devices that are left out go on the plan's quarantine list, whose length is limited."""
 
@@ -111,7 +111,7 @@ class Search:
         The next failure can then be blamed on the trial. Each suspect doubles the number of valid sums needed, because
         many suspects are a sign that the fault is elsewhere.
         """
-        return self.valid >= min(self.trial_length << len(self.suspects), _MAX_TRIAL_SUMS)
+        return self.valid >= min(self.trial_length << len(self.suspects), _MAX_VALID_SUMS_PER_TRIAL)
 
     def left_out(self, roster: Roster) -> list[str]:
         """Return the devices that the next round leaves out. A site that has shrunk keeps enough for its cohort."""
@@ -123,7 +123,7 @@ class Search:
         updated = replace(self, valid=self.valid + 1)
         if not self._is_trying:
             return updated
-        if self.passed + 1 < (self.trial_length if self.groups else RETRY_AFTER_VALID_SUMS):
+        if self.passed + 1 < (self.trial_length if self.groups else VALID_SUMS_BEFORE_SUSPECT_RETRIAL):
             return replace(updated, passed=self.passed + 1)
         return updated.readmit()
 
@@ -142,7 +142,7 @@ class Search:
             return replace(updated, groups=self.groups[1:])._narrow(blamed)
         if self.valid:
             # The fault is among devices that were in valid sums, so it does not show in every round.
-            updated = replace(updated, trial_length=min(2 * self.trial_length, _MAX_TRIAL_SUMS))
+            updated = replace(updated, trial_length=min(2 * self.trial_length, _MAX_VALID_SUMS_PER_TRIAL))
         return updated._leave_out_others(members, roster)
 
     def _narrow(self, units: Group) -> Search:

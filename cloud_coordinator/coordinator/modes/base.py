@@ -29,7 +29,7 @@ from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import Digest, SignedHeader
 from fleetfed.shared.wire.messages import Plan, Reveal
 
-_VERIFY_SECONDS_PER_BYTE: Final = 0.7e-6
+_PROPOSAL_VERIFY_SECONDS_PER_BYTE: Final = 0.7e-6
 """The estimated processor time to verify a proposal."""
 
 
@@ -91,7 +91,7 @@ class RoundUpdates(ABC):
         signed = header.encode() + body
         snapshot = verifier.snapshot()
         task = partial(verify_proposal, signed, message, current=self.header_rules(), verifier=snapshot, now=now)
-        proposal = await self.workers.run(task, seconds=header.fields.raw_size * _VERIFY_SECONDS_PER_BYTE)
+        proposal = await self.workers.run(task, seconds=header.fields.raw_size * _PROPOSAL_VERIFY_SECONDS_PER_BYTE)
         # Commands may have run in the meantime, so check the authorities and the revocations again.
         if snapshot.authorities != verifier.authorities:
             raise RemoteProtocolError(

@@ -21,7 +21,7 @@ from fleetfed.shared.wire.messages import MemberState, Mode, ShortSite
 
 _AVAILABLE_STATE: Final = "here"
 _QUARANTINED_STATE: Final = "quarantined"
-_MAX_NAMED_DEVICES_PER_SITE: Final = 5
+_MAX_QUARANTINED_NAMES_PER_SITE: Final = 5
 """A warning names at most this many quarantined devices per site, and only counts the rest."""
 _AVAILABILITY_CHECK_INTERVAL_MS: Final = 10_000
 """The interval between checks for devices that have stayed away too long to be available."""
@@ -130,5 +130,5 @@ def _check_site(
         owners=owners,
         owners_needed=config.aggregation.minimum_owners,
         reasons=dict(sorted(reasons.items())),
-        quarantined=tuple(sorted(devices.get(_QUARANTINED_STATE, ()))[:_MAX_NAMED_DEVICES_PER_SITE]),
+        quarantined=tuple(sorted(devices.get(_QUARANTINED_STATE, ()))[:_MAX_QUARANTINED_NAMES_PER_SITE]),
     )

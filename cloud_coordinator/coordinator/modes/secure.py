@@ -45,8 +45,8 @@ from fleetfed.shared.wire.messages import Plan, Proposal, Reveal
 _log = logging.getLogger(__name__)
 
 
-_MIN_THREADED_CHECK_BYTES: Final = 1 << 20
-_MASK_SECONDS_PER_WORD: Final = 5e-9
+_MIN_SUM_BYTES_TO_CHECK_IN_THREAD: Final = 1 << 20
+_MASKING_SECONDS_PER_UINT64: Final = 5e-9
 """The estimated processor time to generate and add a mask."""
 _MAX_REVEAL_OVERHEAD_BYTES: Final = 4096
 
@@ -129,7 +129,7 @@ class MaskedUpdates(RoundUpdates):
         part = await self._unmask(reveal.words, record)
         failed = (
             _invalid_sum_reason(part)
-            if len(reveal.words) < _MIN_THREADED_CHECK_BYTES
+            if len(reveal.words) < _MIN_SUM_BYTES_TO_CHECK_IN_THREAD
             else await asyncio.to_thread(_invalid_sum_reason, part)
         )
         # This raises if the round has ended in the meantime.
@@ -166,7 +166,7 @@ class MaskedUpdates(RoundUpdates):
         self._open_secret()
         keys = [self._keys[record.gateway][member.header] for member in record.members]
         masks = await self.workers.run(
-            partial(sum_masks, keys, n_words), seconds=len(keys) * n_words * _MASK_SECONDS_PER_WORD
+            partial(sum_masks, keys, n_words), seconds=len(keys) * n_words * _MASKING_SECONDS_PER_UINT64
         )
         unmasked = masked.words - masks
         self.ring.meta.clear_blinded_holdout(unmasked[self.ring.layout.value_words :])

@@ -1,7 +1,7 @@
 """Warn when a classifier's error rate on the devices' held-out examples has doubled.
 
-Wrong labels at one device look like a new class, which must be learned. So this observer only warns, and never pauses a
-run or blocks a release.
+Wrong labels at one device cannot be told apart from a real new class, which the model must be allowed to learn. So this
+observer only warns, and never pauses a run or blocks a release.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from fleetfed.shared.wire.metric import Metric
 _ERROR_RATES_DOCUMENT: Final = "error_rates"
 _REFERENCE_WINDOW_VERSIONS: Final = 20
 """The window is long, because a short one would let the reference follow a gradual rise and hide it."""
-_DOUBLED_VERSIONS_TO_WARN: Final = 4
+_DOUBLED_ERROR_VERSIONS_TO_WARN: Final = 4
 _MIN_ERROR_RATE_FLOOR: Final = 0.01
 
 
@@ -58,7 +58,10 @@ class ErrorRates:
 
 @dataclass(kw_only=True, eq=False)
 class ErrorRateObserver(Observer):
-    """Keeps warning until the next run starts, because the rate also falls again as a model learns wrong labels."""
+    """Warns about a doubled error rate until the next run starts.
+
+    A falling rate does not clear the warning, because the model may only have learned the wrong labels.
+    """
 
     context: Context
     machine: CoordinatorMachine
@@ -78,7 +81,7 @@ class ErrorRateObserver(Observer):
             return Findings()
         rates = self._rates
         run = self.machine.run.first_round
-        was_reported = rates.doubled >= _DOUBLED_VERSIONS_TO_WARN
+        was_reported = rates.doubled >= _DOUBLED_ERROR_VERSIONS_TO_WARN
         if was_reported and rates.run == run:
             return Findings()
         if was_reported or rates.since != result.plan.train.since:
@@ -90,7 +93,7 @@ class ErrorRateObserver(Observer):
     def warnings(self) -> Iterator[str]:
         """Name the possible causes of a doubled error rate."""
         rates = self._rates
-        if rates.doubled >= _DOUBLED_VERSIONS_TO_WARN and rates.run == self.machine.run.first_round:
+        if rates.doubled >= _DOUBLED_ERROR_VERSIONS_TO_WARN and rates.run == self.machine.run.first_round:
             yield (
                 f"the held-out error rate rose from {rates.reference:.1%} to {rates.latest:.1%} during this "
                 "run. Possible causes are wrong labels or a faulty sensor at a device, a hostile device, a high "

@@ -28,9 +28,9 @@ _log = logging.getLogger(__name__)
 
 _COMPARISON_REPORT_KEY: Final = "comparison"
 """The key of the devices' `PairedScores` in a round's report."""
-_MAX_FAILED_COMPARISONS: Final = 2
+_FAILED_ROUNDS_TO_SKIP_COMPARISON: Final = 2
 """After this many failed rounds with a comparison, the next round omits it. A single failure may be unrelated."""
-_REJECTIONS_TO_WARN: Final = 3
+_REJECTED_CANDIDATES_TO_WARN: Final = 3
 
 
 @dataclass(kw_only=True, eq=False)
@@ -133,7 +133,7 @@ class GateObserver(Observer):
         if log.held or not log.rejected:
             return
         latest = log.rejected[-1]
-        if not latest.is_unusable and len(log.rejected) < _REJECTIONS_TO_WARN:
+        if not latest.is_unusable and len(log.rejected) < _REJECTED_CANDIDATES_TO_WARN:
             return
         advice = "Check the round settings and the devices' data"
         if released := self.registry.released_version:
@@ -223,7 +223,11 @@ class GateObserver(Observer):
     def _scorable_release(self, candidate: VersionRecord, config: RoundConfig) -> Release | None:
         """Return the active release, if devices can be asked to compare this version with it."""
         log = self.registry.releases
-        if log.active is None or config.privacy is not None or log.failed_comparisons >= _MAX_FAILED_COMPARISONS:
+        if (
+            log.active is None
+            or config.privacy is not None
+            or log.failed_comparisons >= _FAILED_ROUNDS_TO_SKIP_COMPARISON
+        ):
             return None
         release = log.active.release
         is_same_model = release.card.digest == candidate.card_ref.digest

@@ -9,7 +9,7 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.training.metrics import site_label
-from fleetfed.shared.aggregate.robust import MIN_ROBUST_INPUTS, SUM_OUTLIER_FACTOR
+from fleetfed.shared.aggregate.robust import MIN_ROBUST_INPUTS, SUM_OUTLIER_NORM_TO_MEDIAN_RATIO
 from fleetfed.shared.wire.messages import Robust
 
 _log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ def _compare(result: ClosedRound) -> Iterator[tuple[str, str]]:
             f"but had {len(norms)}",
         )
     for exchange in result.exchanges:
-        if (relative_norm := norms.get(exchange.gateway, 0.0)) > SUM_OUTLIER_FACTOR:
+        if (relative_norm := norms.get(exchange.gateway, 0.0)) > SUM_OUTLIER_NORM_TO_MEDIAN_RATIO:
             site = site_label(sorted({member.site for member in exchange.members}))
             problem = (
                 f"the sum of site {site} (gateway {exchange.gateway}) stands out with {relative_norm:.3g} "

@@ -40,7 +40,7 @@ NEIGHBORING_RELATION: Final = (
     "zero-out (REPLACE_SPECIAL): one device's update is replaced by zero; participation is public"
 )
 _NOISE_MULTIPLIER_SIGNIFICANT_DIGITS: Final = 4
-_MAX_EXACT_SENSITIVITY_TO_NOISE_RATIO: Final = 100.0
+_MAX_SENSITIVITY_PER_NOISE_TO_SOLVE: Final = 100.0
 
 TRUSTED_PARTIES: Final = {
     Mechanism.COORDINATOR: "the coordinator; in plain mode, also the device's gateway and the brokers in between",
@@ -247,7 +247,7 @@ def _gaussian_epsilon(ratio: float, delta: float) -> float:
 
     Source: Balle and Wang 2018, theorem 8.
     """
-    if ratio > _MAX_EXACT_SENSITIVITY_TO_NOISE_RATIO:
+    if ratio > _MAX_SENSITIVITY_PER_NOISE_TO_SOLVE:
         # The library's root finding overflows here; such an epsilon is useless anyway, so an upper bound is enough.
         return ratio * ratio / 2 + ratio * math.sqrt(2 * math.log(1 / delta))
     if not ratio:

@@ -23,7 +23,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.training.noise import Cohort, EligibleFleet, NoiseTolerance
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.lanes import WORD_BITS
-from fleetfed.shared.aggregate.meta import DP_META_WORDS
+from fleetfed.shared.aggregate.meta import DP_META_UINT64_COUNT
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import CorruptStateError, FleetFedError, TooOldError, UnreadableStateError
 from fleetfed.shared.model.card import ModelCard
@@ -117,7 +117,7 @@ class PrivacyBudget:
             # The lanes still hold a full cohort, because an overflow would leak information about the noiseless sum.
             lane_bits = plan.train.quantization.lane_bits
             counts = 0 if plan.counts is None or rounds.aggregation.sizes_sketch else plan.counts.size
-            words = DP_META_WORDS + math.ceil(counts / (WORD_BITS // lane_bits))
+            words = DP_META_UINT64_COUNT + math.ceil(counts / (WORD_BITS // lane_bits))
             sketch = choose_slots(card, budget=budget, lane_bits=lane_bits, meta_words=words, live=False)
             plan = self._with_noise(plan.with_train(sketch=sketch), config, tolerance, cohort)
         assert plan.privacy is not None

@@ -11,7 +11,7 @@ from fleetfed.shared.wire.privacy import Privacy
 
 MAX_NOISE_TO_SIGNAL: Final = 0.4
 """Above this `noise_to_signal`, a model learns clearly less than without DP (``bench/security/fleet_size.py``)."""
-_MAX_SEARCHED_DEVICES: Final = 10**9
+_COHORT_SIZE_SEARCH_LIMIT: Final = 10**9
 
 
 def noise_to_signal(privacy: Privacy, cohort: Cohort, *, parameters: int, rounds: float) -> float:
@@ -27,7 +27,7 @@ def devices_needed(privacy: Privacy, *, sites: int, fraction: float, parameters:
         ratio = noise_to_signal(privacy, cohort, parameters=parameters, rounds=cohort.budget_rounds(privacy))
         return ratio <= MAX_NOISE_TO_SIGNAL
 
-    cohort_size = bisect.bisect_left(range(_MAX_SEARCHED_DEVICES), True, lo=1, key=learns)
+    cohort_size = bisect.bisect_left(range(_COHORT_SIZE_SEARCH_LIMIT), True, lo=1, key=learns)
     return round(cohort_size / fraction)
 
 

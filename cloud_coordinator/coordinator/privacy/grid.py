@@ -16,12 +16,12 @@ from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Segment
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 from fleetfed.shared.aggregate.lanes import MAX_QUANTIZATION_BITS, choose_lane_bits, levels
 from fleetfed.shared.privacy.clipping import rounded_norm
-from fleetfed.shared.privacy.counts import COUNTS_NORM_FRACTION
+from fleetfed.shared.privacy.counts import COUNTS_NORM_TO_CLIP_NORM_RATIO
 from fleetfed.shared.privacy.mechanism import ring_noise
 from fleetfed.shared.wire.messages import Quantization
 from fleetfed.shared.wire.privacy import Privacy
 
-_MAX_PEAK_TO_RMS_RATIO: Final = 60.0
+_MAX_UPDATE_PEAK_TO_RMS_RATIO: Final = 60.0
 """A coordinate is clipped separately if it exceeds this multiple of the RMS of a delta at the clip."""
 
 
@@ -76,7 +76,8 @@ def quantization_of(
     """
     clip_levels = norm_levels(config, dimension)
     needed_levels = min(
-        clip_levels, max(_MAX_PEAK_TO_RMS_RATIO * config.resolution, COUNTS_NORM_FRACTION * clip_levels * counts)
+        clip_levels,
+        max(_MAX_UPDATE_PEAK_TO_RMS_RATIO * config.resolution, COUNTS_NORM_TO_CLIP_NORM_RATIO * clip_levels * counts),
     )
     bits = next(
         (bits for bits in range(2, MAX_QUANTIZATION_BITS) if levels(bits) >= needed_levels), MAX_QUANTIZATION_BITS

@@ -8,7 +8,7 @@ A backup is a tar file. Its database is always SQLite, and can be restored into 
     audit.head  audit.jsonl  audit-TIME.*  trust.bin
 
 It holds no key, and nothing that the coordinator must destroy: no secret or partial sum of the open round.
-So the open round cannot continue from it.
+So the open round cannot continue from a backup.
 """
 
 from __future__ import annotations

@@ -70,7 +70,7 @@ class CatchUpStatus(TypedDict):
 class CatchUp:
     """The catch-up of one coordinator process. Create it before the coordinator starts.
 
-    No round opens until it has read the broker's messages.
+    No round opens until the catch-up has read the broker's messages.
 
     Attributes:
         has_read: Whether the broker's retained messages were read, so that they may be replaced.

@@ -32,11 +32,11 @@ _log = logging.getLogger(__name__)
 
 RELEASES_DOCUMENT: Final = "releases"
 _MAX_RELEASE_RECORDS: Final = 50
-_MAX_HELD_BACK_FRACTION: Final = 0.2
+_MAX_DEVICE_FRACTION_HOLDING_BACK: Final = 0.2
 """A release counts as worse if more than this fraction of its devices hold it back."""
 _MIN_DEVICES_HOLDING_BACK: Final = 3
 """A release counts as worse only if at least this many devices, or all of them, hold it back."""
-_MAX_REJECTED_CANDIDATES: Final = 10
+_MAX_KEPT_REJECTED_CANDIDATES: Final = 10
 
 
 class ReleaseStage(StrEnum):
@@ -96,7 +96,7 @@ class ReleaseLog:
     held: bool = False
     decided: Count = 0
     restarted: Count = 0
-    rejected: Annotated[tuple[Decision, ...], Length(0, _MAX_REJECTED_CANDIDATES)] = ()
+    rejected: Annotated[tuple[Decision, ...], Length(0, _MAX_KEPT_REJECTED_CANDIDATES)] = ()
     failed_comparisons: Count = 0
 
     def last(self, stage: ReleaseStage) -> ReleaseRecord | None:
@@ -149,7 +149,7 @@ class ReleaseLog:
     def reject(self, decision: Decision) -> ReleaseLog:
         """Record a candidate that has not passed the gate."""
         others = (earlier for earlier in self.rejected if earlier.version != decision.version)
-        return replace(self, rejected=(*others, decision)[-_MAX_REJECTED_CANDIDATES:])
+        return replace(self, rejected=(*others, decision)[-_MAX_KEPT_REJECTED_CANDIDATES:])
 
     def rejection_of(self, version: int) -> Decision | None:
         """Return the decision about a recently rejected candidate, or None."""
@@ -210,7 +210,7 @@ class ReleaseLog:
         )
 
     def roll_back(self, stage: ReleaseStage, reason: str, now: Milliseconds) -> ReleaseLog | None:
-        """End the latest release; the one before it is active again. Return None if there is none before it.
+        """End the latest release; the previous one becomes active again. Return None if there is no previous one.
 
         Args:
             stage: The stage that the ended release gets.
@@ -283,7 +283,10 @@ class Verdict:
     def is_worse(self) -> bool:
         """Whether so many devices hold the release back that it should be rolled back."""
         count = sum(self.held_back.values())
-        return count >= min(_MIN_DEVICES_HOLDING_BACK, self.devices) and count > _MAX_HELD_BACK_FRACTION * self.devices
+        return (
+            count >= min(_MIN_DEVICES_HOLDING_BACK, self.devices)
+            and count > _MAX_DEVICE_FRACTION_HOLDING_BACK * self.devices
+        )
 
     def __str__(self) -> str:
         reasons = ", ".join(f"{reason} ({count})" for reason, count in sorted(self.held_back.items()))

@@ -52,7 +52,7 @@ class RoundArchive:
         progress = self.fleet.progress
         reported = progress.expected if progress.round == number else 0
         # Device counts often miss the last moments of a round, so also count the answers in the proposals.
-        answered = min(sum(exchange.answered for exchange in exchanges), limits.MAX_TALLY)
+        answered = min(sum(exchange.answered for exchange in exchanges), limits.MAX_REPORTED_COUNT)
         report = record.report | {"expected": max(reported, answered)}
         if record.outcome == Outcome.ABORTED:
             row = history_row(replace(record, report=report))

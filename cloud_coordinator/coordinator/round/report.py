@@ -59,7 +59,7 @@ def make_report(
                 # the history with invented ones.
                 total[classify(reason)[0]] += count
         if total:
-            report[name] = {reason: min(count, limits.MAX_TALLY) for reason, count in sorted(total.items())}
+            report[name] = {reason: min(count, limits.MAX_REPORTED_COUNT) for reason, count in sorted(total.items())}
     report |= _counts(exchanges)
     report |= metrics
     if meta is not None and meta.clipped:

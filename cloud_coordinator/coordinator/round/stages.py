@@ -35,7 +35,7 @@ from fleetfed.shared.wire.quarantine import encode_quarantine
 
 _log = logging.getLogger(__name__)
 
-_PRUNE_INTERVAL_ROUNDS: Final = 10
+_MESSAGE_PRUNE_INTERVAL_ROUNDS: Final = 10
 """Old messages are deleted at this interval."""
 _MAX_ABORT_REASON_CHARACTERS: Final = 2000
 
@@ -99,7 +99,7 @@ class Rounds:
         assert self.active.updates is not None
         if self.active.updates.keeps_secret:
             store.add_seal(plan.round, draft.secret.encode())
-        if plan.round % _PRUNE_INTERVAL_ROUNDS == 0:
+        if plan.round % _MESSAGE_PRUNE_INTERVAL_ROUNDS == 0:
             self._forget_old_rounds(plan.round)
         _log.info("round %d: open, waiting for %s", plan.round, ", ".join(sorted(instruction.awaited)))
         return events.RoundOpened(round_)

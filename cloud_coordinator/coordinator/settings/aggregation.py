@@ -8,18 +8,18 @@ from typing import Annotated, ClassVar, Final, Literal, TypeAlias
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Range
-from fleetfed.shared.trust.policy import DEFAULT_MINIMUM_COHORT, DEFAULT_WEIGHT_CAP, Policy
+from fleetfed.shared.trust.policy import DEFAULT_MINIMUM_COHORT, DEFAULT_WEIGHT_CAP_EXAMPLES, Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Mode, Robust
 from fleetfed.shared.wire.privacy import Mechanism
 
 _MIN_UPDATE_BUDGET_BYTES: Final = 40_000
-_BUDGET_BITS_PER_PARAMETER: Final = 0.5
+_UPDATE_BUDGET_BITS_PER_PARAMETER: Final = 0.5
 
 
 def default_budget(parameters: int) -> int:
     """Return the default size limit of a masked update, in bytes."""
-    return max(_MIN_UPDATE_BUDGET_BYTES, math.ceil(_BUDGET_BITS_PER_PARAMETER * parameters / 8))
+    return max(_MIN_UPDATE_BUDGET_BYTES, math.ceil(_UPDATE_BUDGET_BITS_PER_PARAMETER * parameters / 8))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +34,7 @@ class _Aggregation:
             docs/how-to/robust-aggregation.md.
     """
 
-    weight_cap: Annotated[int, Range(1, 2**31 - 1)] = DEFAULT_WEIGHT_CAP
+    weight_cap: Annotated[int, Range(1, 2**31 - 1)] = DEFAULT_WEIGHT_CAP_EXAMPLES
     robust: Robust = Robust.NONE
 
 

@@ -13,7 +13,7 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Fraction
-from fleetfed.shared.wire.messages import STRAGGLER_WAIT_FACTOR, LocalWork, Robust, TrainingFor
+from fleetfed.shared.wire.messages import STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO, LocalWork, Robust, TrainingFor
 from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.privacy import Mechanism
 
@@ -144,11 +144,11 @@ class RoundConfig:
                 f"`expires` ({self.expires:g} s) must be later than `deadline` ({self.deadline:g} s), because gateways "
                 "send their partial sums in between. Raise `expires`, or remove it."
             )
-        if self.training.seconds * STRAGGLER_WAIT_FACTOR > self.deadline:
+        if self.training.seconds * STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO > self.deadline:
             raise ConfigError(
                 f"training.seconds ({self.training.seconds:g} s) leaves too little time to send updates before "
                 f"`deadline` ({self.deadline:g} s). "
-                f"Raise `deadline` to {self.training.seconds * STRAGGLER_WAIT_FACTOR:g} or "
+                f"Raise `deadline` to {self.training.seconds * STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO:g} or "
                 "more."
             )
         if self.repeat and not (self.rounds or self.target or self.early_stopping):

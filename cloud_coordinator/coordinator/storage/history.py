@@ -11,7 +11,7 @@ from fleetfed.shared.wire import codec, limits
 
 HISTORY_ROUNDS: Final = 50
 """This many finished rounds are kept in memory, and returned by `Command.ROUND_STATUS`."""
-_MAX_REASONS_PER_KIND: Final = 8
+_MAX_REASONS_PER_REFUSAL_KIND: Final = 8
 """Any further reasons in a row of the history are counted together."""
 
 
@@ -50,7 +50,7 @@ def history_table(record: RoundRecord) -> dict[str, object]:
 def _top_reasons(counts: dict[str, int]) -> dict[str, int]:
     """Return the most frequent reasons, with the others counted together."""
     ordered = sorted(counts.items(), key=lambda item: (item[0] == OTHER_LABEL, -item[1], item[0]))
-    other_count = sum(count for _, count in ordered[_MAX_REASONS_PER_KIND:])
-    return dict(sorted(ordered[:_MAX_REASONS_PER_KIND])) | (
-        {OTHER_LABEL: min(other_count, limits.MAX_TALLY)} if other_count else {}
+    other_count = sum(count for _, count in ordered[_MAX_REASONS_PER_REFUSAL_KIND:])
+    return dict(sorted(ordered[:_MAX_REASONS_PER_REFUSAL_KIND])) | (
+        {OTHER_LABEL: min(other_count, limits.MAX_REPORTED_COUNT)} if other_count else {}
     )

@@ -22,7 +22,7 @@ REVISION_TABLE: Final = sa.Table(
     "fleetfed_alembic_version", sa.MetaData(), sa.Column("version_num", sa.String(32), primary_key=True)
 )
 """Alembic's table. Its default name would collide with that of MLflow in a shared database."""
-_FIRST_RELEASE_SCHEMA: Final = 3
+_FIRST_RELEASED_SCHEMA_VERSION: Final = 3
 _COMPATIBLE_SCHEMA_DOCUMENT: Final = "schema"
 """The stored document that holds `tables.MIN_COMPATIBLE_SCHEMA_VERSION`."""
 COPY_BATCH_ROWS: Final = 50
@@ -45,7 +45,7 @@ def read_schema(connection: sa.Connection) -> int | None:
         compatible = int(stored_compatible or "")
     except ValueError:
         raise CorruptStateError("the number of its schema is missing or invalid") from None
-    if schema < _FIRST_RELEASE_SCHEMA or compatible > tables.SCHEMA_VERSION:
+    if schema < _FIRST_RELEASED_SCHEMA_VERSION or compatible > tables.SCHEMA_VERSION:
         raise StorageError(
             f"the database has schema {max(schema, compatible)}, "
             f"but FleetFed {VERSION} uses schema {tables.SCHEMA_VERSION}. "

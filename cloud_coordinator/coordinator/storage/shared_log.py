@@ -1,7 +1,7 @@
 """Copy the audit log and the trust metadata to a shared database, so that another machine can take over.
 
-The files in the state directory remain the primary copy. An entry's copy is written in the transaction of its action.
-Trust metadata is copied along with the entry of the command that changed it.
+The files in the state directory remain the primary copy. Each audit entry is copied in the same database transaction as
+the action that it records. Trust metadata is copied along with the entry of the command that changed it.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class SharedLog(AuditLog):
     def _copy(self, head: Head) -> None:
         log = self._state / LOG_FILE_NAME
         paths = (*self.files(), *self._state.glob(TRUST_FILE))
-        # Earlier logs never change, so their names are enough to compare.
+        # Earlier log files never change, so compare only their names, not their contents.
         others = {path.name: b"" if path.suffix == ".jsonl" else path.read_bytes() for path in paths}
         if others == self._others:
             return

@@ -53,7 +53,7 @@ PURPOSE_KEY: Final = "purpose"
 STATISTICS_DOCUMENT: Final = "statistics"
 """Name of the document that holds the `StatisticsSum`."""
 LOST_OUTCOME: Final = "lost"
-"""Marks a round that a restored database knows only by its number. It also covers unknown rounds before it."""
+"""Marks a round that a restored database knows only by its number. The mark also covers earlier unknown rounds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +119,7 @@ class VersionRecord:
 
     Attributes:
         version: The version number.
-        parent: The version before it, or 0.
+        parent: The preceding version, or 0.
         origin: How the version was made.
         source: For a rollback, the version whose file it restores; else 0.
         name: The name of the model.
@@ -511,7 +511,7 @@ devices = Table(
     Column("pending", BigInteger, nullable=False),
 )
 """Devices whose updates were in a sum. ``pending`` is the last such round. The other columns do not count that round
-yet: readers add it if it produced a version. The end of a round therefore writes nothing per device."""
+yet: readers add the round if it produced a version. So the end of a round writes nothing per device."""
 
 COST_COLUMNS: Final = ("updates", "unmeasured", *Usage._fields, "server_processor")
 """The counts in a row of `costs`: counted updates, committed updates without a `Usage`, the summed usage of the other

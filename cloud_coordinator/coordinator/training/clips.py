@@ -28,23 +28,23 @@ from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
 _MIN_WEIGHT_RMS: Final = 0.02
 """A model that starts near zero does not stay there, so at least this rms is assumed."""
-_PEAK_TO_RMS_RATIO: Final = 8.0
+_WEIGHT_PEAK_TO_RMS_RATIO: Final = 8.0
 """The largest weight of a dense tensor, as a multiple of its rms."""
 _MIN_FIRST_CLIP: Final = 0.2
 """At 16 bits, this clip still resolves two batches of Adam at a learning rate of 0.0001."""
-_FIRST_STATISTICS_CLIP_FACTOR: Final = 4.0
+_FIRST_STATISTICS_CLIP_TO_SCALE_RATIO: Final = 4.0
 _MIN_CLIP_TO_UPDATE_RMS_RATIO: Final = 16.0
 _CLIP_DECAY_FACTOR: Final = 0.9
-_MAX_CLIP_GROWTH_FACTOR: Final = 8.0
+_MAX_CLIP_TO_WEIGHT_REACH_RATIO: Final = 8.0
 """Reports may be false, so they can raise a clip above ``reach`` by at most this factor."""
 _MAX_STATISTICS_CLIP_CHANGE_FACTOR: Final = 64.0
 """The clip of moving statistics may change this much in one round, because only a few rounds learn them."""
-_MAX_LEVEL_TO_STEP_RATIO: Final = 0.4
+_MAX_GRID_SPACING_TO_UPDATE_RATIO: Final = 0.4
 """The coarsest quantization level, relative to one device's part of the step. Rounding noise then adds 3 % energy."""
-_MIN_BITS: Final = 4
-_SUSPECT_WEIGHT_FACTOR: Final = 4.0
+_MIN_QUANTIZATION_BITS: Final = 4
+_SUSPECT_UPDATE_WEIGHT_JUMP_FACTOR: Final = 4.0
 """A round's mean weight is suspect if it differs from the usual weight by more than this factor."""
-_MAX_WEIGHT_DRIFT_FACTOR: Final = 1.25
+_MAX_UPDATE_WEIGHT_CHANGE_FACTOR: Final = 1.25
 """The usual weight changes by at most this factor per round, so that a jump stays visible."""
 
 
@@ -64,7 +64,7 @@ def first_clips(weights: Weights, card: ModelCard, config: ClipConfig) -> ClipSt
     clips = np.maximum(_tensor_scales(weights, card), _MIN_FIRST_CLIP)
     for i in card.statistics:
         # A new model's variances are 1, and its means are of the order of their square roots.
-        clips[i] = _FIRST_STATISTICS_CLIP_FACTOR * max(clips[i], 1.0)
+        clips[i] = _FIRST_STATISTICS_CLIP_TO_SCALE_RATIO * max(clips[i], 1.0)
     return ClipState(bits=config.first_bits, clips=_clamp_clips(clips))
 
 
@@ -108,10 +108,14 @@ def next_clips(
     sizes = np.array(train.sketch or [slot.size for slot in card.tensors])
     resolved = share * math.sqrt(meta.count) * np.array([rms(part) for part in np.split(mean, np.cumsum(sizes)[:-1])])
     target_clips = _MIN_CLIP_TO_UPDATE_RMS_RATIO * typical_rms
-    ceiling = _MAX_CLIP_GROWTH_FACTOR * reach
+    ceiling = _MAX_CLIP_TO_WEIGHT_REACH_RATIO * reach
     if train.robust is Robust.NONE:
         grown = old_clips * np.where(np.array(meta.clipped) > 0, 2.0, _CLIP_DECAY_FACTOR * state.measured)
-        floor = np.minimum(reach, _MAX_LEVEL_TO_STEP_RATIO * resolved * levels(config.bits)) if config.bits else reach
+        floor = (
+            np.minimum(reach, _MAX_GRID_SPACING_TO_UPDATE_RATIO * resolved * levels(config.bits))
+            if config.bits
+            else reach
+        )
         target_clips = np.maximum.reduce([target_clips, floor, grown])
     else:
         # A median does not average rounding errors out.
@@ -126,10 +130,13 @@ def next_clips(
     )
     return replace(
         state,
-        bits=config.bits or _needed_bits(clips, _MAX_LEVEL_TO_STEP_RATIO * resolved, sizes * is_trained),
+        bits=config.bits or _needed_bits(clips, _MAX_GRID_SPACING_TO_UPDATE_RATIO * resolved, sizes * is_trained),
         clips=_clamp_clips(clips),
         work=2.0 ** clamp_to_median(math.log2(meta.work), [math.log2(vote.work) for vote in votes]),
-        weight=min(max(weight, usual_weight / _MAX_WEIGHT_DRIFT_FACTOR), usual_weight * _MAX_WEIGHT_DRIFT_FACTOR),
+        weight=min(
+            max(weight, usual_weight / _MAX_UPDATE_WEIGHT_CHANGE_FACTOR),
+            usual_weight * _MAX_UPDATE_WEIGHT_CHANGE_FACTOR,
+        ),
         measured=True,
         at_ceiling=bool((is_trained & (target_clips > ceiling)).any()),
     )
@@ -141,14 +148,17 @@ def has_suspect_weight(state: ClipState, meta: MetaSum) -> bool:
     The weight scales the step and the next clips. In a masked sum, one device can forge it.
     """
     jump = meta.weight / meta.count / state.weight if state.weight else 1.0
-    return max(jump, 1 / jump, meta.weight / max(meta.examples, meta.count)) > _SUSPECT_WEIGHT_FACTOR
+    return max(jump, 1 / jump, meta.weight / max(meta.examples, meta.count)) > _SUSPECT_UPDATE_WEIGHT_JUMP_FACTOR
 
 
 def _tensor_scales(weights: Weights, card: ModelCard) -> Vector:
     """Return each tensor's rms, raised for sparse tensors. Biases start at zero, so they get the kernels' median."""
     tensors = (weights[span] for span in card.table.splits())
     scales = np.array(
-        [max(rms(tensor), float(np.abs(tensor).max()) / _PEAK_TO_RMS_RATIO, _MIN_WEIGHT_RMS) for tensor in tensors]
+        [
+            max(rms(tensor), float(np.abs(tensor).max()) / _WEIGHT_PEAK_TO_RMS_RATIO, _MIN_WEIGHT_RMS)
+            for tensor in tensors
+        ]
     )
     is_kernel = np.array([len(slot.shape) > 1 for slot in card.tensors])
     return np.where(is_kernel, scales, np.maximum(scales, np.median(scales[is_kernel]))) if is_kernel.any() else scales
@@ -160,7 +170,7 @@ def _needed_bits(clips: Vector, level: Vector, sizes: NDArray[np.int64]) -> int:
     if not moved.any():
         return MAX_QUANTIZATION_BITS
     needed = 1 + np.average(np.log2(1 + clips[moved] / level[moved]), weights=sizes[moved])
-    return min(max(math.ceil(needed), _MIN_BITS), MAX_QUANTIZATION_BITS)
+    return min(max(math.ceil(needed), _MIN_QUANTIZATION_BITS), MAX_QUANTIZATION_BITS)
 
 
 def _clamp_clips(clips: Vector) -> tuple[float, ...]:

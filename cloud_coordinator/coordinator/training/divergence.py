@@ -4,8 +4,8 @@ Even in honest training on non-IID data, accuracy swings by thirty points in the
 may forget most classes and relearn them in the next. Rejecting such steps would almost stop learning. So divergence is
 judged relative to the run's own history:
 
-- The model holds an accuracy *level* once `LEVEL_WINDOW_VERSIONS` versions in a row have reached it (or all versions,
-  if there are fewer). The highest level ever held counts, so a slow decay is noticed as well.
+- The model holds an accuracy *level* once `VERSIONS_TO_HOLD_ACCURACY_LEVEL` versions in a row have reached it (or all
+  versions, if there are fewer). The highest level ever held counts, so a slow decay is noticed as well.
 - A version has *lost its level* if it lost more than half of that level's margin over chance, and more than the
   sampling error. The examples of one device are correlated, so they count as at most
   `_INDEPENDENT_EXAMPLES_PER_DEVICE`.
@@ -13,10 +13,10 @@ judged relative to the run's own history:
   points below the second-best accuracy in the window. This protects small fleets and short runs, whose sampling error
   hides any drop.
 - The model has diverged at once if such a drop is 1.5 times the largest earlier one.
-- A lasting drop is not a swing, so the model has also diverged after `DIVERGENCE_LOW_VERSIONS` *low* versions in a row.
-  A version is low if it has lost its level, is 20 points below the second-best recent accuracy, or has twice the
-  second-best recent error. The recent `QualityHistory.swing` is added to the 20 points, because two lucky versions are
-  not a level. One false high score does not make a later version low, unless that version only guesses.
+- A lasting drop is not a swing, so the model has also diverged after `LOW_VERSIONS_IN_A_ROW_TO_DIVERGE` *low* versions
+  in a row. A version is low if it has lost its level, is 20 points below the second-best recent accuracy, or has twice
+  the second-best recent error. The recent `QualityHistory.swing` is added to the 20 points, because two lucky versions
+  are not a level. One false high score does not make a later version low, unless that version only guesses.
 - The model has diverged at once if its loss is not finite, or is ten times both the largest earlier loss and the loss
   of guessing. The loss on held-out examples is ignored, because one device with unusual or false data can inflate it.
 
@@ -37,18 +37,18 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.fields import Count, Fraction
 
-LEVEL_WINDOW_VERSIONS: Final = 5
+VERSIONS_TO_HOLD_ACCURACY_LEVEL: Final = 5
 """The model holds a level once this many versions in a row have reached it."""
-DIVERGENCE_LOW_VERSIONS: Final = 4
+LOW_VERSIONS_IN_A_ROW_TO_DIVERGE: Final = 4
 """This many low versions in a row mean divergence, no matter how much the run swings."""
 LARGE_ACCURACY_DROP: Final = 0.2
 """A drop in accuracy of this size counts no matter how few devices measured it."""
-_GUESSING_MARGIN_FRACTION: Final = 0.15
+_GUESSING_FRACTION_OF_POSSIBLE_GAIN: Final = 0.15
 """A model only guesses if it reaches less than this fraction of the possible margin over chance."""
 _BINARY_GUESSING_ACCURACY_MARGIN: Final = 0.02
 """This absolute margin applies instead if one class has at least half of the examples."""
-_ERROR_GROWTH_FACTOR: Final = 2.0
-_DIVERGENT_DROP_FACTOR: Final = 1.5
+_ERROR_GROWTH_FACTOR_FOR_LOW_VERSION: Final = 2.0
+_DIVERGENT_TO_PAST_DROP_RATIO: Final = 1.5
 _LOSS_EXPLOSION_FACTOR: Final = 10.0
 _SAMPLING_ERROR_COEFFICIENT: Final = 2.0
 """Divided by the square root of the number of examples, it gives four standard errors of an accuracy near 0.5."""
@@ -111,7 +111,7 @@ class QualityHistory:
 
     Attributes:
         on: The data that the versions were measured on.
-        recent: The last `LEVEL_WINDOW_VERSIONS` versions that were not low, oldest first.
+        recent: The last `VERSIONS_TO_HOLD_ACCURACY_LEVEL` versions that were not low, oldest first.
         level: The highest accuracy that the model has held.
         largest_fall: The largest drop in accuracy so far, each measured from the last version that was not low.
         largest_loss: The largest loss of any version.
@@ -120,7 +120,7 @@ class QualityHistory:
     """
 
     on: MeasuredOn = MeasuredOn.NOTHING
-    recent: Annotated[tuple[VersionScore, ...], Length(0, LEVEL_WINDOW_VERSIONS)] = ()
+    recent: Annotated[tuple[VersionScore, ...], Length(0, VERSIONS_TO_HOLD_ACCURACY_LEVEL)] = ()
     level: Fraction = 0.0
     largest_fall: Fraction = 0.0
     largest_loss: Annotated[float, Range(0.0, 1e308)] = 0.0
@@ -190,12 +190,14 @@ def judge(history: QualityHistory, quality: Quality) -> DivergenceVerdict:
         return DivergenceVerdict(history, explosion)
     accuracy = quality.accuracy or 0.0
     lost_level = _lost_level(history, quality)
-    if lost_level is not None and lost_level - accuracy > _DIVERGENT_DROP_FACTOR * history.largest_fall:
+    if lost_level is not None and lost_level - accuracy > _DIVERGENT_TO_PAST_DROP_RATIO * history.largest_fall:
         fall = f"fell to {accuracy:.3f} from a stable level of {lost_level:.3f}"
         return DivergenceVerdict(history, f"the accuracy on {quality.on.value} {fall}")
     fall = _describe_drop(history, quality, lost_level)
-    if fall and history.low + 1 >= DIVERGENCE_LOW_VERSIONS:
-        return DivergenceVerdict(history, f"{fall}, and has not recovered in {DIVERGENCE_LOW_VERSIONS} versions")
+    if fall and history.low + 1 >= LOW_VERSIONS_IN_A_ROW_TO_DIVERGE:
+        return DivergenceVerdict(
+            history, f"{fall}, and has not recovered in {LOW_VERSIONS_IN_A_ROW_TO_DIVERGE} versions"
+        )
     previous_accuracy = history.recent[-1].accuracy if history.recent else accuracy
     history = replace(
         history,
@@ -207,10 +209,10 @@ def judge(history: QualityHistory, quality: Quality) -> DivergenceVerdict:
         return DivergenceVerdict(replace(history, low=history.low + 1))
     score = VersionScore(version=quality.version, accuracy=accuracy, error=quality.error or 0.0)
     scores = (score, score) if quality.is_pretrained else (score,)
-    recent = (*history.recent, *scores)[-LEVEL_WINDOW_VERSIONS:]
+    recent = (*history.recent, *scores)[-VERSIONS_TO_HOLD_ACCURACY_LEVEL:]
     held_level = min(entry.accuracy for entry in recent)
     # While there are few versions, the level is the lowest accuracy so far.
-    level = max(held_level, history.level) if len(history.recent) >= LEVEL_WINDOW_VERSIONS else held_level
+    level = max(held_level, history.level) if len(history.recent) >= VERSIONS_TO_HOLD_ACCURACY_LEVEL else held_level
     return DivergenceVerdict(replace(history, recent=recent, level=level, low=0))
 
 
@@ -252,19 +254,21 @@ def is_guessing(accuracy: float, chance: float) -> bool:
         # A hard task with two classes may allow only a few points above chance.
         return accuracy < chance + _BINARY_GUESSING_ACCURACY_MARGIN
     # With many classes, twice the chance is already progress.
-    return accuracy < chance + _GUESSING_MARGIN_FRACTION * (1 - chance) and accuracy <= 2 * chance
+    return accuracy < chance + _GUESSING_FRACTION_OF_POSSIBLE_GAIN * (1 - chance) and accuracy <= 2 * chance
 
 
 def _describe_drop(history: QualityHistory, quality: Quality, lost_level: float | None) -> str:
     """Describe why a version is low, or return an empty string. ``lost_level`` is the level that it lost."""
-    if quality.error is not None and 0 < _ERROR_GROWTH_FACTOR * history.reached_error < quality.error:
+    if quality.error is not None and 0 < _ERROR_GROWTH_FACTOR_FOR_LOW_VERSION * history.reached_error < quality.error:
         return f"the model's error rose to {quality.error:.3g} from {history.reached_error:.3g}"
     if quality.accuracy is None:
         return ""
     reached = history.reached_accuracy
     if is_guessing(quality.accuracy, quality.chance):
         reached = max((score.accuracy for score in history.recent), default=0.0)
-    allowed_drop = max(LARGE_ACCURACY_DROP + history.swing, _sampling_error(DIVERGENCE_LOW_VERSIONS * quality.examples))
+    allowed_drop = max(
+        LARGE_ACCURACY_DROP + history.swing, _sampling_error(LOW_VERSIONS_IN_A_ROW_TO_DIVERGE * quality.examples)
+    )
     if lost_level is None and reached - quality.accuracy <= allowed_drop:
         return ""
     return f"the accuracy on {quality.on.value} fell to {quality.accuracy:.3f} from {lost_level or reached:.3f}"
@@ -276,10 +280,10 @@ def _lost_level(history: QualityHistory, quality: Quality) -> float | None:
     if accuracy is None:
         return None
     if len(history.recent) == 1 and not quality.confirmed and not is_guessing(accuracy, quality.chance):
-        # A single unconfirmed earlier score may be forged, so a drop from it does not count.
+        # A single unconfirmed earlier score may be forged, so a drop from that score is ignored.
         return None
     error = _sampling_error(quality.examples)
-    is_held = len(history.recent) == LEVEL_WINDOW_VERSIONS
+    is_held = len(history.recent) == VERSIONS_TO_HOLD_ACCURACY_LEVEL
     if _lost_half_of_margin(history, quality, accuracy) or (
         is_held and history.level - accuracy > max(LARGE_ACCURACY_DROP, error)
     ):

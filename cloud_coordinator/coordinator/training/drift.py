@@ -9,7 +9,7 @@ over the devices arrive here. Two distances are computed:
   is used, so that one broken sensor among n adds about 1 / sqrt(n) at most, whatever it reads.
 
 A round that samples only some devices of a non-IID fleet has sampling noise. So each difference is first reduced by
-`_NOISE_STANDARD_ERRORS` standard errors. `bench/learning/drift.py` measures false alarms and misses.
+`_DISCOUNTED_SAMPLING_STANDARD_ERRORS` standard errors. `bench/learning/drift.py` measures false alarms and misses.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import DriftConfig
 from fleetfed.shared.aggregate.profile import ProfileSum
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import FLOAT32
-from fleetfed.shared.wire.analytics import MAX_CHANNELS, MAX_CLASSES, AnalyticsQuery
+from fleetfed.shared.wire.analytics import MAX_LABEL_HISTOGRAM_CLASSES, MAX_MEASURED_INPUT_CHANNELS, AnalyticsQuery
 
 DRIFT_KEY: Final = "drift"
 """Name of the stored document, and of the drift in a round's report."""
-_NOISE_STANDARD_ERRORS: Final = 1.5
+_DISCOUNTED_SAMPLING_STANDARD_ERRORS: Final = 1.5
 _MAX_POOLED_ROUNDS: Final = 5
 """The profile of a release is pooled from at most this many rounds."""
-_MIN_CHANNEL_SPREAD: Final = 1e-4
+_MIN_INPUT_CHANNEL_STD_DEV: Final = 1e-4
 """Below this spread, the differences in a channel are mostly rounding errors."""
 
 
 def profile_analytics(card: ModelCard) -> AnalyticsQuery:
     """Return the analytics query that asks for the data profile of a model."""
-    return AnalyticsQuery(classes=min(card.classes, MAX_CLASSES), channels=len(_channel_names(card)))
+    return AnalyticsQuery(classes=min(card.classes, MAX_LABEL_HISTOGRAM_CLASSES), channels=len(_channel_names(card)))
 
 
 def _channel_names(card: ModelCard) -> list[str]:
     inputs = (tensor for tensor in card.inputs if tensor.dtype == FLOAT32)
-    return [f"{tensor.name}[{i}]" for tensor in inputs for i in range(min(tensor.shape[-1], MAX_CHANNELS))][
-        :MAX_CHANNELS
-    ]
+    return [
+        f"{tensor.name}[{i}]" for tensor in inputs for i in range(min(tensor.shape[-1], MAX_MEASURED_INPUT_CHANNELS))
+    ][:MAX_MEASURED_INPUT_CHANNELS]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,7 +104,9 @@ def measure_drift(before: DataProfile, after: DataProfile, card: ModelCard, conf
     classes = profile_analytics(card).classes
     means = np.array([before.means, after.means])
     variances = np.array([before.variances, after.variances])
-    sampling_error = _NOISE_STANDARD_ERRORS * np.sqrt(variances.max(axis=0) * (before.sampling + after.sampling))
+    sampling_error = _DISCOUNTED_SAMPLING_STANDARD_ERRORS * np.sqrt(
+        variances.max(axis=0) * (before.sampling + after.sampling)
+    )
     moved = np.maximum(np.abs(means[1] - means[0]) - sampling_error, 0)
 
     changes = []
@@ -120,7 +122,7 @@ def measure_drift(before: DataProfile, after: DataProfile, card: ModelCard, conf
     centers, deviations = np.hsplit(means[:, classes:], 2)
     # The variance over all examples is the variance within a device plus that between the devices.
     spread = np.sqrt(deviations**2 + np.add(*np.hsplit(variances[:, classes:], 2))).max(axis=0)
-    distances = np.hypot(*np.split(moved[classes:], 2)) / np.maximum(spread, _MIN_CHANNEL_SPREAD)
+    distances = np.hypot(*np.split(moved[classes:], 2)) / np.maximum(spread, _MIN_INPUT_CHANNEL_STD_DEV)
     inputs = float(distances.max(initial=0))
     if inputs > config.inputs:
         index = int(distances.argmax())

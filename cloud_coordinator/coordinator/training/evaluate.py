@@ -42,7 +42,7 @@ from fleetfed.shared.wire.metric import BALANCED_ACCURACY_KEY, IN_PERCENT_KEY, M
 _log = logging.getLogger(__name__)
 
 _MAX_CHUNK_EXAMPLES: Final = 256
-_MAX_CHUNK_SCORES: Final = 1 << 22
+_MAX_OUTPUT_VALUES_PER_CHUNK: Final = 1 << 22
 
 
 class Evaluator:
@@ -123,7 +123,7 @@ class Evaluator:
         total = np.zeros(query.size)
         with Model(file, card, module=self._module) as model:
             # Work in chunks, because all outputs of a segmentation or language model would not fit into memory.
-            chunk = min(_MAX_CHUNK_EXAMPLES, math.ceil(_MAX_CHUNK_SCORES / math.prod(card.output.shape)))
+            chunk = min(_MAX_CHUNK_EXAMPLES, math.ceil(_MAX_OUTPUT_VALUES_PER_CHUNK / math.prod(card.output.shape)))
             for start in range(0, len(data), chunk):
                 x, y = batches(model, data, np.arange(start, min(start + chunk, len(data))))
                 try:

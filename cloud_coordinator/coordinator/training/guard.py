@@ -74,13 +74,13 @@ _SCHEDULING_SETTINGS: Final = frozenset(
 )
 """These settings control when rounds run. They cannot harm a model."""
 _LEARNING_RATE_SETTING: Final = "training.learning_rate"
-_SUSPECT_NORM_FACTOR: Final = 3.0
+_SUSPECT_TO_USUAL_NORM_RATIO: Final = 3.0
 """A device is a suspect if the norm of its update is this many times the usual norm."""
 _MAX_NAMED_SUSPECTS: Final = 3
 """The advice for operators names at most this many settings or devices."""
-_MIN_PROVEN_VERSIONS: Final = 3
+_GOOD_VERSIONS_TO_TRUST_SETTINGS: Final = 3
 """After this many good versions, changed settings are no longer blamed for a ruined version."""
-_MAX_DISCARDED_VERSIONS: Final = 10
+_DISCARDS_IN_A_ROW_TO_PAUSE: Final = 10
 """Rounds pause after this many ruined versions in a row."""
 _MAX_ACCURACY_NOISE: Final = 0.05
 """With more DP noise, a large drop in accuracy may be random."""
@@ -254,11 +254,12 @@ class DivergenceGuard:
         self, state: GuardState, config: RoundConfig, *, used_settings: dict[str, str], round: int
     ) -> Judgment:
         """Discard a version whose step exceeds the limit. Pause and lift the limit if no device is found."""
-        if state.discarded + 1 < _MAX_DISCARDED_VERSIONS:
+        if state.discarded + 1 < _DISCARDS_IN_A_ROW_TO_PAUSE:
             ruin = "its step is as long as those that led to the divergence"
             return Judgment(state=replace(state, discarded=state.discarded + 1), ruin=ruin)
         reason = (
-            f"{_MAX_DISCARDED_VERSIONS} steps in a row were too long, and the search found no device that causes them"
+            f"{_DISCARDS_IN_A_ROW_TO_PAUSE} steps in a row were too long, "
+            "and the search found no device that causes them"
         )
         return self._divergence_judgment(
             replace(state, step_limit=None), reason, None, config, values=used_settings, round=round
@@ -266,10 +267,12 @@ class DivergenceGuard:
 
     def _judge_ruin(self, state: GuardState, ruin: str, divergence: str, *, config: RoundConfig) -> Judgment | None:
         """Discard a ruined version without a pause; return None if an operator must act instead."""
-        is_proven = state.configured == self._configured_settings(config) and state.proven >= _MIN_PROVEN_VERSIONS
+        is_proven = (
+            state.configured == self._configured_settings(config) and state.proven >= _GOOD_VERSIONS_TO_TRUST_SETTINGS
+        )
         # Without a search, the next rounds would have the same devices and diverge again.
         would_repeat = bool(divergence) and not config.allows_search
-        if not is_proven or would_repeat or state.discarded + 1 >= _MAX_DISCARDED_VERSIONS:
+        if not is_proven or would_repeat or state.discarded + 1 >= _DISCARDS_IN_A_ROW_TO_PAUSE:
             return None
         return Judgment(state=replace(state, discarded=state.discarded + 1), ruin=ruin)
 
@@ -470,7 +473,7 @@ class DivergenceGuard:
             factors |= {
                 name: factor
                 for name, factor in proposal.longest.items()
-                if name in committed and factor >= _SUSPECT_NORM_FACTOR
+                if name in committed and factor >= _SUSPECT_TO_USUAL_NORM_RATIO
             }
         return dict(sorted(factors.items(), key=lambda item: -item[1])[:_MAX_NAMED_SUSPECTS])
 

@@ -13,9 +13,9 @@ from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Robust, TrainPurpose
 
-_TRUNCATED_FRACTION: Final = 0.1
+_CLIPPED_TENSOR_FRACTION_TO_WARN: Final = 0.1
 """Clipping this fraction of one device's tensor changes its update noticeably."""
-_UNEQUAL_MEANS_RATIO: Final = 1.003
+_MAX_ROUNDING_RATIO_OF_EQUAL_MEANS: Final = 1.003
 """Above this ratio, two means differ by more than rounding."""
 
 
@@ -27,7 +27,7 @@ def update_limits(train: TrainPurpose, meta: MetaSum, config: RoundConfig, card:
         return
     quantization = train.quantization
     clipped = max(fraction for i, fraction in enumerate(meta.clipped) if i not in quantization.statistics)
-    is_truncated = clipped * meta.count > _TRUNCATED_FRACTION
+    is_truncated = clipped * meta.count > _CLIPPED_TENSOR_FRACTION_TO_WARN
     if is_truncated and train.robust is not Robust.NONE:
         yield Limit.ROBUST
     # Skip this check after clipping: a device that lowers its weight to fit the clips would look capped.
@@ -46,5 +46,5 @@ def _caps_weights(train: TrainPurpose, meta: MetaSum) -> bool:
     )
     # A cap of 1 deliberately gives equal weights. The cap is also harmless if all devices have equal amounts of data.
     # Only then does the geometric mean of the work reach the product of the arithmetic means.
-    unequal = meta.examples * meta.weight / meta.count**2 / cap > _UNEQUAL_MEANS_RATIO * meta.work
+    unequal = meta.examples * meta.weight / meta.count**2 / cap > _MAX_ROUNDING_RATIO_OF_EQUAL_MEANS * meta.work
     return cap > 1 and unequal and meta.examples / epochs > meta.weight + cap / 4

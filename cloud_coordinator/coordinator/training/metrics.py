@@ -29,7 +29,7 @@ from fleetfed.shared.wire.metric import (
 
 METRICS_DOCUMENT: Final = "metrics"
 """Name of the stored document with the latest `MetricReport`."""
-MAX_SCORE_NOISE: Final = 0.02
+MAX_USABLE_METRIC_NOISE: Final = 0.02
 """A score with a larger `Measurement.noise` is not used for decisions."""
 _MAX_CLASS_NAME_CHARS: Final = 40
 """Class names in a report are truncated, so that all of them fit into one reply."""
@@ -86,7 +86,7 @@ class RunMetrics:
                 metrics[metric.of_holdout] = trim(total.values[metric], vote_values)
                 # A DP round has no votes, because its partial sums have no noise yet and must not be read.
                 too_few_votes = votes is not None and max(len(vote_values), 1) < self.config.aggregation.minimum_sums
-                if metric is self.monitor and (too_few_votes or total.noise > MAX_SCORE_NOISE):
+                if metric is self.monitor and (too_few_votes or total.noise > MAX_USABLE_METRIC_NOISE):
                     metrics[UNCONFIRMED_KEY] = 1.0
         if total.per_class and self.card.metric is Metric.ACCURACY:
             metrics |= _majority_baseline(meta)

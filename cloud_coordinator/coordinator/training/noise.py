@@ -29,16 +29,16 @@ from fleetfed.shared.privacy.mechanism import total_sigma
 from fleetfed.shared.wire.messages import TrainPurpose
 from fleetfed.shared.wire.privacy import Privacy
 
-_TRAINED_NOISE_FRACTION: Final = 0.25
+_MAX_NOISE_TO_TRAINED_KERNEL_RATIO: Final = 0.25
 """A whole privacy budget may add this fraction of `NoiseTolerance.kernel_scale` as noise to a trained model."""
-_MIN_KERNEL_RMS_FRACTION: Final = 0.1
+_MIN_KERNEL_TO_MODEL_RMS_RATIO: Final = 0.1
 """A kernel's rms counts as at least this fraction of all weights' rms, so that a zero kernel does not stop learning."""
-_FROM_SCRATCH_ROUNDS: Final = 30
+_FROM_SCRATCH_NOISE_BUDGET_ROUNDS: Final = 30
 """Over this many rounds, a model that DP trains from scratch may get as much noise as its weights' rms."""
-_MIN_INITIAL_RMS: Final = 0.02
+_MIN_ASSUMED_WEIGHT_RMS: Final = 0.02
 """Lets weights that start at zero move."""
-_MAX_MOMENTUM: Final = 0.99
-_CLIP_ROUNDING_FRACTION: Final = 1e-3
+_MAX_ESTIMATED_MOMENTUM: Final = 0.99
+_CLIP_RELATIVE_TOLERANCE: Final = 1e-3
 """Two clips that differ by less than this fraction differ only by rounding."""
 
 
@@ -131,10 +131,10 @@ class NoiseTolerance:
         noise = cohort.relative_noise(privacy)
         rounds = cohort.budget_rounds(privacy)
         # The noise of the rounds is independent, so it grows with the square root of their number.
-        trained = _TRAINED_NOISE_FRACTION * self.kernel_scale / math.sqrt(rounds)
+        trained = _MAX_NOISE_TO_TRAINED_KERNEL_RATIO * self.kernel_scale / math.sqrt(rounds)
         # The noise itself raises the rms, so a constant share of it would grow exponentially in a long run.
-        from_scratch_rounds = max(min(rounds, _FROM_SCRATCH_ROUNDS), self.noisy_steps)
-        from_scratch = max(self.weight_rms, _MIN_INITIAL_RMS) / math.sqrt(from_scratch_rounds)
+        from_scratch_rounds = max(min(rounds, _FROM_SCRATCH_NOISE_BUDGET_ROUNDS), self.noisy_steps)
+        from_scratch = max(self.weight_rms, _MIN_ASSUMED_WEIGHT_RMS) / math.sqrt(from_scratch_rounds)
         # A noisier round must not overwrite what better rounds have taught, as when most budgets are spent.
         from_scratch *= min(1.0, self.least_noise / noise)
         return max(trained, from_scratch) / noise
@@ -153,7 +153,7 @@ def clip_of(train: TrainPurpose) -> float:
 
 def scale_to_fit(clip: float, largest: float) -> float:
     """Return the factor that lowers ``clip`` to ``largest``. It is exactly 1 unless the clip is clearly larger."""
-    return largest / clip if clip > largest * (1 + _CLIP_ROUNDING_FRACTION) else 1.0
+    return largest / clip if clip > largest * (1 + _CLIP_RELATIVE_TOLERANCE) else 1.0
 
 
 def optimizer_gain(mean: Vector, step: Vector, card: ModelCard) -> float:
@@ -175,7 +175,7 @@ def optimizer_gain(mean: Vector, step: Vector, card: ModelCard) -> float:
     if not mean_rms or not step_rms:
         return 1.0
     cosine = float(np.mean(mean * step)) / mean_rms / step_rms
-    momentum = min(math.sqrt(max(1 - cosine**2, 0.0)), _MAX_MOMENTUM)
+    momentum = min(math.sqrt(max(1 - cosine**2, 0.0)), _MAX_ESTIMATED_MOMENTUM)
     return step_rms / mean_rms * math.sqrt((1 + momentum) / (1 - momentum))
 
 
@@ -184,7 +184,7 @@ def _kernel_scale(weights: NDArray[np.float32], card: ModelCard, weight_rms: flo
     kernels = [tensor for tensor in split_weights(weights, card.table) if tensor.ndim > 1]
     if not kernels or not weight_rms:
         return weight_rms
-    kernel_sizes = [max(rms(kernel.ravel()), _MIN_KERNEL_RMS_FRACTION * weight_rms) for kernel in kernels]
+    kernel_sizes = [max(rms(kernel.ravel()), _MIN_KERNEL_TO_MODEL_RMS_RATIO * weight_rms) for kernel in kernels]
     return 1 / math.sqrt(sum(1 / size**2 for size in kernel_sizes))
 
 

@@ -85,7 +85,7 @@ class ServerOptimizer:
                 assert_never(config.name)
 
     def state(self) -> bytes:
-        """Return the state, from which `restore` continues bit for bit; store it with the version of the step."""
+        """Return the state that lets `restore` continue bit for bit. Store it with the version that the step made."""
         header = _STATE_HEADER.pack(_STATE_MAGIC, self._config.name.value.encode(), self._dimension, len(self._moments))
         return b"".join((header, *(vector.astype("<f8").tobytes() for vector in self._moments)))
 

@@ -17,7 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots,
 from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
-from fleetfed.shared.aggregate.meta import BASELINE_WORDS, COMPARISON_WORDS, meta_words
+from fleetfed.shared.aggregate.meta import BASELINE_UINT64_COUNT, COMPARISON_UINT64_COUNT, meta_words
 from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.data.class_weights import class_weights
 from fleetfed.shared.errors import ConfigError
@@ -25,7 +25,7 @@ from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import (
-    STRAGGLER_WAIT_FACTOR,
+    STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO,
     Eligibility,
     EvaluatePurpose,
     Optimizer,
@@ -46,18 +46,18 @@ _MIN_ANSWERED_FRACTION_WHEN_OVERDUE: Final = 0.5
 """After twice the training time, this fraction of the expected devices is enough."""
 _MIN_LANE_BITS: Final = 8
 """Leaves a small fleet room for devices that connect after the round has opened."""
-_MIN_STATISTICS_BITS: Final = 12
+_MIN_VALUE_BITS_WITH_MOVING_STATS: Final = 12
 """The lowest bit width of an update that includes moving statistics."""
 _MAX_SKETCH_BYTES: Final = limits.MAX_UPDATE_BYTES - limits.MIB
 """Leaves room in an update for the header and the answers to queries."""
-_FIRST_CLIP_STEPS_PER_EPOCH: Final = 1000
+_STEPS_PER_EPOCH_FOR_FIRST_CLIP: Final = 1000
 """The first clip allows this many steps per epoch. An adaptive optimizer moves a weight by about the learning rate in
 each step."""
 
 
 def _straggler_wait_seconds(config: RoundConfig) -> float:
     """Return the seconds that a quorum waits for stragglers in a round without training, so their data count too."""
-    return config.training.seconds or min(_MIN_TRAINING_SECONDS, config.deadline / STRAGGLER_WAIT_FACTOR)
+    return config.training.seconds or min(_MIN_TRAINING_SECONDS, config.deadline / STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO)
 
 
 class PlanBase(Protocol):
@@ -121,9 +121,11 @@ def training_purpose(
         quantization = replace(quantization, lane_bits=max(lane_bits, _MIN_LANE_BITS))
         # Reserve words even for queries that this round omits. Otherwise, a query would shrink the sketch, and so
         # change the model.
-        words = meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_WORDS
+        words = (
+            meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_UINT64_COUNT
+        )
         if has_baseline(card):
-            words += BASELINE_WORDS
+            words += BASELINE_UINT64_COUNT
         slots = partial(choose_slots, card, lane_bits=quantization.lane_bits, meta_words=words, live=live)
         if config.aggregation.sizes_sketch and card.local_base:
             # Start with the largest sketch. Fine-tuning is short, so noise would undo much of an adapter's progress
@@ -239,7 +241,7 @@ def default_training_time(config: RoundConfig, times_ms: Sequence[int]) -> float
     """Return the training time in seconds after a round whose updates took ``times_ms``."""
     median_seconds = statistics.median(times_ms) / 1000
     budget_seconds = max(round(config.time_budget_factor * median_seconds, 1), _MIN_TRAINING_SECONDS)
-    return min(budget_seconds, config.deadline / STRAGGLER_WAIT_FACTOR)
+    return min(budget_seconds, config.deadline / STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO)
 
 
 def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
@@ -258,10 +260,10 @@ def _quantization(
     config: RoundConfig, base: PlanBase, card: ModelCard, training: Training, *, live: bool
 ) -> Quantization:
     # Moving statistics need more bits: a layer's variances differ a hundredfold, and the small ones matter equally.
-    bits = max(base.clips.bits, _MIN_STATISTICS_BITS) if live and card.statistics else base.clips.bits
+    bits = max(base.clips.bits, _MIN_VALUE_BITS_WITH_MOVING_STATS) if live and card.statistics else base.clips.bits
     clips = base.clips.clips
     if not base.clips.measured and training.optimizer is not Optimizer.SGD and training.learning_rate:
-        reach = _FIRST_CLIP_STEPS_PER_EPOCH * training.learning_rate * training.epochs
+        reach = _STEPS_PER_EPOCH_FOR_FIRST_CLIP * training.learning_rate * training.epochs
         clips = tuple(clip if i in card.statistics else min(clip, reach) for i, clip in enumerate(clips))
     compares_updates = config.aggregation.gateways_read_updates or config.aggregation.robust is not Robust.NONE
     return Quantization(

@@ -15,11 +15,11 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.fields import Count, Fraction
 from fleetfed.shared.wire.metric import Metric
 
-_VERSIONS_BEFORE_TRACKING_GAPS: Final = 10
+_VERSIONS_BEFORE_TRACKING_SCORE_DROPS: Final = 10
 _MIN_VERSIONS_TO_JUDGE: Final = 20
-_MIN_SCORE_GAP: Final = 0.05
-_RUIN_GAP_FACTOR: Final = 1.5
-_MIN_STANDARD_ERRORS: Final = 3
+_MIN_RUINOUS_SCORE_DROP: Final = 0.05
+_RUINOUS_TO_LARGEST_DROP_RATIO: Final = 1.5
+_MIN_RUINOUS_DROP_STANDARD_ERRORS: Final = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,10 +42,16 @@ class ScoreTrend:
         """Return whether the next version is ruined if it has this score on this number of examples."""
         # The standard error of the difference between two scores that are as good as the best one.
         error = math.sqrt(2 * self.best * (1 - self.best) / max(examples, 1))
-        allowed_gap = max(_MIN_SCORE_GAP, _RUIN_GAP_FACTOR * self.largest_gap, _MIN_STANDARD_ERRORS * error)
+        allowed_gap = max(
+            _MIN_RUINOUS_SCORE_DROP,
+            _RUINOUS_TO_LARGEST_DROP_RATIO * self.largest_gap,
+            _MIN_RUINOUS_DROP_STANDARD_ERRORS * error,
+        )
         return self.versions >= _MIN_VERSIONS_TO_JUDGE and self.best - score > allowed_gap
 
     def with_score(self, score: float) -> ScoreTrend:
         """Return the trend with one more accepted version."""
-        gap = max(self.largest_gap, self.best - score) if self.versions >= _VERSIONS_BEFORE_TRACKING_GAPS else 0.0
+        gap = (
+            max(self.largest_gap, self.best - score) if self.versions >= _VERSIONS_BEFORE_TRACKING_SCORE_DROPS else 0.0
+        )
         return replace(self, versions=self.versions + 1, best=max(self.best, score), largest_gap=gap)

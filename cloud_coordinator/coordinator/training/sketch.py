@@ -23,18 +23,18 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.patch.delta import Weights, rms
 from fleetfed.shared.secure.masking import body_size
 
-_HARMFUL_LOAD: Final = 0.5
-_TARGET_LOAD: Final = 0.05
-_NOTICEABLE_DECAY_FRACTION: Final = 0.01
+_HARMFUL_SKETCH_NOISE_LOAD: Final = 0.5
+_TARGET_SKETCH_NOISE_LOAD: Final = 0.05
+_NOTICEABLE_NOISE_DECAY_PER_ROUND: Final = 0.01
 """Above this decay, even a low load costs progress. Classifiers stay below it, while regression models reach 1.
 """
-_MIN_STANDARD_ERRORS: Final = 3.0
+_NOISE_DECAY_MARGIN_STANDARD_ERRORS: Final = 3.0
 """A measurement must pass a threshold by this margin."""
 _SPARSE_EMPTY_SLOT_FRACTION: Final = 0.4
 """A tensor is sparse if more than this fraction of its slots is empty."""
 _MIN_USED_SLOT_RMS_LEVELS: Final = 3.0
 """If the rms of the nonzero slots exceeds this many quantization levels, rounding cannot explain the zero slots."""
-_FORGETTING_FACTOR: Final = 0.7
+_NOISE_DECAY_FORGETTING_FACTOR: Final = 0.7
 """The weight that earlier measurements keep in each round."""
 
 
@@ -87,7 +87,9 @@ def choose_slots(
 def enlarge(slots: Sequence[int], card: ModelCard, decay: NoiseDecay) -> tuple[int, ...]:
     """Return at least these slots, and enough to keep the load harmless at the measured ``decay``."""
     return tuple(
-        count if i in card.statistics else max(count, math.ceil(min(decay.for_tensor(i) / _TARGET_LOAD, 1) * slot.size))
+        count
+        if i in card.statistics
+        else max(count, math.ceil(min(decay.for_tensor(i) / _TARGET_SKETCH_NOISE_LOAD, 1) * slot.size))
         for i, (slot, count) in enumerate(zip(card.tensors, slots, strict=True))
     )
 
@@ -113,7 +115,7 @@ def measure_decay(
     if before.assumed and not measured:
         # Once all tensors are sent whole, the largest one shows when a sketch is harmless again.
         measured = [max(spans, key=lambda span: span.stop - span.start)]
-    precision = _FORGETTING_FACTOR * before.precision
+    precision = _NOISE_DECAY_FORGETTING_FACTOR * before.precision
     total = before.estimate * precision
     for span in measured:
         # Devices cannot undo more than they move. The error's rms is a lower bound here, so that one round with tiny
@@ -124,9 +126,11 @@ def measure_decay(
     if not measured or precision < 1:
         return before
     estimate = total / precision
-    margin = _MIN_STANDARD_ERRORS / math.sqrt(precision)
+    margin = _NOISE_DECAY_MARGIN_STANDARD_ERRORS / math.sqrt(precision)
     assumed = before.assumed
-    if estimate - margin > max(assumed, min(_NOTICEABLE_DECAY_FRACTION, _HARMFUL_LOAD / max(ratios))):
+    if estimate - margin > max(
+        assumed, min(_NOTICEABLE_NOISE_DECAY_PER_ROUND, _HARMFUL_SKETCH_NOISE_LOAD / max(ratios))
+    ):
         assumed = min(estimate, 1.0)
     elif estimate < assumed / 2:
         assumed /= 2

@@ -137,8 +137,8 @@ class ExactSums(SumReader):
 
 
 _EXACT_SUMS: Final = ExactSums()
-_RESCALE_MARGIN_FACTOR: Final = 0.95
-_FIRST_STEP_DECAY_FRACTION: Final = 0.25
+_RESCALED_TO_MAX_STEP_RATIO: Final = 0.95
+_ASSUMED_FIRST_STEP_NOISE_DECAY: Final = 0.25
 """The noise decay that is assumed when damping a model's first step, before any is measured. Classifiers are exempt,
 because their training removes far less of a sketch's noise."""
 
@@ -236,7 +236,7 @@ def take_step(
                 decay = measure_decay(decay, vector, state.residual, slots, card)
             clips = replace(clips, undone=decay)
             if not clips.measured and card.metric is not Metric.ACCURACY:
-                decay = replace(decay, assumed=_FIRST_STEP_DECAY_FRACTION)
+                decay = replace(decay, assumed=_ASSUMED_FIRST_STEP_NOISE_DECAY)
             factor = damping(slots, card, decay)
             vector = _scaled(vector, factor, card)
             damped = clips.measured and factor < 1
@@ -272,7 +272,7 @@ def take_step(
         scale = 1.0
         # The bound applies to the patched file, so rounding may need another pass.
         while (change_rms := step_rms(base, patched.file, card.table, card.statistics)) > max_step > 0:
-            scale *= _RESCALE_MARGIN_FACTOR * max_step / change_rms
+            scale *= _RESCALED_TO_MAX_STEP_RATIO * max_step / change_rms
             patched = patch(base, _scaled(step, scale, card), card.table)
         if not math.isfinite(change_rms):
             raise ValueError("the new weights would not be finite. Lower the learning rate.")

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.members.search import RETRY_AFTER_VALID_SUMS
-from fleetfed.cloud_coordinator.coordinator.training.divergence import LEVEL_WINDOW_VERSIONS
+from fleetfed.cloud_coordinator.coordinator.members.search import VALID_SUMS_BEFORE_SUSPECT_RETRIAL
+from fleetfed.cloud_coordinator.coordinator.training.divergence import VERSIONS_TO_HOLD_ACCURACY_LEVEL
 
-_LONG_STEP_FACTOR: Final = 3.0
+_MIN_HARMFUL_TO_USUAL_STEP_RATIO: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,14 +50,14 @@ class StepLimit:
     @classmethod
     def after_divergence(cls, steps: Sequence[float], run: RunProgress) -> StepLimit | None:
         """Return a limit between the usual and the harmful ``steps`` (latest first), or None if none stands out."""
-        usual_step = min(steps[: 2 * LEVEL_WINDOW_VERSIONS], default=0.0)
-        harmful_step = max(steps[:LEVEL_WINDOW_VERSIONS], default=0.0)
-        if not 0 < _LONG_STEP_FACTOR * usual_step < harmful_step:
+        usual_step = min(steps[: 2 * VERSIONS_TO_HOLD_ACCURACY_LEVEL], default=0.0)
+        harmful_step = max(steps[:VERSIONS_TO_HOLD_ACCURACY_LEVEL], default=0.0)
+        if not 0 < _MIN_HARMFUL_TO_USUAL_STEP_RATIO * usual_step < harmful_step:
             return None
         return cls(
             rms=math.sqrt(usual_step * harmful_step),
             first_round=run.first_round,
-            ends_at=run.versions + RETRY_AFTER_VALID_SUMS,
+            ends_at=run.versions + VALID_SUMS_BEFORE_SUSPECT_RETRIAL,
         )
 
     def applies_to(self, run: RunProgress) -> bool:

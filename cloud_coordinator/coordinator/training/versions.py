@@ -49,7 +49,7 @@ from fleetfed.shared.wire.metric import AP50_KEY, BALANCED_ACCURACY_KEY, CHANCE_
 
 _log = logging.getLogger(__name__)
 
-_MANIFEST_FILE_SIZE_FACTOR: Final = 4
+_MANIFEST_FULL_FILE_EQUIVALENTS: Final = 4
 """A manifest lists chunks for up to four times the file's size: the file, its patches, and two releases."""
 _MANIFEST_OVERHEAD_BYTES: Final = 8 * limits.KIB
 _FILE_COMPRESSION_LEVEL: Final = 3
@@ -57,7 +57,7 @@ _FILE_COMPRESSION_LEVEL: Final = 3
 _EXACT_SUMS: Final = ExactSums()
 _PATCH_COMPRESSION_LEVEL: Final = 1
 """Patches are already compressed."""
-_MAX_PATCH_SIZE_FRACTION: Final = 0.8
+_MAX_PATCH_TO_FILE_SIZE_RATIO: Final = 0.8
 """A patch to an uploaded or restored file is published only up to this fraction of the file's size, because gateways
 and new devices fetch both the patch and the file."""
 
@@ -247,7 +247,7 @@ class Versions:
             card = publishable_card(source.encoded_card, chunk=self._chunk_bytes)
         except (ValueError, LocalProtocolError) as error:
             raise ConfigError(f"model {source.card.name}: {error}") from error
-        manifest_bytes = _MANIFEST_FILE_SIZE_FACTOR * len(full.ref.parts) + _MANIFEST_OVERHEAD_BYTES
+        manifest_bytes = _MANIFEST_FULL_FILE_EQUIVALENTS * len(full.ref.parts) + _MANIFEST_OVERHEAD_BYTES
         max_bytes = self._config.broker.largest_retained
         if manifest_bytes > max_bytes:
             raise ConfigError(
@@ -337,7 +337,7 @@ class Versions:
         if not _patch_produces(patch, before, after, card.table):
             patch = make_file_patch(before, after)
         published_patch = make_publishable(patch, level=_PATCH_COMPRESSION_LEVEL, chunk=self._chunk_bytes)
-        if published_patch.ref.size > _MAX_PATCH_SIZE_FRACTION * record.full_ref.size:
+        if published_patch.ref.size > _MAX_PATCH_TO_FILE_SIZE_RATIO * record.full_ref.size:
             return record
         self._blobs.put(published_patch.data)
         return replace(

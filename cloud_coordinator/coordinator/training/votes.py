@@ -24,9 +24,9 @@ CANNOT_END_RUN_MESSAGE: Final = (
     f"the target and early stopping cannot end this run. {TOO_FEW_SUMS_MESSAGE}. "
     "Alternatively, configure a [validation] set"
 )
-_MAX_HELD_OUT_FACTOR: Final = 4
+_MAX_HELD_OUT_COUNT_TO_MEDIAN_RATIO: Final = 4
 """Limit on a sum's held-out examples per device, as a multiple of the median over all sums."""
-_MAX_LOG2_DEVIATION: Final = 1.5
+_MAX_LOG2_SCALE_GAP_FROM_MEDIAN: Final = 1.5
 """The maximum difference between a scale's base-2 logarithm and the median of that logarithm over all sums."""
 
 
@@ -63,7 +63,7 @@ def clamp_to_median(total: float, votes: Sequence[float]) -> float:
         votes: The mean of each masked sum.
     """
     median = statistics.median_low(votes or [total])
-    return min(max(total, median - _MAX_LOG2_DEVIATION), median + _MAX_LOG2_DEVIATION)
+    return min(max(total, median - _MAX_LOG2_SCALE_GAP_FROM_MEDIAN), median + _MAX_LOG2_SCALE_GAP_FROM_MEDIAN)
 
 
 def trim(total: float, votes: Sequence[float]) -> float:
@@ -84,7 +84,9 @@ def trim_comparison(total: Comparison, votes: Sequence[Comparison]) -> Compariso
 
 def _capped_examples(sums: Sequence[tuple[int, int]]) -> list[int]:
     """Return the weight of each sum, given its numbers of held-out examples and of devices."""
-    max_per_device = _MAX_HELD_OUT_FACTOR * statistics.median_low(examples / devices for examples, devices in sums)
+    max_per_device = _MAX_HELD_OUT_COUNT_TO_MEDIAN_RATIO * statistics.median_low(
+        examples / devices for examples, devices in sums
+    )
     return [min(examples, round(max_per_device * devices) or 1) for examples, devices in sums]
 
 

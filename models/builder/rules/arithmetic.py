@@ -71,8 +71,8 @@ def positive(x: Tensor) -> Tensor:
 def broadcast_reduced(grad: Tensor, reduced_shape: Sequence[int], shape: Sequence[int]) -> Tensor:
     """Repeat a tensor along its reduced axes, which have length 1 in ``reduced_shape``.
 
-    The converter folds a BROADCAST_TO into the product that follows it, which makes it free. With more than four axes,
-    `multiply` could not then prevent the crash. Such tensors are tiled instead, starting with the last axis. An
+    The converter folds a BROADCAST_TO into the product that follows, so the broadcast is free. With more than four
+    axes, `multiply` could not then prevent the crash. Such tensors are tiled instead, starting with the last axis. An
     unfolded BROADCAST_TO would be slow, because LiteRT copies one value at a time.
     """
     if len(shape) <= 4:

@@ -18,7 +18,7 @@ from fleetfed.models.builder.rules.windows import Axis, covered_region
 
 Tensor = Any
 
-_MAX_WHOLE_WINDOW_CHANNELS = 7
+_MAX_CHANNELS_TO_GATHER_WINDOWS = 7
 """An image with at most this many channels, after folding, is gathered in whole windows."""
 
 
@@ -50,7 +50,7 @@ def is_folded(kernel: Sequence[int], axes: Sequence[Axis]) -> bool:
     Strides longer than the kernel are not folded, because that would waste work on pixels that no window covers.
     """
     channels = kernel[2] * math.prod(axis.stride for axis in axes)
-    return channels > _MAX_WHOLE_WINDOW_CHANNELS and all(axis.stride <= axis.size for axis in axes)
+    return channels > _MAX_CHANNELS_TO_GATHER_WINDOWS and all(axis.stride <= axis.size for axis in axes)
 
 
 def image_gradient(grad: Tensor, kernel: Tensor, axes: Sequence[Axis]) -> Tensor:
@@ -106,7 +106,7 @@ def kernel_gradient(x: Tensor, grad: Tensor, axes: Sequence[Axis]) -> Tensor:
 
 def _has_few_filters(kernel: Sequence[int], axes: Sequence[Axis]) -> bool:
     """Return whether it is faster to gather the output's gradient in whole windows than the image."""
-    return kernel[3] <= _MAX_WHOLE_WINDOW_CHANNELS and all(axis.stride == 1 for axis in axes)
+    return kernel[3] <= _MAX_CHANNELS_TO_GATHER_WINDOWS and all(axis.stride == 1 for axis in axes)
 
 
 def _backward_axes(axes: Sequence[Axis]) -> list[Axis]:

@@ -23,7 +23,7 @@ class Axis:
         size: a window's length in pixels.
         stride: distance from one window to the next.
         count: number of windows.
-        before: pixels of padding before the image. The padding after it follows from the other attributes.
+        before: pixels of padding before the image. The trailing padding is derived from the other attributes.
     """
 
     length: int

@@ -17,7 +17,7 @@ from fleetfed.models.importer.trainable import Trainable
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.boxes import Objects
-from fleetfed.shared.model.card import MAX_FEATURE_VALUES, Input, Output
+from fleetfed.shared.model.card import MAX_FEATURE_VALUES_PER_EXAMPLE, Input, Output
 
 
 def choose_classes(family: Family, names: tuple[str, ...], options: ImportOptions) -> Objects:
@@ -67,7 +67,7 @@ def make_program(
         layers,
         normalizations={},
         gains={},
-        max_features=MAX_FEATURE_VALUES,
+        max_features=MAX_FEATURE_VALUES_PER_EXAMPLE,
         rounds_base=True,
     )
     raw = trainable.program()

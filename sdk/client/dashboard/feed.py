@@ -31,7 +31,7 @@ _MAX_DEVICES_SCANNED_PER_SECOND: Final = 5_000
 """Limits the coordinator's load: the state of a larger fleet is requested less often."""
 _IDLE_POLL_INTERVAL_SECONDS: Final = 2.0
 """After this time the fleet is polled even if the coordinator published nothing."""
-_OFFLINE_TIMEOUT_SECONDS: Final = 1.0
+_OFFLINE_REQUEST_TIMEOUT_SECONDS: Final = 1.0
 """The request timeout while the coordinator or the broker is known to be offline."""
 
 
@@ -116,7 +116,9 @@ class Feed:
     async def _request_view(self) -> View:
         """Request everything that the published status does not contain."""
         client = self.client
-        status = await client.ask(commands.GetStatus(), timeout=_OFFLINE_TIMEOUT_SECONDS if client.is_away else None)
+        status = await client.ask(
+            commands.GetStatus(), timeout=_OFFLINE_REQUEST_TIMEOUT_SECONDS if client.is_away else None
+        )
         device_page = await _await_if_supported(ask_devices(client, commands.ListDevices(limit=_MAX_LISTED_DEVICES)))
         devices, matched = (device_page.devices, device_page.matched) if device_page else ((), 0)
         releases = await _await_if_supported(client.ask(commands.ListReleases()))

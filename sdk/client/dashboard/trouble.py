@@ -21,9 +21,9 @@ from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.device_names import name_order
 from fleetfed.shared.wire.messages import MemberState, Outcome, ShortSite
 
-_MAX_NAMED_DEVICES: Final = 3
+_MAX_DEVICE_NAMES_PER_MESSAGE: Final = 3
 """A message names at most this many devices, and only counts the rest."""
-_TOLERATED_LOST_FRACTION: Final = 0.05
+_TOLERATED_LOST_DEVICE_FRACTION: Final = 0.05
 """Lost devices are reported only above this fraction of a site, because among hundreds a few are always lost."""
 _MAX_VERSION_LAG: Final = 3
 """A site may lag by a few versions, because patches take time to arrive."""
@@ -113,7 +113,7 @@ def _lost_device_problems(view: View, now: Milliseconds) -> Iterator[Trouble]:
     for site in view.sites:
         devices = lost_by_gateway[site.id]
         count = max(site.lost or 0, len(lost_by_gateway[site.id]))
-        if site.state != MemberState.READY or count <= _TOLERATED_LOST_FRACTION * (site.devices or 0):
+        if site.state != MemberState.READY or count <= _TOLERATED_LOST_DEVICE_FRACTION * (site.devices or 0):
             continue
         name = site.name
         location = f" in {name}" if has_several_sites else ""
@@ -204,7 +204,7 @@ def _format_device_names(view: View, devices: Sequence[DeviceRow], count: int) -
     """Return the names of the first devices, and the number of the others."""
     if not devices:
         return f"{count:,} devices"
-    names = sorted((view.name_of(device.id) for device in devices), key=name_order)[:_MAX_NAMED_DEVICES]
+    names = sorted((view.name_of(device.id) for device in devices), key=name_order)[:_MAX_DEVICE_NAMES_PER_MESSAGE]
     return " and ".join([", ".join(names), *([f"{count - len(names):,} more"] if count > len(names) else [])])
 
 

@@ -31,7 +31,7 @@ from fleetfed.shared.wire.messages import Optimizer, Training
 
 FEDERATED_LABEL: Final = "FleetFed"
 _BASELINE_SCHEDULE: Final = [Training(optimizer=Optimizer.ADAM, learning_rate=rate) for rate in (0.001, 0.0002)]
-_HIGH_LEARNING_RATE_FRACTION: Final = 0.8
+_TRAINING_FRACTION_AT_HIGH_RATE: Final = 0.8
 """A baseline trains this fraction of its examples at Keras's default learning rate, and the rest at the lower one."""
 
 
@@ -155,7 +155,7 @@ class Bench:
 
     def _train(self, start: Run, data: Dataset, work: Sequence[int]) -> Iterator[float]:
         """Train with Adam and without quantization; yield the accuracy after each number of examples in ``work``."""
-        rate_drop_at = int(_HIGH_LEARNING_RATE_FRACTION * sum(work))
+        rate_drop_at = int(_TRAINING_FRACTION_AT_HIGH_RATE * sum(work))
         stages = list[Stage]()
         for begin, end in itertools.pairwise(itertools.accumulate(work, initial=0)):
             middle = min(max(rate_drop_at, begin), end)

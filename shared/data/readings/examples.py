@@ -26,10 +26,10 @@ from fleetfed.shared.model.series import MIN_NORMAL_WINDOWS, Series
 
 MAX_WINDOWS_PER_MACHINE: Final = 2000
 """Neighboring windows differ by one row, so training on more would add little."""
-_MAX_CANDIDATE_VALUES: Final = 1 << 22
+_MAX_READINGS_FOR_WINDOW_SELECTION: Final = 1 << 22
 """Windows are chosen from a machine's latest rows, up to this many values."""
-_MAX_EXCLUDED_ALARMS: Final = 3
-_MAX_ALARM_FRACTION: Final = 1 / 3
+_MAX_ALARMS_EXCLUDED_FROM_TRAINING: Final = 3
+_MAX_ALARM_TIME_FRACTION: Final = 1 / 3
 """If alarms cover more than this fraction of the history, they count as normal and are trained on. Otherwise, they
 would hide every later fault."""
 _DAYS_PER_WEEK: Final = 7
@@ -37,7 +37,7 @@ _EXCLUDED_GROUP: Final = -1
 _UNLABELED_GROUP: Final = 0
 _DECLARED_NORMAL_GROUP: Final = 1
 """The groups of rows for a model without classes. A classifier's groups are its classes."""
-_SEASON_SECONDS: Final = 7 * DAY_SECONDS
+_SHARED_STATISTICS_SECONDS: Final = 7 * DAY_SECONDS
 """Labeled windows within this many seconds of each other share their statistics."""
 
 
@@ -55,7 +55,7 @@ class MachineExamples:
         alarm_rows: the number of rows in alarms that are left out, but may count as normal later.
         includes_alarms: whether the alarms have lasted so long that all of them count as normal.
         dead: the channels that were broken for most of a week, and are zeroed in ``x``. Set only for a calibration.
-        stuck_after: for each channel, the number of equal rows after which it is stuck, or 0 for never.
+        stuck_after: for each channel, the number of equal rows that marks it as stuck, or 0 for never.
         last_label: a number that changes with each new label.
         serial: the `Recording.serial`.
         silent: the channels without any value.
@@ -154,7 +154,7 @@ def choose_windows(
     oldest = max(since, before - STATISTICS_WINDOW_SECONDS) if card.classes else since
     stretches = _without_short_alarms(recording.stretches, oldest)
     alarm_seconds = _unlabeled_alarm_seconds(stretches, since, before)
-    includes_alarms = not card.classes and alarm_seconds > _MAX_ALARM_FRACTION * (before - since)
+    includes_alarms = not card.classes and alarm_seconds > _MAX_ALARM_TIME_FRACTION * (before - since)
     if includes_alarms:
         stretches = labels
     if card.classes:
@@ -224,7 +224,7 @@ def _unlabeled_alarm_seconds(stretches: list[Stretch], since: float, before: flo
 
 
 def _find_dead(is_outage: NDArray[np.bool_], rows: Rows, period: float, window: int) -> NDArray[np.bool_]:
-    """Return for each channel whether it is dead: in the latest week, it worked under 1/7 as long as the best one.
+    """Return a mask of the dead channels, which worked under 1/7 as long as the best channel in the latest week.
 
     That is about a day, so a repaired sensor joins the calibration once it has seen every time of day.
     """
@@ -242,7 +242,7 @@ def _candidate_rows(grid: Grid, recording: Recording, card: ModelCard) -> Rows:
     """Return the latest rows that fit. For a classifier, rows of older faults take up to half of the space."""
     series = card.series
     assert series is not None
-    max_rows = _MAX_CANDIDATE_VALUES // max(len(series.channels), 4)
+    max_rows = _MAX_READINGS_FOR_WINDOW_SELECTION // max(len(series.channels), 4)
     latest = grid.rows_of_any_channel(max_rows) if card.is_detector else grid.recorded_rows(max_rows)
     if not card.classes or not len(latest):
         return latest
@@ -306,7 +306,7 @@ class _NormalWindows:
         """
         seasons = []
         while len(labeled):
-            earlier = labeled[labeled < labeled[-1] - _SEASON_SECONDS // self._series.period]
+            earlier = labeled[labeled < labeled[-1] - _SHARED_STATISTICS_SECONDS // self._series.period]
             statistics, _ = self.measure(labeled[-1])
             seasons.append((len(labeled) - len(earlier), statistics))
             labeled = earlier
@@ -323,7 +323,11 @@ def _without_short_alarms(stretches: list[Stretch], oldest: float) -> list[Stret
     old = [stretch for stretch in stretches if stretch.label == ALARM_LABEL and stretch.before <= oldest]
     alarms = [stretch for stretch in stretches if stretch.label == ALARM_LABEL and stretch.before > oldest]
     alarms.sort(key=lambda alarm: alarm.since - alarm.before)
-    return old + alarms[:_MAX_EXCLUDED_ALARMS] + [stretch for stretch in stretches if stretch.label != ALARM_LABEL]
+    return (
+        old
+        + alarms[:_MAX_ALARMS_EXCLUDED_FROM_TRAINING]
+        + [stretch for stretch in stretches if stretch.label != ALARM_LABEL]
+    )
 
 
 def classify_stretches(stretches: list[Stretch], card: ModelCard, skipped: Skipped) -> list[tuple[Stretch, int]]:

@@ -13,8 +13,8 @@ from fleetfed.shared.model.arrays import Array
 
 SPAN_DTYPE: Final = np.dtype([("since", "<f8"), ("onset", "<f8"), ("before", "<f8")])
 """Unix times: ``since`` and ``before`` bound the kept readings, and the fault lasts from ``onset`` to ``before``."""
-_MIN_LEAD_PERIODS: Final = 1000
-_MAX_LEAD_PERIODS: Final = 10_000
+_MIN_PERIODS_KEPT_BEFORE_FAULT: Final = 1000
+_MAX_PERIODS_KEPT_BEFORE_FAULT: Final = 10_000
 """The readings before a fault show what was normal then. This lead is the fault's length, clamped to these bounds."""
 STATISTICS_WINDOW_SECONDS: Final = 28 * DAY_SECONDS
 """How far back a classifier's statistics reach. Nothing earlier is kept for a fault, whatever the card's period is."""
@@ -30,8 +30,8 @@ def kept_spans(stretches: Sequence[Stretch], period: float) -> Array:
     # rarely covers all of a machine's states.
     stride = STATISTICS_WINDOW_SECONDS / _SAMPLES_PER_STATISTICS_WINDOW
     starts = stride * np.unique(faults["onset"][:, None] // stride - np.arange(1, _SAMPLES_PER_STATISTICS_WINDOW))
-    # Give each sample a distant onset, so that a full store drops it before it shortens a brief fault.
-    onset_distance = min(_MAX_LEAD_PERIODS * period, stride / 3)
+    # Give each sample a distant onset, so that a full store drops samples before shortening a brief fault.
+    onset_distance = min(_MAX_PERIODS_KEPT_BEFORE_FAULT * period, stride / 3)
     normal_spans = [
         (start, start - onset_distance, start + min(_SAMPLE_LENGTH_PERIODS * period, stride))
         for start in starts.tolist()
@@ -49,7 +49,11 @@ def fault_spans(stretches: Sequence[Stretch], period: float) -> Array:
     onsets, ends = _labeled_times(stretches, is_normal=False)
     spans = np.empty(len(onsets), SPAN_DTYPE)
     spans["onset"], spans["before"] = onsets, ends
-    lead = np.clip(spans["before"] - spans["onset"], _MIN_LEAD_PERIODS * period, _MAX_LEAD_PERIODS * period)
+    lead = np.clip(
+        spans["before"] - spans["onset"],
+        _MIN_PERIODS_KEPT_BEFORE_FAULT * period,
+        _MAX_PERIODS_KEPT_BEFORE_FAULT * period,
+    )
     spans["since"] = spans["onset"] - np.minimum(lead, STATISTICS_WINDOW_SECONDS)
     return spans
 

@@ -30,7 +30,7 @@ _EQUIPMENT_PATTERN: Final = re.compile(
 )
 _UNIT_HEADING_PATTERN: Final = re.compile(r"(.*\w.*?)\s*[\[(]\s*([^\[\]()]*[^\[\]()\d\s][^\[\]()]*?)\s*[\])]")
 _SAMPLED_RECORDS: Final = 200
-_MAX_COMBINATIONS: Final = 20_000
+_MAX_COLUMN_VALUE_COMBINATIONS: Final = 20_000
 _MAX_NESTING_DEPTH: Final = 6
 
 
@@ -135,7 +135,7 @@ class Layout:
             return [{}]
         distinct: dict[tuple[str, ...], None] = {}
         for record in self._records():
-            if len(distinct) < _MAX_COMBINATIONS:
+            if len(distinct) < _MAX_COLUMN_VALUE_COMBINATIONS:
                 distinct[tuple(text_at(record, column) for column in columns)] = None
         return [dict(zip(columns, values, strict=True)) for values in distinct]
 

@@ -16,14 +16,14 @@ from fleetfed.shared.data.readings.layout import Layout, text_at
 from fleetfed.shared.data.readings.log_records import Record
 from fleetfed.shared.data.readings.payloads import LABELS_CHANNEL, Cause, Skipped, SkippedError
 from fleetfed.shared.data.readings.recording import READING_DTYPE, Stretch
-from fleetfed.shared.data.sensor_config import MAX_MACHINES, ChannelSource
+from fleetfed.shared.data.sensor_config import MAX_MACHINES_PER_DEVICE, ChannelSource
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.series import Channel
 
 _MAX_DISTINCT_LABELS: Final = 65_536
 _MAX_CACHED_ROUTES: Final = 4096
-_MAX_CONSTANT_TEXT_PERIODS: Final = 256
-_SPAN_OVERLAP_FACTOR: Final = 1.25
+_MAX_CONSTANT_TEXT_INTERVALS: Final = 256
+_MIN_SUMMED_TO_ELAPSED_TIME_RATIO: Final = 1.25
 _READING_STRUCT: Final = struct.Struct("<df")
 
 
@@ -45,15 +45,15 @@ class _Track:
         """Extend the span of time in which the log's unused text columns have these values."""
         if texts == self.texts:
             self.spans[-1][1] = time
-        elif len(self.spans) < _MAX_CONSTANT_TEXT_PERIODS:
+        elif len(self.spans) < _MAX_CONSTANT_TEXT_INTERVALS:
             self.texts = texts
             self.spans.append([time, time])
 
     def has_parallel_texts(self) -> bool:
         """Return whether the spans of `note_texts` mostly overlap. The texts then name several machines, not states."""
-        if not 1 < len(self.spans) < _MAX_CONSTANT_TEXT_PERIODS:
+        if not 1 < len(self.spans) < _MAX_CONSTANT_TEXT_INTERVALS:
             return False
-        return bool(np.abs(np.diff(self.spans)).sum() > _SPAN_OVERLAP_FACTOR * np.ptp(self.spans))
+        return bool(np.abs(np.diff(self.spans)).sum() > _MIN_SUMMED_TO_ELAPSED_TIME_RATIO * np.ptp(self.spans))
 
 
 @dataclass(slots=True)
@@ -190,7 +190,7 @@ class LogReader:
 
     def _track(self, machine: str, name: str) -> _Track:
         if machine not in self._tracks and self._max_bytes is not None:
-            if len(self._tracks) == MAX_MACHINES:
+            if len(self._tracks) == MAX_MACHINES_PER_DEVICE:
                 raise SkippedError(Cause.TOO_MANY_MACHINES)
             self._channel_bytes = self._max_bytes // (len(self._tracks) + 1) // len(self._sources)
         valid_range = self._channels[name].range if name in self._channels else (-math.inf, math.inf)

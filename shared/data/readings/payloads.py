@@ -14,7 +14,7 @@ from typing import Any, Final
 MAX_PAYLOAD_BYTES: Final = 64 << 10
 _MAX_BATCH_RECORDS: Final = 1000
 _MAX_VALUE_MAGNITUDE: Final = 1e30
-_MAX_NAME_CHARS: Final = 100
+_MAX_MACHINE_OR_LABEL_CHARS: Final = 100
 _MAX_UNIX_SECONDS: Final = 1e11
 """A larger Unix time is in milliseconds, microseconds or nanoseconds."""
 _BATCH_KEYS: Final = ("metrics", "values", "Messages")
@@ -72,7 +72,7 @@ def machine_of(pattern: str, topic: str) -> str | None:
     name = topic[len(start) : len(topic) - len(end)]
     if "/" in name or start + name + end != topic:
         return None
-    if not 0 < len(name) <= _MAX_NAME_CHARS or not name.isprintable() or "+" in name or "#" in name:
+    if not 0 < len(name) <= _MAX_MACHINE_OR_LABEL_CHARS or not name.isprintable() or "+" in name or "#" in name:
         raise SkippedError(Cause.BAD_MACHINE)
     return name
 
@@ -218,6 +218,6 @@ def label_of(value: Any) -> str:
     if not isinstance(value, str | int | float):
         raise SkippedError(Cause.BAD_LABEL)
     text = str(value).strip()
-    if len(text) > _MAX_NAME_CHARS or not text.isprintable():
+    if len(text) > _MAX_MACHINE_OR_LABEL_CHARS or not text.isprintable():
         raise SkippedError(Cause.BAD_LABEL)
     return re.sub(r"^(\d+)[.,]0+$", r"\1", text)

@@ -82,7 +82,7 @@ DELETE FROM stretches
 WHERE (until <= (SELECT coalesce(min(earliest), ?) FROM readings) OR machine NOT IN (SELECT name FROM machines))
 AND NOT EXISTS (SELECT 1 FROM fault_readings WHERE machine = stretches.machine AND earliest < until AND latest >= since)
 """
-_DROP_ONE_IN_ROWS: Final = 20
+_ROWS_PER_DROPPED_ROW: Final = 20
 """A full store drops one in this many of a machine's rows at a time."""
 
 
@@ -225,7 +225,7 @@ class ReadingStore:
         rows = self._db.execute("SELECT id, latest FROM readings WHERE machine = ? ORDER BY id", (machine,)).fetchall()
         older_half = rows[: len(rows) // 2 + 1]
         priorities = drop_priority(np.array([latest for _, latest in older_half]), self.period)
-        for index in np.argsort(-priorities, kind="stable")[: len(rows) // _DROP_ONE_IN_ROWS + 1]:
+        for index in np.argsort(-priorities, kind="stable")[: len(rows) // _ROWS_PER_DROPPED_ROW + 1]:
             row_id, _ = older_half[index]
             self._keep_faults(row_id, spans, OPEN_END_UNIX_SECONDS)
             self._db.execute("DELETE FROM readings WHERE id = ?", (row_id,))
@@ -235,7 +235,7 @@ class ReadingStore:
         query = "SELECT id, (earliest + latest) / 2 FROM fault_readings WHERE machine = ?"
         row_ids, times = np.array(self._db.execute(query, (machine,)).fetchall()).T
         farthest_first = np.argsort(-distance_from_onset(times, self._spans(machine)))
-        for row_id in row_ids[farthest_first[: len(row_ids) // _DROP_ONE_IN_ROWS + 1]]:
+        for row_id in row_ids[farthest_first[: len(row_ids) // _ROWS_PER_DROPPED_ROW + 1]]:
             self._db.execute("DELETE FROM fault_readings WHERE id = ?", (int(row_id),))
 
     def _spans(self, machine: str) -> Array:

@@ -9,11 +9,11 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.model.arrays import Array
 
-_MIN_VALUE_CHANGES: Final = 20
+_MIN_VALUE_CHANGES_TO_JUDGE: Final = 20
 """A channel with fewer changes may be a set point, and is never stuck."""
-_MIN_USUAL_PAUSE_COUNT: Final = 3
+_MIN_OCCURRENCES_OF_USUAL_PAUSE: Final = 3
 """A *pause* is a run of equal values. One that occurred this often is normal, as when a machine stops at night."""
-_STUCK_PAUSE_FACTOR: Final = 4
+_STUCK_TO_USUAL_PAUSE_RATIO: Final = 4
 
 
 def is_switch(values: Array) -> bool:
@@ -32,12 +32,12 @@ def find_stuck(values: Array, window: int, is_declared: NDArray[np.bool_]) -> tu
     is_known = np.isfinite(values)
     is_stuck = np.zeros(len(values), np.bool_)
     changes = np.flatnonzero(np.diff(values[is_known])) + 1
-    if len(changes) < _MIN_VALUE_CHANGES or is_switch(values[is_known]):
+    if len(changes) < _MIN_VALUE_CHANGES_TO_JUDGE or is_switch(values[is_known]):
         return 0, is_stuck
     pauses = np.diff(changes, prepend=0, append=is_known.sum()).astype(np.intp)
     # The last pause has not ended, and must not raise its own limit.
-    usual_pause = np.sort(pauses[:-1])[-_MIN_USUAL_PAUSE_COUNT]
+    usual_pause = np.sort(pauses[:-1])[-_MIN_OCCURRENCES_OF_USUAL_PAUSE]
     declared_pause = np.add.reduceat(is_declared[is_known], np.insert(changes, 0, 0), dtype=np.intp).max()
-    limit = max(window, _STUCK_PAUSE_FACTOR * int(max(usual_pause, declared_pause)))
+    limit = max(window, _STUCK_TO_USUAL_PAUSE_RATIO * int(max(usual_pause, declared_pause)))
     is_stuck[is_known] = np.repeat(pauses >= limit, pauses)
     return limit, is_stuck

@@ -159,7 +159,7 @@ async def test_each_limit_is_reported_with_its_fix(
     result: Result,
     fix: str,
 ) -> None:
-    monkeypatch.setattr("fleetfed.broker.check.client._RATE_WINDOW_SECONDS", 0)
+    monkeypatch.setattr("fleetfed.broker.check.client._RATE_LIMIT_WINDOW_SECONDS", 0)
     features = (await checks_of(command, "g-1", proxy)).features
     assert (await features.retained()).result is Result.PASSED
     proxy.enforced = enforced
@@ -171,7 +171,7 @@ async def test_each_limit_is_reported_with_its_fix(
 async def test_rate_limit_fails_the_rate_check_and_not_the_feature_check(
     command: Command, proxy: ManagedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fleetfed.broker.check.client._RATE_WINDOW_SECONDS", 0)
+    monkeypatch.setattr("fleetfed.broker.check.client._RATE_LIMIT_WINDOW_SECONDS", 0)
     features = (await checks_of(command, "g-1", proxy)).features
     proxy.reject_publishes.append(ReasonCode.QUOTA_EXCEEDED)
     assert (await features.retained()).result is Result.PASSED

@@ -32,7 +32,7 @@ def health(site: Site) -> int:
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "RETRY_SECONDS", 0.2)
-    monkeypatch.setattr(updater, "FIRST_RETRY_DELAY_MS", 100)
+    monkeypatch.setattr(updater, "FIRST_RELEASE_RECHECK_DELAY_MS", 100)
     monkeypatch.setattr(sys, "path", list(sys.path))
 
 

@@ -16,7 +16,7 @@ from fleetfed.shared.node.hub_client import fetch_ca
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.enrollment import ANSWER_SEAL
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS
+from fleetfed.shared.wire.enrollment import PARTICIPATIONS_MARKING_BUDGET_SPENT
 
 
 def test_keys_are_generated_once_per_invitation_with_owner_only_permissions(enrollment: EnrollmentHarness) -> None:
@@ -106,8 +106,8 @@ def test_reenrollment_with_a_new_key_starts_with_an_exhausted_privacy_budget(enr
     notes = EnrollmentConfig(hardware="SN-d1")
     request = enroll.first_request(enrollment.path / "again", enrollment.token(), config=notes, now=NOW)
     again = enroll.accept_answer(enrollment.path / "again", enrollment.enroller.answer(request, now=NOW))
-    assert Identity.load(enrollment.path / "again").spent == EXHAUSTED_PARTICIPATIONS
-    assert PrivacySpending().with_at_least(again.spent).participations == EXHAUSTED_PARTICIPATIONS
+    assert Identity.load(enrollment.path / "again").spent == PARTICIPATIONS_MARKING_BUDGET_SPENT
+    assert PrivacySpending().with_at_least(again.spent).participations == PARTICIPATIONS_MARKING_BUDGET_SPENT
     assert PrivacySpending(participations=3).with_at_least(first.spent).participations == 3
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from fleetfed_testing.bulletins import Bulletins
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.device.incoming.bulletin import MAX_FETCHED_TOPICS, RESUBSCRIBE_AFTER_MS, BulletinReader
+from fleetfed.device.incoming.bulletin import MAX_TOPICS_FETCHED_AT_ONCE, RESUBSCRIBE_AFTER_MS, BulletinReader
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.shared.mqtt.download import WINDOW_CHUNKS
 from fleetfed.shared.trust.certificates import Role
@@ -33,7 +33,7 @@ class Link:
     def subscribe(self, *filters: str) -> None:
         self.filters.update(filters)
         self.asked += filters
-        assert len(self.filters) <= MAX_FETCHED_TOPICS
+        assert len(self.filters) <= MAX_TOPICS_FETCHED_AT_ONCE
 
     def unsubscribe(self, *filters: str) -> None:
         self.filters.difference_update(filters)
@@ -63,7 +63,7 @@ class Link:
 
 
 def test_a_device_stays_within_the_subscription_limit() -> None:
-    assert len(DEVICE_BROADCASTS) + 1 + MAX_FETCHED_TOPICS + WINDOW_CHUNKS <= limits.MAX_SUBSCRIPTIONS
+    assert len(DEVICE_BROADCASTS) + 1 + MAX_TOPICS_FETCHED_AT_ONCE + WINDOW_CHUNKS <= limits.MAX_SUBSCRIPTIONS
 
 
 def test_without_a_gap_each_message_arrives_once_and_nothing_is_subscribed() -> None:
@@ -112,10 +112,10 @@ def test_unanswered_subscription_is_renewed_after_a_timeout() -> None:
     link = Link()
     bulletins, _ = link.publish_round(1)
     link.hear(bulletins[-1], bulletins[-1])
-    assert len(link.asked) == MAX_FETCHED_TOPICS
+    assert len(link.asked) == MAX_TOPICS_FETCHED_AT_ONCE
     link.now += RESUBSCRIBE_AFTER_MS
     link.hear(bulletins[-1])
-    assert len(link.asked) == 2 * MAX_FETCHED_TOPICS
+    assert len(link.asked) == 2 * MAX_TOPICS_FETCHED_AT_ONCE
 
 
 def test_stale_subscription_from_a_previous_process_is_removed() -> None:

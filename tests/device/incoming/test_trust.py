@@ -281,7 +281,7 @@ def test_missed_trust_metadata_is_fetched_again(site: Site, miss_once: set[str],
 
 
 def test_device_with_stale_trust_metadata_sends_no_update(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state_machine, "TRUST_WAIT_MS", 100)
+    monkeypatch.setattr(state_machine, "TRUST_METADATA_WAIT_MS", 100)
     site.owners.now -= 2 * DAY
     withheld = site.owners.bundle()
     site.owners.now += 2 * DAY

@@ -32,7 +32,7 @@ from fleetfed.shared.wire.envelope import Digest, MessageKind
 from fleetfed.shared.wire.masking import Cosign
 from fleetfed.shared.wire.messages import Mode, Plan
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
-from fleetfed.shared.wire.update import BOX_BYTES, UpdateExtension
+from fleetfed.shared.wire.update import SEALED_KEY_BYTES, UpdateExtension
 
 NOW = unix_ms()
 MODEL = zoo.load("digits", seed=1)
@@ -252,7 +252,7 @@ def test_secure_update_header_specifies_mode_suite_boxes_and_body_size() -> None
     ring = derive_scheme(asked, SIZES).ring
     header = message.header.fields
     assert extension.mode == 1
-    assert [len(box) for box in extension.boxes] == [BOX_BYTES] * 2
+    assert [len(box) for box in extension.boxes] == [SEALED_KEY_BYTES] * 2
     assert header.body_size == header.raw_size == masking.body_size(ring.layout.n_words) == len(message.body)
     assert not header.compressed
 

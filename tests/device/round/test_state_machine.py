@@ -17,7 +17,7 @@ from fleetfed.device.round.state_machine import (
     MAX_CLOCK_LAG_MS,
     MAX_RESEND_INTERVAL_MS,
     TOO_SLOW_MESSAGE,
-    TRUST_WAIT_MS,
+    TRUST_METADATA_WAIT_MS,
     DeviceMachine,
     DeviceState,
 )
@@ -164,13 +164,13 @@ def test_a_plan_that_current_trust_metadata_forbids_is_declined(ready: Driver) -
 def test_a_plan_does_not_wait_for_trust_metadata_forever(ready: Driver) -> None:
     began = ready.now
     ready(events.PlanArrived(signed(), _STALE))
-    assert ready.machine.next_deadline() == began + TRUST_WAIT_MS
-    assert kinds(ready(TimerFired(), now=began + TRUST_WAIT_MS)) == ["CountRejection", "SignDecline"]
+    assert ready.machine.next_deadline() == began + TRUST_METADATA_WAIT_MS
+    assert kinds(ready(TimerFired(), now=began + TRUST_METADATA_WAIT_MS)) == ["CountRejection", "SignDecline"]
 
 
 def test_a_plan_waits_for_trust_metadata_as_long_as_the_link_is_busy(ready: Driver) -> None:
     ready(events.PlanArrived(signed(), _STALE))
-    due = ready.now + TRUST_WAIT_MS
+    due = ready.now + TRUST_METADATA_WAIT_MS
     assert ready(events.LinkBusy(), TimerFired(), now=due) == []
     assert ready.state is DeviceState.WAITING
 

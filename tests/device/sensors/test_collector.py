@@ -320,7 +320,7 @@ def test_a_retired_machines_fault_trains_only_a_classifier_until_it_is_forgotten
 
 
 def test_a_fault_trains_even_if_later_rows_fill_the_memory(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(examples, "_MAX_CANDIDATE_VALUES", 4 * 200)
+    monkeypatch.setattr(examples, "_MAX_READINGS_FOR_WINDOW_SELECTION", 4 * 200)
     device.run(rows(400))
     device.send("out/p1/label", label="worn", since=START + 51, before=START + 71)
     assert device.examples("classifier").y.tolist() == [1] * 13

@@ -49,7 +49,7 @@ def test_results_follow_releases_and_outlast_both_brokers(
         site.gateway.publish_model(*manifest_of(built.data, built.card, version=version, sha256=digest(built.data)))
         wait_until(lambda: pump.latest("d-1").get("version") == version)
 
-    monkeypatch.setattr(updater, "FIRST_RETRY_DELAY_MS", 200)
+    monkeypatch.setattr(updater, "FIRST_RELEASE_RECHECK_DELAY_MS", 200)
     with closing(Pump(local.port, PERIOD)) as pump:
         stop = site.thread(text=SETTINGS.format(local.port))
         wait_until(lambda: pump.latest("d-1").get("state") == "learning")

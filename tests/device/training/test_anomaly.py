@@ -85,7 +85,7 @@ def test_personal_layers_get_their_own_threshold(tmp_path: Path) -> None:
 def test_a_device_that_gets_examples_after_the_release_computes_a_threshold(
     site: Site, trained: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(updater, "FIRST_RETRY_DELAY_MS", 50)
+    monkeypatch.setattr(updater, "FIRST_RELEASE_RECHECK_DELAY_MS", 50)
     monkeypatch.setattr("fleetfed.device.worker.RETRY_SECONDS", 0.05)
     examples, directory = Examples(site.directory / "examples"), site.directory / "state/release"
     site.gateway.publish_model(*manifest_of(trained, CARD, version=1, sha256=digest(trained)))

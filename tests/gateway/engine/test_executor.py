@@ -390,7 +390,7 @@ async def test_withdrawal_and_proposal_reach_the_disk_together(
 
     monkeypatch.setattr(gateway.journal, "write", write_and_read)
     # As with a large model, the subtraction runs in the worker's thread.
-    monkeypatch.setattr(executor, "MAX_INLINE_VALUES", 0)
+    monkeypatch.setattr(executor, "MAX_UPDATE_VALUES_ON_EVENT_LOOP", 0)
     gateway.timer(plan.deadline - fleet.now)
     await gateway.quiet()
     assert on_disk == [(RoundState.PROPOSED, ["d-1"], ["revoked"])]

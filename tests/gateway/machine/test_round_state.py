@@ -46,7 +46,7 @@ from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import SignedHeader, digest
 from fleetfed.shared.wire.messages import (
     DATA_REASONS,
-    STRAGGLER_WAIT_FACTOR,
+    STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO,
     DeclineReason,
     MemberState,
     Plan,
@@ -160,7 +160,7 @@ def test_round_with_a_quorum_gives_stragglers_the_planned_training_time(make: Ma
     slow, fast = make("a", "b", plan=plan), make("a", "b", plan=plan)
     for machine in (slow, fast):
         machine.handle(update("a"), T0)
-        assert machine.next_deadline() == T0 + round(2_000 * STRAGGLER_WAIT_FACTOR)
+        assert machine.next_deadline() == T0 + round(2_000 * STRAGGLER_WAIT_TO_TRAIN_TIME_RATIO)
     fast.handle(update("b"), T0 + 1)
     assert fast.state is RoundState.PROPOSED, "nobody is awaited any more"
     assert kinds(slow.handle(TimerFired(), T0 + 2_399)) == []

@@ -9,7 +9,7 @@ from fleetfed.gateway.members.device_list import BUDGET_BYTES_PER_SECOND, MAX_BU
 from fleetfed.gateway.members.site import Members
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.compression import compress
-from fleetfed.shared.wire.devices import MAX_LABEL_CHARACTERS, DeviceList, DeviceOutcome, DeviceSummary
+from fleetfed.shared.wire.devices import MAX_LABEL_CHARACTERS_PER_DEVICE, DeviceList, DeviceOutcome, DeviceSummary
 from fleetfed.shared.wire.messages import MemberState, Plan, Presence
 from fleetfed.shared.wire.topics import MemberKind
 
@@ -45,7 +45,7 @@ def test_labels_beyond_the_size_limit_are_omitted() -> None:
     listing.schedule(NOW)
     (device,) = listing.build(NOW + 10_000).devices
     assert device.labels == {"a": "x" * 300}
-    assert sum(map(len, (*device.labels, *device.labels.values()))) <= MAX_LABEL_CHARACTERS
+    assert sum(map(len, (*device.labels, *device.labels.values()))) <= MAX_LABEL_CHARACTERS_PER_DEVICE
 
 
 @pytest.mark.long
@@ -81,12 +81,14 @@ def test_backward_clock_jump_does_not_delay_the_device_list() -> None:
 
 
 def test_truncated_device_list_puts_devices_with_problems_first() -> None:
-    _, listing = site(limits.MAX_LISTED_DEVICES + 10)
-    everybody = {f"d-{each:05}": (DeviceOutcome.ACCEPTED, "") for each in range(limits.MAX_LISTED_DEVICES + 10)}
+    _, listing = site(limits.MAX_DEVICES_LISTED_UPSTREAM + 10)
+    everybody = {
+        f"d-{each:05}": (DeviceOutcome.ACCEPTED, "") for each in range(limits.MAX_DEVICES_LISTED_UPSTREAM + 10)
+    }
     listing.take_outcomes(plan(), everybody | {"d-04005": (DeviceOutcome.REJECTED, "late")}, NOW)
     found = listing.build(NOW + 600_000)
     assert found.truncated
-    assert len(found.devices) == limits.MAX_LISTED_DEVICES
+    assert len(found.devices) == limits.MAX_DEVICES_LISTED_UPSTREAM
     assert found.devices[0].id == "d-04005"
 
 

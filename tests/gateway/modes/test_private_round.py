@@ -15,7 +15,7 @@ from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.shared.aggregate.meta import private_meta
-from fleetfed.shared.privacy.mechanism import MIN_SIGMA_LEVELS
+from fleetfed.shared.privacy.mechanism import MIN_NOISE_SIGMA_IN_GRID_LEVELS
 from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.messages import Quantization
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
@@ -78,7 +78,7 @@ async def test_gateway_restored_from_a_snapshot_reveals_an_identical_noisy_sum(
         await again.close()
     assert revealed[0] == revealed[1]
     noise = noise_in(site, revealed[0].words)
-    assert np.abs(noise).max() > MIN_SIGMA_LEVELS
+    assert np.abs(noise).max() > MIN_NOISE_SIGMA_IN_GRID_LEVELS
     assert len(set(noise.tolist())) > 5
 
 

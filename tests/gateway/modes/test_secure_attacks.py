@@ -21,7 +21,7 @@ from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.chunks import split as chunks
 from fleetfed.shared.wire.envelope import HeaderFields
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
-from fleetfed.shared.wire.update import BOX_BYTES, EXTENSION_BYTES, PLAIN_MODE_CODE
+from fleetfed.shared.wire.update import EXTENSION_BYTES, PLAIN_MODE_CODE, SEALED_KEY_BYTES
 
 EVIL = "d-evil"
 
@@ -135,7 +135,7 @@ async def test_masked_update_in_a_plain_round_is_rejected(gateway: GatewayHarnes
 @pytest.mark.parametrize("boxes", [0, 1, 3])
 async def test_update_with_the_wrong_number_of_boxes_is_rejected(scene: Scene, boxes: int) -> None:
     def change(_: HeaderFields, body: bytes, sealed: tuple[bytes, ...]) -> tuple[bytes, tuple[bytes, ...]]:
-        return body, (*sealed, bytes(BOX_BYTES))[:boxes]
+        return body, (*sealed, bytes(SEALED_KEY_BYTES))[:boxes]
 
     reason = RejectReason.MALFORMED if boxes > 2 else RejectReason.WRONG_SHAPE
     await scene.rejected(scene.update(change=change, boxes=boxes), reason)
@@ -227,7 +227,7 @@ def _of_another_header(header: HeaderFields, body: bytes, boxes: tuple[bytes, ..
 
 
 def _nothing(_: HeaderFields, body: bytes, boxes: tuple[bytes, ...]) -> tuple[bytes, tuple[bytes, ...]]:
-    return bytes(len(body)), tuple(bytes(BOX_BYTES) for _ in boxes)
+    return bytes(len(body)), tuple(bytes(SEALED_KEY_BYTES) for _ in boxes)
 
 
 @pytest.mark.parametrize(
@@ -240,7 +240,9 @@ async def test_signed_update_with_an_undecryptable_body_or_box_is_rejected(scene
 async def test_body_or_boxes_copied_from_another_device_are_rejected(scene: Scene) -> None:
     """n times the victim's vector would be n times the victim: whatever is copied is bound to the victim's header."""
     victim = scene.site.updates["d-0"]
-    boxes = tuple(victim.header.extension[-2 * BOX_BYTES :][i : i + BOX_BYTES] for i in (0, BOX_BYTES))
+    boxes = tuple(
+        victim.header.extension[-2 * SEALED_KEY_BYTES :][i : i + SEALED_KEY_BYTES] for i in (0, SEALED_KEY_BYTES)
+    )
     await scene.rejected(scene.update(change=lambda *_: (victim.body, boxes)), RejectReason.BAD_BOX)
     await scene.rejected(scene.update(change=lambda _, body, own: (victim.body, own)), RejectReason.BAD_BOX)
     await scene.rejected(scene.update(change=lambda _, body, own: (body, boxes)), RejectReason.BAD_BOX)

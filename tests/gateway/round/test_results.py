@@ -77,7 +77,7 @@ async def test_results_include_the_reason_for_an_update_excluded_by_the_commit(g
 async def test_results_with_many_exclusions_are_abridged_and_served_per_device(
     gateway: GatewayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fleetfed.gateway.round.results.MAX_LISTED_UPDATES", 1)
+    monkeypatch.setattr("fleetfed.gateway.round.results.MAX_LISTED_LEFT_OUT_UPDATES", 1)
     hash, updates = await revealed(gateway, "d-1", "d-2")
     gateway.end_round(1, hash)
     hear(gateway, RoundResult(round=1, plan=short_id(hash), version=2))

@@ -13,7 +13,7 @@ from fleetfed_testing.round_events import (
 
 from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
 from fleetfed.shared.wire.envelope import Digest
-from fleetfed.shared.wire.limits import MAX_TALLY
+from fleetfed.shared.wire.limits import MAX_REPORTED_COUNT
 
 FINAL = commit("d0", "d1", "d3", "x", "y")
 
@@ -52,6 +52,8 @@ def test_tallies_add_up_the_subtree_without_declines_that_an_update_replaced() -
 
 
 def test_tallies_stay_within_proposal_limits_for_any_child_report() -> None:
-    below = ChildContribution(name_of("proposal"), frozenset(), rejected={str(n): MAX_TALLY for n in range(64)})
+    below = ChildContribution(
+        name_of("proposal"), frozenset(), rejected={str(n): MAX_REPORTED_COUNT for n in range(64)}
+    )
     _, rejected = SavedRound(plan=PLAN, hash=HASH, children={"g-1": below}).tallies(Counter({"0": 1, "late": 1}))
     assert rejected == below.rejected

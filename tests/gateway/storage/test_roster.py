@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from fleetfed.gateway.members.site import Members
-from fleetfed.gateway.storage.roster import MAX_AWAY_MS, MIN_REFRESH_INTERVAL_MS, RosterFile
+from fleetfed.gateway.storage.roster import MAX_AWAY_MS, MIN_TIMESTAMP_WRITE_INTERVAL_MS, RosterFile
 from fleetfed.shared.wire.messages import MemberState, Presence
 from fleetfed.shared.wire.topics import MemberKind
 
@@ -47,7 +47,7 @@ def test_corrupt_roster_is_ignored(tmp_path: Path) -> None:
     assert restored(path) == {}
 
 
-@pytest.mark.parametrize(("uptime", "is_last"), [(MIN_REFRESH_INTERVAL_MS, False), (5000, True)])
+@pytest.mark.parametrize(("uptime", "is_last"), [(MIN_TIMESTAMP_WRITE_INTERVAL_MS, False), (5000, True)])
 def test_restart_keeps_how_long_devices_were_away(tmp_path: Path, uptime: int, is_last: bool) -> None:
     roster = RosterFile(path := tmp_path / "roster.bin", members := Members(), now=1)
     for name in "ab":

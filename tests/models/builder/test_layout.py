@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from fleetfed_testing.replayed_models import MARKS, L, keras, model_of, program_of
 
-from fleetfed.models.builder.layout import MAX_PARTS_PER_KERNEL, TARGET_PART_VALUES, lay_out, piece_values
+from fleetfed.models.builder.layout import MAX_PARTS_PER_KERNEL, TARGET_WEIGHTS_PER_KERNEL_PART, lay_out, piece_values
 from fleetfed.shared.model.card import TensorKind
 
 pytestmark = MARKS
@@ -30,7 +30,7 @@ def test_the_table_holds_trained_weights_and_statistics_but_no_frozen_weights() 
 
 @pytest.mark.parametrize(("rows", "parts"), [(256, 1), (257, 2), (512 * MAX_PARTS_PER_KERNEL, MAX_PARTS_PER_KERNEL)])
 def test_a_large_kernel_is_split_into_whole_rows(rows: int, parts: int) -> None:
-    model = model_of((rows,), L.Dense(TARGET_PART_VALUES // 256, use_bias=False))
+    model = model_of((rows,), L.Dense(TARGET_WEIGHTS_PER_KERNEL_PART // 256, use_bias=False))
     pieces, values = pieces_of(model), model.get_weights()
     assert len({piece.name for piece in pieces}) == parts
     assert np.array_equal(np.concatenate([piece_values(values, piece) for piece in pieces]), values[0])

@@ -99,7 +99,7 @@ def test_file_that_crashes_the_runtime_gives_an_error() -> None:
 
 @pytest.mark.slow
 def test_import_that_takes_too_long_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(isolation, "_BASE_CPU_SECONDS", 1)
-    monkeypatch.setattr(isolation, "_CPU_SECONDS_PER_MB", 0)
+    monkeypatch.setattr(isolation, "_BASE_CPU_LIMIT_SECONDS", 1)
+    monkeypatch.setattr(isolation, "_CPU_LIMIT_SECONDS_PER_MODEL_MB", 0)
     with pytest.raises(CannotBuildError, match="took more than 1 s of CPU time"):
         isolation.import_model(encode(perceptron(4, *range(5, 400)).model), OPTIONS)

@@ -16,7 +16,7 @@ from fleetfed_testing.brokers import FleetPki
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.sdk.client.locks import NoFreeSlotError, own_client_id
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.slots import SLOTS_PER_OPERATOR, slot_names
+from fleetfed.shared.mqtt.slots import CONNECTION_SLOTS_PER_OPERATOR, slot_names
 from fleetfed.shared.trust import x509
 
 
@@ -28,7 +28,7 @@ def config(tmp_path: Path) -> ConnectionConfig:
 
 def test_each_client_gets_a_distinct_slot_and_matching_certificate(config: ConnectionConfig) -> None:
     with contextlib.ExitStack() as held:
-        taken = [held.enter_context(own_client_id(config)) for _ in range(SLOTS_PER_OPERATOR)]
+        taken = [held.enter_context(own_client_id(config)) for _ in range(CONNECTION_SLOTS_PER_OPERATOR)]
         assert {each.client_id for each in taken} == {*slot_names("alice")}
         assert all(each.tls and x509.read(each.tls.cert)[0].name == each.client_id for each in taken)
         with pytest.raises(NoFreeSlotError, match="all 16 connections for alice"):

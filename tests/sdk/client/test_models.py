@@ -23,11 +23,11 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.control.replies import PublishedVersion
 from fleetfed.shared.wire.envelope import MessageId, MessageKind
-from fleetfed.shared.wire.limits import COMMAND_PART_BYTES
+from fleetfed.shared.wire.limits import FILE_BYTES_PER_COMMAND
 from fleetfed.shared.wire.messages import Command, Manifest, Request
 from fleetfed.shared.wire.topics import BlobTopic, Broadcast, parse
 
-FILES = {"model": random.Random(1).randbytes(2 * COMMAND_PART_BYTES + 1), "card": b"a card"}
+FILES = {"model": random.Random(1).randbytes(2 * FILE_BYTES_PER_COMMAND + 1), "card": b"a card"}
 
 
 async def test_an_upload_is_published_by_the_hash_of_its_parts(operator: OperatorConfig, coordinator: Scripted) -> None:
@@ -48,7 +48,9 @@ async def test_a_download_joins_its_parts(operator: OperatorConfig, coordinator:
     def serve(request: Request, message: MessageId) -> list[tuple[str, bytes]]:
         file, offset = FILES[request.arguments["name"]], request.arguments["offset"]
         return [
-            coordinator.answer(message, result={"data": file[offset : offset + COMMAND_PART_BYTES], "size": len(file)})
+            coordinator.answer(
+                message, result={"data": file[offset : offset + FILE_BYTES_PER_COMMAND], "size": len(file)}
+            )
         ]
 
     coordinator.script = serve

@@ -37,7 +37,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt import suback
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.errors import SessionLostError
-from fleetfed.shared.mqtt.slots import SLOTS_PER_OPERATOR
+from fleetfed.shared.mqtt.slots import CONNECTION_SLOTS_PER_OPERATOR
 
 
 class Process:
@@ -151,7 +151,7 @@ async def test_all_slots_connect_and_one_more_process_waits(
     async with contextlib.AsyncExitStack() as stack, contextlib.AsyncExitStack() as first:
         many = [
             await each.enter_async_context(process(alice(any_broker)))
-            for each in (first, *[stack] * (SLOTS_PER_OPERATOR - 1))
+            for each in (first, *[stack] * (CONNECTION_SLOTS_PER_OPERATOR - 1))
         ]
         await eventually(lambda: all(each.connects for each in many))
         late = await stack.enter_async_context(process(alice(any_broker)))
@@ -175,7 +175,7 @@ async def test_two_machines_with_one_identity_settle_on_different_slots(
         # Of these, one takes the slot of the first process.
         there = replace(here, tls=replace(here.tls, cert=copy / "cert.pem"))
         async with contextlib.AsyncExitStack() as stack:
-            for _ in range(SLOTS_PER_OPERATOR):
+            for _ in range(CONNECTION_SLOTS_PER_OPERATOR):
                 await stack.enter_async_context(process(there))
             await eventually(lambda: len(one.connects) > 1)
         async with process(there) as two:
@@ -300,7 +300,7 @@ async def test_command_exits_cleanly_during_a_stalled_handshake(tmp_path: Path, 
 
 
 async def test_filter_that_times_out_is_retried_on_the_same_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(suback, "SLOW_FAILURE_SECONDS", 0.0)
+    monkeypatch.setattr(suback, "MIN_SECONDS_TO_TREAT_AS_TIMEOUT", 0.0)
     with RawBroker([]) as broker:
         broker.failures["up"] = 2
         async with process(ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="alice")) as one:

@@ -174,7 +174,7 @@ def beside_hostile_devices(rule: str) -> float:
 
     settings: dict[str, Any] = {"epochs": 2, "learning_rate": 0.1, "trainer": trainer, **EXACT}
     # The norm check is off, so that the rule alone counts.
-    with mock.patch.object(robust, "UPDATE_OUTLIER_FACTOR", np.inf):
+    with mock.patch.object(robust, "UPDATE_OUTLIER_NORM_TO_MEDIAN_RATIO", np.inf):
         return accuracy(10, partition(X, Y, devices=20, by="iid"), robust=rule, **settings)
 
 

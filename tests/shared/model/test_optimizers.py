@@ -12,8 +12,8 @@ import pytest
 from numpy.typing import NDArray
 
 from fleetfed.shared.model.optimizers import (
+    DROPOUT_NOISE_PERIOD_STEPS,
     MOVING_STATISTIC_MOMENTUM,
-    NOISE_PERIOD_STEPS,
     Adam,
     Optimizer,
     Sgd,
@@ -149,8 +149,8 @@ def test_proximal_term_keeps_weights_near_their_initial_values() -> None:
 
 
 def test_noise_counter_increments_per_step_and_wraps_at_its_period() -> None:
-    steps = [int(step_constants(Sgd(noise=NOISE_PERIOD_STEPS - 2), step)["step"]) for step in range(4)]
-    assert steps == [NOISE_PERIOD_STEPS - 2, NOISE_PERIOD_STEPS - 1, 0, 1]
+    steps = [int(step_constants(Sgd(noise=DROPOUT_NOISE_PERIOD_STEPS - 2), step)["step"]) for step in range(4)]
+    assert steps == [DROPOUT_NOISE_PERIOD_STEPS - 2, DROPOUT_NOISE_PERIOD_STEPS - 1, 0, 1]
 
 
 def test_live_statistics_flag_is_passed_as_a_step_constant() -> None:

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model.step import MAX_STEPS, StepBound, VersionPath, step_bound, step_rms
+from fleetfed.shared.model.step import MAX_COUNTED_VERSION_STEPS, StepBound, VersionPath, step_bound, step_rms
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 
@@ -114,8 +114,8 @@ def test_step_at_the_bound_is_accepted_and_larger_step_is_rejected() -> None:
 
 def test_step_allowance_is_capped_for_large_version_gaps() -> None:
     bound = StepBound(1.0)
-    assert not large(bound, float(MAX_STEPS), versions=2**60)
-    assert large(bound, MAX_STEPS + 1.0, versions=2**60)
+    assert not large(bound, float(MAX_COUNTED_VERSION_STEPS), versions=2**60)
+    assert large(bound, MAX_COUNTED_VERSION_STEPS + 1.0, versions=2**60)
     assert large(bound, 1.5, versions=-4), "nor does one that goes back"
 
 

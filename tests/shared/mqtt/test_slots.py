@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from fleetfed.shared.errors import FleetFedError
-from fleetfed.shared.mqtt.slots import SLOTS_PER_OPERATOR, member_of, slot_certificate, slot_names
+from fleetfed.shared.mqtt.slots import CONNECTION_SLOTS_PER_OPERATOR, member_of, slot_certificate, slot_names
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
 
 def test_every_slot_belongs_to_its_operator_and_has_its_own_certificate() -> None:
     names = ["alice", *slot_names("alice")]
     assert {member_of(name) for name in names} == {"alice"}
-    assert len({slot_certificate(Path("tls/cert.pem"), name) for name in names[1:]}) == SLOTS_PER_OPERATOR
+    assert len({slot_certificate(Path("tls/cert.pem"), name) for name in names[1:]}) == CONNECTION_SLOTS_PER_OPERATOR
 
 
 def test_slot_name_is_not_a_valid_member_id() -> None:

@@ -22,7 +22,7 @@ from fleetfed.shared.mqtt.quota import Pacer
 @pytest.fixture
 def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[RawBroker]:
     """A broker whose failures all count as timeouts."""
-    monkeypatch.setattr(suback, "SLOW_FAILURE_SECONDS", 0.0)
+    monkeypatch.setattr(suback, "MIN_SECONDS_TO_TREAT_AS_TIMEOUT", 0.0)
     monkeypatch.setattr(session, "SLOW_SUBACK_SECONDS", math.inf)
     with RawBroker([]) as running:
         yield running

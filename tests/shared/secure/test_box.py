@@ -15,7 +15,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure import masking
 from fleetfed.shared.secure.box import Recipient, SealSecret, seal
 from fleetfed.shared.trust.signer import SignedMessage
-from fleetfed.shared.wire.update import BOX_BYTES
+from fleetfed.shared.wire.update import SEALED_KEY_BYTES
 
 LAYOUT = LaneLayout(dimension=10, lane_bits=16, meta_words=3)
 RNG = np.random.default_rng(1)
@@ -45,7 +45,7 @@ def test_sealed_box_rejects_wrong_recipient_wrong_key_and_invalid_bytes(
     assert secret.open(sealed, Recipient.GATEWAY, bound) == b"k" * 32
     assert reason_of(lambda: secret.open(sealed, Recipient.COORDINATOR, bound)) is RejectReason.BAD_BOX
     assert reason_of(lambda: new_secret().open(sealed, Recipient.GATEWAY, bound)) is RejectReason.BAD_BOX
-    for junk in (b"", sealed[:40], bytes(BOX_BYTES), sealed + b"x"):
+    for junk in (b"", sealed[:40], bytes(SEALED_KEY_BYTES), sealed + b"x"):
         assert reason_of(partial(secret.open, junk, Recipient.GATEWAY, bound)) is RejectReason.BAD_BOX
 
 

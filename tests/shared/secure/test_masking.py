@@ -20,7 +20,7 @@ from fleetfed.shared.secure.box import Recipient
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import FIELDS_BYTES, MessageKind, SignedHeader, digest, parse_header
-from fleetfed.shared.wire.update import BOX_BYTES, EXTENSION_BYTES, UpdateExtension
+from fleetfed.shared.wire.update import EXTENSION_BYTES, SEALED_KEY_BYTES, UpdateExtension
 
 LAYOUT = LaneLayout(dimension=10, lane_bits=16, meta_words=3)
 RNG = np.random.default_rng(1)
@@ -160,9 +160,9 @@ def test_re_signed_body_with_any_flipped_bit_fails_authentication(rnd: MaskedRou
 def test_re_signed_box_with_any_flipped_bit_fails_authentication(
     rnd: MaskedRound, update: SignedMessage, reader: Recipient
 ) -> None:
-    start = 8 * (EXTENSION_BYTES + BOX_BYTES * reader.box_index)
+    start = 8 * (EXTENSION_BYTES + SEALED_KEY_BYTES * reader.box_index)
     opened = 0
-    for bit in range(start, start + 8 * BOX_BYTES):
+    for bit in range(start, start + 8 * SEALED_KEY_BYTES):
         changed = signed_again(
             rnd, update.header, update.body, extension=flipped(update.header.extension, bit), device="d-victim"
         )
@@ -171,7 +171,7 @@ def test_re_signed_box_with_any_flipped_bit_fails_authentication(
             receive(rnd, changed.encode())
         assert raised.value.reason is RejectReason.BAD_BOX
         opened += 1
-    assert opened == 8 * BOX_BYTES
+    assert opened == 8 * SEALED_KEY_BYTES
 
 
 def test_update_copied_by_another_device_fails_to_decrypt(rnd: MaskedRound, update: SignedMessage) -> None:

@@ -7,7 +7,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import Digest, MessageKind, digest, open_body, parse_header
-from fleetfed.shared.wire.limits import MAX_SHORT_MESSAGE_BYTES
+from fleetfed.shared.wire.limits import MAX_QUICK_TRANSFER_MESSAGE_BYTES
 
 KIND = MessageKind.UPDATE
 
@@ -45,7 +45,7 @@ def test_body_is_compressed_only_when_it_becomes_smaller(body: bytes, compressed
 
 
 @pytest.mark.parametrize(
-    ("size", "compressed"), [(MAX_SHORT_MESSAGE_BYTES, False), (MAX_SHORT_MESSAGE_BYTES + 1, True)]
+    ("size", "compressed"), [(MAX_QUICK_TRANSFER_MESSAGE_BYTES, False), (MAX_QUICK_TRANSFER_MESSAGE_BYTES + 1, True)]
 )
 def test_plan_is_compressed_only_if_it_is_too_long_for_a_delta(size: int, compressed: bool) -> None:
     message = SignedFleet().signer("d-1").sign(MessageKind.PLAN, bytes(size), now=1)

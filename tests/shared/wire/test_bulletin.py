@@ -71,7 +71,7 @@ def test_a_bulletin_fits_the_brokers_limit_and_still_names_every_message(limit: 
         (b"FFB1\1\1tag!\0\0", RejectReason.MALFORMED),
         (b"FFB1\1\7tag!", RejectReason.TRUNCATED),
         (b"FFB1\1\7tag!\2\0x", RejectReason.TRUNCATED),
-        pytest.param(b"FFB1\0" + bytes(limits.MAX_SHORT_MESSAGE_BYTES), RejectReason.TOO_LARGE, id="large"),
+        pytest.param(b"FFB1\0" + bytes(limits.MAX_QUICK_TRANSFER_MESSAGE_BYTES), RejectReason.TOO_LARGE, id="large"),
     ],
 )
 def test_a_corrupt_bulletin_is_rejected(payload: bytes, reason: RejectReason) -> None:

@@ -8,7 +8,7 @@ from fleetfed.shared.wire.messages import Proposal
 
 
 def test_transfer_time_allowance_applies_only_to_long_messages() -> None:
-    assert limits.transfer_seconds(limits.MAX_SHORT_MESSAGE_BYTES) == 0
+    assert limits.transfer_seconds(limits.MAX_QUICK_TRANSFER_MESSAGE_BYTES) == 0
     assert limits.transfer_seconds(100 * limits.SLOWEST_LINK_BYTES_PER_SECOND) == 100
 
 

@@ -48,4 +48,4 @@ def test_a_name_that_is_unsafe_in_a_topic_or_a_path_is_rejected(name: str) -> No
 
 def test_too_many_tasks_are_rejected() -> None:
     with pytest.raises(ConfigError, match="the limit is"):
-        tasks.check_names([f"t{number}" for number in range(limits.MAX_TASKS + 1)])
+        tasks.check_names([f"t{number}" for number in range(limits.MAX_NAMED_TASKS_PER_FLEET + 1)])

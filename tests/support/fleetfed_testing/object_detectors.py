@@ -11,7 +11,7 @@ from flatbuffers import flexbuffers
 
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.export.graph import encode
-from fleetfed.shared.model.boxes import MAX_BOXES
+from fleetfed.shared.model.boxes import MAX_LABELED_BOXES_PER_PICTURE
 from fleetfed_testing.deployed import imported
 from fleetfed_testing.picture_models import encode_with
 from fleetfed_testing.small_graphs import Writer
@@ -108,7 +108,10 @@ def model(family: str = "ssd", *trained: str) -> BuiltModel:
 def squares(count: int, seed: int = 0) -> tuple[Any, Any]:
     """Return uint8 pictures with up to two squares each, and their targets."""
     rng = np.random.default_rng(seed)
-    x, y = rng.integers(0, 40, (count, SIZE, SIZE, 3), np.uint8), np.zeros((count, MAX_BOXES, 5), np.float32)
+    x, y = (
+        rng.integers(0, 40, (count, SIZE, SIZE, 3), np.uint8),
+        np.zeros((count, MAX_LABELED_BOXES_PER_PICTURE, 5), np.float32),
+    )
     for picture, rows in zip(x, y, strict=True):
         for at, cell in enumerate(rng.choice(16, rng.integers(3), replace=False)):
             (row, column), color = divmod(cell, 4), rng.integers(len(NAMES))

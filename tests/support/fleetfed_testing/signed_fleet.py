@@ -60,7 +60,7 @@ from fleetfed.shared.wire.messages import (
 )
 from fleetfed.shared.wire.results import Results, RoundResult
 from fleetfed.shared.wire.revocations import extension_of
-from fleetfed.shared.wire.update import BOX_BYTES, SECURE_MODE_CODE, UpdateExtension, model_hash
+from fleetfed.shared.wire.update import SEALED_KEY_BYTES, SECURE_MODE_CODE, UpdateExtension, model_hash
 from fleetfed_testing.plans import changed_plan, flat_plan
 from fleetfed_testing.small_models import manifest_of, small_model
 from fleetfed_testing.trust_repository import Owners
@@ -426,7 +426,7 @@ class SignedFleet:
             MessageKind.UPDATE,
             fill,
             body_size=masked.body_size(contribution.size),
-            extension_size=len(extension.encode()) + BOX_BYTES * count,
+            extension_size=len(extension.encode()) + SEALED_KEY_BYTES * count,
             now=now or self.time(),
             round=plan.round if round is None else round,
             lifetime=lifetime,

@@ -135,7 +135,7 @@ async def test_cloud_listener_rejects_enrolled_device_but_accepts_gateway(
 def test_acl_patterns_allow_enrolled_devices_and_deny_revoked_ones(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch, listed: bool
 ) -> None:
-    monkeypatch.setattr(render, "MAX_EXACT_DEVICES", 1)
+    monkeypatch.setattr(render, "MAX_SITE_DEVICES_WITH_USER_BLOCKS", 1)
     enrollment.keyring.issue(
         [NewMember(id=name, role=MemberRole.DEVICE, site="north") for name in ("d-0", "d-1")], now=NOW
     )

@@ -28,7 +28,7 @@ from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION, Certifica
 from fleetfed.shared.trust.enrollment import ANSWER_SEAL, REQUEST_SEAL
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS, MAX_REQUEST_BYTES, Purpose
+from fleetfed.shared.wire.enrollment import MAX_REQUEST_BYTES, PARTICIPATIONS_MARKING_BUDGET_SPENT, Purpose
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import short_list
 
@@ -230,7 +230,7 @@ def test_hardware_reenrolls_only_after_revocation_with_budget_spent(enrollment: 
     enrollment.revoke([first.certificate.id], now=NOW)
     answer = ANSWER_SEAL.open(enrollment.enroller.answer(second, now=NOW)).body
     assert first.spent == 0
-    assert answer.spent == EXHAUSTED_PARTICIPATIONS
+    assert answer.spent == PARTICIPATIONS_MARKING_BUDGET_SPENT
     assert len(enrollment.enroller.devices()) == 2
 
 

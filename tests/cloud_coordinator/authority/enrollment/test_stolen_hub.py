@@ -24,7 +24,7 @@ from fleetfed.shared.trust.enrollment import ANSWER_SEAL, Seal
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.invitation import parse_invitation
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.enrollment import EXHAUSTED_PARTICIPATIONS, Purpose
+from fleetfed.shared.wire.enrollment import PARTICIPATIONS_MARKING_BUDGET_SPENT, Purpose
 from fleetfed.shared.wire.hub import ImportAuthority
 
 URL = "https://localhost"
@@ -80,7 +80,7 @@ def test_renewal_cannot_use_up_a_devices_privacy_budget(enrollment: EnrollmentHa
     honest = enrollment.enroll("d1", url=URL, spent=3).certificate
     assert (
         renew_at_thief(
-            enrollment, replace(honest, not_after=honest.not_after + 1), spent=EXHAUSTED_PARTICIPATIONS
+            enrollment, replace(honest, not_after=honest.not_after + 1), spent=PARTICIPATIONS_MARKING_BUDGET_SPENT
         ).spent
         == 3
     )

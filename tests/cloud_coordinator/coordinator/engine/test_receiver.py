@@ -134,25 +134,25 @@ async def test_out_of_range_counts_are_rejected_and_large_totals_capped(round_: 
         impossible = round_.proposal(round_.north, declined={"busy": claim})
         await round_.rejected(round_.north, Verb.PROPOSE, impossible, RejectReason.OUT_OF_RANGE)
     for gateway in (round_.north, round_.south):
-        large = round_.proposal(gateway, declined={"busy": limits.MAX_TALLY})
+        large = round_.proposal(gateway, declined={"busy": limits.MAX_REPORTED_COUNT})
         await round_.world.deliver(gateway.name, Verb.PROPOSE, large)
     for gateway in (round_.north, round_.south):
         await round_.world.deliver(gateway.name, Verb.REVEAL, round_.reveal(gateway))
     assert round_.world.end().version == 2
     report = round_.world.store.rounds(limit=2)[-1].report
-    assert report["declined"] == {"busy": limits.MAX_TALLY}
-    assert report["expected"] == limits.MAX_TALLY
+    assert report["declined"] == {"busy": limits.MAX_REPORTED_COUNT}
+    assert report["expected"] == limits.MAX_REPORTED_COUNT
 
 
 async def test_huge_device_counts_do_not_break_the_status(round_: Open) -> None:
     for gateway in (round_.north, round_.south):
         impossible = gateway.device_count(ready=2**63, answered=2**63, round=1)
         await round_.world.hear(gateway.name, Verb.DEVICE_COUNT, impossible)
-        large = gateway.device_count(ready=limits.MAX_TALLY, answered=limits.MAX_TALLY, round=1)
+        large = gateway.device_count(ready=limits.MAX_REPORTED_COUNT, answered=limits.MAX_REPORTED_COUNT, round=1)
         await round_.world.hear(gateway.name, Verb.DEVICE_COUNT, large)
     await round_.world.pass_time(1_000)
     assert round_.world.coordinator.context.rejected.snapshot() == {"out_of_range": 2}
-    assert round_.world.coordinator.status.current().accepted == limits.MAX_TALLY
+    assert round_.world.coordinator.status.current().accepted == limits.MAX_REPORTED_COUNT
 
 
 async def test_proposal_decompression_bomb_is_rejected(round_: Open) -> None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from fleetfed.cloud_coordinator.coordinator.members.search import RETRY_AFTER_VALID_SUMS, Roster, Search
+from fleetfed.cloud_coordinator.coordinator.members.search import VALID_SUMS_BEFORE_SUSPECT_RETRIAL, Roster, Search
 from fleetfed.shared.wire import codec
 
 Fault = Callable[[int, set[str]], bool]
@@ -119,8 +119,8 @@ def test_a_garbage_device_that_is_offline_during_its_trial_is_found_when_it_retu
 
 def test_a_suspect_that_stays_faulty_costs_one_sum_per_retry() -> None:
     gateway = Gateway(a=6)
-    gateway.play(3 * (RETRY_AFTER_VALID_SUMS + 3), garbage("a0"))
-    assert gateway.failed == [True, *[False] * (RETRY_AFTER_VALID_SUMS + 2)] * 3
+    gateway.play(3 * (VALID_SUMS_BEFORE_SUSPECT_RETRIAL + 3), garbage("a0"))
+    assert gateway.failed == [True, *[False] * (VALID_SUMS_BEFORE_SUSPECT_RETRIAL + 2)] * 3
 
 
 @pytest.mark.parametrize("size", [6, 50])
@@ -132,5 +132,5 @@ def test_a_suspect_that_stays_faulty_costs_one_sum_per_retry() -> None:
 def test_all_devices_return_and_the_search_ends_once_the_fault_is_gone(size: int, fault: Fault) -> None:
     gateway = Gateway(a=size)
     gateway.play(30, fault)
-    gateway.play(4 * RETRY_AFTER_VALID_SUMS, garbage())
+    gateway.play(4 * VALID_SUMS_BEFORE_SUSPECT_RETRIAL, garbage())
     assert (gateway.out, gateway.search) == (set(), None)

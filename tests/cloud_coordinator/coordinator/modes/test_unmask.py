@@ -73,7 +73,7 @@ async def test_threaded_unmasking_matches_single_threaded_result(worlds: Any, mo
     found = []
     for threads in (False, True):
         if threads:
-            monkeypatch.setattr(masked, "_MIN_THREADED_CHECK_BYTES", 0)
+            monkeypatch.setattr(masked, "_MIN_SUM_BYTES_TO_CHECK_IN_THREAD", 0)
         world = worlds(rounds=secure_settings(rounds=1))
         gateway = ScriptedGateway(world.fleet, "g", DEVICES)
         await world.join(gateway)

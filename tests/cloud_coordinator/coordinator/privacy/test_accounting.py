@@ -224,7 +224,7 @@ def test_a_discrete_gaussian_is_a_rounded_continuous_one(sigma: int, k: int) -> 
     out has the probabilities of the discrete Gaussian but for a factor within 2**-170 of 1.
     """
     with mpmath.workdps(60):
-        r = mpmath.mpf(worth._DISCRETIZATION_SIGMA_LEVELS)
+        r = mpmath.mpf(worth._ROUNDING_SIGMA_IN_GRID_LEVELS)
         s = mpmath.sqrt(sigma**2 - r**2)
 
         def theta(y: Any) -> Any:

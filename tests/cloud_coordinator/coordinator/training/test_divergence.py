@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.cloud_coordinator.coordinator.training.divergence import (
-    DIVERGENCE_LOW_VERSIONS,
+    LOW_VERSIONS_IN_A_ROW_TO_DIVERGE,
     DivergenceVerdict,
     MeasuredOn,
     Quality,
@@ -143,16 +143,18 @@ def test_slow_accuracy_decay_is_flagged_as_divergence() -> None:
 
 def test_noisy_accuracy_needs_consecutive_low_scores_for_divergence() -> None:
     swinging = [0.1, 0.6, 0.1, 0.7, 0.8, 0.8, 0.8, 0.8, 0.8]
-    assert not play([*swinging, *[0.2] * (DIVERGENCE_LOW_VERSIONS - 1), 0.8]).divergence
-    assert play([*swinging, *[0.2] * DIVERGENCE_LOW_VERSIONS]).divergence
+    assert not play([*swinging, *[0.2] * (LOW_VERSIONS_IN_A_ROW_TO_DIVERGE - 1), 0.8]).divergence
+    assert play([*swinging, *[0.2] * LOW_VERSIONS_IN_A_ROW_TO_DIVERGE]).divergence
 
 
 @pytest.mark.parametrize(
     ("before", "after"), [([0.1, 0.96], 0.09), ([0.1, 0.5, 0.7, 0.8], 0.45)], ids=["to chance", "while rising"]
 )
 def test_a_fall_that_lasts_is_divergence_in_a_short_run(before: list[float], after: float) -> None:
-    assert not play([*before, *[after] * (DIVERGENCE_LOW_VERSIONS - 1), before[-1]], examples=40, devices=2).divergence
-    verdict = play([*before, *[after] * DIVERGENCE_LOW_VERSIONS], examples=40, devices=2)
+    assert not play(
+        [*before, *[after] * (LOW_VERSIONS_IN_A_ROW_TO_DIVERGE - 1), before[-1]], examples=40, devices=2
+    ).divergence
+    verdict = play([*before, *[after] * LOW_VERSIONS_IN_A_ROW_TO_DIVERGE], examples=40, devices=2)
     assert "has not recovered" in verdict.divergence
     assert verdict.standing.restore_order[0] == len(before)
 
