@@ -18,8 +18,8 @@ _MAX_PERIODS_KEPT_BEFORE_FAULT: Final = 10_000
 """The readings before a fault show what was normal then. This lead is the fault's length, clamped to these bounds."""
 STATISTICS_WINDOW_SECONDS: Final = 28 * DAY_SECONDS
 """How far back a classifier's statistics reach. Nothing earlier is kept for a fault, whatever the card's period is."""
-_SAMPLES_PER_STATISTICS_WINDOW: Final = 64
-_SAMPLE_LENGTH_PERIODS: Final = 200
+_KEPT_SPANS_PER_STATISTICS_WINDOW: Final = 64
+_KEPT_SPAN_PERIODS: Final = 200
 _KEPT_NORMAL_PERIODS: Final = 2000
 
 
@@ -28,13 +28,12 @@ def kept_spans(stretches: Sequence[Stretch], period: float) -> Array:
     faults = fault_spans(stretches, period)
     # Also keep samples from the weeks before each fault. The time right before a label may be faulty already, and
     # rarely covers all of a machine's states.
-    stride = STATISTICS_WINDOW_SECONDS / _SAMPLES_PER_STATISTICS_WINDOW
-    starts = stride * np.unique(faults["onset"][:, None] // stride - np.arange(1, _SAMPLES_PER_STATISTICS_WINDOW))
+    stride = STATISTICS_WINDOW_SECONDS / _KEPT_SPANS_PER_STATISTICS_WINDOW
+    starts = stride * np.unique(faults["onset"][:, None] // stride - np.arange(1, _KEPT_SPANS_PER_STATISTICS_WINDOW))
     # Give each sample a distant onset, so that a full store drops samples before shortening a brief fault.
     onset_distance = min(_MAX_PERIODS_KEPT_BEFORE_FAULT * period, stride / 3)
     normal_spans = [
-        (start, start - onset_distance, start + min(_SAMPLE_LENGTH_PERIODS * period, stride))
-        for start in starts.tolist()
+        (start, start - onset_distance, start + min(_KEPT_SPAN_PERIODS * period, stride)) for start in starts.tolist()
     ]
     # Keep one stretch that is labeled normal. If all of them expired, the fleet would train on nothing but faults.
     if normal := list(zip(*_labeled_times(stretches, is_normal=True), strict=True)):

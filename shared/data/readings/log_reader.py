@@ -22,7 +22,7 @@ from fleetfed.shared.model.series import Channel
 
 _MAX_DISTINCT_LABELS: Final = 65_536
 _MAX_CACHED_ROUTES: Final = 4096
-_MAX_CONSTANT_TEXT_INTERVALS: Final = 256
+_MAX_TRACKED_SAME_TEXT_SPANS: Final = 256
 _MIN_SUMMED_TO_ELAPSED_TIME_RATIO: Final = 1.25
 _READING_STRUCT: Final = struct.Struct("<df")
 
@@ -45,13 +45,13 @@ class _Track:
         """Extend the span of time in which the log's unused text columns have these values."""
         if texts == self.texts:
             self.spans[-1][1] = time
-        elif len(self.spans) < _MAX_CONSTANT_TEXT_INTERVALS:
+        elif len(self.spans) < _MAX_TRACKED_SAME_TEXT_SPANS:
             self.texts = texts
             self.spans.append([time, time])
 
     def has_parallel_texts(self) -> bool:
         """Return whether the spans of `note_texts` mostly overlap. The texts then name several machines, not states."""
-        if not 1 < len(self.spans) < _MAX_CONSTANT_TEXT_INTERVALS:
+        if not 1 < len(self.spans) < _MAX_TRACKED_SAME_TEXT_SPANS:
             return False
         return bool(np.abs(np.diff(self.spans)).sum() > _MIN_SUMMED_TO_ELAPSED_TIME_RATIO * np.ptp(self.spans))
 
