@@ -435,7 +435,8 @@ class Run:
     def to_keras(self, model: Any) -> Any:
         """Copy the trained weights into the Keras model that the run started from, and return that model.
 
-        For a forecaster, or with ``standardize``, the result is a wrapper model that takes raw values.
+        Always use the result. For a forecaster or a standardized model, it is a wrapper around ``model`` that takes raw
+        values, and ``model`` itself then expects standardized values.
         A detector that uses each machine's own statistics takes standardized values.
 
         Raises:

@@ -16,6 +16,7 @@ from fleetfed.models import keras_source
 from fleetfed.models.assembly.built import scaled_on_device
 from fleetfed.models.builder import BuiltModel
 from fleetfed.sdk.data.datasets import Examples
+from fleetfed.sdk.run import Run
 from fleetfed.sdk.statistics import statistics
 from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.statistics import Statistics
@@ -24,6 +25,7 @@ from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Scaling
 from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.model.untrained import has_trained_layers, is_untrained
+from fleetfed.shared.wire.metric import Metric
 
 _log = logging.getLogger(__name__)
 
@@ -84,7 +86,7 @@ def required_statistics(card: ModelCard, devices: Sequence[Examples], file: byte
     The input's moments are empty if only the targets need standardization. A trained model needs none. A new head on a
     trained base may get standardized targets, but the base keeps its raw inputs.
     """
-    if file and not is_untrained(file, card):
+    if file and (not is_untrained(file, card) or _beats_baseline(file, card, devices[0])):
         return None
     no_moments = np.empty(0)
     inputs = None if file and has_trained_layers(file, card) else _input_statistics(card, devices)
@@ -100,6 +102,18 @@ def required_statistics(card: ModelCard, devices: Sequence[Examples], file: byte
     )
 
 
+def _beats_baseline(file: bytes, card: ModelCard, examples: Examples) -> bool:
+    """Return whether a regression predicts better than the mean, as copied coefficients do even with a bias of zero."""
+    if not _is_plain_regression(card):
+        return False
+    error = Run(model=file, card=card).evaluate(examples.x, examples.y)[Metric.ERROR]
+    return error < float(np.abs(examples.y - examples.y.mean(axis=0)).mean())
+
+
+def _is_plain_regression(card: ModelCard) -> bool:
+    return has_baseline(card) and not card.output.forecasts and len(card.outputs) == 1
+
+
 def _input_statistics(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
     unscaled = [(spec.dtype, spec.scaling) for spec in card.inputs] == [(FLOAT32, Scaling.NONE)]
     if not (unscaled or card.output.forecasts) or devices[0].x.dtype == np.uint8:
@@ -110,7 +124,7 @@ def _input_statistics(card: ModelCard, devices: Sequence[Examples]) -> Statistic
 
 def _target_statistics(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
     """Return the statistics of a regression's targets, with each of their values as a feature."""
-    if not has_baseline(card) or card.output.forecasts or len(card.outputs) > 1:
+    if not _is_plain_regression(card):
         return None
     return _statistics([device.y.reshape(len(device), -1).astype(np.float32) for device in devices])
 

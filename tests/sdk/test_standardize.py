@@ -11,6 +11,7 @@ from fleetfed_testing.deployed import imported, perceptron
 from fleetfed.models import zoo
 from fleetfed.models.assembly.built import BuiltModel, with_default_scaling
 from fleetfed.sdk.data.datasets import Examples
+from fleetfed.sdk.run import Run
 from fleetfed.sdk.standardize import required_statistics
 from fleetfed.shared.model.card import Scaling
 from fleetfed.shared.model.table import read_weights, write_weights
@@ -46,6 +47,17 @@ def test_large_targets_are_scaled_only_if_the_output_layer_is_untrained(mean, bi
     devices = [Examples(np.zeros((8, 3), np.float32), np.full((8, 1), mean, np.float32))] * 2
     found = required_statistics(card, devices, bytes(file))
     assert (found and (found.mean.size, *found.target_mean)) == ((0, mean) if expected else None)
+
+
+@pytest.mark.parametrize(("offset", "expected"), [(0, False), (1000, True)])
+def test_regression_with_a_zero_bias_keeps_raw_values_if_it_beats_the_mean(offset, expected):
+    built = imported(perceptron(3, 1), objective="regression")
+    card = replace(built.card, is_pretrained=False)
+    file = bytearray(built.data)
+    write_weights(file, card.table, np.array([0.5, 0.5, 0.5, 0], np.float32))
+    x = np.random.default_rng(0).normal(1013, 10, (40, 3)).astype(np.float32)
+    devices = [Examples(x, Run(model=bytes(file), card=card).predict(x) + offset)] * 2
+    assert (required_statistics(card, devices, bytes(file)) is not None) == expected
 
 
 @pytest.mark.parametrize("is_trained", [False, True])
