@@ -138,7 +138,7 @@ def test_publish_needs_a_destination(
     monkeypatch.delenv("FLEETFED_CONFIG", raising=False)
     code, answer = call(capsys, "keys", "publish", "--keys", keys)
     assert code == 2
-    assert "--file FILE" in answer["detail"]
+    assert "--out FILE" in answer["detail"]
 
 
 def contents(keys: Path) -> dict[Path, bytes]:

@@ -401,7 +401,7 @@ def test_full_round_closes_at_once_and_rejects_further_devices(make: Make) -> No
 def test_update_without_room_in_the_round_is_rejected_with_the_first_reason(
     make: Make, second: ev.UpdateArrived, now: int, reason: RejectReason
 ) -> None:
-    machine = make("a", "b", journal_limit=100)
+    machine = make("a", "b", journal_limit_bytes=100)
     machine.handle(update("a", size=100), T0)
     assert rejection(machine, second, now) is reason
     assert list(machine.record.accepted) == ["a"]
