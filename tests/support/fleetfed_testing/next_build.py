@@ -56,7 +56,11 @@ _CHANGES = (
     ("device/modes/disclosure.py", '"plan reason', '"added plan reason'),
     ("device/storage/store.py", "codec.encode(record)", "codec.encode(replace(record, added=1))"),
     ("cloud_coordinator/authority/keys/online.py", "replace(parts,", "replace(parts, added=1,"),
-    (f"{_STORAGE}/tables.py", f"\nSCHEMA: Final = {SCHEMA_VERSION}", f"{_DIE}\nSCHEMA: Final = {SCHEMA_VERSION + 1}"),
+    (
+        f"{_STORAGE}/tables.py",
+        f"\nSCHEMA_VERSION: Final = {SCHEMA_VERSION}",
+        f"{_DIE}\nSCHEMA_VERSION: Final = {SCHEMA_VERSION + 1}",
+    ),
     (f"{_STORAGE}/tables.py", 'Column("report",', 'Column("added", Integer), Column("report",'),
     (f"{_STORAGE}/tables.py", "    patch_bytes: int = 0\n", "    patch_bytes: int = 0\n    added: int | None = 1\n"),
 )
