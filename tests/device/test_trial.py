@@ -191,7 +191,7 @@ def test_dry_run_fails_if_readings_are_not_stored(
     ("line", "says"),
     [
         (f"Monitor._begin_alarm = {BROKEN}", "broken on purpose"),
-        ("Monitor._follow = lambda *_, **__: None", "no alarm"),
+        ("Monitor._update_alarm = lambda *_, **__: None", "no alarm"),
     ],
 )
 @pytest.mark.long

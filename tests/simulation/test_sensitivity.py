@@ -104,7 +104,7 @@ def _duplicate_counts() -> AbstractContextManager[Any]:
         return without
 
     return mock.patch.multiple(
-        RoundMachine, _take_update=forgetful(take), admit=forgetful(admit), _check_room=forgetful(receive)
+        RoundMachine, _take_update=forgetful(take), admit=forgetful(admit), _check_can_accept=forgetful(receive)
     )
 
 
