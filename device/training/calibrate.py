@@ -14,7 +14,7 @@ from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.features import Batches, uncached
-from fleetfed.shared.data.machine_statistics import find_drifting, find_without_rare_peaks
+from fleetfed.shared.data.machine_statistics import find_without_rare_peaks
 from fleetfed.shared.data.readings.examples import MAX_WINDOWS_PER_MACHINE, MachineExamples, read_machines
 from fleetfed.shared.data.readings.payloads import Skipped
 from fleetfed.shared.data.readings.windows import DAY_SECONDS
@@ -93,12 +93,9 @@ def _calibrate_windows(
     if not np.isfinite(errors).all():
         return None
     is_dead = np.array([machine is not None and name in machine.dead for name in series.names])
-    is_ignored = is_dead.copy()
     history_seconds = machine.before - machine.since if machine else len(windows) * series.period
-    if history_seconds < DAY_SECONDS:
-        # Ignore drifting channels: a machine that is still warming up would soon raise a false alarm.
-        levels = x[:, -window_score.SCORED_LAST_ROWS_PER_WINDOW :].mean(axis=1, dtype=np.float64)
-        is_ignored |= find_drifting(levels, levels.var(axis=0) + 1e-11)
+    # On its first day, a machine may still be warming up.
+    precision = window_score.fit_precision(x, is_dead, expects_drift=history_seconds < DAY_SECONDS)
     # The model needs all channels, so its reconstruction error is ignored if any channel is dead.
     error_weights = np.zeros(len(is_dead)) if is_dead.any() else window_score.fit_error_weights(errors)
     return {
@@ -106,7 +103,7 @@ def _calibrate_windows(
         "margin": margin,
         "examples": len(x),
         **statistics.describe(),
-        "precision": window_score.fit_precision(x, is_ignored).tolist(),
+        "precision": precision.tolist(),
         "error_weights": error_weights.tolist(),
     }
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.shared.data.machine_statistics import measure_trend_variances
 from fleetfed.shared.model.arrays import Array
 
 SCORED_LAST_ROWS_PER_WINDOW: Final = 5
@@ -24,6 +25,9 @@ _VARIANCE_FLOOR: Final = 0.01
 _NORMAL_ERROR_LIMIT_QUANTILE: Final = 0.99
 _ERROR_MARGIN_FACTOR: Final = 3.0
 """Raises the error limit. The model was trained on the calibration windows, so later windows have larger errors."""
+_EXTRAPOLATED_TREND_VARIANCE_FACTOR: Final = 27.0
+"""A calibration is renewed when the history has doubled. By then, a linear trend is 1.5 times its range from the old
+mean. The square of its range is 12 times its variance, and 1.5² * 12 = 27."""
 
 
 def reconstruction_errors(x: Array, outputs: Array) -> Array:
@@ -42,14 +46,23 @@ def fit_error_weights(errors: Array) -> Array:
     return np.asarray(weights / (_ERROR_MARGIN_FACTOR * _normal_limit(errors @ weights)))
 
 
-def fit_precision(x: Array, is_ignored: NDArray[np.bool_]) -> Array:
+def fit_precision(x: Array, is_dead: NDArray[np.bool_], *, expects_drift: bool) -> Array:
     """Return the inverse covariance of normal windows, scaled so that 99 % of them have a distance of at most 1.
 
-    Its shape is (channels, channels). The rows and columns of ignored channels are zero.
+    Args:
+        x: the windows in time order, of shape (n, rows, channels).
+        is_dead: a mask of shape (channels,).
+        expects_drift: whether to widen each channel's variance, so that its trend can continue without an alarm.
+
+    Returns:
+        A matrix of shape (channels, channels). The rows and columns of dead channels are zero.
     """
     rows = x[:, -1].astype(np.float64)
     covariance = rows.T @ rows / len(rows) + _VARIANCE_FLOOR * np.eye(rows.shape[1])
-    precision = marginalize(np.linalg.inv(covariance), is_ignored)
+    if expects_drift:
+        levels = x[:, -SCORED_LAST_ROWS_PER_WINDOW:].mean(axis=1, dtype=np.float64)
+        covariance += np.diag(_EXTRAPOLATED_TREND_VARIANCE_FACTOR * measure_trend_variances(levels))
+    precision = marginalize(np.linalg.inv(covariance), is_dead)
     distances, _ = measure_distances(x, precision)
     return precision / _normal_limit(distances)
 
@@ -99,5 +112,5 @@ def describe_levels(entry: Mapping[str, Any]) -> list[str]:
             limit = std * math.sqrt(entry["threshold"] / weight)
             lines.append(f"a level below {mean - limit:.4g} or above {mean + limit:.4g} raises an alarm")
         else:
-            lines.append("it drifts on the first day or is dead, so its level raises no alarm")
+            lines.append("it is dead, so its level raises no alarm")
     return lines

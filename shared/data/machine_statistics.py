@@ -64,16 +64,16 @@ def measure_for_classes(normal: Array, series: Series) -> MachineStatistics:
     A drifting channel is scaled by its range. Otherwise, the classifier would mistake the drift for a fault.
     """
     mean, std = measure(normal, series)
-    is_drifting = find_drifting(normal.mean(axis=1, dtype=np.float64) - mean, np.square(std, dtype=np.float64))
+    trend_variances = measure_trend_variances(normal.mean(axis=1, dtype=np.float64) - mean)
+    is_drifting = trend_variances > _DRIFT_VARIANCE_FRACTION * np.square(std, dtype=np.float64)
     widths = np.array([np.ptp(channel.range) for channel in series.channels], np.float32)
     return MachineStatistics(mean, np.where(is_drifting, np.maximum(widths / STDS_PER_CHANNEL_RANGE, std), std))
 
 
-def find_drifting(levels: Array, variances: Array) -> NDArray[np.bool_]:
-    """Return for each channel whether it drifts, from centered means of shape (n, channels) in time order."""
+def measure_trend_variances(levels: Array) -> Array:
+    """Return each channel's variance that a linear trend explains, from centered values (n, channels) in time order."""
     line = np.linspace(-1, 1, len(levels)) * math.sqrt(3)
-    explained = np.square(line @ levels / len(levels))
-    return np.asarray(explained > _DRIFT_VARIANCE_FRACTION * variances)
+    return np.asarray(np.square(line @ levels / len(levels)))
 
 
 def _moments(values: NDArray[np.float64]) -> tuple[float, float]:

@@ -58,10 +58,20 @@ def test_faulty_channel_is_named_although_it_spoils_the_reconstruction_of_anothe
     assert detect(x, x + np.array([0, 60]), (), entry, entry["threshold"]).channel == [0]
 
 
-def test_level_that_drifts_on_the_first_day_is_ignored_and_named_but_its_rhythm_counts() -> None:
+def test_trend_of_the_first_day_can_continue_until_the_history_has_doubled() -> None:
     entry = calibrated(rows(1000) + np.linspace([0, 0], [10, 0], 1000))
-    assert ["drifts" in each for each in describe_levels(entry)] == [True, False]
-    assert score(entry, [200, 10]) < 1 < score(entry, np.tile([[90, 10], [120, 10]], (WINDOW // 2, 1)))
+    assert score(entry, [120, 10]) < 1
+
+
+@pytest.mark.parametrize("flow", [70, 140])
+def test_step_scores_high_in_a_channel_that_drifts_on_the_first_day(flow) -> None:
+    entry = calibrated(rows(1000) + np.linspace([0, 0], [10, 0], 1000))
+    assert score(entry, [flow, 10]) > 1
+
+
+def test_changed_rhythm_scores_high_in_a_channel_that_drifts_on_the_first_day() -> None:
+    entry = calibrated(rows(1000) + np.linspace([0, 0], [10, 0], 1000))
+    assert score(entry, np.tile([[90, 10], [120, 10]], (WINDOW // 2, 1))) > 1
 
 
 @pytest.mark.parametrize(("peaks", "alarms"), [(2, True), (8, False)])
