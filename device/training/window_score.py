@@ -26,8 +26,8 @@ _NORMAL_ERROR_LIMIT_QUANTILE: Final = 0.99
 _ERROR_MARGIN_FACTOR: Final = 3.0
 """Raises the error limit. The model was trained on the calibration windows, so later windows have larger errors."""
 _EXTRAPOLATED_TREND_VARIANCE_FACTOR: Final = 27.0
-"""A calibration is renewed when the history has doubled. By then, a linear trend is 1.5 times its range from the old
-mean. The square of its range is 12 times its variance, and 1.5² * 12 = 27."""
+"""A calibration can be renewed once the history has doubled. A channel that rose by R is then 1.5 R above its old
+mean. Its trend had a variance of R² / 12, and (1.5 R)² is 27 times that."""
 
 
 def reconstruction_errors(x: Array, outputs: Array) -> Array:
@@ -61,6 +61,7 @@ def fit_precision(x: Array, is_dead: NDArray[np.bool_], *, expects_drift: bool) 
     covariance = rows.T @ rows / len(rows) + _VARIANCE_FLOOR * np.eye(rows.shape[1])
     if expects_drift:
         levels = x[:, -SCORED_LAST_ROWS_PER_WINDOW:].mean(axis=1, dtype=np.float64)
+        # Widen each channel separately, because real channels do not keep drifting in the same ratio.
         covariance += np.diag(_EXTRAPOLATED_TREND_VARIANCE_FACTOR * measure_trend_variances(levels))
     precision = marginalize(np.linalg.inv(covariance), is_dead)
     distances, _ = measure_distances(x, precision)

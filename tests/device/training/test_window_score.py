@@ -9,9 +9,10 @@ from fleetfed_testing.pumps import WINDOW, model, rows, windows_of
 from fleetfed.device.training.anomaly import detect, statistics_in
 from fleetfed.device.training.calibrate import calibrate_detector
 from fleetfed.device.training.trainer import InterruptedCheckError
-from fleetfed.device.training.window_score import describe_levels, marginalize
+from fleetfed.device.training.window_score import describe_levels, fit_precision, marginalize
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
+from fleetfed.shared.data.readings.windows import DAY_SECONDS
 
 
 class CopiesLevels:
@@ -72,6 +73,19 @@ def test_step_scores_high_in_a_channel_that_drifts_on_the_first_day(flow) -> Non
 def test_changed_rhythm_scores_high_in_a_channel_that_drifts_on_the_first_day() -> None:
     entry = calibrated(rows(1000) + np.linspace([0, 0], [10, 0], 1000))
     assert score(entry, np.tile([[90, 10], [120, 10]], (WINDOW // 2, 1))) > 1
+
+
+def test_trend_in_more_than_a_day_of_history_does_not_widen_the_limits() -> None:
+    count = int(DAY_SECONDS) + 1000
+    entry = calibrated(rows(count) + np.linspace([0, 0], [10, 0], count))
+    assert score(entry, [120, 10]) > 1
+
+
+def test_dead_channel_is_described_as_raising_no_alarm() -> None:
+    x = np.random.default_rng(0).normal(size=(100, WINDOW, 2))
+    precision = fit_precision(x, np.array([True, False]), expects_drift=True)
+    lines = describe_levels({"precision": precision, "mean": [0, 0], "std": [1, 1], "threshold": 1.4})
+    assert ["dead" in line for line in lines] == [True, False]
 
 
 @pytest.mark.parametrize(("peaks", "alarms"), [(2, True), (8, False)])
