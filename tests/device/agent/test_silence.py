@@ -22,10 +22,11 @@ def test_idle_device_names_revocation_an_hour_after_mosquitto_cuts_it_off(
     with closing(Site(tmp_path, broker)) as site:
         site.thread(clock=lambda: unix_ms() + skipped, steady=lambda: steady_ms() + skipped)
         site.wait_status(lambda status: not status["not_ready_reason"] and "d-1" in site.gateway.presence)
+        # A message that arrives after the skip would end the silence. The model is the last one.
+        site.publish_model()
+        site.wait_status(lambda status: status["model_version"] == 1)
         broker.acl_file.write_text(GATEWAY)
         broker.reload()
-        # The broker acknowledges this only after it has handled the signal.
-        site.publish_model()
         skipped = HOUR
         status = site.wait_status(lambda status: "revoked" in status["not_ready_reason"])
         assert "fleetfed join --replace" in status["not_ready_reason"]

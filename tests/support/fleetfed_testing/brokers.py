@@ -19,7 +19,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.tls import TlsFiles
 from fleetfed_testing.programs import require
-from fleetfed_testing.waiting import PATIENCE
+from fleetfed_testing.waiting import PATIENCE, wait_until
 
 _TURNS = itertools.count(secrets.randbelow(12_000))
 """Ports are given out in turn: two random ones may be equal, and neither is taken until its server starts."""
@@ -181,9 +181,11 @@ class Mosquitto:
         self._process.send_signal(signal.SIGCONT)
 
     def reload(self) -> None:
-        """Read the ACL again."""
+        """Read the ACL again. The new one applies to every packet that is sent after this call."""
         assert self._process is not None
+        reloads = self.log().count("Reloading config")
         self._process.send_signal(signal.SIGHUP)
+        wait_until(lambda: self.log().count("Reloading config") > reloads)
 
     def restart(self) -> None:
         self.stop()
