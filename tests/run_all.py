@@ -4,11 +4,14 @@ Each suite is a target of the Makefile; its output is in ``runs/test-all/``. The
 a suite passes no test, so that a machine without containers cannot report success.
 
 With suites as arguments, only those run. The table keeps the earlier results of the others, each with its commit.
-The exit status covers only the suites that ran. The table's last line says PASSED only if every suite has passed.
+With ``--since``, the suites that the changes cannot reach are left out; see `tests.reach`.
+The exit status covers only the suites that ran. The table's last line says PASSED only if every suite has passed or is
+not reached.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import platform
@@ -23,6 +26,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
+
+from tests.reach import changed_paths, reached_suites
 
 ROOT: Final = Path(__file__).parents[1]
 LOGS: Final = ROOT / "runs" / "test-all"
@@ -83,7 +88,8 @@ def run(suite: str) -> None:
     minutes = (time.monotonic() - began) / 60
     result = Result(suite, commit or "unknown", minutes, passed=int(suite in CHECKS and not done.returncode))
     for case in ElementTree.parse(report).iter("testcase") if report.exists() else ():
-        if case.find("failure") is not None or case.find("error") is not None:
+        # The report has an entry without a name or an outcome for a test that was interrupted.
+        if "name" not in case.attrib or case.find("failure") is not None or case.find("error") is not None:
             result.failed += 1
         elif (skip := case.find("skipped")) is not None:
             result.skipped[_reason(skip)] += 1
@@ -101,11 +107,27 @@ def _reason(skip: ElementTree.Element) -> str:
     return found[1] if found else skip.get("message", "")
 
 
+def _select(arguments: list[str], suites: list[str]) -> tuple[list[str], set[str]]:
+    """Return the suites to run now, and those that must have passed."""
+    parser = argparse.ArgumentParser(prog="make test-all")
+    parser.add_argument("suites", nargs="*")
+    parser.add_argument("--since", metavar="COMMIT")
+    options = parser.parse_args(arguments)
+    if not set(options.suites) <= set(suites):
+        sys.exit(f"unknown suite in {' '.join(options.suites)}: expected some of {' '.join(suites)}")
+    required = set(suites)
+    if options.since is not None:
+        try:
+            required = reached_suites(changed_paths(ROOT, options.since))
+        except ValueError as error:
+            sys.exit(str(error))
+    wanted = options.suites or [suite for suite in suites if suite in required]
+    return wanted, required | set(wanted)
+
+
 def main(arguments: list[str]) -> int:
     suites = [suite for lane in LANES for suite in lane]
-    wanted = arguments or suites
-    if not set(wanted) <= set(suites):
-        sys.exit(f"unknown suite in {' '.join(wanted)}: expected some of {' '.join(suites)}")
+    wanted, required = _select(arguments, suites)
     LOGS.mkdir(parents=True, exist_ok=True)
     for suite in wanted:
         (LOGS / f"{suite}.json").unlink(missing_ok=True)
@@ -119,13 +141,14 @@ def main(arguments: list[str]) -> int:
     with ThreadPoolExecutor(len(LANES)) as pool:
         list(pool.map(run_lane, LANES))
     minutes = (time.monotonic() - began) / 60
-    results = [Result.load(suite) for suite in suites]
+    results = [Result.load(suite) for suite in suites if suite in required]
     good = all(result.is_good for result in results)
     machine = f"Python {platform.python_version()}, {os.cpu_count()} cores ({platform.machine()})"
     table = [
         machine,
         f"{'suite':<20} {'passed':>7} {'failed':>7} {'skipped':>8} {'minutes':>8}  commit",
         *(line for result in results for line in result.lines()),
+        *(f"{suite:<20} not reached" for suite in suites if suite not in required),
         f"{'PASSED' if good else 'FAILED'}. The latest run had {len(wanted)} suites, and took {minutes:.0f} minutes.",
     ]
     text = "\n".join(table) + "\n"
