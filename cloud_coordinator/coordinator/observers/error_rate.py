@@ -95,7 +95,7 @@ class ErrorRateObserver(Observer):
         rates = self._rates
         if rates.doubled >= _DOUBLED_ERROR_VERSIONS_TO_WARN and rates.run == self.machine.run.first_round:
             yield (
-                f"the held-out error rate rose from {rates.reference:.1%} to {rates.latest:.1%} during this "
+                f"the held-out error rate rose from {rates.reference:.0%} to {rates.latest:.0%} during this "
                 "run. Possible causes are wrong labels or a faulty sensor at a device, a hostile device, a high "
                 "learning rate, or new data. Only a [validation] set keeps wrong labels out of releases, and a few "
                 "hundred examples are enough. See docs/runbooks/poisoning.md"

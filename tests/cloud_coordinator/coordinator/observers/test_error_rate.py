@@ -40,7 +40,7 @@ async def test_fourth_doubled_rate_warns_without_a_pause_until_the_next_run(tmp_
 
     await report(2, 0.97)
     assert await report(3, 0.88) == ""
-    assert "error rate rose from 3.0% to 12.0%" in await report(1, 0.88)
+    assert "error rate rose from 3% to 12%" in await report(1, 0.88)
     await report(1, 0.95)
     await fleet.world.restart()
     await fleet.world.join(*fleet.sites)

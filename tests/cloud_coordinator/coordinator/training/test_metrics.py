@@ -55,10 +55,10 @@ async def test_monitored_metric_drives_the_target_and_releases(tmp_path: Path) -
     await world.close()
 
 
-@pytest.mark.parametrize(("found", "public"), [(0, 0.9), (1, 0.89)])
+@pytest.mark.parametrize(("found", "public"), [(0, 0.9), (1, None)])
 @pytest.mark.long
 async def test_class_counts_give_a_baseline_that_only_operators_see_exactly(
-    tmp_path: Path, found: int, public: float
+    tmp_path: Path, found: int, public: float | None
 ) -> None:
     world, north = await started(tmp_path, every=1)
     matrix = np.zeros((5, 5))
@@ -72,7 +72,7 @@ async def test_class_counts_give_a_baseline_that_only_operators_see_exactly(
     assert status["history"][-1]["holdout_baseline_accuracy"] == pytest.approx(0.9 - found / 1000)
     assert ("most frequent class" in str(status["warnings"])) == (not found)
     published = world.coordinator.status.current().history[-1]
-    assert published["holdout_baseline_accuracy"] == public
+    assert published.get("holdout_baseline_accuracy") == public
     assert bool(missed_baselines(published)) == (not found)
     await world.ask(Command.ROUND_EVALUATE)
     await world.run_round(north)
