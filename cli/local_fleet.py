@@ -17,7 +17,7 @@ from fleetfed.cli.training_options import training_options
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.report import Report
 from fleetfed.shared.system.output import format_size
-from fleetfed.shared.wire.metric import Metric, Score
+from fleetfed.shared.wire.metric import Metric
 
 Step = tuple[str, str]
 """A command or a document to try next, and what it is for."""
@@ -94,20 +94,17 @@ def run(fleet: Callable[[Screen], Coroutine[Any, Any, None]], directory: Path, *
 
 def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list[str]:
     """Return the lines that summarize a run."""
-    score: Score | str = "-"
-    if report.final_score is not None:
-        score = Score(report.metric, report.final_score, baseline=report.baseline_score, in_percent=report.in_percent)
     has_class_baseline = report.baseline_score is not None and report.metric is Metric.ACCURACY
     float32 = 4 * report.parameters
     release_directory = directory / min(report.device_model_sha256) / "state" / "release"
     width = max((len(step) for step, _ in next_steps), default=0)
     lines = [
         "",
-        f"{report.metric.capitalize()} {score} after {report.rounds} rounds in {report.seconds:.1f} s. "
+        f"Trained for {report.rounds} rounds in {report.seconds:.1f} s. "
         f"A round took {report.seconds_per_round_median:.2f} s, "
         f"including {report.overhead_seconds_per_round_median:.2f} s of overhead.",
         *(["The baseline always answers the most frequent class."] if has_class_baseline else []),
-        f"All {report.devices} devices have the same model as the coordinator (SHA-256 {report.model_sha256[:16]}).",
+        f"All {report.devices} devices have the latest version for training (SHA-256 {report.model_sha256[:16]}).",
         report.who_learned_what,
         "",
         f"  {'':<28}{'FleetFed':>12}{'float32':>12}{'ratio':>8}",
@@ -119,6 +116,8 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
         *([str(report.comparison), f"Plot: {directory / 'comparison.png'}", ""] if report.comparison else []),
         f"Largest device process: {report.device_rss_mb_max:.0f} MB.",
         f"Report: {directory / 'report.html'} (see also report.json, {report.metric}.png and logs/ next to it)",
+        "",
+        *report.release_notes,
         *_release_lines(release_directory),
         "",
         *(
@@ -139,8 +138,8 @@ def _comparison_line(name: str, size: float, float32_size: float) -> str:
 
 def _release_lines(released: Path) -> list[str]:
     if not (released / "model.json").exists():
-        return ["No version is released to applications yet, because none has scored better than guessing."]
+        return []
     return [
-        f"Model, as applications on each device see it: {released / 'model.tflite'}",
+        f"The file that applications on {released.parents[1].name} use: {released / 'model.tflite'}",
         f'  from fleetfed.device import CurrentModel; CurrentModel("{released}").predict(x)',
     ]

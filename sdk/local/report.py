@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from fleetfed.shared.clock import Milliseconds
-from fleetfed.shared.control.replies import RoundRow
+from fleetfed.shared.control.replies import ReleaseRow, RoundRow
 from fleetfed.shared.wire.metric import Metric, Score
 
 if TYPE_CHECKING:
@@ -124,6 +124,8 @@ class Report:
         setup_seconds: seconds until the first round opened.
         mode: value of the `Mode`.
         who_learned_what: description of who could read what.
+        release: the release that applications get, if any. It may be older than the last version.
+        release_notes: what applications have and why, with the status's warnings.
         comparison: the run and its baselines. The file has it only with ``--compare``.
     """
 
@@ -162,6 +164,8 @@ class Report:
     mode: str = "plain"
     who_learned_what: str = ""
     wire_by_round: list[dict[str, Any]] = field(default_factory=list)
+    release: ReleaseRow | None = None
+    release_notes: Sequence[str] = ()
     comparison: Comparison | None = None
 
     @property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,8 +16,10 @@ from fleetfed.sdk.local.display import Screen
 
 
 def test_summary_compares_traffic_with_the_float32_baseline() -> None:
-    text = "\n".join(summary(small_report(), Path("runs/demo"), [("fleetfed demo", "run it again")]))
-    assert "0.9000" in text
+    report = replace(small_report(), release_notes=["Version 2 is released."])
+    text = "\n".join(summary(report, Path("runs/demo"), [("fleetfed demo", "run it again")]))
+    assert "Version 2 is released." in text
+    assert "0.9" not in text, "the latest version's score is not that of the applications' file"
     assert "40.0x" in text
     assert "late 2" in text
     assert text.endswith("Next: fleetfed demo  run it again")

@@ -90,5 +90,5 @@ def test_regression_run_stops_when_it_reaches_the_target_error(tmp_path: Path) -
     report = json.loads((tmp_path / "run" / "report.json").read_text())
     errors = report["error_by_round"]
     assert errors[-1] <= 1.0 < min(errors[:-1])
-    assert f"Error {errors[-1]:.4g} (baseline {report['baseline_error']:.4g}) after {len(errors)} rounds" in done.stdout
+    assert f"with error {errors[-1]:.4g} (baseline {report['baseline_error']:.4g})" in done.stdout
     assert "accuracy" not in done.stdout.lower()

@@ -17,8 +17,10 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from fleetfed_testing.documents import ROOT
+from fleetfed_testing.simulated_digits import X, Y
 from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.sdk.client.control import OperatorConfig
@@ -87,12 +89,33 @@ def test_small_fleet_learns_and_all_devices_end_with_the_same_model(
     assert report["tls"]
     assert json.loads((directory / "report.json").read_text()) == report
     assert (directory / "accuracy.png").stat().st_size > 1000
-    assert '"state": "finished"' in (directory / "report.html").read_text()
+    page = (directory / "report.html").read_text()
+    assert '"state": "finished"' in page
+    assert '"received": 3' in page
+    (note,) = report["release_notes"]
+    assert note.startswith(f"Version 3 is released to applications, with accuracy {report['final_accuracy']:.4f}")
     assert not survivors(directory)
     # This hash is computed from the file itself, not taken from the device's status.
     for name in report["device_model_sha256"]:
         files = [path for path in (directory / name / "state").rglob("*") if path.is_file()]
         assert report["model_sha256"] in {hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
+
+
+@pytest.mark.slow
+def test_fleet_without_a_validation_set_explains_why_the_second_last_version_is_released(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    for number in range(3):
+        np.savez(tmp_path / "data" / f"d-{number}.npz", x=X[number::3], y=Y[number::3])
+    quickstart = (sys.executable, "-P", "-m", "fleetfed.cli", "quickstart", "--dir", tmp_path / "run")
+    first = (*quickstart, "digits", tmp_path / "data", "--rounds=3", "--epochs=15", "--no-pooling", "--json")
+    report = json.loads(subprocess.check_output(first, timeout=4 * PATIENCE))
+    released, why = report["release_notes"][:2]
+    assert released.startswith("Version 3 is released to applications, with ")
+    assert "held-out examples" in released
+    assert why.startswith("The latest version is 4. Without a validation set")
+    assert any(score != round(score, 2) for score in report["accuracy_by_round"]), "an operator's scores are exact"
+    resumed = subprocess.check_output((*quickstart, "--rounds=1"), text=True, timeout=4 * PATIENCE)
+    assert "The latest version is 5." in resumed
 
 
 @pytest.mark.slow
