@@ -25,7 +25,7 @@ class TrustChange(Enum):
     REVOCATION_OUTDATED = auto()
     """The device must ask its gateway whether it is still revoked."""
     COORDINATOR_REMOVED = auto()
-    """Durable state was discarded because its coordinator is no longer trusted."""
+    """A coordinator is no longer trusted. Its numbers were discarded on disk, but may still be in memory."""
 
 
 class DeviceTrust:
@@ -113,12 +113,13 @@ class DeviceTrust:
         self._changes.add(TrustChange.STORED)
 
     def _on_trust_bundle(self, data: bytes) -> None:
+        listed = self._metadata.trust.coordinators if self._metadata.trust else ()
         try:
             if self._metadata.apply_bundle(data, now=self.clock()):
                 self._changes.add(TrustChange.STORED)
         finally:
             # A bundle in which only the root is new may also remove a coordinator.
-            if self._discard_untrusted():
+            if self._discard_untrusted() or not all(map(self.verifier.is_coordinator, listed)):
                 _log.warning("discarded the current plan: the trust metadata no longer lists its coordinator")
                 self._changes.add(TrustChange.COORDINATOR_REMOVED)
 

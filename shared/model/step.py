@@ -173,15 +173,9 @@ class VersionPath:
             version: the resulting version.
             sha256: hash of its file.
         """
-        if (
-            self._current_version is None
-            or (self._anchored and self._highest_version <= version)
-            or sha256 in self._trusted_hashes
-        ):
+        if self._current_version is None or sha256 in self._trusted_hashes:
             return False
-        # The member's version can be higher only if it came from a coordinator that is no longer trusted. Such a
-        # version is no basis for a comparison.
-        return version >= self._current_version
+        return not self._anchored or self._highest_version > version
 
     def check_total(self, before: Data, before_layout: bytes, after: Data, table: WeightTable, *, version: int) -> None:
         """Compare the resulting file with the member's current version.

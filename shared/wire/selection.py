@@ -183,6 +183,11 @@ def release_for(releases: Iterable[Release], device: str, *, site: str, labels: 
     return None
 
 
+def last_decided(releases: Iterable[Release]) -> int:
+    """Return the time of the latest decision among a manifest's releases, in unix milliseconds; 0 for none."""
+    return max((release.decided for release in releases), default=0)
+
+
 def check_invited(plan: Digest, device: str, eligibility: Eligibility, quarantined: Container[str]) -> None:
     """Reject a device that a round does not invite; arguments as for `is_invited`.
 

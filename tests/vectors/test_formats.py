@@ -24,7 +24,7 @@ def test_formats_match_the_recorded_snapshot_for_this_version() -> None:
     found = formats.describe()
     assert not set(found) ^ set(formats.RECORD.read_text().splitlines()), "run `make generated`"
     assert not formats.objections(found)
-    for expected in ("Plan.round", "ModelCard.inputs", "Policy.same_work", "_Record.floor", "column rounds.number"):
+    for expected in ("Plan.round", "ModelCard.inputs", "Policy.same_work", "_Record.spent", "column rounds.number"):
         assert any(line.startswith(expected) for line in found)
 
 

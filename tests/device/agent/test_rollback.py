@@ -68,7 +68,8 @@ def test_step_is_measured_from_the_discarded_model_once_its_card_is_understood(t
 def test_unknown_release_stays_for_applications_and_keeps_older_decisions_out(tmp_path: Path) -> None:
     store, directory = DeviceStore(tmp_path), ReleaseDirectory(tmp_path / "release")
     model = stored.with_version_one(store)
-    about = {"version": 2, "suffix": ".tflite", "sha256": model.sha256.hex(), "decided": 20}
+    about = {"version": 2, "suffix": ".tflite", "sha256": model.sha256.hex()}
+    store.raise_floor(2, decided=20)
     released = directory.put(store.model_path(model), with_limit(CARD.encode()), about)
     directory.discard_corrupt()
     assert (directory.current(), released.card.exists(), released.model.exists()) == (None, True, True)

@@ -26,6 +26,7 @@ class Notes:
     def __init__(self, *models: HeldModel) -> None:
         self.models = models
         self.floor = max((model.version for model in models), default=0)
+        self.has_untrusted_models = False
         self.cards = {model.card for model in models}
         self.chunks: dict[bytes, set[int]] = {}
         self.subscribed: list[tuple[bytes, int]] = []
@@ -40,7 +41,7 @@ class Notes:
     def keep_active(self, release: Release | None) -> None:
         pass
 
-    def raise_floor(self, version: int, _signer: bytes) -> None:
+    def raise_floor(self, version: int, _signer: bytes, *, decided: int) -> None:
         self.floor = max(self.floor, version)
 
     def has_card(self, card: bytes) -> bool:

@@ -6,6 +6,7 @@ import hashlib
 import json
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from fleetfed_testing.waiting import PATIENCE
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.device import config
 from fleetfed.device.agent.runtime import DeviceRuntime
+from fleetfed.device.incoming.trust import DeviceTrust, TrustChange
 from fleetfed.device.round import state_machine
 from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.storage.store import DeviceStore
@@ -57,25 +59,26 @@ def answer(round_: int, signer: bytes, **changes: Any) -> Answer:
     return replace(made, **changes)
 
 
-def test_version_floor_raised_by_an_untrusted_key_reverts_to_the_trusted_value(tmp_path: Path) -> None:
+def test_floors_raised_by_an_untrusted_key_revert_to_the_trusted_values(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
-    store.raise_floor(3, HONEST)
-    store.raise_floor(FAR, THIEF)
+    store.raise_floor(3, HONEST, decided=30)
+    store.raise_floor(FAR, THIEF, decided=FAR)
     assert not store.discard_untrusted(lambda _: True)
+    assert (store.floor, store.decision_floor) == (FAR, FAR)
     assert store.discard_untrusted(lambda key: key == HONEST)
-    assert store.floor == 3
     store.close()
     again = DeviceStore(tmp_path)
-    assert again.floor == 3
+    assert (again.floor, again.decision_floor) == (3, 30)
     again.close()
 
 
-def test_version_floor_without_a_recorded_signer_is_never_discarded(tmp_path: Path) -> None:
+def test_trusted_key_keeps_a_floor_that_an_untrusted_key_reached_first(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
-    store.raise_floor(3, HONEST)
-    store.raise_floor(9)
-    store.discard_untrusted(lambda _: False)
-    assert store.floor == 9
+    store.raise_floor(3, THIEF, decided=FAR)
+    store.raise_floor(3, HONEST, decided=30)
+    store.raise_floor(3, HONEST, decided=20)
+    store.discard_untrusted(lambda key: key == HONEST)
+    assert (store.floor, store.decision_floor) == (3, 30)
     store.close()
 
 
@@ -157,10 +160,11 @@ class Site:
         topic = self.gateway.topics.broadcast(Broadcast.TRUST)
         self.gateway.publish(topic, self.owners.bundle() if bundle is None else bundle)
 
-    def publish_model(self, version: int = 1) -> None:
+    def publish_model(self, version: int = 1, decided: int = 0) -> None:
         sha256 = hashlib.sha256(MODEL.data).digest()
         self.manifest, blobs = manifest_of(MODEL.data, MODEL.card, version=version, sha256=sha256)
-        self.gateway.publish_model(self.manifest, blobs)
+        releases = (replace(self.manifest.releases[0], decided=decided),)
+        self.gateway.publish_model(replace(self.manifest, releases=releases), blobs)
 
     def publish_plan(self, round_: int, policy: int = 1, **changes: Any) -> None:
         plan = plan_for(MODEL.card, self.manifest, round_=round_, policy=policy, **changes)
@@ -301,6 +305,19 @@ def test_device_with_stale_trust_metadata_sends_no_update(site: Site, monkeypatc
     site.gateway.wait(lambda: len(site.gateway.updates) == 1)
 
 
+def test_delisting_a_coordinator_restarts_a_device_that_stored_nothing_of_it(site: Site) -> None:
+    """The end of a round is remembered only in memory."""
+    with closing(DeviceStore(site.directory / "state")) as store:
+        trust = DeviceTrust(site.device, store, own_policy=None, clock=unix_ms, steady=unix_ms)
+        topic = site.gateway.topics.broadcast(Broadcast.TRUST)
+        trust.receiver.receive(topic, site.owners.bundle(), unix_ms())
+        assert trust.take_changes() == {TrustChange.STORED}
+        site.owners.coordinators = [site.honest.certificate.public_key]
+        site.owners.next("targets")
+        trust.receiver.receive(topic, site.owners.bundle(), unix_ms())
+        assert TrustChange.COORDINATOR_REMOVED in trust.take_changes()
+
+
 def test_delisting_a_compromised_coordinator_discards_its_versions_and_rounds(site: Site) -> None:
     site.publish_trust()
     site.start()
@@ -309,7 +326,8 @@ def test_delisting_a_compromised_coordinator_discards_its_versions_and_rounds(si
     site.publish_plan(1)
     site.gateway.wait(lambda: len(site.gateway.updates) == 1)
     site.speak_as(site.thief)
-    site.publish_model(FAR)
+    site.publish_model(FAR, decided=FAR)
+    site.wait_status(lambda status: status["release"]["version"] == FAR)
     site.publish_plan(FAR)
     site.gateway.wait(lambda: len(site.gateway.updates) == 2)
     site.speak_as(site.honest)
@@ -318,7 +336,8 @@ def test_delisting_a_compromised_coordinator_discards_its_versions_and_rounds(si
     site.owners.coordinators = [site.honest.certificate.public_key]
     site.owners.next("targets")
     site.publish_trust()
-    site.wait_status(lambda status: status["model_version"] == 2)
+    site.wait_status(lambda status: status["model_version"] == status["release"]["version"] == 2)
+    site.gateway.wait(lambda: site.gateway.presence["d-1"].release == 2)
     site.publish_plan(2)
     site.gateway.wait(lambda: len(site.gateway.updates) == 3)
     assert site.gateway.updates[-1][1].fields.round == 2

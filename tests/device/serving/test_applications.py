@@ -32,7 +32,7 @@ def test_current_and_previous_releases_are_not_downloaded_again(tmp_path: Path) 
         manifest, _ = manifest_of(data, CARD, version=version, sha256=digest(data))
         releases.append(release_of(manifest, decided=version + 10))
         (tmp_path / "file").write_bytes(data)
-        about = {"version": version, "sha256": digest(data).hex(), "suffix": ".tflite", "decided": version}
+        about = {"version": version, "sha256": digest(data).hex(), "suffix": ".tflite"}
         directory.put(tmp_path / "file", CARD.encode(), about)
         (tmp_path / "file").unlink()
     here = []
@@ -97,7 +97,7 @@ def test_downloads_do_not_reveal_which_release_was_held_back(tmp_path: Path, acc
     question = install(1)
     assert not is_fetched(question)
     if accepted:
-        about = {"version": 1, "sha256": question.sha256.hex(), "suffix": ".tflite", "decided": 1}
+        about = {"version": 1, "sha256": question.sha256.hex(), "suffix": ".tflite"}
         directory.put(store.model_path(store.models[0]), CARD.encode(), about)
     later = [install(version) for version in (2, 3, 4)]
     assert not is_fetched(question), "it stays while it is the release"

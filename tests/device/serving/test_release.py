@@ -156,6 +156,23 @@ def test_a_much_worse_version_is_held_back_until_a_good_one_comes(tmp_path: Path
     assert harness.about["version"] == 9
 
 
+def test_only_a_version_from_the_same_coordinator_key_holds_a_release_back(tmp_path: Path, trained: Any) -> None:
+    weights, x, y = trained
+    np.savez(tmp_path / "data.npz", x=x, y=y)
+    harness = ReleaseHarness(tmp_path)
+
+    def offer(version: int, data: bytes, signer: bytes) -> ReleaseState:
+        harness.install(version, data)(lambda: False, signer=signer)
+        return harness.states.get_nowait()
+
+    offer(7, with_weights(weights), b"thief")
+    assert offer(8, DIGITS.data, b"successor") == ReleaseState(8)
+    # A successor that confirms the version in use makes it the basis for comparisons again.
+    offer(9, with_weights(weights), b"successor")
+    offer(9, with_weights(weights), b"next successor")
+    assert offer(10, DIGITS.data, b"next successor").held_back == HeldBack.WORSE
+
+
 def test_new_version_is_released_when_local_data_becomes_harder(tmp_path: Path, trained: Any) -> None:
     """What the version in use once reached says nothing about other examples."""
     weights, x, y = trained

@@ -155,7 +155,11 @@ def test_the_received_release_does_not_reveal_a_holdback(
     site.gateway.wait(lambda: site.gateway.presence["d-1"].session != session)
     assert site.gateway.presence["d-1"].release == 2
 
-    # A replayed decision is outdated only on a device that uses version 2.
+    # A replayed decision is ignored and not reported, whichever version the device uses.
     publish(site, latest, first)
+    site.next_plan()
+    site.gateway.wait(lambda: site.gateway.updates or site.gateway.declines)
+    assert site.runtime._presence.release == 2
+    publish(site, latest, dataclasses.replace(first, decided=3))
     wait_received(site, 1)
     assert codec.decode(Presence, site.runtime._presence.will(), limit=1000).release == 0

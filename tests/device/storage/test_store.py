@@ -125,7 +125,6 @@ def test_installed_and_patched_models_persist_across_restarts(tmp_path: Path) ->
     store.close()
     again = DeviceStore(tmp_path)
     assert again.models == (two, one)
-    assert again.floor == 2
     assert again.card(two) == MODEL.card
     again.close()
 

@@ -207,10 +207,6 @@ def test_step_check_is_skipped_for_first_version_or_without_a_bound(held: int | 
     assert not way.needs_total_check(6, THREE)
 
 
-def test_full_comparison_is_skipped_when_local_version_exceeds_the_offer() -> None:
-    assert not walk(TWO, held=2**50).needs_total_check(6, THREE)
-
-
 def test_different_file_with_the_current_version_needs_full_comparison() -> None:
     assert walk(TWO).needs_total_check(5, THREE)
 

@@ -1,19 +1,26 @@
 """Covers that no member goes back to an older policy or revocation list, in any order of events.
 
 The key directory, the coordinator's shared state and the devices' trust code are real. The attacker controls the
-network, and has the current online keys and every file that the owners have ever signed.
+network, and has the current online keys and every file that the owners have ever signed. The attacker also has the
+coordinator's key, but nothing that it signs may outlast that key's replacement.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 import tempfile
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
+import numpy as np
 import pytest
+from fleetfed_testing.device_driver import answer
+from fleetfed_testing.device_site import digest
 from fleetfed_testing.key_directory import NOW, device
+from fleetfed_testing.small_models import manifest_of
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
@@ -22,16 +29,27 @@ from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.owners import TUF_ROLES
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.cloud_coordinator.authority.keys.provision import make_trust, provision_identities
+from fleetfed.cloud_coordinator.authority.keys.provision import (
+    make_trust,
+    owners_of,
+    provision_identities,
+    update_trust,
+)
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
 from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.device.incoming.trust import DeviceTrust
+from fleetfed.device.config import ReleaseConfig
+from fleetfed.device.incoming.sync import ManifestArrived, ModelSync
+from fleetfed.device.incoming.trust import DeviceTrust, TrustChange
+from fleetfed.device.serving.release import Releases
+from fleetfed.device.serving.updater import ApplicationUpdater
 from fleetfed.device.storage.store import DeviceStore
+from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.shared.model.step import MAX_COUNTED_VERSION_STEPS
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.state_directory import check_format
@@ -40,6 +58,7 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.revocations import short_list
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, TrustBundle
@@ -47,6 +66,10 @@ from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, TrustBundle
 BOARDS = st.sampled_from(["a", "b"])
 INDEX = st.integers(0, 20)
 SITE = SiteTopics("fleet", "north")
+MAXIMUM = 2**63 - 1
+GOOD_FILE, CARD = build_from_tensors({"w": np.zeros(4)}, name="m")
+STOLEN_FILE, _ = build_from_tensors({"w": np.full(4, 10.0)}, name="m")
+"""The policy allows this change of weights over many versions, but not in one."""
 
 
 @dataclass
@@ -75,10 +98,48 @@ class Board:
         self._clock = lambda: fleet.now
         self.trust = DeviceTrust(identity, self.store, own_policy=None, clock=self._clock, steady=self._clock)
         self.trust.load_revocations()
+        unused: Any = None
+        worker: Any = self
+        self.sync = ModelSync(
+            self.store,
+            unused,
+            max_model_bytes=1 << 20,
+            policy=lambda: self.trust.verifier.policy,
+            on_rejection=lambda *_: None,
+            on_progress=lambda _: None,
+        )
+        self.releases = Releases(ReleaseConfig(), self.store.directory / "release", unused, lambda _: None)
+        self.updater = ApplicationUpdater(self.store, self.sync, self.releases, worker, device=name, site="", labels={})
+
+    def when_idle(self, work: Any) -> None:
+        work(lambda: False)
 
     def receive(self, what: Broadcast, payload: bytes) -> None:
         with suppress(RemoteProtocolError):
-            self.trust.receiver.receive(SITE.broadcast(what), payload, now=self._clock())
+            message = self.trust.receiver.receive(SITE.broadcast(what), payload, now=self._clock())
+            if isinstance(message, ManifestArrived):
+                self.sync.on_manifest(message, self._clock())
+        if TrustChange.COORDINATOR_REMOVED in self.trust.take_changes():
+            self.sync.forget()
+        self.updater.update(self._clock(), reuse=True)
+
+    def follow(self, coordinator: Identity, file: bytes, *, version: int, time: int, rollback: int = 0) -> None:
+        """Receive a manifest that releases a file. ``time`` is used for each of its times, and as its sequence."""
+        manifest, blobs = manifest_of(file, CARD, version=version, sha256=digest(file))
+        release = replace(manifest.releases[0], decided=time, rollback=rollback)
+        manifest = replace(manifest, releases=(release,), created=time)
+        signer = coordinator.signer(sequence=lambda: time, randomness=os.urandom)
+        self.store.downloads.put(*(blob.data for blob in blobs))
+        self.receive(Broadcast.MODEL, signer.sign(MessageKind.MANIFEST, manifest, now=time).encode())
+
+    def decline(self, coordinator: Identity, round_: int) -> None:
+        key = coordinator.certificate.key_id
+        declined = replace(answer(), round=round_, plan=digest(key + str(round_).encode()), size=2, signer=key)
+        self.store.store_answer(declined, b"h", b"b")
+
+    def serves(self, file: bytes) -> bool:
+        current = self.releases.directory.current()
+        return current is not None and current.model.read_bytes() == file
 
 
 class TrustHistory(RuleBasedStateMachine):
@@ -92,6 +153,7 @@ class TrustHistory(RuleBasedStateMachine):
         self.old_bundles = [self.owners.bundle()]
         self.old_lists: list[bytes] = []
         self.forged_version = 2**40
+        self.version = 1
         self.boards: dict[str, Board] = {}
         self.highest = {"coordinator": Highest()}
         self.config = CoordinatorConfig(
@@ -180,6 +242,48 @@ class TrustHistory(RuleBasedStateMachine):
             assert not board.trust.status()["stale"]
             assert board.trust.verifier.policy == self.owners.policy
             assert board.trust.verifier.list_version == len(self.old_lists)
+
+    @rule(at_maximum=st.booleans(), ahead=st.integers(0, 1), restarts=st.booleans())
+    def steal_and_replace_coordinator(self, at_maximum: bool, ahead: int, restarts: bool) -> None:
+        """The thief signs the highest version, or one that the successor reaches. Sleeping devices miss the change."""
+        sleepers = [name for name, board in self.boards.items() if board.is_asleep]
+        self.recover_from_stolen_online_keys()
+        thief = Identity.load(self.config.identity)
+        self.version += MAX_COUNTED_VERSION_STEPS
+        stolen_version = MAXIMUM if at_maximum else self.version
+        for board in self.boards.values():
+            board.follow(thief, STOLEN_FILE, version=stolen_version, time=MAXIMUM, rollback=MAXIMUM)
+            board.decline(thief, MAXIMUM)
+            assert board.serves(STOLEN_FILE)
+        for name in sleepers:
+            self.boards[name].is_asleep = True
+
+        successor = self._replace_coordinator()
+        self.version += ahead
+        for name in sleepers:
+            self.restart(name)
+        self.recover_from_stolen_online_keys()
+        for name in self.boards if restarts else ():
+            self.restart(name)
+        for board in self.boards.values():
+            assert board.store.received_release == 0
+            board.follow(successor, GOOD_FILE, version=self.version, time=self.now)
+            board.follow(thief, STOLEN_FILE, version=MAXIMUM, time=MAXIMUM)
+            board.decline(successor, 1)
+            assert board.serves(GOOD_FILE)
+            assert [model.sha256 for model in board.store.models] == [digest(GOOD_FILE)]
+            assert board.store.received_release == self.version
+
+    def _replace_coordinator(self) -> Identity:
+        self.keyring.revoke(["coordinator"], now=self.now)
+        self.old_lists.append(self.keyring.revocations() or b"")
+        shutil.rmtree(self.config.identity)
+        members = self.keyring.issue([NewMember(id="coordinator", role=MemberRole.COORDINATOR)], now=self.now)
+        assert not update_trust(self.keyring, members, now=self.now)
+        self.owners = owners_of(self.keyring)
+        self.old_bundles.append(self.owners.bundle())
+        self.restart_coordinator()
+        return Identity.load(self.config.identity)
 
     def _sign(self) -> None:
         assert not self.owners.sign()
@@ -304,6 +408,15 @@ class TrustHistory(RuleBasedStateMachine):
         with suppress(RemoteProtocolError):
             self.coordinator.trust.catch_up(forged)
         self.no_member_goes_back()
+
+
+@pytest.mark.parametrize(("at_maximum", "ahead"), [(True, 0), (False, 0), (False, 1)])
+def test_every_device_serves_the_successors_release_whatever_a_thief_signed(at_maximum: bool, ahead: int) -> None:
+    history = TrustHistory()
+    history.join_first_members()
+    history.sleep_or_wake("b")
+    history.steal_and_replace_coordinator(at_maximum, ahead, restarts=False)
+    history.teardown()
 
 
 @pytest.mark.parametrize(
