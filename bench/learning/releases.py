@@ -12,7 +12,8 @@ The first three columns are scores on examples that no device has trained on, as
 
 Heartbeats are scored by F1, digits by accuracy, and rare faults by mean recall, all in percent. Seasons are scored
 after each run of a year, by the percentage of the first release's error that is saved. A rare fault is in 0.5 % of
-the windows. Its *weighted* rows set ``class_weight = "balanced"``, which trades accuracy for recall.
+the windows. The *weighted* rows set ``class_weight = "balanced"``, which trades accuracy for recall, and are all scored
+by mean recall. With *two teachers*, only two of the ten devices have ventricular beats.
 
 A run is *bad* if applications end over five points below the better of the other two columns. It is *blocked* if it
 ends with a warning that releases are blocked. For the seasons, each run of the year counts. A run that keeps pausing
@@ -42,7 +43,7 @@ from typing import Final
 import numpy as np
 
 from bench.support.release_devices import Versions
-from bench.support.release_events import Event, Phase, Scenario, digits, heartbeats
+from bench.support.release_events import Event, Phase, Scenario, digits, heartbeats, weighted_heartbeats
 from bench.support.release_fleet import Fleet
 from bench.support.release_sensors import rare_offset, rare_valve_fault, seasons
 
@@ -52,6 +53,8 @@ ROWS: Final[dict[str, Callable[[Path, int], Scenario]]] = {
     "air/rare-fault": partial(rare_offset, degrees=20, teachers=3, weighted=False),
     "air-weighted/rare-fault": partial(rare_offset, degrees=10, teachers=9, weighted=True),
     "pumps-weighted/rare-fault": partial(rare_valve_fault, teachers=6, weighted=True),
+    "beats-weighted/rare-class": weighted_heartbeats,
+    "beats-weighted/two-teachers": partial(weighted_heartbeats, teachers=2),
     **{f"beats/{event}": partial(heartbeats, event=event) for event in Event},
     **{f"digits/{event}": partial(digits, event=event) for event in Event},
     "beats-50-devices/sign-flip": partial(heartbeats, event=Event.SIGN_FLIP, devices=50),

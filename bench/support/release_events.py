@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from sklearn.metrics import accuracy_score, f1_score
+from sklearn.metrics import accuracy_score, balanced_accuracy_score, f1_score
 
 from bench.support import mnist
 from bench.support.fedavg import Array, Examples
@@ -70,6 +70,22 @@ def heartbeats(source: Path, seed: int, *, event: Event, devices: int = 10, held
     beats = Heartbeats(source / "beats.npz")
     fleet = beats.devices(devices, seed)
     return _scenario(fleet, beats.test_examples(), f1_score, event=event, held_out=held_out, seed=seed)
+
+
+def weighted_heartbeats(source: Path, seed: int, *, teachers: int = 10) -> Scenario:
+    """Retrain with balanced class weights. Only ``teachers`` of ten devices keep their ventricular beats.
+
+    The teachers are the patients with the most such beats. The score is the balanced accuracy on other patients.
+    """
+    beats = Heartbeats(source / "beats.npz")
+    fleet = beats.devices(10, seed)
+    for number in np.argsort([-y.sum() for _, y in fleet], kind="stable")[teachers:]:
+        x, y = fleet[number]
+        fleet[number] = x[y == 0], y[y == 0]
+    plain = _scenario(fleet, beats.test_examples(), balanced_accuracy_score, event=Event.NONE, held_out=80, seed=seed)
+    before, after = plain.phases
+    settings = {"rounds": RUN_ROUNDS, "training": {"class_weight": "balanced"}}
+    return replace(plain, phases=[before, replace(after, settings=settings)])
 
 
 def digits(

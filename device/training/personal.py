@@ -25,7 +25,7 @@ from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.optimizers import Sgd
 from fleetfed.shared.model.table import write_weights
-from fleetfed.shared.wire.metric import worse_by
+from fleetfed.shared.wire.metric import Metric, worse_by
 
 _SGD_MOMENTUM: Final = 0.9
 _MAX_HOLDOUT_EXAMPLES: Final = 1000
@@ -37,10 +37,12 @@ class Tuned:
 
     Attributes:
         file: the model file with the tuned layers; None if it is not better than the fleet's.
+        metric: the metric of the scores.
         before, after: the scores of the fleet's model and of the tuned one, on the same held-out examples.
     """
 
     file: bytes | None
+    metric: Metric
     before: Evaluated
     after: Evaluated
 
@@ -108,10 +110,10 @@ def tune(
         after = _evaluate(model, holdout, batches, interrupted)
     is_better = (worse_by(before.score, after.score, card.metric), after.loss) < (0, before.loss)
     if not (is_better and np.isfinite(after.loss) and np.isfinite(weights).all()):
-        return Tuned(file=None, before=before, after=after)
+        return Tuned(file=None, metric=card.metric, before=before, after=after)
     data = bytearray(file.read_bytes())
     write_weights(data, card.table, weights)
-    return Tuned(file=bytes(data), before=before, after=after)
+    return Tuned(file=bytes(data), metric=card.metric, before=before, after=after)
 
 
 def _run_sgd(

@@ -27,13 +27,14 @@ from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 
 Floats = NDArray[np.float32]
 Scores = NDArray[np.float64]
-"""The card's metric for each example, shape (n,). For an object detector, it is the `BoxCounts`, shape (n, 3)."""
+"""Each example's score, shape (n,). The mean is the card's `compared_metric`. For an object detector, it is the
+`BoxCounts`, shape (n, 3)."""
 LACKS_EVALUATE_MESSAGE: Final = "has no evaluate() method. See docs/how-to/trainers.md"
 """A decline's detail ends with this text. A device looks for it in a FaaS function's reply, so do not change it."""
 
 
 def overall_score(scores: Scores) -> float:
-    """Return the card's metric over all examples."""
+    """Return the card's `compared_metric` over all examples."""
     return f1_score(scores) if scores.ndim == 2 else float(scores.mean())
 
 
@@ -231,7 +232,8 @@ class MeasuringTrainer(Protocol):
             interrupted: Returns whether to stop. Call it often.
 
         Returns:
-            The metric for each example, as float64 of shape (n,). It is empty if there are no examples. For an object
+            The metric for each example, as float64 of shape (n,). It is empty if there are no examples. For a
+            single-label classifier, scale the scores so that their mean is the balanced accuracy. For an object
             detector, the shape is (n, 3): each picture's true positives, false positives and false negatives.
 
         Raises:

@@ -87,7 +87,6 @@ def measure(weights):
     return {
         "accuracy": float((probability.argmax(axis=1) == y).mean()),
         "loss": float(-np.log(probability[np.arange(len(y)), y] + 1e-9).mean()),
-        "examples": len(y),
     }
 
 

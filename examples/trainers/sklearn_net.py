@@ -74,7 +74,7 @@ def measure(weights):
         x, y = data["x"], data["y"]
     model = network()
     load_tensors(model, weights)
-    return {"accuracy": float(model.score(x.reshape(len(x), -1), y)), "examples": len(y)}
+    return {"accuracy": float(model.score(x.reshape(len(x), -1), y))}
 
 
 if __name__ == "__main__":

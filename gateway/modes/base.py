@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any, BinaryIO, Protocol
 
 from fleetfed.gateway.events import CommitArrived, UpdateNorm
@@ -19,19 +18,6 @@ from fleetfed.shared.privacy.mechanism import add_gateway_noise
 from fleetfed.shared.wire.envelope import HeaderFields, MessageId, SignedHeader, parse_header
 from fleetfed.shared.wire.messages import DATA_REASONS, Plan, Reveal
 from fleetfed.shared.wire.update import UpdateExtension
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SiteComparison:
-    """Result of comparing a site's updates.
-
-    Attributes:
-        outliers: the norm of each update to leave out, by device, in multiples of the median.
-        longest: the largest norms of the remaining updates, by device, in multiples of the median.
-    """
-
-    outliers: dict[str, float] = field(default_factory=dict)
-    longest: dict[str, float] = field(default_factory=dict)
 
 
 class ModeRules(ABC):
@@ -89,9 +75,9 @@ class ModeRules(ABC):
                     f"the update's `{name}` field is {actual}, but the plan requires {planned}",
                 )
 
-    def compare(self, lengths: Mapping[str, UpdateNorm]) -> SiteComparison:
-        """Compare the norms of a site's updates, by device. Nothing is compared if the mode hides them."""
-        return SiteComparison()
+    def find_outliers(self, lengths: Mapping[str, UpdateNorm]) -> dict[str, float]:
+        """Return the relative norm of each update to leave out, by device. Masked updates are never outliers."""
+        return {}
 
     def shortfall(self, owners: Sequence[str]) -> int:
         """Return how many more updates a site needs for a sum, given the owner of each accepted update."""

@@ -18,7 +18,7 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.gateway.events import CommitArrived, UpdateNorm
-from fleetfed.gateway.modes.base import ModeRules, SiteComparison, Summation, UpdateSource
+from fleetfed.gateway.modes.base import ModeRules, Summation, UpdateSource
 from fleetfed.shared.aggregate import robust
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, decode_words, encode_words, max_words_body
 from fleetfed.shared.aggregate.body import decode_body, max_body
@@ -35,8 +35,6 @@ REVEAL_ZSTD_LEVEL: Final = 3
 _REVEAL_OVERHEAD_BYTES: Final = 4096
 _MAX_IN_MEMORY_MATRIX_BYTES: Final = 1 << 25
 """A larger matrix of updates is mapped from a file."""
-_MAX_UPDATE_NORMS_PER_PROPOSAL: Final = 8
-"""A proposal names this many of the updates with the largest norms."""
 
 
 class PlainRules(ModeRules):
@@ -56,9 +54,9 @@ class PlainRules(ModeRules):
         if max(header.body_size, header.raw_size) > limit:
             raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the update exceeds the limit of {limit} bytes")
 
-    def compare(self, lengths: Mapping[str, UpdateNorm]) -> SiteComparison:
+    def find_outliers(self, lengths: Mapping[str, UpdateNorm]) -> dict[str, float]:
         """Find updates with a far larger norm than the others."""
-        return compare_norms(lengths)
+        return find_outlying_norms(lengths)
 
     def reveal_work(self, local_count: int) -> int:
         """Return 1, or the number of this site's updates if robust aggregation has to read them again."""
@@ -215,24 +213,20 @@ def measure_norm(
     return UpdateNorm(relative_norm=max(observed, reported) / math.sqrt(counted_size), weight=meta.weight)
 
 
-def compare_norms(lengths: Mapping[str, UpdateNorm]) -> SiteComparison:
-    """Compare the updates of a site, by device.
+def find_outlying_norms(lengths: Mapping[str, UpdateNorm]) -> dict[str, float]:
+    """Return the norm of each update of a site that is an outlier, by device, in multiples of the median.
 
     Args:
         lengths: the norm of each update. With fewer than two updates, the result is empty.
     """
     if len(lengths) < 2:
-        return SiteComparison()
+        return {}
     ratios = robust.ratios_to_median(
         {device: length.relative_norm / length.weight for device, length in lengths.items()}
     )
-    outliers = {
+    return {
         device: ratio
         for device, ratio in ratios.items()
         if ratio > robust.UPDATE_OUTLIER_NORM_TO_MEDIAN_RATIO
         and lengths[device].relative_norm > MIN_OUTLIER_TO_MAX_NORM_RATIO
     }
-    others = sorted((device for device in ratios if device not in outliers), key=lambda name: (-ratios[name], name))
-    return SiteComparison(
-        outliers=outliers, longest={device: ratios[device] for device in others[:_MAX_UPDATE_NORMS_PER_PROPOSAL]}
-    )

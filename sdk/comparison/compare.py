@@ -24,7 +24,7 @@ from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.messages import Training
-from fleetfed.shared.wire.metric import Score
+from fleetfed.shared.wire.metric import Score, missed_baselines
 
 RUN_LABEL: Final = "FleetFed"
 INITIAL_MODEL_LABEL: Final = "initial model"
@@ -72,7 +72,7 @@ def compare(
     if score is not None and score.baseline is not None:
         trivial_name = _trivial_baseline_name(experiment.initial.card)
         results[trivial_name] = Result(metrics={score.metric.value: score.baseline})
-        if score.misses_baseline:
+        if missed_baselines(results[RUN_LABEL].metrics):
             trials.notes.append(f"The run's model does not beat the {trivial_name}.")
     if score is not None and score.in_percent:
         trials.notes.append("Errors are in percent of each channel's range.")

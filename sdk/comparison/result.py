@@ -12,7 +12,7 @@ from fleetfed.shared.system.console import printable
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.metric import AP50_KEY, PER_CLASS_METRICS, Metric
 
-_FRACTION_METRICS: Final = (Metric.ACCURACY, *PER_CLASS_METRICS)
+_FRACTION_METRICS: Final = (Metric.ACCURACY, Metric.BALANCED_ACCURACY, *PER_CLASS_METRICS)
 _MAX_PLOTTED_CLASSES: Final = 10
 _MAX_TO_MIN_METRIC_RATIO_FOR_LOG_AXIS: Final = 100
 """The ratio of the largest to the smallest score above which the plot is logarithmic."""

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
+from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.sdk.comparison.devices import Devices
 from fleetfed.sdk.comparison.experiment import Experiment
 from fleetfed.sdk.comparison.scoring import make_scorer
@@ -31,8 +32,9 @@ def degradation_warnings(experiment: Experiment, run: Run) -> list[str]:
     try:
         with tempfile.TemporaryDirectory(prefix="fleetfed-") as directory:
             scorer, examples = make_scorer(Devices(experiment, Path(directory)), None)
-            before = scorer(initial.weights).values[monitor]
             scores = scorer(read_weights(run.model, run.card.table)).values
+            monitor = RunMetrics(experiment.config, run.card).validated(scores) or monitor
+            before = scorer(initial.weights).values[monitor]
             after = scores[monitor]
     # A custom trainer may raise anything, and the finished run must not be lost because of it.
     except Exception as error:  # noqa: BLE001

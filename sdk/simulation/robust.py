@@ -25,8 +25,8 @@ def by_site(results: Sequence[TaskResult], site_of: Mapping[str, str]) -> list[T
             site = sites[site_of[name]]
             site.bodies[name], site.seconds[name] = body, result.seconds[name]
             site.size += len(body)
-        for name, classes in result.classes.items():
-            sites[site_of[name]].classes[name] = classes
+        for name, counts in result.counts.items():
+            sites[site_of[name]].counts[name] = counts
     return list(sites.values())
 
 
@@ -36,7 +36,7 @@ def drop_outliers(results: Sequence[TaskResult], site_of: Mapping[str, str], pla
     outliers = set[str]()
     for site in by_site(results, site_of):
         norms = {name: gateway.norm(decode_values(body, ring)) for name, body in site.bodies.items()}
-        outliers.update(gateway.rules.compare({name: norm for name, norm in norms.items() if norm}).outliers)
+        outliers.update(gateway.rules.find_outliers({name: norm for name, norm in norms.items() if norm}))
     for result in (result for result in results if not outliers.isdisjoint(result.bodies)):
         for name in outliers.intersection(result.bodies):
             del result.bodies[name], result.seconds[name]

@@ -29,7 +29,7 @@ from fleetfed.sdk.simulation.server import SimulatedServer
 from fleetfed.sdk.simulation.units import unit_notes
 from fleetfed.sdk.simulation.worker import SITE_LABEL, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
-from fleetfed.shared.aggregate.baseline import majority_accuracy
+from fleetfed.shared.aggregate.baseline import baseline_query
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
@@ -37,10 +37,11 @@ from fleetfed.shared.control.aborts import format_counts
 from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.data.rehearsal import measure_agreement
 from fleetfed.shared.errors import ConfigError, RejectReason
+from fleetfed.shared.model.counts import Counts
 from fleetfed.shared.model.detection_scores import Matches, measure_matches
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Robust
-from fleetfed.shared.wire.metric import Metric, holdout_name
+from fleetfed.shared.wire.metric import holdout_name
 from fleetfed.shared.wire.selection import is_selected, site_fraction
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
@@ -318,6 +319,7 @@ class SimulatedRounds:
         self.server.run = run = replace(run, metrics=metrics.report(version, step.meta, sites, validation))
         if new_variates := {name: variate for result in results for name, variate in result.variates.items()}:
             self.server.run = replace(run, variates=run.variates.updated(new_variates, devices=len(self.devices)))
+        held_out = _baselines(results, step.meta, metrics) | metrics.of_devices(step.meta)
         limits = [*step.limits, *update_limits(signed.plan.train, step.meta, config, run.card)]
         if any(RejectReason.OUTLIER in result.declined.values() for result in results):
             limits.append(Limit.OUTLIERS)
@@ -330,20 +332,17 @@ class SimulatedRounds:
             "training_loss": step.meta.training_loss,
             "bytes_down": len(step.patched.patch) * len(self.devices),
             **measure_agreement(run.model, run.card),
-            **_majority_baseline(results, step.meta),
-            **metrics.row(metrics.of_devices(step.meta) | (validation.values if validation else {})),
+            **metrics.row(held_out | (validation.values if validation else {})),
         }
 
 
-def _majority_baseline(results: Sequence[TaskResult], meta: MetaSum) -> dict[str, float]:
-    """Return the majority-class accuracy under its metric name, if class counts cover all held-out examples."""
-    counted = {name: result.classes[name] for result in results for name in result.seconds if name in result.classes}
-    if not counted:
+def _baselines(results: Sequence[TaskResult], meta: MetaSum, metrics: RunMetrics) -> dict[str, float]:
+    """Return the held-out metrics as if the devices had sent their counts. A DP round must not show them."""
+    counts = [result.counts[name] for result in results for name in result.seconds if name in result.counts]
+    query = baseline_query(metrics.card)
+    if query is None or not counts or not meta.holdout_examples:
         return {}
-    examples, shares = zip(*(counted[name] for name in sorted(counted)), strict=True)
-    if not 0 < sum(examples) == meta.holdout_examples:
-        return {}
-    return {Metric.ACCURACY.of_holdout_baseline: majority_accuracy(np.average(shares, axis=0, weights=examples))}
+    return metrics.of_devices(replace(meta, counts=Counts(query, np.sum(counts, axis=0), devices=len(counts))))
 
 
 @dataclass(frozen=True, slots=True)

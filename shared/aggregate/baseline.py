@@ -16,6 +16,7 @@ from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, part_of
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.counts import Counts, Numbers
 from fleetfed.shared.model.scores import counted_mask, last_row, score_examples
+from fleetfed.shared.wire.analytics import MAX_COUNTED_CLASSES, CountQuery
 from fleetfed.shared.wire.metric import Metric
 
 if TYPE_CHECKING:
@@ -49,6 +50,12 @@ def has_majority(card: ModelCard) -> bool:
     return bool(card.inputs) and card.metric is Metric.ACCURACY
 
 
+def baseline_query(card: ModelCard) -> CountQuery | None:
+    """Return what to count for a classifier's baseline; None for other models, and for a large vocabulary."""
+    is_countable = has_majority(card) and (card.is_single_label or card.classes <= MAX_COUNTED_CLASSES)
+    return CountQuery(classes=card.classes, multi_label=card.task is Task.MULTI_LABEL) if is_countable else None
+
+
 def class_shares(card: ModelCard, data: Dataset) -> Numbers:
     """Return each class's share of the targets, without padding and ignored labels, of shape (classes,).
 
@@ -67,7 +74,7 @@ def class_shares(card: ModelCard, data: Dataset) -> Numbers:
 
 
 def majority_accuracy(shares: Numbers) -> float:
-    """Return the accuracy of always giving the most frequent answer, from `class_shares` or a mean of several."""
+    """Return the accuracy of always giving the most frequent answer, from `class_shares`."""
     return float(shares.max(axis=-1).mean())
 
 

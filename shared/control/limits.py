@@ -66,7 +66,7 @@ _WARNING_MESSAGES: Final = {
     "progress. A malicious device can cause this too. To limit the traffic, set aggregation.update_bytes",
     Limit.PATCH: "the patch exceeds its budget even at the coarsest resolution. Raise aggregation.update_bytes, or use "
     "FedAvg as the server optimizer",
-    Limit.RELEASE: "applications do not get the latest versions, because these score worse than the release. See "
+    Limit.RELEASE: "applications do not get the latest versions, because they have not passed the gate. See "
     "`fleetfed release list`",
 }
 

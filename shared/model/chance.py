@@ -7,7 +7,6 @@ from typing import Final
 
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.untrained import is_untrained
-from fleetfed.shared.wire.metric import Metric
 
 _MIN_AUDIO_INPUT_SAMPLES: Final = 4000
 """Half a second of telephone audio."""
@@ -17,9 +16,8 @@ _MIN_ACCURACY_MARGIN: Final = 0.03
 
 def has_trained_head(file: bytes, card: ModelCard) -> bool:
     """Return whether a model is an imported or image classifier that has already learned its classes."""
-    is_classifier = card.task is Task.CLASSIFICATION and card.metric is Metric.ACCURACY and not card.output.target_shape
     takes_pictures = card.series is None and any(model_input.pixel_rule for model_input in card.inputs)
-    if not (card.signatures and is_classifier and (card.is_imported or takes_pictures)):
+    if not (card.signatures and card.is_single_label and (card.is_imported or takes_pictures)):
         return False
     return not is_untrained(file, card)
 

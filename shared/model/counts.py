@@ -78,6 +78,7 @@ def countable(output: Output) -> tuple[Metric, ...]:
     is_single_label = output.task is Task.CLASSIFICATION
     return (
         *((Metric.ACCURACY,) if is_single_label and classes <= MAX_CONFUSION_MATRIX_CLASSES else ()),
+        *((Metric.BALANCED_ACCURACY,) if is_single_label and classes <= MAX_COUNTED_CLASSES else ()),
         *(PER_CLASS_METRICS if 0 < classes <= MAX_COUNTED_CLASSES else ()),
         *((Metric.PERPLEXITY,) if is_single_label else ()),
     )
@@ -89,7 +90,7 @@ def check_metrics(card: ModelCard, metrics: Iterable[Metric]) -> None:
     Raises:
         ConfigError: The model lacks one of the metrics.
     """
-    available = dict.fromkeys((card.metric, Metric.LOSS, *countable(card.output)))
+    available = dict.fromkeys((card.metric, card.compared_metric, Metric.LOSS, *countable(card.output)))
     for metric in metrics:
         if metric not in available and card.objects:
             raise ConfigError(

@@ -35,11 +35,6 @@ class Measurement:
     matrix: tuple[tuple[float, ...], ...] = ()
     noise: float = 0.0
 
-    @property
-    def balanced_accuracy(self) -> float:
-        """The mean recall of a classifier over the classes that occur."""
-        return float(np.mean([recall for recall in self.per_class[Metric.RECALL] if recall is not None]))
-
     def by_class(self, names: Sequence[str]) -> dict[str, dict[str, float | None]]:
         """Return `per_class` as a row for each class, under its name, or its index if there are no names."""
         rows = [dict(zip(self.per_class, row, strict=True)) for row in zip(*self.per_class.values(), strict=True)]
@@ -89,6 +84,8 @@ def _measure_classes(counts: Counts) -> Measurement:
             values[Metric.AUC] = np.nanmean(areas)
     if query.has_matrix and actual.any():
         values[Metric.ACCURACY] = min(correct.sum() / actual.sum(), 1.0)
+    if not query.multi_label and actual.any():
+        values |= _balanced_accuracy(columns[Metric.RECALL])
     unit = max(actual.sum(), counts.noise) if counts.noise else 1.0
     per_class = {"support": _nan_as_none(actual / unit)}
     for name, column in columns.items():
@@ -101,6 +98,13 @@ def _measure_classes(counts: Counts) -> Measurement:
         per_class=per_class,
         matrix=tuple(map(tuple, matrix)),
     )
+
+
+def _balanced_accuracy(recalls: Numbers) -> dict[str, float]:
+    """Return the balanced accuracy and its baseline by name. The recall is NaN for a class that does not occur."""
+    known_recalls = recalls[~np.isnan(recalls)]
+    metric = Metric.BALANCED_ACCURACY
+    return {metric: known_recalls.mean(), metric.of_baseline: 1 / len(known_recalls)}
 
 
 def _nan_as_none(column: Numbers) -> tuple[float | None, ...]:

@@ -23,8 +23,6 @@ AGREEMENT_KEY: Final = "agreement"
 """The share of held-out rehearsal examples on which a version gives the original file's answer."""
 AP50_KEY: Final = "ap50"
 """An object detector's average precision. It is not a `Metric`, because no decision depends on it."""
-BALANCED_ACCURACY_KEY: Final = "balanced_accuracy"
-"""A fault classifier's mean recall. Its plain accuracy would favor a model that never finds a rare fault."""
 CHANCE_ACCURACY_KEY: Final = "chance"
 """The accuracy of guessing. A published version has this key only if its trained head must beat that accuracy."""
 IN_PERCENT_KEY: Final = "error_in_percent"
@@ -33,6 +31,8 @@ HOLDOUT_IN_PERCENT_KEY: Final = f"{_HOLDOUT_PREFIX}{IN_PERCENT_KEY}"
 _ACCURACY_RESOLUTION: Final = 2**-16
 """Devices report accuracies in this unit. A smaller lead over the baseline is a tie."""
 _ROUNDS_BEFORE_BASELINE_WARNING: Final = 5
+_MIN_RECALL_SUM_TO_FIND_A_CLASS: Final = 1.1
+"""The recalls of all classes add up to 1 for a model that ignores its input."""
 
 
 class Metric(StrEnum):
@@ -40,6 +40,8 @@ class Metric(StrEnum):
 
     ACCURACY = "accuracy"
     """The fraction of predictions that are right, 0 to 1; higher is better."""
+    BALANCED_ACCURACY = "balanced_accuracy"
+    """The mean recall over the classes that occur. A rare class counts as much as a frequent one."""
     ERROR = "error"
     """Mean absolute error, in the target's unit unless `IN_PERCENT_KEY` is set. Lower is better."""
     LOSS = "loss"
@@ -224,6 +226,24 @@ def holdout_name(name: str) -> str:
     return f"{_HOLDOUT_PREFIX}{name}"
 
 
+def round_score(name: str, value: float) -> float:
+    """Round a held-out score, because all digits of a ratio would reveal both of its counts.
+
+    An error or a loss can have any scale, so it keeps three significant digits. Any other score keeps two decimals.
+
+    >>> round_score("holdout_accuracy", 96 / 235), round_score("error", 0.00123456)
+    (0.41, 0.00123)
+    """
+    if any(metric.lower_is_better and name.endswith(metric) for metric in Metric):
+        return float(f"{value:.3g}")
+    return round(value, 2)
+
+
+def format_score(name: str, value: float, *, held_out: bool) -> str:
+    """Return a score for a message that viewers can read."""
+    return f"{round_score(name, value) if held_out else value:.4g}"
+
+
 def describe_detection_scores(metrics: Mapping[str, object]) -> str:
     """Return an object detector's scores in ``metrics`` as text, or an empty string if there is no `AP50_KEY`."""
     if AP50_KEY not in metrics:
@@ -246,6 +266,10 @@ def baseline_warnings(rounds: Mapping[int, Mapping[str, object]]) -> list[str]:
 
 def missed_baselines(metrics: Mapping[str, object]) -> list[str]:
     """Return a warning if the accuracy or the error in ``metrics`` does not beat its baseline."""
+    # Finding a rare class causes false alarms, which can cost more accuracy than the class is worth.
+    balanced = Score.of(metrics, Metric.BALANCED_ACCURACY)
+    if balanced and balanced.baseline and balanced.value >= _MIN_RECALL_SUM_TO_FIND_A_CLASS * balanced.baseline:
+        return []
     scores = (Score.of(metrics, metric) for metric in BASELINE_WARNINGS)
     return [BASELINE_WARNINGS[score.metric] for score in scores if score and score.misses_baseline]
 

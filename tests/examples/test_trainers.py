@@ -96,4 +96,3 @@ def test_example_custom_trainer_learns_without_a_tflite_model(
         write_weights(patched, card.table, read_weights(patched, card.table) + moved / np.float32(examples))
         model.write_bytes(patched)
     assert evaluator.evaluate(model.read_bytes(), card)["accuracy"] > max(reaches, before)
-    assert evaluator.examples == len(partition.validation)

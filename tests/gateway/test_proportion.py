@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.gateway.events import UpdateNorm
-from fleetfed.gateway.modes.plain import compare_norms, measure_norm
+from fleetfed.gateway.modes.plain import find_outlying_norms, measure_norm
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
@@ -30,33 +30,32 @@ def site(**fills: float) -> dict[str, UpdateNorm]:
 
 
 def test_update_with_a_disproportionate_norm_is_an_outlier() -> None:
-    found = compare_norms(site(a=0.06, b=0.07, c=6.0))
-    assert found.outliers == {"c": pytest.approx(6.0 / 0.07)}
-    assert found.longest == {"b": 1.0, "a": pytest.approx(0.06 / 0.07)}
+    found = find_outlying_norms(site(a=0.06, b=0.07, c=6.0))
+    assert found == {"c": pytest.approx(6.0 / 0.07)}
 
 
 def test_large_update_is_an_outlier_in_a_pair_but_not_alone() -> None:
-    assert compare_norms(site(a=0.06, b=6.0)).outliers.keys() == {"b"}
-    assert not compare_norms(site(b=6.0)).outliers
+    assert find_outlying_norms(site(a=0.06, b=6.0)).keys() == {"b"}
+    assert not find_outlying_norms(site(b=6.0))
 
 
 def test_device_with_ten_times_the_examples_may_send_a_larger_update() -> None:
     lengths = site(a=0.06, b=0.07) | {"much": UpdateNorm(relative_norm=2.0, weight=1000)}
-    assert not compare_norms(lengths).outliers
+    assert not find_outlying_norms(lengths)
 
 
 def test_normal_update_is_not_an_outlier_among_near_zero_updates() -> None:
-    assert not compare_norms(site(a=0.001, b=0.001, c=0.07)).outliers
+    assert not find_outlying_norms(site(a=0.001, b=0.001, c=0.07))
 
 
 def test_uniformly_large_updates_are_not_outliers() -> None:
-    assert not compare_norms(site(a=40.0, b=70.0, c=90.0)).outliers
+    assert not find_outlying_norms(site(a=40.0, b=70.0, c=90.0))
 
 
 @given(st.lists(st.floats(0, 1e6), max_size=12))
 def test_at_most_half_of_the_updates_are_outliers(fills: list[float]) -> None:
-    found = compare_norms(site(**{f"d{number}": each for number, each in enumerate(fills)}))
-    assert 2 * len(found.outliers) <= len(fills)
+    found = find_outlying_norms(site(**{f"d{number}": each for number, each in enumerate(fills)}))
+    assert 2 * len(found) <= len(fills)
 
 
 @pytest.mark.parametrize(("told", "fills"), [(-20.0, 1.0), (0.0, 10.0)])
@@ -94,4 +93,3 @@ async def test_plain_round_rejects_a_disproportionate_update_by_default(gateway:
     assert len(proposal.headers) == 4
     assert proposal.rejected == {RejectReason.OUTLIER: 1}
     assert "d-03" in proposal.outliers
-    assert "d-03" not in proposal.longest

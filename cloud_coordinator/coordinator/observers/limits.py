@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
+from fleetfed.cloud_coordinator.coordinator.observers.gate import GateObserver
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
@@ -23,12 +24,11 @@ class LimitObserver(Observer):
 
     Attributes:
         history: The last finished rounds, oldest first.
-        releases: The observer that implements the release gate.
     """
 
     history: Sequence[RoundRecord]
     quarantine: QuarantineList
-    releases: Observer
+    gate: GateObserver
     versions: Versions
 
     def record(self, result: ClosedRound) -> Findings:
@@ -46,7 +46,7 @@ class LimitObserver(Observer):
             limits.append(Limit.QUARANTINE)
         for warning in sorted(set(limit_warnings([*self._earlier_limits(), limits])) - set(self.warnings())):
             _log.warning("round %d: %s", result.record.number, warning)
-        if any(self.releases.warnings()):
+        if self.gate.rejection_warning():
             limits.append(Limit.RELEASE)
         return Findings(report={"limits": [limit.value for limit in limits]} if limits else {})
 

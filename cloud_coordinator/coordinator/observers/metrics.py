@@ -62,6 +62,6 @@ class MetricsObserver(Observer):
             )
             yield (
                 f"no held-out score came from {names}. A masked sum has one only if all of its devices have held-out "
-                "examples. Without scores, versions are released unchecked. Set data.holdout on every device, or "
-                "configure a [validation] set"
+                "examples. A new device may need a few more examples. Otherwise, set data.holdout on every device, "
+                "or configure a [validation] set"
             )

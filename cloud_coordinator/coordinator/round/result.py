@@ -28,7 +28,7 @@ class Reports:
         pooled: The reports of all devices together.
         agreed: The pooled reports, clamped so that one false sum cannot dominate them (`votes.consensus`).
         measured: The version's metrics on held-out examples, by name.
-        comparison: The monitored metric of ``base`` and of the release that the plan names, or None.
+        comparison: The compared metric of ``base`` and of the release that the plan names, or None.
         of_fleet: Whether the round selected devices by the same labels as training. If not, its reports are only
             informational.
     """
@@ -53,7 +53,6 @@ class ClosedRound:
         sum: The sum of the gateways' sums.
         reports: The devices' reports. They are None if the round has no model, or was aborted.
         new_version: The version that the round produced, or None.
-        is_low: Whether the version that the round scored is far worse than earlier ones, according to the guard.
     """
 
     config: RoundConfig
@@ -63,7 +62,6 @@ class ClosedRound:
     sum: RoundSum
     reports: Reports | None = None
     new_version: RoundVersion | None = None
-    is_low: bool = False
 
     @property
     def plan(self) -> Plan:

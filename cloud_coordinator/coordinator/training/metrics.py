@@ -25,6 +25,7 @@ from fleetfed.shared.wire.metric import (
     NOISE_KEY,
     UNCONFIRMED_KEY,
     Metric,
+    Score,
 )
 
 METRICS_DOCUMENT: Final = "metrics"
@@ -44,8 +45,21 @@ class RunMetrics:
 
     @property
     def monitor(self) -> Metric:
-        """The metric that decides the target, releases and early stopping."""
+        """The metric that the history shows, and that the target refers to."""
         return self.config.monitor or self.card.metric
+
+    @property
+    def compared(self) -> Metric:
+        """The metric by which a version is compared with the release."""
+        return self.config.monitor or self.card.compared_metric
+
+    def validated(self, metrics: Mapping[str, object]) -> Metric | None:
+        """Return the validation metric that decides, or None. A custom evaluator may lack the `compared` one."""
+        return next((metric for metric in (self.compared, self.monitor) if metric in metrics), None)
+
+    def ranking_score(self, metrics: Mapping[str, object]) -> Score | None:
+        """Return the score by which a run's best version is chosen."""
+        return Score.of(metrics, self.validated(metrics) or self.monitor)
 
     @property
     def requested(self) -> tuple[Metric, ...]:
@@ -80,7 +94,8 @@ class RunMetrics:
             self._measure(meta, self.config.aggregation.minimum_cohort),
         )
         vote_metrics = [measure(vote.counts).values for vote in votes or () if vote.counts is not None]
-        for metric in self.requested:
+        # Exact counts also give the balanced accuracy. With DP noise, a rare class would make it random.
+        for metric in self.requested if total.noise else (*self.requested, self.compared):
             if metric in total.values and metric.of_holdout not in metrics:
                 vote_values = [values[metric] for values in vote_metrics if metric in values]
                 metrics[metric.of_holdout] = trim(total.values[metric], vote_values)
@@ -90,6 +105,8 @@ class RunMetrics:
                     metrics[UNCONFIRMED_KEY] = 1.0
         if total.per_class and self.card.metric is Metric.ACCURACY:
             metrics |= _majority_baseline(meta)
+        if Metric.BALANCED_ACCURACY.of_holdout in metrics:
+            metrics[Metric.BALANCED_ACCURACY.of_holdout_baseline] = total.values[Metric.BALANCED_ACCURACY.of_baseline]
         if metrics and self.card.has_error_in_percent:
             metrics[HOLDOUT_IN_PERCENT_KEY] = 1.0
         return metrics | ({NOISE_KEY: total.noise} if total.noise else {})
@@ -118,7 +135,8 @@ class RunMetrics:
         Validation computes every metric that can be counted. Metrics that were not requested are left out, unless
         ``custom`` is set because they come from a custom evaluator.
         """
-        unasked = set(() if custom else countable(self.card.output)) - {self.card.metric, *self.requested}
+        shown = {self.card.metric, Metric.BALANCED_ACCURACY, *self.requested}
+        unasked = set(() if custom else countable(self.card.output)) - shown
         row: dict[str, object] = {name: value for name, value in metrics.items() if name not in unasked}
         # Name the monitored metric. Otherwise, readers could mistake an F1 for the score of a model judged by its loss.
         if self.requested or self.config.early_stopping or (self.monitor is Metric.LOSS and Metric.F1 in row):

@@ -24,11 +24,12 @@ from fleetfed.device.serving.release import Releases, ReleaseState, is_far_worse
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.device.training.tflite import TfliteTrainer
+from fleetfed.device.training.tflite import MAX_MEASURED_EXAMPLES, TfliteTrainer, measured_sample
 from fleetfed.device.training.trainer import InterruptedCheckError
 from fleetfed.device.worker import TrainingWorker
 from fleetfed.models import zoo
 from fleetfed.models.export.inference import inference_card, make_inference_file
+from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.model.card import ModelCard
@@ -121,7 +122,7 @@ def test_latest_version_is_released_with_metadata_and_metric(tmp_path: Path, tra
     assert (about["name"], about["version"], about["classes"]) == ("digits", 7, 10)
     assert about["inputs"][0]["shape"] == [8, 8, 1]
     assert about["sha256"] == hashlib.sha256(good).hexdigest()
-    assert about["metric"]["name"] == "accuracy"
+    assert about["metric"]["name"] == "balanced_accuracy"
     assert about["metric"]["value"] > 0.9
     assert about["metric"]["examples"] == 44
 
@@ -210,7 +211,7 @@ def test_release_check_uses_the_measure_method_of_a_custom_trainer(tmp_path: Pat
 
     harness = ReleaseHarness(tmp_path, trainer=Own())
     assert harness.offer(1, DIGITS.data) == ReleaseState(1)
-    assert harness.about["metric"] == {"name": "accuracy", "value": 1.0, "examples": 50}
+    assert harness.about["metric"] == {"name": "balanced_accuracy", "value": 1.0, "examples": 50}
     assert harness.offer(2, with_weights(np.zeros(CARD.parameters))).held_back == HeldBack.WORSE
     state = harness.offer(3, with_weights(np.ones(CARD.parameters)))
     assert (state.held_back, state.version) == (HeldBack.UNUSABLE, 1)
@@ -301,6 +302,34 @@ def test_a_doubled_error_is_far_worse_from_eleven_examples_on(examples: int, far
 
 def test_an_error_that_rises_on_only_one_example_is_not_far_worse() -> None:
     assert not is_far_worse(np.ones(100), np.r_[np.ones(99), 11.0], Metric.ERROR, tolerance=0.05)
+
+
+def balanced_scores(normal_recall: float, fault_recall: float, *, faults: int) -> Any:
+    """Return the scores of a version on a device that has 1,000 normal examples and some faults."""
+    y = np.repeat([0, 1], [1000, faults])
+    examples = dataset.load(DataConfig(), CARD, arrays=(np.zeros((len(y), *CARD.input_shape), np.float32), y))
+    sample, weights = measured_sample(CARD, examples)
+    assert len(set(sample)) == len(sample) == MAX_MEASURED_EXAMPLES
+    is_right = np.r_[np.arange(1000) < 1000 * normal_recall, np.arange(faults) < faults * fault_recall]
+    scores = weights * is_right[sample]
+    assert scores.mean() == pytest.approx((normal_recall + fault_recall) / 2, abs=0.02)
+    return scores
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "faults", "is_held_back"),
+    [
+        pytest.param((1, 0.2), (0.7, 0.9), 30, False, id="finds the fault, with false alarms"),
+        pytest.param((0.7, 1), (1, 0), 30, True, id="loses the fault, with a better plain accuracy"),
+        pytest.param((1, 1), (1, 0), 1, False, id="misses the only example of the fault"),
+        pytest.param((1, 1), (0, 0), 1, True, id="misses everything"),
+    ],
+)
+def test_a_classifier_is_checked_by_its_balanced_accuracy(
+    before: tuple[float, float], after: tuple[float, float], faults: int, is_held_back: bool
+) -> None:
+    old, new = (balanced_scores(*recalls, faults=faults) for recalls in (before, after))
+    assert is_far_worse(old, new, CARD.compared_metric, tolerance=0.05) is is_held_back
 
 
 def test_a_certain_fall_by_exactly_the_tolerance_is_not_far_worse() -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing import object_detectors, pumps
+from fleetfed_testing import object_detectors
 from fleetfed_testing.deployed import changed
 from fleetfed_testing.device_site import MODEL
 from fleetfed_testing.training_jobs import CARD, Fixed, job, signed, trained
@@ -240,9 +240,16 @@ def test_sum_with_a_compared_accuracy_above_one_is_rejected() -> None:
         meta.decode(words, count=1)
 
 
-@pytest.mark.parametrize(("faults", "candidate", "release"), [(1, 0.95, 0.5), (0, 0.9, 1.0)])
-def test_fault_classifier_is_compared_by_its_mean_recall_over_the_present_classes(
-    faults: int, candidate: float, release: float
+@pytest.mark.parametrize(
+    ("metric", "faults", "candidate", "release"),
+    [
+        (Metric.BALANCED_ACCURACY, 1, 0.95, 0.5),
+        (Metric.BALANCED_ACCURACY, 0, 0.9, 1.0),
+        (Metric.ACCURACY, 1, SCORES.score, SCORES.score),
+    ],
+)
+def test_any_classifier_reports_its_mean_recall_over_the_present_classes_if_the_plan_asks(
+    metric: Metric, faults: int, candidate: float, release: float
 ) -> None:
     """The release always answers `normal`. The candidate finds the fault, and has ten false alarms."""
     y = np.repeat([0, 1], [100, faults])
@@ -250,8 +257,13 @@ def test_fault_classifier_is_compared_by_its_mean_recall_over_the_present_classe
     class Predicting(Scoring):
         def predict_holdout(self, task: TrainingTask) -> Any:
             answers = (np.arange(len(y)) >= 90) & (task.model != RELEASE)
-            yield np.eye(2, dtype=np.float32)[answers.astype(int)], np.zeros(len(y)), y
+            yield np.eye(10, dtype=np.float32)[answers.astype(int)], np.zeros(len(y)), y
 
-    work = replace(comparing(), card=pumps.model("classifier").card).work()
-    comparison = work(Predicting(SCORES), Signals()).comparison
-    assert comparison == Comparison(examples=SCORES.examples, candidate=candidate, release=release)
+    result = comparing(metric).work()(Predicting(SCORES), Signals())
+    assert result.comparison == Comparison(examples=SCORES.examples, candidate=candidate, release=release)
+    assert not result.counts
+
+
+def test_trainer_without_predictions_reports_its_plain_accuracy_in_place_of_the_balanced_one() -> None:
+    result = comparing(Metric.BALANCED_ACCURACY).work()(Scoring(replace(SCORES, score=0.25)), Signals())
+    assert result.comparison == Comparison(examples=SCORES.examples, candidate=SCORES.score, release=0.25)

@@ -35,7 +35,6 @@ from fleetfed.gateway.machine.round_state import (
     GatewayContext,
     RoundMachine,
 )
-from fleetfed.gateway.modes.base import SiteComparison
 from fleetfed.gateway.round.closing import EMPTY_SITE_WAIT_MS, site_deadline
 from fleetfed.gateway.round.retry import FIRST_RETRY_DELAY_MS, MAX_RETRY_DELAY_MS
 from fleetfed.gateway.round.saved_round import RoundState, SavedRound
@@ -409,7 +408,7 @@ def test_update_without_room_in_the_round_is_rejected_with_the_first_reason(
 
 def test_outliers_are_withdrawn_as_the_round_closes_and_keep_their_reason(make: Make) -> None:
     machine = make("a", "b", "c")
-    with mock.patch.object(type(machine.rules), "compare", return_value=SiteComparison(outliers={"a": 50, "b": 60})):
+    with mock.patch.object(type(machine.rules), "find_outliers", return_value={"a": 50, "b": 60}):
         proposed(machine, "a", "b", "c")
     assert list(machine.record.accepted) == ["c"]
     assert machine.record.void[update("a").message_id] == machine.devices.get("a").rejection == "outlier"

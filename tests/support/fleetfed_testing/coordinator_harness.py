@@ -278,7 +278,7 @@ class World:
         for gateway in gateways:
             updates = gateway.train(plan, plan_hash, ring, seed=seed)
             headers = [update.message.header.encode() for update in updates]
-            proposal = gateway.propose(plan, plan_hash, headers, longest=gateway.longest)
+            proposal = gateway.propose(plan, plan_hash, headers)
             await self.deliver(gateway.name, Verb.PROPOSE, proposal)
         for gateway in gateways:
             commit, commit_hash, _ = self.commits(gateway.name)[-1]

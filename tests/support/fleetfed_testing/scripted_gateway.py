@@ -115,7 +115,6 @@ class ScriptedGateway:
         self.seal = fleet.seal(name)
         self.updates: dict[bytes, Update] = {}
         self.correct: int | None = None
-        self.longest: dict[str, float] = {}
         self.training_time = 0
         self.usage: Usage | None = None
         self.answers: dict[str, Any] = {}

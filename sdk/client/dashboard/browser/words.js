@@ -41,7 +41,7 @@ function updateAges() {
 // --- Scores ----------------------------------------------------------------------------------------------------------
 
 /** The metrics that lie between 0 and 1, of which higher is better. Of the others, lower is better. */
-const FRACTIONS = ["accuracy", "precision", "recall", "f1", "iou", "auc"];
+const FRACTIONS = ["accuracy", "balanced_accuracy", "precision", "recall", "f1", "iou", "auc"];
 const isFraction = (metric) => FRACTIONS.includes(metric);
 
 /** The score among named numbers: of the coordinator's validation set, else of the devices' held-out examples. */
