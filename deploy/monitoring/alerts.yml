@@ -65,7 +65,7 @@ groups:
         labels: {severity: page, failure: divergence}
         annotations:
           summary: The model diverged, and rounds are paused
-          description: The last good version is active. `fleetfed round status` shows the likely cause and how to resume.
+          description: Applications keep their release. `fleetfed round status` shows the symptom, any new settings and how to resume.
           runbook_url: docs/runbooks/model-diverged.md
       - alert: FleetfedReleaseRolledBack
         expr: fleetfed_release_rolled_back == 1

@@ -14,7 +14,7 @@ import numpy as np
 
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, part_of
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.counts import Counts, Numbers
+from fleetfed.shared.model.counts import Counts
 from fleetfed.shared.model.scores import counted_mask, last_row, score_examples
 from fleetfed.shared.wire.analytics import MAX_COUNTED_CLASSES, CountQuery
 from fleetfed.shared.wire.metric import Metric
@@ -56,11 +56,8 @@ def baseline_query(card: ModelCard) -> CountQuery | None:
     return CountQuery(classes=card.classes, multi_label=card.task is Task.MULTI_LABEL) if is_countable else None
 
 
-def class_shares(card: ModelCard, data: Dataset) -> Numbers:
-    """Return each class's share of the targets, without padding and ignored labels, of shape (classes,).
-
-    For a multi-label model, the shape is (classes, 2): the shares of the targets without and with each class.
-    """
+def majority_accuracy(card: ModelCard, data: Dataset) -> float:
+    """Return the accuracy of always giving the most frequent answer. Padding and ignored labels do not count."""
     y = part_of(data.y, card.output.name)
     # The mask needs the inputs only to find padding. Otherwise, pass `y` as a stand-in and avoid copying them.
     x = data.x if card.output.padding else y
@@ -70,12 +67,7 @@ def class_shares(card: ModelCard, data: Dataset) -> Numbers:
         counts = np.stack([len(targets) - present, present], axis=1)
     else:
         counts = np.bincount(targets, minlength=card.classes)
-    return counts.astype(np.float64) / max(len(targets), 1)
-
-
-def majority_accuracy(shares: Numbers) -> float:
-    """Return the accuracy of always giving the most frequent answer, from `class_shares`."""
-    return float(shares.max(axis=-1).mean())
+    return float(counts.max(axis=-1).mean()) / max(len(targets), 1)
 
 
 def lead_over_majority(counts: Counts) -> float | None:

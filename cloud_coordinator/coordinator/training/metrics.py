@@ -112,7 +112,7 @@ class RunMetrics:
         return metrics | ({NOISE_KEY: total.noise} if total.noise else {})
 
     def comparison(self, meta: MetaSum, votes: Sequence[MetaSum]) -> Comparison | None:
-        """Return the monitored metric of the base version and of the release, or None. See `of_devices`."""
+        """Return the `compared` metric of the base version and of the release, or None. See `of_devices`."""
         compared = list(filter(None, map(self._counted_comparison, votes)))
         if total := self._counted_comparison(meta):
             return trim_comparison(total, compared)
@@ -189,7 +189,9 @@ class RunMetrics:
             Metric.LOSS.value: meta.holdout_loss,
         }
         present_means = {name: value for name, value in means.items() if value is not None}
-        return replace(counted, version=version, values=present_means | counted.values)
+        values = present_means | counted.values
+        values.pop(Metric.BALANCED_ACCURACY.of_baseline, None)
+        return replace(counted, version=version, values=values)
 
 
 def _majority_baseline(meta: MetaSum) -> dict[str, float]:

@@ -12,7 +12,7 @@ from fleetfed_testing.small_models import with_output
 
 import fleetfed
 from fleetfed.sdk.models import as_run
-from fleetfed.shared.aggregate.baseline import baseline_error, class_shares, lead_over_majority, majority_accuracy
+from fleetfed.shared.aggregate.baseline import baseline_error, lead_over_majority, majority_accuracy
 from fleetfed.shared.aggregate.meta import Contribution, MetaLayout
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.card import Input, Task
@@ -179,7 +179,7 @@ def test_an_accuracy_must_beat_the_baseline_by_more_than_a_rounding_error(accura
 def test_labels_and_exact_counts_give_the_same_baseline(classifier, output, y, expected):
     card = with_output(classifier.card, **output)
     data = Dataset(X[0, : len(y)], np.array(y))
-    assert majority_accuracy(class_shares(card, data)) == expected
+    assert majority_accuracy(card, data) == expected
     perfect = data.y if card.task is Task.MULTI_LABEL else np.eye(card.classes)[y]
     query = count_query(card, [Metric.RECALL])
     assert query is not None
