@@ -2,7 +2,7 @@
 
 Example of a file::
 
-    host = "0.0.0.0"
+    host = ""
     port = 8883
     acl_file = "acl"
 
@@ -62,7 +62,8 @@ class BrokerConfig:
     """Settings of one broker.
 
     Attributes:
-        host: The address to listen on. The embedded broker accepts only a loopback address.
+        host: The address to listen on, or empty for all IPv4 and IPv6 addresses. The embedded broker accepts only
+            a loopback address.
         port: The TCP port to listen on. 0 picks a free port.
         tls: The files for mutual TLS. If omitted, the listener is unencrypted. That is allowed only on a loopback
             address, because a client could then claim any identity.
@@ -80,7 +81,7 @@ class BrokerConfig:
         if not 0 <= self.port <= 0xFFFF:
             raise ConfigError(f"port {self.port} is out of range; expected 0 to 65535")
         if self.tls is None and not is_loopback(self.host):
-            raise ConfigError(f"`host` is {self.host}, which is not a loopback address, so [tls] is required")
+            raise ConfigError(f"`host` is {self.host!r}, which is not a loopback address, so [tls] is required")
 
 
 def load_config(path: Path) -> BrokerConfig:

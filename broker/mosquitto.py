@@ -102,7 +102,7 @@ def render_config(
             lines += [f"global_plugin {plugin}", f"plugin_opt_acl_file {acl_file}"]
         else:
             lines.append(f"acl_file {acl_file}")
-    lines += ["", f"listener {config.port if port is None else port} {config.host}"]
+    lines += ["", f"listener {config.port if port is None else port} {config.host}".rstrip()]
     lines.append(f"max_connections {limits.max_connections}")
     if config.tls is not None:
         lines += [

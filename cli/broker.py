@@ -108,9 +108,8 @@ def run(config_path: Path, log_format: str) -> int:
 @click.option(
     "--listen-address",
     "host",
-    default="0.0.0.0",  # noqa: S104
-    show_default=True,
-    help="Address to listen on (with --identity).",
+    default="",
+    help="Address to listen on (with --identity). By default, all IPv4 and IPv6 addresses.",
 )
 @click.option(
     "--broker-port",

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from fleetfed.gateway.config import GatewayConfig, load
 from fleetfed.shared.clock import unix_ms
@@ -19,6 +18,9 @@ from fleetfed.shared.system.on_demand import DEFAULT_WAIT_FOR_SERVICES_SECONDS, 
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
+
+if TYPE_CHECKING:
+    from fleetfed.gateway.parent_finder import ParentFinder
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -48,16 +50,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if arguments.command == "status":
             reject_root(arguments.config.absolute().parent, f"use the settings in {arguments.config}")
             return _show_status(load(arguments.config).state / STATUS_FILE, arguments)
-        config = load(arguments.config)
-        log_format = arguments.log_format or config.log_format
-        configure_logging("gateway", arguments.log_level or config.log_level, log_format=log_format)
-        wait = arguments.wait if arguments.once else None
-        run_program(
-            config.state,
-            lambda: make_gateway(config).once(wait),
-            replaceable=REPLACEABLE_FILES,
-            make_waiting=None if arguments.once else partial(_make_waiting_service, config),
-        )
+        _run(arguments)
     except NotReadyError as error:
         console.print_error(_PROGRAM_NAME, error)
         return EXIT_FAILED
@@ -65,6 +58,28 @@ def main(argv: Sequence[str] | None = None) -> int:
         console.print_error(_PROGRAM_NAME, error)
         return EXIT_BAD_CONFIG if isinstance(error, ConfigError) else EXIT_BAD_STORAGE
     return EXIT_OK
+
+
+def _run(arguments: argparse.Namespace) -> None:
+    # Imported late, so that `--help` and `status` start without TLS and HTTP.
+    from fleetfed.gateway.parent_finder import ParentFinder
+
+    finder = ParentFinder(arguments.config)
+    config = finder.config
+    log_format = arguments.log_format or config.log_format
+    configure_logging("gateway", arguments.log_level or config.log_level, log_format=log_format)
+    wait = arguments.wait if arguments.once else None
+    try:
+        run_program(
+            config.state,
+            lambda: make_gateway(finder.config, finder).once(wait),
+            replaceable=REPLACEABLE_FILES,
+            make_waiting=None if arguments.once else lambda error: _make_waiting_service(finder.config, error),
+        )
+    except NotReadyError:
+        # A gateway on a timer may never run for a whole minute. Its next run uses the answer.
+        finder.ask()
+        raise
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -113,12 +128,12 @@ def _show_status(path: Path, arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-def make_gateway(config: GatewayConfig) -> Service:
+def make_gateway(config: GatewayConfig, parent_finder: ParentFinder | None = None) -> Service:
     """Load the identity and create the gateway. Call this on its event loop."""
     # Imported late, so that `--help` and `status` start without the MQTT client.
     from fleetfed.gateway.runtime import Gateway
 
-    return Gateway(config, Identity.load(config.identity, role=Role.GATEWAY))
+    return Gateway(config, Identity.load(config.identity, role=Role.GATEWAY), parent_finder=parent_finder)
 
 
 def _make_waiting_service(config: GatewayConfig, error: UnreadableStateError) -> Service:

@@ -14,8 +14,8 @@ Example::
     [upstream.broker]
     host = "broker.example.org"
 
-Without ``[upstream.broker]``, the upstream site is on the same broker. If both sites are on the same host and port, one
-MQTT session serves both. The broker would otherwise drop one of two connections with the same client id.
+If both sites are on the same host and port, one MQTT session serves both. The broker would otherwise drop one of two
+connections with the same client id.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from typing import Annotated
 
 from fleetfed.shared import config
 from fleetfed.shared.monitoring.config import MonitoringConfig
+from fleetfed.shared.mqtt.assignment import read_member_config
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.schema import INTERNAL_METADATA, Length, Range
 from fleetfed.shared.system.logs import LogFormat, LogLevel
@@ -39,7 +40,8 @@ class UpstreamConfig:
 
     Attributes:
         site: The site that this gateway is a member of. ``_`` is the coordinator's site.
-        broker: The broker of the upstream site. Defaults to the broker of this gateway's site.
+        broker: The broker of the upstream site. Without a host, an invited child gateway uses the address that the hub
+            assigns. Any other gateway defaults to the broker of its own site.
     """
 
     site: Annotated[str, Length(1, limits.MAX_ID_CHARACTERS)] = CLOUD_SITE
@@ -105,4 +107,4 @@ def load(path: Path) -> GatewayConfig:
     Raises:
         ConfigError: a setting is invalid. The message names the file and the key.
     """
-    return config.load(GatewayConfig, path)
+    return config.build(GatewayConfig, read_member_config(path), where=str(path), base=path.parent)

@@ -27,6 +27,7 @@ from fleetfed.gateway.engine.work_queues import JournalWriter, WorkQueue
 from fleetfed.gateway.machine.round_state import GatewayContext
 from fleetfed.gateway.machine.state_machine import GatewayMachine
 from fleetfed.gateway.monitoring import GatewayCounters, TelemetryCache
+from fleetfed.gateway.parent_finder import ParentFinder
 from fleetfed.gateway.publishing.announcer import Announcer
 from fleetfed.gateway.publishing.bulletin import BulletinPublisher
 from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
@@ -95,6 +96,7 @@ class Gateway(Service):
         config: the content of ``gateway.toml``.
         identity: the gateway's identity. Its certificate names the site that it serves.
         shared: what this task shares with the gateway's other tasks; None for the first task, which creates it.
+        parent_finder: restarts the gateway when its parent has a new address; None to keep the address.
 
     Raises:
         ConfigError: the identity does not match the configuration.
@@ -104,7 +106,14 @@ class Gateway(Service):
     _below: TaskSession
     _above: TaskSession
 
-    def __init__(self, config: GatewayConfig, identity: Identity, shared: SharedByTasks | None = None) -> None:
+    def __init__(
+        self,
+        config: GatewayConfig,
+        identity: Identity,
+        shared: SharedByTasks | None = None,
+        *,
+        parent_finder: ParentFinder | None = None,
+    ) -> None:
         certificate = identity.certificate
         if certificate.role is not Role.GATEWAY or certificate.site == CLOUD_SITE:
             raise ConfigError(
@@ -117,6 +126,7 @@ class Gateway(Service):
         super().__init__("gateway", certificate, config.state, config.monitoring)
         self.config = config
         self._identity = identity
+        self._parent_finder = parent_finder
         self._shared = shared or SharedByTasks(stored_tasks(config.state))
         self.task_names = self._shared.task_names
         self.site = SiteTopics(certificate.fleet, certificate.site)
@@ -331,6 +341,7 @@ class Gateway(Service):
             self._timer.run(),
             self._watch_clock(),
             self._save_roster(),
+            self._follow_parent(),
             self.relay.run(),
             self._bulletin.run(),
             self._held_messages.run(),
@@ -424,7 +435,17 @@ class Gateway(Service):
         await self._on_site_connected(session_present)
         await self._on_upstream_connected(session_present)
 
+    async def _follow_parent(self) -> None:
+        def has_parent() -> bool:
+            node = self.receiver.node
+            return node is not None and node.state is MemberState.READY
+
+        if self._parent_finder is not None:
+            await self._parent_finder.run(self._identity, has_parent, self.restart)
+
     async def _on_upstream_lost(self, reason: str) -> None:
+        # The broker sends the presence again after a reconnect, if it still has one.
+        self.receiver.node = None
         self.relay.fetcher.disconnected()
         self._handle(ev.UpstreamLost())
         self.set_connected(False)

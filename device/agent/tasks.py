@@ -1,4 +1,4 @@
-"""What the tasks of one device share: the MQTT connection, the renewal of the certificate, and the crash record."""
+"""What the tasks of one device share: the MQTT connection, the requests to the hub, and the crash record."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from fleetfed.device.config import DeviceConfig
 from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
 from fleetfed.device.link.session import SessionThread
 from fleetfed.shared.clock import Milliseconds
+from fleetfed.shared.node.gateway_search import GatewaySearch
 
 
 class SharedByTasks:
@@ -19,6 +20,7 @@ class SharedByTasks:
         config: The device's configuration.
         device: The device's id.
         crashes: The crash record of this run; None to record no crashes.
+        on_hub_answer: As ``on_answer`` of `Renewal`.
 
     Attributes:
         session_thread: Keeps the connection.
@@ -26,7 +28,13 @@ class SharedByTasks:
         config, crashes: As given.
     """
 
-    def __init__(self, config: DeviceConfig, device: str, crashes: CrashRecord | None = None) -> None:
+    def __init__(
+        self,
+        config: DeviceConfig,
+        device: str,
+        crashes: CrashRecord | None = None,
+        on_hub_answer: Callable[[], None] = lambda: None,
+    ) -> None:
         self.config = config
         self.crashes = crashes
         self.session_thread = SessionThread(f"mqtt-{device}")
@@ -35,7 +43,11 @@ class SharedByTasks:
         self._lock = threading.Lock()
         self._is_started = False
         self._departed_tasks = 0
-        self.renewal = Renewal(config.identity, clock=self._now, on_renewed=self._notify, via=config.broker)
+        self._has_gateway: dict[str, bool] = {}
+        self._search = GatewaySearch()
+        self.renewal = Renewal(
+            config.identity, clock=self._now, on_renewed=self._notify, on_answer=on_hub_answer, via=config.broker
+        )
 
     def join(self, clock: Callable[[], int], on_renewed: Callable[[CertificateRenewed], None]) -> None:
         """Add a task.
@@ -53,6 +65,13 @@ class SharedByTasks:
             if not self._is_started:
                 self._is_started = True
                 self.renewal.start()
+
+    def report_gateway(self, task: str, *, is_present: bool, now: Milliseconds) -> None:
+        """Ask the hub for the gateway's address while no task has a gateway. ``now`` is from a monotonic clock."""
+        with self._lock:
+            self._has_gateway[task] = is_present
+            if self._search.is_due(has_gateway=any(self._has_gateway.values()), now=now):
+                self.renewal.request_address()
 
     def leave(self) -> None:
         """Remove a task. The renewal stops with the last one."""

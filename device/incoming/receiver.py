@@ -63,7 +63,7 @@ class DeviceReceiver:
     Attributes:
         certificate: the device's certificate. Replace it after a renewal.
         own_policy: the limits of the device's owner, if any.
-        node: the gateway's last presence; None before the first.
+        node: the gateway's last presence on this connection; None before the first.
         unknown: the fields for which this device is too old.
     """
 

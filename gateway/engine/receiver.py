@@ -147,7 +147,7 @@ class GatewayReceiver:
         self._on_revocations = on_revocations
         self._on_upstream_restart = on_upstream_restart
         self.node: Presence | None = None
-        """The last presence of the node above."""
+        """The last presence of the node above on this connection."""
         self._clock = clock
         self._server = SiteServer(
             verifier,

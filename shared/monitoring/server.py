@@ -149,6 +149,12 @@ class _Server(socketserver.ThreadingTCPServer):
         self._free_slots = threading.Semaphore(_MAX_CONNECTIONS)
         super().__init__((host, port), _Handler)
 
+    def server_bind(self) -> None:
+        if self.address_family == socket.AF_INET6:
+            # Otherwise Linux would also serve IPv4 on `[::]`, which a firewall for IPv6 does not cover.
+            self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        super().server_bind()
+
     def verify_request(self, request: Any, client_address: Any) -> bool:
         return self._free_slots.acquire(blocking=False)
 

@@ -53,7 +53,7 @@ _OPTIONAL_FILE_PATTERNS: Final = {
         r"authority/(issuers|moves|revocations)\.bin",
         rf"authority/inventory(-{NAME_PATTERN})?\.toml",
     ),
-    "gateway": (_REVOCATIONS_FILE_PATTERN,),
+    "gateway": (_REVOCATIONS_FILE_PATTERN, r"identity/parent\.toml"),
     "coordinator": (
         _REVOCATIONS_FILE_PATTERN,
         r"identity/trust/(snapshot|timestamp)(\.[0-9]+)?\.key",

@@ -19,7 +19,7 @@ from fleetfed.broker.service import BrokerService, BrokerServiceConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.identity import KEY_FILE
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.hub import HubReply
+from fleetfed.shared.wire.hub import OTHER_SITES_FILE, SERVED_SITES_FILE, HubReply
 
 BUSY_MOSQUITTO = """#!/bin/sh
 trap '' TERM
@@ -106,6 +106,25 @@ def test_a_new_hub_replaces_an_access_list_that_never_finishes_loading(site: Sit
     site.files = files_of(b"stolen")
     site.run_until(replace_the_hub)
     assert {name: (site.state / name).read_bytes() for name in site.files} == files_of(b"new")
+
+
+@pytest.mark.parametrize(("other_sites", "restarts"), [(b"_ north", True), (b"_ south", False)])
+def test_mosquitto_restarts_only_if_one_of_its_sites_gets_its_own_broker(
+    site: Site, monkeypatch: pytest.MonkeyPatch, other_sites: bytes, restarts: bool
+) -> None:
+    def replace_the_gateway() -> bool:
+        installed = (site.state / "acl").read_bytes() if site.loading() else b""
+        if installed == b"hub":
+            site.files = files_of(b"hub") | {"acl": b"revoked"}
+        elif installed == b"revoked":
+            site.files = files_of(b"hub") | {"acl": b"replaced", OTHER_SITES_FILE: other_sites}
+        return installed == b"replaced" and (site.loading() == b"replaced" or not restarts)
+
+    (site.path / "mosquitto").write_text(BUSY_MOSQUITTO.replace("TERM", "TERM HUP"))
+    monkeypatch.setattr(BrokerService, "_port_is_open", lambda self: self._mosquitto is not None and site.loading())
+    site.files = files_of(b"hub") | {SERVED_SITES_FILE: b"main north"}
+    site.run_until(replace_the_gateway)
+    assert site.loading() == (b"replaced" if restarts else b"hub")
 
 
 def test_status_and_log_repeat_the_error_of_a_real_mosquitto(site: Site, capsys: pytest.CaptureFixture[str]) -> None:

@@ -18,10 +18,17 @@ from fleetfed.shared.trust.identity import Identity
 
 GUIDES = ROOT / "docs" / "how-to"
 SET_UP = list(steps(GUIDES / "set-up.md", first="## 2. Create the fleet", last="## Change settings"))
+FOLLOW_SECONDS = 400
+"""A device asks for its gateway after a minute, and may have to ask again."""
 
 
 def type_line(reader: Reader, line: str) -> str:
     return reader.follow(Command(tuple(line.split()), line))
+
+
+def ready_at_north(reader: Reader) -> int:
+    rows = json.loads(type_line(reader, "fleetfed fleet devices --json"))["devices"]
+    return sum((row["site"], row["state"]) == ("north", "ready") for row in rows)
 
 
 def found_fleet(reader: Reader, directory: Path, *, until: int | None = None) -> list[str]:
@@ -63,17 +70,13 @@ def test_fleet_trains_after_its_devices_move_and_its_servers_are_replaced(tmp_pa
         type_line(reader, "fleetfed round watch --until-idle")
         assert json.loads(type_line(reader, "fleetfed round status --json"))["history"][-1]["contributors"] == 5
 
-    def ready_at_north() -> int:
-        rows = json.loads(type_line(reader, "fleetfed fleet devices --json"))["devices"]
-        return sum((row["site"], row["state"]) == ("north", "ready") for row in rows)
-
     with Reader(tmp_path) as reader:
         devices = found_fleet(reader, tmp_path, until=5)
         train()
         type_line(reader, f"fleetfed invite gateway --site north --broker localhost:{free_port()}")
         type_line(reader, "fleetfed join north.invitation --dir north --set broker.every=1 --run")
         type_line(reader, f"fleetfed move {' '.join(devices)} --site north")
-        wait_until(lambda: ready_at_north() == 5)
+        wait_until(lambda: ready_at_north(reader) == 5)
         train()
 
         type_line(reader, "fleetfed invite coordinator --model digits --replace --out second")
@@ -96,6 +99,32 @@ def test_fleet_trains_after_its_devices_move_and_its_servers_are_replaced(tmp_pa
 
         type_line(reader, f"fleetfed revoke {devices[0]}")
         wait_until(lambda: f"user {devices[0]}\ntopic deny" in (tmp_path / "north/broker/state/acl").read_text())
+
+
+@pytest.mark.slow
+@pytest.mark.needs("mosquitto")
+@pytest.mark.timeout(1800)
+def test_devices_follow_a_gateway_that_is_replaced_under_a_new_address(tmp_path: Path) -> None:
+    def replace_north(machine: str) -> None:
+        address = f"localhost:{free_port()}"
+        type_line(reader, f"fleetfed invite gateway --site north --replace --broker {address} --out {machine}.new")
+        wait_until(lambda: ready_at_north(reader) == 0)
+        type_line(reader, f"fleetfed join {machine}.new --dir {machine} --run")
+        wait_until(lambda: ready_at_north(reader) == 5, seconds=FOLLOW_SECONDS)
+
+    with Reader(tmp_path) as reader:
+        devices = found_fleet(reader, tmp_path, until=5)
+        type_line(reader, "fleetfed invite gateway --site north")
+        type_line(reader, "fleetfed join north.invitation --dir first --run")
+        type_line(reader, f"fleetfed move {' '.join(devices)} --site north")
+        wait_until(lambda: ready_at_north(reader) == 5)
+        # The first gateway used the hub's broker, which still answers. The second one's broker is gone with it.
+        for old, new in (("first", "second"), ("second", "third")):
+            reader.stop(old)
+            replace_north(new)
+        type_line(reader, "fleetfed round start --rounds 1")
+        type_line(reader, "fleetfed round watch --until-idle")
+        assert json.loads(type_line(reader, "fleetfed round status --json"))["history"][-1]["contributors"] == 5
 
 
 @pytest.mark.slow

@@ -188,13 +188,12 @@ class EnrollService(Service):
             _log.error("%s", problem)
         else:
             self._write_files()
+        host = self._settings.host or "*"
         try:
             self.listener = Listener(self._settings.host, self._settings.port, self._context, self._settings.limits)
         except OSError as error:
-            raise ConfigError(
-                f"cannot listen on {self._settings.host}:{self._settings.port}: {error.strerror or error}"
-            ) from error
-        address = f"listening on {self._settings.host}:{self.listener.port}"
+            raise ConfigError(f"cannot listen on {host}:{self._settings.port}: {error.strerror or error}") from error
+        address = f"listening on {host}:{self.listener.port}"
         print(address, flush=True)
         self.systemd.ready(address)
         self._server = web.Server(self._handle, logger=_log, access_log=None, auto_decompress=False)

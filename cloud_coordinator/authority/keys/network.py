@@ -58,3 +58,9 @@ class Network:
     def broker_site(self, site: str) -> str:
         """Return the key in `brokers` of the broker that serves a site."""
         return site if site in self.brokers else CLOUD_SITE
+
+    def parent_broker(self, site: str, parent: str) -> tuple[str, int]:
+        """Return the host and port of the ``parent`` site's broker. The host is empty if that also serves ``site``."""
+        broker = self.brokers[self.broker_site(parent)]
+        is_shared = self.broker_site(site) == self.broker_site(parent)
+        return "" if is_shared else broker.host, broker.port

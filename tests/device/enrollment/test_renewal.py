@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness
+from fleetfed_testing.waiting import PATIENCE, wait_until
 
 from fleetfed.device.enrollment import enroll
 from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal, renewal_time
@@ -144,3 +145,34 @@ def test_device_learns_of_its_move_within_a_day_without_a_gateway(enrollment: En
     os.utime(enrollment.path / "d1" / "enroll.toml", ((NOW - DAY_MS) / 1000,) * 2)
     each.step()
     assert [news.identity.certificate.site for news in done] == ["south"]
+
+
+def test_request_for_the_address_ends_a_long_pause_and_is_sent_once(enrollment: EnrollmentHarness) -> None:
+    enrollment.enroll("d1", url=URL)
+    attempts: list[bytes] = []
+    answered = threading.Event()
+
+    def fail_once(url: str, request: bytes) -> bytes:
+        attempts.append(request)
+        if len(attempts) == 1:
+            raise NotReachedError(f"{url}: away")
+        return enrollment.enroller.answer(request, now=NOW)
+
+    each = Renewal(enrollment.path / "d1", clock=Clock(), on_renewed=print, on_answer=answered.set, ask=fail_once)
+    each.start()
+    each.request_address()
+    wait_until(lambda: len(attempts) == 1)
+    each.request_address()
+    assert answered.wait(PATIENCE)
+    each.stop()
+    each.step()
+    assert len(attempts) == 2
+
+
+def test_revoked_device_stops_asking_for_the_address(enrollment: EnrollmentHarness) -> None:
+    enrollment.revoke([enrollment.enroll("d1", url=URL).certificate.id], now=NOW)
+    each = renewal(enrollment, Clock(), [])
+    for _ in range(3):
+        each.request_address()
+        each.step()
+    assert enrollment.enroller.rejected.total() == 1

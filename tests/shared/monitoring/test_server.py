@@ -7,9 +7,10 @@ import concurrent.futures
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 
 import pytest
+from fleetfed_testing.networks import accepts, has_ipv6_loopback
 from fleetfed_testing.scraping import get, parsed
 from fleetfed_testing.waiting import PATIENCE, eventually
 
@@ -59,6 +60,13 @@ def serving(role: Somebody, *, patience: float = 30.0) -> Iterator[MonitoringSer
 
 async def ask(server: MonitoringServer, path: str) -> tuple[int, str]:
     return await asyncio.to_thread(get, server.port, path)
+
+
+@pytest.mark.skipif(not has_ipv6_loopback(), reason="this machine has no IPv6")
+@pytest.mark.parametrize(("listen", "reachable"), [("[::1]:0", "::1"), ("[::]:0", "::1"), ("0.0.0.0:0", "127.0.0.1")])
+async def test_endpoint_listens_only_on_the_family_of_its_address(listen: str, reachable: str) -> None:
+    with closing(MonitoringServer(MonitoringConfig(listen=listen), Somebody())) as server:
+        assert [host for host in ("127.0.0.1", "::1") if accepts(host, server.port)] == [reachable]
 
 
 async def test_health_readiness_and_metrics_endpoints_report_service_state() -> None:

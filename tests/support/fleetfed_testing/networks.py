@@ -154,3 +154,17 @@ async def alpn_front(files: TlsFiles, broker_port: int, protocol: str) -> AsyncI
     ) as server:
         yield server.sockets[0].getsockname()[1]
     await asyncio.gather(*routes)
+
+
+def has_ipv6_loopback() -> bool:
+    """Return whether this machine can listen on ``::1``."""
+    with contextlib.suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return True
+    return False
+
+
+def accepts(host: str, port: int) -> bool:
+    """Return whether something listens at an address."""
+    with contextlib.suppress(OSError), socket.create_connection((host, port), timeout=30):
+        return True
+    return False

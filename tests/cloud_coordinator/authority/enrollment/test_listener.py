@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import socket
 import sys
 from collections.abc import AsyncIterator
 
 import pytest
 from fleetfed_testing.enrollment import EnrollmentHarness, port_of, serving
+from fleetfed_testing.networks import accepts, has_ipv6_loopback
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.cloud_coordinator.authority.enrollment.listener import client_network
@@ -33,6 +36,20 @@ async def test_connection_without_handshake_is_closed_after_timeout(enrollment: 
         silent_connections(port_of(service), ["127.0.0.1"]) as (reader,),
     ):
         assert await reader.read() == b""
+
+
+@pytest.mark.parametrize("has_ipv6", [True, False])
+async def test_hub_listens_on_ipv4_and_on_ipv6_if_the_machine_has_it(
+    enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch, has_ipv6: bool
+) -> None:
+    if not has_ipv6:
+        monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
+    elif not has_ipv6_loopback():
+        pytest.skip("this machine has no IPv6")
+    enrollment.settings = dataclasses.replace(enrollment.settings, host="")
+    async with serving(enrollment) as (service, _):
+        assert accepts("127.0.0.1", port_of(service))
+        assert accepts("::1", port_of(service)) == has_ipv6
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
