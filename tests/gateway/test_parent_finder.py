@@ -45,7 +45,7 @@ def replace_north(joined: JoinedHub) -> None:
 
 def address() -> tuple[str, int] | None:
     broker = load(SETTINGS).upstream.broker
-    return broker and (broker.host, broker.port)
+    return None if broker is None else (broker.host, broker.port)
 
 
 @pytest.mark.parametrize(("north", "before"), [("--broker old.example:1", ("old.example", 1)), ("", None)])

@@ -146,11 +146,14 @@ def test_a_classifier_that_finds_the_rare_class_causes_no_warning(classifier):
 @pytest.mark.long
 def test_a_classifier_that_pays_for_the_rare_class_with_false_alarms_causes_no_warning(classifier, is_validated):
     y = (np.arange(200) % 10 == 0).astype(int)
-    devices = [(x + 1.5 * y[:, None] * np.float32([1, 0, 0]), y) for x in X]
+    devices = [(x - 1.5 * y[:, None] * np.array([1, 0, 0], np.float32), y) for x in X]
     validation = devices[0] if is_validated else None
-    run = classify(classifier, devices, 12, class_weight="balanced", validation=validation, learning_rate=0.1)
-    assert Score.of(run.history[-1]).misses_baseline
-    assert Score.of(run.history[-1], Metric.BALANCED_ACCURACY).value > 0.6
+    run = classify(classifier, devices, 12, class_weight="balanced", validation=validation, learning_rate=0.02)
+    plain, balanced = Score.of(run.history[-1]), Score.of(run.history[-1], Metric.BALANCED_ACCURACY)
+    assert plain is not None
+    assert balanced is not None
+    assert plain.misses_baseline
+    assert balanced.value > 0.6
     assert BASELINE_WARNINGS[Metric.ACCURACY] not in run.warnings
     assert "does not beat" not in str(run.compare(progress=False))
 

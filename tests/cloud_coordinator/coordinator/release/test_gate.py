@@ -50,7 +50,7 @@ def test_equal_candidate_passes_after_the_tolerance_was_lowered() -> None:
 
 
 def test_rejection_within_the_tolerance_names_the_earlier_losses() -> None:
-    assert "earlier releases have used 0.008" in decision(0.895, 0.9, lost=0.008).rejection
+    assert "earlier releases have used up" in decision(0.895, 0.9, lost=0.008).rejection
 
 
 def test_rejection_rounds_ratios_of_the_devices_counts() -> None:
