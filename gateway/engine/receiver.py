@@ -13,6 +13,7 @@ from fleetfed.gateway.engine.work_queues import WorkQueue
 from fleetfed.gateway.machine.state_machine import GatewayMachine
 from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
 from fleetfed.gateway.publishing.relay import Relay
+from fleetfed.gateway.round.saved_round import proposed_members
 from fleetfed.gateway.storage.journal import commit_event
 from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -435,7 +436,7 @@ class GatewayReceiver:
                 plan=proposal.plan,
                 message_id=header.fields.message_id,
                 header=header.hash,
-                members=tuple(parse_header(encoded).fields.message_id for encoded in proposal.headers),
+                members=proposed_members(proposal),
                 declined=proposal.declined,
                 rejected=proposal.rejected,
                 raw=raw,
@@ -463,6 +464,7 @@ class GatewayReceiver:
                 partial=partial,
                 reason=reveal.reason,
                 detail=reveal.detail,
+                left_out=reveal.left_out,
             )
 
         self._decode(self._reveals, message, decode, values=max(round_machine.ring.layout.dimension, len(raw) // 8))

@@ -100,7 +100,7 @@ class ModeRules(ABC):
 
     @abstractmethod
     def open_reveal(self, header: SignedHeader, body: bytes | memoryview) -> tuple[Reveal, PartialSum | None]:
-        """Check and decode a child gateway's reveal. Return it with its partial sum, which is None for a rejection.
+        """Check and decode a child gateway's reveal. Return it with its partial sum, or None if it has none.
 
         Raises:
             RemoteProtocolError: the message, its sizes, or the visible part of the sum is invalid.

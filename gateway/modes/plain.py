@@ -26,13 +26,13 @@ from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import MIN_OUTLIER_TO_MAX_NORM_RATIO
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import HeaderFields, MessageId, SignedHeader, decode_signed, open_body, parse_header
 from fleetfed.shared.wire.messages import Reveal, Robust
 from fleetfed.shared.wire.update import PLAIN_MODE_CODE, UpdateExtension
 
 REVEAL_ZSTD_LEVEL: Final = 3
 """A higher level would hardly compress a partial sum further, and would keep the coordinator waiting."""
-_REVEAL_OVERHEAD_BYTES: Final = 4096
 _MAX_IN_MEMORY_MATRIX_BYTES: Final = 1 << 25
 """A larger matrix of updates is mapped from a file."""
 
@@ -63,8 +63,8 @@ class PlainRules(ModeRules):
         return 1 if self.plan.robust is Robust.NONE else max(local_count, 1)
 
     def reveal_limit(self) -> int:
-        """Return the maximum size of the sum's values, in bytes."""
-        return max_words_body(self.ring, self.ring.capacity) + _REVEAL_OVERHEAD_BYTES
+        """Return the maximum size of a reveal with an incompressible sum, in bytes."""
+        return limits.max_reveal(max_words_body(self.ring, self.ring.capacity), self.plan.quorum.cohort_cap)
 
     def open_reveal(self, header: SignedHeader, body: bytes | memoryview) -> tuple[Reveal, PartialSum | None]:
         """Decode a reveal from below, and check every value and the count word."""
@@ -72,6 +72,8 @@ class PlainRules(ModeRules):
         if reveal.reason is not None:
             detail = "a reveal in a plain round must not be a rejection"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
+        if not reveal.has_sum:
+            return reveal, None
         return reveal, decode_words(reveal.words, self.ring, count=reveal.count)
 
 

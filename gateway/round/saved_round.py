@@ -9,10 +9,13 @@ from typing import Final
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.events import UpdateNorm
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.trust.certificates import claimed_site
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.envelope import Digest, MessageId
-from fleetfed.shared.wire.messages import Plan
+from fleetfed.shared.wire.envelope import Digest, MessageId, parse_header
+from fleetfed.shared.wire.messages import Plan, Proposal
 from fleetfed.shared.wire.selection import is_invited
+from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _MAX_REASONS_PER_PROPOSAL: Final = 64
 
@@ -52,13 +55,19 @@ class AcceptedUpdate:
 
 @dataclass(frozen=True, slots=True)
 class ChildContribution:
-    """Proposal and reveal of a gateway below, without their sums."""
+    """Proposal and reveal of a gateway below, without their sums.
+
+    Attributes:
+        members: the site of each proposed update, by message id.
+        left_out: the sites that the reveal lacks, each with the gateway whose sum was missing.
+    """
 
     proposal: MessageId
-    members: frozenset[MessageId]
+    members: dict[MessageId, str]
     declined: dict[str, int] = field(default_factory=dict)
     rejected: dict[str, int] = field(default_factory=dict)
     reveal: MessageId | None = None
+    left_out: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,11 +130,28 @@ class SavedRound:
         local_ids = (update.message_id for update in self.accepted.values())
         return tuple(sorted(message_id for message_id in local_ids if commit is None or message_id in commit.members))
 
-    def child_part(self, gateway: str) -> frozenset[MessageId]:
-        """Return the committed updates that a gateway below proposed."""
+    def child_part(self, gateway: str) -> Counter[str]:
+        """Return the number of committed updates that a gateway below proposed, by site."""
         commit = self.commit
         child = self.children.get(gateway)
-        return child.members & commit.members if commit and child else frozenset()
+        if commit is None or child is None:
+            return Counter()
+        return Counter(site for message_id, site in child.members.items() if message_id in commit.members)
+
+    def missing_children(self) -> set[str]:
+        """Return the gateways below that have committed updates, and whose reveals have not arrived."""
+        return {name for name, child in self.children.items() if child.reveal is None and self.child_part(name)}
+
+    def sums_below(self) -> tuple[int, dict[str, str]]:
+        """Return the number of contributors in the sums from below, and the sites that these sums lack."""
+        count = 0
+        left_out: dict[str, str] = {}
+        for name, child in sorted(self.children.items()):
+            part = self.child_part(name)
+            lacking = dict.fromkeys(sorted(part), name) if child.reveal is None else child.left_out
+            count += part.total() - sum(part[site] for site in lacking)
+            left_out |= lacking
+        return count, left_out
 
     def state(self) -> RoundState:
         """Return the state that follows from what is stored."""
@@ -136,6 +162,22 @@ class SavedRound:
         if self.commit:
             return RoundState.COMMITTED
         return RoundState.PROPOSED if self.proposal else RoundState.OPEN
+
+
+def proposed_members(proposal: Proposal) -> dict[MessageId, str]:
+    """Return the site that each header of a proposal claims, by message id. Only the coordinator verifies the claims.
+
+    Raises:
+        RemoteProtocolError: a header is malformed, or two have the same message id.
+    """
+    members = {}
+    for header in map(parse_header, proposal.headers):
+        # The commit names updates by id alone, so a second header would hide which site was committed.
+        if header.fields.message_id in members:
+            raise RemoteProtocolError(RejectReason.CONFLICT, "two of its updates have the same message ID")
+        site = claimed_site(header.certificate) or CLOUD_SITE
+        members[header.fields.message_id] = site[: limits.MAX_ID_CHARACTERS]
+    return members
 
 
 def _cap_counts(counts: Counter[str]) -> dict[str, int]:

@@ -24,7 +24,13 @@ from typing import Any, BinaryIO, Final, cast
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.machine.state_machine import PreviousRound
 from fleetfed.gateway.round.results import SiteResults
-from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution, SavedRound, SentMessage
+from fleetfed.gateway.round.saved_round import (
+    AcceptedUpdate,
+    ChildContribution,
+    SavedRound,
+    SentMessage,
+    proposed_members,
+)
 from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError, TooOldError
 from fleetfed.shared.system.database import open_database, storage_errors, transaction
 from fleetfed.shared.system.fatal import database_error
@@ -43,7 +49,8 @@ CREATE TABLE IF NOT EXISTS updates (message_id BLOB PRIMARY KEY, device TEXT NOT
     owner TEXT NOT NULL DEFAULT '');
 CREATE TABLE IF NOT EXISTS declines (device TEXT PRIMARY KEY, reason TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS children (gateway TEXT PRIMARY KEY, message_id BLOB NOT NULL, proposal BLOB NOT NULL,
-    receipt BLOB NOT NULL, reveal_id BLOB, reveal BLOB, reveal_receipt BLOB);
+    receipt BLOB NOT NULL, reveal_id BLOB, reveal BLOB, reveal_receipt BLOB,
+    left_out TEXT NOT NULL DEFAULT '{}');
 CREATE TABLE IF NOT EXISTS secrets (value BLOB NOT NULL);
 """
 _FORMAT_VERSION: Final = 2
@@ -118,10 +125,11 @@ def child_proposal_rows(event: ev.ChildProposalArrived, receipt: bytes) -> Rows:
     return [("INSERT INTO children (gateway, message_id, proposal, receipt) VALUES (?, ?, ?, ?)", values)]
 
 
-def child_reveal_rows(event: ev.ChildRevealArrived, receipt: bytes) -> Rows:
+def child_reveal_rows(event: ev.StoreChildReveal, receipt: bytes) -> Rows:
     """Return rows for the reveal of a gateway below."""
-    values = (event.message_id, event.raw, receipt, event.member)
-    return [("UPDATE children SET reveal_id = ?, reveal = ?, reveal_receipt = ? WHERE gateway = ?", values)]
+    reveal = event.reveal
+    statement = "UPDATE children SET reveal_id = ?, reveal = ?, reveal_receipt = ?, left_out = ? WHERE gateway = ?"
+    return [(statement, (reveal.message_id, reveal.raw, receipt, json.dumps(event.left_out), reveal.member))]
 
 
 def fact_rows(name: str, value: bytes) -> Rows:
@@ -348,12 +356,12 @@ class Journal:
             for name, reason in facts.items()
             if name.startswith(_WITHDRAWN_FACT_PREFIX)
         }
-        query = "SELECT gateway, message_id, proposal, reveal_id FROM children"
-        for gateway, message_id, raw, reveal_id in self._reader.execute(query):
+        query = "SELECT gateway, message_id, proposal, reveal_id, left_out FROM children"
+        for gateway, message_id, raw, reveal_id, left_out in self._reader.execute(query):
             proposal = decode_message(Proposal, raw)[0]
-            members = frozenset(parse_header(header).fields.message_id for header in proposal.headers)
+            members = proposed_members(proposal)
             record.children[gateway] = ChildContribution(
-                MessageId(message_id), members, proposal.declined, proposal.rejected, reveal_id
+                MessageId(message_id), members, proposal.declined, proposal.rejected, reveal_id, json.loads(left_out)
             )
         if "proposal" in facts:
             record.proposal = _to_sent_message(facts["proposal"])
@@ -440,14 +448,16 @@ def _merge_inserts(batch: Sequence[Statement]) -> Iterator[Statement]:
 def commit_event(raw: bytes, commit: Commit) -> ev.CommitArrived:
     """Return a verified commit as an event."""
     ids = (MessageId(commit.members[offset : offset + 16]) for offset in range(0, len(commit.members), 16))
+    header = parse_header(raw)
     return ev.CommitArrived(
         plan=commit.plan,
         gateway=commit.gateway,
         proposal=commit.proposal,
-        header=parse_header(raw).hash,
+        header=header.hash,
         members=frozenset(ids),
         raw=raw,
         excluded=commit.excluded,
+        issued_at=header.fields.issued_at,
     )
 
 

@@ -97,3 +97,10 @@ def transfer_seconds(size: int) -> float:
 def max_proposal(cohort_cap: int) -> int:
     """Return the maximum size in bytes of a decompressed proposal with this many headers."""
     return cohort_cap * (MAX_PROPOSED_HEADER_BYTES + 3) + MAX_SMALL_MESSAGE_BYTES
+
+
+def max_reveal(sum_bytes: int, cohort_cap: int) -> int:
+    """Return the maximum size in bytes of a reveal with a sum of this size. It may leave out one site per update."""
+    # A site's name is ASCII. A gateway's ID is not verified, so each character may take four bytes.
+    left_out_site_bytes = 5 * MAX_ID_CHARACTERS + 4
+    return sum_bytes + cohort_cap * left_out_site_bytes + 4 * KIB

@@ -59,7 +59,7 @@ class Disk:
                     stored.accepted[taken.member] = accepted
                     self.total.append(taken.message_id.hex())
                 case ev.StoreChildProposal(proposal=said):
-                    stored.children[said.member] = ChildContribution(said.message_id, frozenset(said.members))
+                    stored.children[said.member] = ChildContribution(said.message_id, said.members)
                 case ev.MakeProposal():
                     ids = {each.message_id for each in stored.accepted.values()}
                     self.proposals.append(frozenset(ids.union(*(c.members for c in stored.children.values()))))

@@ -176,6 +176,11 @@ SECURE_MODE: dict[str, tuple[MessageKind, Role, Any]] = {
         ),
     ),
     "update_secure": (MessageKind.UPDATE, Role.DEVICE, b"masked words"),
+    "reveal_left_out": (
+        MessageKind.REVEAL,
+        Role.GATEWAY,
+        m.Reveal(plan=PLAN, commit=b"c" * 32, count=2, words=bytes(range(64)), left_out={"east": "g-east"}),
+    ),
     "reveal_rejected": (
         MessageKind.REVEAL,
         Role.GATEWAY,

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.codec import SPARSE
+from fleetfed.shared.wire.codec import MUST_UNDERSTAND, SPARSE
 from fleetfed.shared.wire.envelope import MessageKind, open_body, parse_header
 from fleetfed.shared.wire.update import UpdateExtension
 
@@ -46,14 +46,22 @@ def test_every_message_kind_has_a_test_vector() -> None:
     assert list(STORED["messages"]) == NAMES
 
 
+def default_of(field: dataclasses.Field[Any]) -> Any:
+    return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+
+
 def plain(value: Any) -> Any:
     """A dataclass as the second decoder would see it."""
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {
-            field.name: plain(getattr(value, field.name))
+        sent = [
+            field
             for field in dataclasses.fields(value)
-            if field.metadata != SPARSE or getattr(value, field.name) != field.default
-        }
+            if field.metadata not in (SPARSE, MUST_UNDERSTAND) or getattr(value, field.name) != default_of(field)
+        ]
+        table = {field.name: plain(getattr(value, field.name)) for field in sent}
+        if required := [field.name for field in sent if field.metadata == MUST_UNDERSTAND]:
+            table["must_understand"] = required
+        return table
     if isinstance(value, Enum):
         return value.value
     if isinstance(value, tuple | list):

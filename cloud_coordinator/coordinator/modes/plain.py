@@ -18,8 +18,6 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Proposal, Reveal
 
-_MAX_REVEAL_OVERHEAD_BYTES: Final = 1024
-"""The maximum size of a reveal, not counting the encoded sum."""
 _MIN_THREADED_DECODE_BYTES: Final = 256 * limits.KIB
 
 
@@ -49,7 +47,8 @@ class PlainUpdates(RoundUpdates):
     def max_reveal(self, gateway: str) -> int:
         """Return the worst-case size: a full cohort's sum that is incompressible."""
         del gateway
-        return max_words_body(self.ring, self.plan.quorum.cohort_cap) + _MAX_REVEAL_OVERHEAD_BYTES
+        cohort_cap = self.plan.quorum.cohort_cap
+        return limits.max_reveal(max_words_body(self.ring, cohort_cap), cohort_cap)
 
     async def on_reveal(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
         """Decode the sum, and check every value."""
@@ -63,7 +62,7 @@ class PlainUpdates(RoundUpdates):
 
     def stored_sum(self, words: bytes, exchange: ExchangeRecord) -> PartialSum:
         """Decode the sum as the gateway sent it."""
-        return decode_words(words, self.ring, count=len(exchange.members))
+        return decode_words(words, self.ring, count=len(exchange.contributors))
 
     def restore_seeds(self, exchange: ExchangeRecord) -> set[bytes]:
         """Return no seeds."""

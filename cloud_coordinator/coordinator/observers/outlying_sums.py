@@ -53,7 +53,7 @@ def _compare(result: ClosedRound) -> Iterator[tuple[str, str]]:
         )
     for exchange in result.exchanges:
         if (relative_norm := norms.get(exchange.gateway, 0.0)) > SUM_OUTLIER_NORM_TO_MEDIAN_RATIO:
-            site = site_label(sorted({member.site for member in exchange.members}))
+            site = site_label(sorted({member.site for member in exchange.contributors}))
             problem = (
                 f"the sum of site {site} (gateway {exchange.gateway}) stands out with {relative_norm:.3g} "
                 "times the median norm"

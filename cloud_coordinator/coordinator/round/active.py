@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from dataclasses import dataclass, field
 
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import Exchange, Round
@@ -83,14 +84,14 @@ class ActiveRound:
         for exchange in self.store.exchanges(record.number):
             round_.exchanges[exchange.gateway] = Exchange(
                 proposal=Digest(exchange.proposal_header),
-                members=len(exchange.members),
+                sites=Counter(member.site for member in exchange.members),
                 commit=Digest(exchange.commit_header),
                 reveal=None if exchange.reveal_header is None else Digest(exchange.reveal_header),
                 contributors=len(exchange.contributors),
             )
             round_.gateway_by_device |= {member.device: exchange.gateway for member in exchange.members}
             round_.seeds |= self.updates.restore_seeds(exchange)
-            if exchange.reveal_header is not None and not exchange.failed:
+            if exchange.contributors:
                 try:
                     part = self.updates.stored_sum(self.store.words(record.number, exchange.gateway), exchange)
                 except RemoteProtocolError as error:

@@ -59,6 +59,7 @@ SELECT_REVEALS_SQL: Final = (
         exchanges.c.gateway,
         reveals.c.reveal_header,
         reveals.c.receipt,
+        reveals.c.left_out,
         sa.func.coalesce(reveals.c.failed, "").label("failed"),
     )
     .outerjoin(reveals, sa.and_(reveals.c.round == exchanges.c.round, reveals.c.gateway == exchanges.c.gateway))

@@ -13,7 +13,7 @@ from fleetfed_testing.open_round import NORTH, reasons
 
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_table
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.wire import messages
+from fleetfed.shared.wire import limits, messages
 from fleetfed.shared.wire.envelope import MAX_BODY_BYTES_BY_KIND, Digest, MessageKind
 from fleetfed.shared.wire.messages import Commit
 from fleetfed.shared.wire.topics import VERB_RULES, MemberKind, Verb
@@ -126,7 +126,8 @@ async def test_reveal_with_the_wrong_sum_length_is_rejected(opened: Any, size: i
 async def test_oversized_reveal_is_rejected_by_its_header(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
-    message = round_.reveal(round_.north, words=os.urandom(16 * round_.ring.layout.n_words + 5000))
+    limit = limits.max_reveal(8 * round_.ring.layout.n_words, round_.plan.quorum.cohort_cap)
+    message = round_.reveal(round_.north, words=os.urandom(limit))
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.TOO_LARGE)
 
 

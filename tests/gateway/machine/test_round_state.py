@@ -682,20 +682,14 @@ def test_reveal_receipt_or_proposal_rejection_closes_the_round(make: Make) -> No
 
 
 def test_round_is_abandoned_after_a_prolonged_upstream_outage(make: Make) -> None:
-    proposal = proposed(make("a"), "a")
-    waits = make("a", gateways=("g-1",))
-    waits.handle(child("g-1", "x"), T0)
-    proposed(waits, "a")
-    waits.handle(commit("a", "x"), T0)
-    assert waits.state is RoundState.COMMITTED
-    for machine in (proposal, waits):
-        machine.handle(ev.UpstreamLost(), T0)
-        void = machine.next_deadline()
-        assert void == PLAN.expires + MAX_WAIT_AFTER_EXPIRY_MS
-        assert machine.handle(TimerFired(), void - 1) == []
-        assert kinds(machine.handle(TimerFired(), void)) == ["StoreDone"]
-        assert machine.next_deadline() is None
-        assert kinds(machine.handle(commit("a", version=1), void)) == ["CountRejection"]
+    machine = proposed(make("a"), "a")
+    machine.handle(ev.UpstreamLost(), T0)
+    void = machine.next_deadline()
+    assert void == PLAN.expires + MAX_WAIT_AFTER_EXPIRY_MS
+    assert machine.handle(TimerFired(), void - 1) == []
+    assert kinds(machine.handle(TimerFired(), void)) == ["StoreDone"]
+    assert machine.next_deadline() is None
+    assert kinds(machine.handle(commit("a", version=1), void)) == ["CountRejection"]
 
 
 def assert_aborts(machine: RoundMachine, by: ev.CommitArrived, instructions: list[Any], reason: RejectReason) -> None:
@@ -719,7 +713,7 @@ def test_commit_with_the_minimum_cohort_is_stored_and_ends_the_retries(make: Mak
     store, order = machine.handle(final, T0)
     assert store == ev.StoreCommit(final.raw)
     assert isinstance(order, ev.MakeReveal)
-    assert machine.next_deadline() == MASKED.expires + MAX_WAIT_AFTER_EXPIRY_MS
+    assert machine.next_deadline() is None
 
 
 def test_commit_without_a_proposal_aborts_the_round_only_if_it_names_this_gateway(make: Make) -> None:
@@ -747,15 +741,64 @@ def test_childs_reveal_needs_its_proposal_and_this_rounds_commit(parent: RoundMa
     assert rejection(parent, child_reveal("stranger", 1, commit=final.header)) is RejectReason.NOT_PROPOSED
 
 
-def test_child_that_rejects_the_commit_aborts_its_parents_round(parent: RoundMachine) -> None:
+def test_child_that_rejects_the_commit_is_left_out_without_a_wait(parent: RoundMachine) -> None:
     final = commit("x", "y")
     parent.handle(final, T0)
-    no_sum = replace(child_reveal("g-1", 0, commit=final.header), reason=RejectReason.BELOW_MINIMUM)
+    no_sum = child_reveal("g-1", 0, commit=final.header, reason=RejectReason.BELOW_MINIMUM)
     instructions = parent.handle(no_sum, T0)
-    assert ev.Confirm(no_sum) in instructions
-    assert counted(instructions) == (RejectReason.BELOW_MINIMUM, False)
-    assert_aborts(parent, final, instructions, RejectReason.BELOW_MINIMUM)
-    assert rejection(parent, child_reveal("g-2", 1, commit=final.header)) is RejectReason.LATE
+    assert ev.StoreChildReveal(no_sum, {"x": "g-1"}) in instructions
+    assert counted(instructions) == (RejectReason.BELOW_MINIMUM, True)
+    assert rejection(parent, child_reveal("g-1", 1, commit=final.header, version=1)) is RejectReason.CONFLICT
+    reveal = only(ev.MakeReveal, parent.handle(child_reveal("g-2", 1, commit=final.header), T0))
+    assert (reveal.count, reveal.left_out) == (1, {"x": "g-1"})
+
+
+def test_parent_names_a_missing_child_and_reveals_the_rest_once_at_its_deadline(parent: RoundMachine) -> None:
+    final = commit("x", "y")
+    parent.handle(final, T0)
+    parent.handle(child_reveal("g-2", 1, commit=final.header), T0)
+    halfway = (T0 + PLAN.expires) // 2
+    assert (parent.awaited, parent.awaited_until, parent.next_deadline()) == ({"g-1"}, halfway, halfway)
+    assert parent.handle(TimerFired(), halfway - 1) == []
+    reveal = only(ev.MakeReveal, parent.handle(TimerFired(), halfway))
+    assert (reveal.count, reveal.left_out) == (1, {"x": "g-1"})
+    # The reveal is not signed yet.
+    assert rejection(parent, child_reveal("g-1", 1, commit=final.header), halfway) is RejectReason.LATE
+    assert parent.handle(TimerFired(), PLAN.expires) == parent.handle(final, halfway) == []
+    assert not parent.awaited
+
+
+def test_slow_child_counts_until_the_deadline_for_sums(parent: RoundMachine) -> None:
+    final = commit("x")
+    parent.handle(final, T0)
+    slow = child_reveal("g-1", 1, commit=final.header)
+    reveal = only(ev.MakeReveal, parent.handle(slow, parent.awaited_until - 1))
+    assert (reveal.count, reveal.left_out) == (1, {})
+
+
+def test_parent_without_any_sum_still_reports_what_is_missing(parent: RoundMachine) -> None:
+    parent.handle(commit("x", "y"), T0)
+    reveal = only(ev.MakeReveal, parent.handle(TimerFired(), parent.awaited_until))
+    assert (reveal.count, reveal.left_out) == (0, {"x": "g-1", "y": "g-2"})
+
+
+@pytest.mark.parametrize(
+    ("count", "left_out"),
+    [(3, {}), (3, {"y": "g-y"}), (4, {"y": "g-y"}), (4, {"z": "g-2"}), (3, {"z": "g-2"}), (4, {"unknown": "g-y"})],
+)
+def test_child_may_leave_out_only_whole_sites_of_its_own_subtree(
+    make: Make, count: int, left_out: dict[str, str]
+) -> None:
+    machine = make(gateways=("g-1", "g-2"))
+    machine.handle(child("g-1", "x1", "x2", "y1", "y2"), T0)
+    machine.handle(child("g-2", "z"), T0)
+    final = commit("x1", "x2", "y1", "y2", "z")
+    proposed(machine).handle(final, T0)
+    lie = child_reveal("g-1", count, commit=final.header, left_out=left_out)
+    assert rejection(machine, lie) is RejectReason.OUT_OF_RANGE
+    machine.handle(child_reveal("g-1", 2, commit=final.header, left_out={"y": "g-y"}), T0)
+    reveal = only(ev.MakeReveal, machine.handle(child_reveal("g-2", 1, commit=final.header), T0))
+    assert (reveal.count, reveal.left_out) == (3, {"y": "g-y"})
 
 
 def test_restarted_parent_relays_the_commit_only_to_children_that_owe_a_sum(parent: RoundMachine) -> None:

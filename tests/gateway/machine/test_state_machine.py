@@ -360,7 +360,7 @@ class Site:
                 plan=event.hash,
                 message_id=name_of(name),
                 header=event.hash,
-                members=(),
+                members={},
                 declined={},
                 rejected={},
                 raw=b"",

@@ -21,6 +21,7 @@ from fleetfed.gateway.round.saved_round import RoundState
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.secure.masking import body_size
+from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.envelope import MessageKind, parse_header
 from fleetfed.shared.wire.masking import Cosign
@@ -215,8 +216,10 @@ async def test_two_gateway_tiers_reveal_the_sum_of_all_committed_updates(tiers: 
     assert np.array_equal(values, tiers.above.sum(*kept_above) + tiers.below.sum(*kept_below))
 
 
-async def test_below_minimum_rejection_of_a_child_gateway_is_forwarded_upstream(tiers: TwoTiers) -> None:
-    """Two of five are fewer than the minimum: the lower gateway reveals nothing, and the upper one passes that on."""
+async def test_commit_of_too_few_devices_of_a_child_yields_only_the_parents_cohort(
+    tiers: TwoTiers,
+) -> None:
+    """Two of five are fewer than the minimum: the lower gateway reveals nothing, and the upper one leaves it out."""
     await tiers.start(5, minimum_cohort=3)
     await tiers.below.answer()
     await tiers.carry(Verb.PROPOSE)
@@ -224,18 +227,65 @@ async def test_below_minimum_rejection_of_a_child_gateway_is_forwarded_upstream(
     await tiers.above.committed(*tiers.above.names, more=tiers.below.ids("e-0", "e-1"))
     await tiers.down()
     await tiers.carry(Verb.REVEAL)
-    assert tiers.low.reveals() == tiers.top.reveals() == []
+    assert tiers.low.reveals() == []
     assert tiers.low.round().record.aborted == "below_minimum"
     topic = tiers.top.site.down(MemberKind.GATEWAY, "g-low", Verb.RECEIPT)
     tiers.low.receiver.receive(topic, tiers.top.below.on(topic)[-1])
     await tiers.low.quiet()
     assert tiers.low.round().state is RoundState.CLOSED, "the tier above has heard it"
     assert tiers.low.rejections.snapshot() == {"below_minimum": 1}
-    assert tiers.top.round().record.aborted == "below_minimum"
     assert tiers.top.journal.load().secrets == b""
-    ((_, rejection),) = tiers.top.rejected_commits()
-    assert (rejection.reason, rejection.count) == (RejectReason.BELOW_MINIMUM, 0)
-    assert rejection.detail.startswith("g-low: the sum has only 2 of 3")
+    ((_, reveal),) = tiers.top.reveals()
+    assert reveal.left_out == {"low": "g-low"}
+    assert np.array_equal(tiers.above.unmasked(reveal), tiers.above.sum())
+
+
+async def withhold_the_childs_sum(tiers: TwoTiers, *committed_above: str) -> None:
+    """Commit these devices of the parent and all of the child's, and let the child's time pass."""
+    await tiers.start(5, minimum_cohort=3)
+    await tiers.below.answer()
+    await tiers.carry(Verb.PROPOSE)
+    await tiers.above.answer()
+    await tiers.above.committed(*committed_above, more=tiers.below.ids())
+    await tiers.down()
+    tiers.top.timer(tiers.top.round().awaited_until - tiers.top.fleet.now)
+    await tiers.top.quiet()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_coordinator_that_delays_a_childs_sum_gets_no_second_sum(tiers: TwoTiers, restarts: bool) -> None:
+    await withhold_the_childs_sum(tiers, "d-0", "d-1", "d-2", "d-3", "d-4")
+    ((header, reveal),) = tiers.top.reveals()
+    assert np.array_equal(tiers.above.unmasked(reveal), tiers.above.sum())
+    commit = tiers.top.journal.fact("commit")
+    if restarts:
+        await tiers.top.crash()
+        await tiers.top.start()
+    await tiers.carry(Verb.REVEAL)
+    assert tiers.top.receipts("g-low", MemberKind.GATEWAY)[-1].reason is RejectReason.LATE
+    await tiers.above.committed("d-0", "d-1", "d-2", "d-3", more=tiers.below.ids(), proposal=bytes(32))
+    assert tiers.top.journal.fact("commit") == commit
+    assert {sent.hash for sent, _ in tiers.top.reveals()} == {header.hash}
+
+
+async def test_coordinator_cannot_pad_a_parents_small_cohort_with_a_child_that_then_fails(tiers: TwoTiers) -> None:
+    await withhold_the_childs_sum(tiers, "d-0")
+    assert tiers.top.reveals() == []
+    answers = {(rejection.reason, rejection.words) for _, rejection in tiers.top.rejected_commits()}
+    assert answers == {(RejectReason.BELOW_MINIMUM, b"")}
+
+
+async def test_childs_proposal_that_repeats_a_message_id_is_rejected(tiers: TwoTiers) -> None:
+    await tiers.start(3)
+    await tiers.below.answer()
+    ((_, honest),) = tiers.low.proposals()
+    lie = replace(honest, headers=(*honest.headers, honest.headers[0]))
+    signer = tiers.top.fleet.signer("g-low", Role.GATEWAY, "low")
+    message = signer.sign(MessageKind.PROPOSE, lie, now=tiers.above.plan.opened, round=1)
+    tiers.top.say(MemberKind.GATEWAY, "g-low", Verb.PROPOSE, message)
+    await tiers.top.quiet()
+    assert tiers.top.receipts("g-low", MemberKind.GATEWAY)[-1].reason is RejectReason.CONFLICT
+    assert not tiers.top.round().record.children
 
 
 async def test_child_reveal_with_the_wrong_length_is_rejected(tiers: TwoTiers) -> None:

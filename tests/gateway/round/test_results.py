@@ -6,14 +6,25 @@ from typing import Any
 
 import pytest
 from fleetfed_testing.gateway_harness import GatewayHarness
+from fleetfed_testing.round_events import HASH, PLAN, commit, name_of
 from fleetfed_testing.signed_fleet import opened
 
+from fleetfed.gateway.round.results import SiteResults
+from fleetfed.gateway.round.saved_round import ChildContribution, SavedRound
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Proposal
-from fleetfed.shared.wire.results import KEPT_ROUNDS, Results, RoundResult, pack_ids, result_request, short_id
+from fleetfed.shared.wire.results import (
+    KEPT_ROUNDS,
+    MAX_LISTED_LEFT_OUT_UPDATES,
+    Results,
+    RoundResult,
+    pack_ids,
+    result_request,
+    short_id,
+)
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 
 DEVICES = ("d-0", "d-1", "d-2")
@@ -184,3 +195,17 @@ async def test_results_are_published_for_a_round_with_only_a_child_gateway(gatew
     hear(gateway, RoundResult(round=1, plan=short_id(hash), version=2))
     await gateway.quiet()
     assert published(gateway).rounds == (RoundResult(round=1, plan=short_id(hash), reason="late"),), "no commit came"
+
+
+def test_abridged_result_still_tells_a_child_gateway_that_its_sum_was_missing() -> None:
+    missing = ChildContribution(name_of("proposal"), {name_of("x/0"): "low"})
+    outliers = {name_of(f"d-{number}"): "outlier" for number in range(MAX_LISTED_LEFT_OUT_UPDATES)}
+    record = SavedRound(
+        plan=PLAN, hash=HASH, void=outliers, children={"g-low": missing}, commit=commit("x"), reveal=name_of("reveal")
+    )
+    results = SiteResults()
+    results.add_round(record)
+    results.take_upstream(Results(rounds=(RoundResult(round=1, plan=short_id(HASH), version=2),)))
+    (published,) = results.published().rounds
+    assert published.abridged
+    assert published.left_out == {"late": short_id(missing.proposal)}

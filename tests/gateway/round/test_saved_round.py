@@ -36,15 +36,15 @@ def accepted(*devices: str) -> dict[str, AcceptedUpdate]:
 
 
 def test_commit_restricts_local_and_child_members_to_those_it_lists() -> None:
-    below = ChildContribution(name_of("proposal"), frozenset({name_of("x/0"), name_of("z/0")}))
+    below = ChildContribution(name_of("proposal"), {name_of("x/0"): "low", name_of("z/0"): "low"})
     record = SavedRound(plan=PLAN, hash=HASH, accepted=accepted("d0", "d2"), children={"g-1": below})
-    assert (set(record.own_part()), record.child_part("g-1")) == ({name_of("d0/0"), name_of("d2/0")}, frozenset())
+    assert (set(record.own_part()), record.child_part("g-1")) == ({name_of("d0/0"), name_of("d2/0")}, {})
     record.commit = FINAL
-    assert (record.own_part(), record.child_part("g-1")) == ((name_of("d0/0"),), frozenset({name_of("x/0")}))
+    assert (record.own_part(), record.child_part("g-1")) == ((name_of("d0/0"),), {"low": 1})
 
 
 def test_tallies_add_up_the_subtree_without_declines_that_an_update_replaced() -> None:
-    below = ChildContribution(name_of("proposal"), frozenset(), declined={"busy": 2}, rejected={"late": 3})
+    below = ChildContribution(name_of("proposal"), {}, declined={"busy": 2}, rejected={"late": 3})
     record = SavedRound(
         plan=PLAN, hash=HASH, accepted=accepted("a"), declined={"a": "busy", "b": "busy"}, children={"g-1": below}
     )
@@ -52,8 +52,6 @@ def test_tallies_add_up_the_subtree_without_declines_that_an_update_replaced() -
 
 
 def test_tallies_stay_within_proposal_limits_for_any_child_report() -> None:
-    below = ChildContribution(
-        name_of("proposal"), frozenset(), rejected={str(n): MAX_REPORTED_COUNT for n in range(64)}
-    )
+    below = ChildContribution(name_of("proposal"), {}, rejected={str(n): MAX_REPORTED_COUNT for n in range(64)})
     _, rejected = SavedRound(plan=PLAN, hash=HASH, children={"g-1": below}).tallies(Counter({"0": 1, "late": 1}))
     assert rejected == below.rejected

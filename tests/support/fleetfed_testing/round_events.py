@@ -39,20 +39,21 @@ def declined(device: str, reason: str = "busy") -> ev.DeclineArrived:
 
 
 def child(gateway: str, *members: str, version: int = 0) -> ev.ChildProposalArrived:
+    """A proposal. The first letter of each member's name is its site."""
     text = f"{gateway}/{version}"
     return ev.ChildProposalArrived(
         member=gateway,
         plan=HASH,
         message_id=name_of(text),
         header=digest(text.encode()),
-        members=tuple(name_of(f"{member}/0") for member in members),
+        members={name_of(f"{member}/0"): member[0] for member in members},
         declined={},
         rejected={},
         raw=text.encode(),
     )
 
 
-def child_reveal(gateway: str, count: int, *, commit: bytes, version: int = 0) -> ev.ChildRevealArrived:
+def child_reveal(gateway: str, count: int, *, commit: bytes, version: int = 0, **changes: Any) -> ev.ChildRevealArrived:
     text = f"{gateway}/reveal/{version}"
     return ev.ChildRevealArrived(
         member=gateway,
@@ -62,6 +63,7 @@ def child_reveal(gateway: str, count: int, *, commit: bytes, version: int = 0) -
         header=digest(text.encode()),
         count=count,
         raw=text.encode(),
+        **changes,
     )
 
 

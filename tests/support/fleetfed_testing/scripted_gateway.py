@@ -226,10 +226,15 @@ class ScriptedGateway:
         return total
 
     def reveal(self, plan: Plan, ring: Ring, commit: Commit, commit_hash: Digest, /, **changes: Any) -> SignedMessage:
-        """A signed reveal of exactly the committed members."""
+        """A signed reveal of exactly the committed members, except those of the sites in ``left_out``."""
+        left_out = changes.get("left_out", {})
         names = members_of(commit)
+        if left_out:
+            names = [name for name in names if self.site_of[self.updates[name].device] not in left_out]
         fields: dict[str, Any] = {"plan": commit.plan, "commit": commit_hash, "count": len(names), "words": b""}
-        if self._mode(plan) != "secure":
+        if left_out and not names:
+            fields["words"] = b""
+        elif self._mode(plan) != "secure":
             total = Accumulator(ring, capacity=plan.quorum.cohort_cap)
             for name in names:
                 total.accumulate(self.updates[name].values, self.updates[name].meta)

@@ -80,6 +80,7 @@ def upgrade() -> None:
         Column("failed", Text, nullable=False),
         Column("reveal_words", LargeBinary),
         Column("reveal_blob", LargeBinary(32)),
+        Column("left_out", LargeBinary),
     )
     op.create_table(
         "seals",
