@@ -14,7 +14,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import open_body, parse_header
 from fleetfed.shared.wire.messages import Commit
 from fleetfed.shared.wire.topics import Broadcast
-from tests.simulation.setting import DIRECT, SITES
+from tests.simulation.setting import BELOW, DIRECT, SITES
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -64,6 +64,8 @@ def check(world: World) -> None:
         file = device.store.model_path(models[0]).read_bytes()
         assert file == coordinator.context.blobs.get(latest.file), f"{name} holds another file"
     _check_results(world, {each.number: each for each in rounds})
+    if world.setting.mechanism:
+        _check_budgets(world)
     _check_leftovers(world)
     _check_retained(world)
     held = secrets_on_disk(world)
@@ -75,13 +77,16 @@ def _check_sum(world: World, number: int, exchanges: list[Any]) -> None:
     members = [member for each in exchanges for member in each.contributors]
     names = {member.device for member in members}
     assert len(names) == len(members) == total.count, f"round {number}: {len(members)} members, sum {total.count}"
-    for index, value in enumerate(total.values):
-        expected = total.limit if f"d-{index + 1}" in names else 0
-        assert value == expected, f"round {number}: d-{index + 1} counts {value / total.limit}"
+    if not world.setting.mechanism:
+        for index, value in enumerate(total.values):
+            expected = total.limit if f"d-{index + 1}" in names else 0
+            assert value == expected, f"round {number}: d-{index + 1} counts {value / total.limit}"
     if world.setting.secure:
         plain = np.zeros_like(total.words)
         for member in members:
             plain += ledger.contributions[member.message_id]
+        if world.setting.mechanism:
+            plain += _gateway_noise(world, number, names)
         # These devices have no held-out examples, so they blind those words.
         total.ring.meta.clear_blinded_holdout(plain[total.ring.layout.value_words :])
         assert np.array_equal(total.words, plain), f"round {number}: not the sum of what its devices packed"
@@ -94,11 +99,29 @@ def _check_sum(world: World, number: int, exchanges: list[Any]) -> None:
         raw = exchange.commit
         header = parse_header(raw)
         commit = codec.decode(Commit, open_body(header.fields, raw[header.size :]), limit=1 << 20)
-        if ledger.headers[message_id] in commit.excluded:
+        if ledger.headers[message_id] in commit.excluded or SITES[gateway] in exchange.left_out:
             continue
         siblings = [each for each in exchange.members if world.setting.devices[each.device] == SITES[gateway]]
         if gateway == DIRECT[gateway] or siblings:
             raise AssertionError(f"round {number}: {device} was accepted by {gateway} and is not in the sum")
+
+
+def _gateway_noise(world: World, number: int, contributors: set[str]) -> Any:
+    """Return the noise that the contributors' gateways added. The coordinator must count exactly that noise."""
+    gateways = {BELOW[world.setting.devices[device]] for device in contributors}
+    counted = world.ledger.counted_sites[number]
+    assert counted == len(gateways), f"round {number}: noise of {counted} sites is counted, not of {len(gateways)}"
+    noises = [world.ledger.noise[gateway, number] for gateway in gateways]
+    if world.setting.mechanism == "gateways":
+        assert all(noise.any() for noise in noises), f"round {number}: a site has no noise"
+    return np.sum(noises, axis=0, dtype=np.uint64)
+
+
+def _check_budgets(world: World) -> None:
+    """Every update that left a device is charged to its budget, whether or not it counted."""
+    for name, device in world.devices.items():
+        charged = device.store.ledger.spent
+        assert charged >= len(world.ledger.rounds_sent(name)), f"{name} is charged for only {charged} rounds"
 
 
 def _check_results(world: World, rounds: dict[int, Any]) -> None:

@@ -6,7 +6,8 @@ A failure is:
   knows one: whoever restarts says the same bytes again, or nothing;
 - a reason that only a liar, or a bug, gives occasion to, in a receipt or a commit;
 - in secure mode, a commit with fewer than the minimum of a site's devices, a sum over fewer, or masks that
-  are taken away for another set than a commit that was sent.
+  are taken away for anything but whole sites of a commit that was sent;
+- a reveal whose count is not that of the committed updates of its subtree, less the whole sites that it names.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler
 from fleetfed.shared.wire.delta import decode_reply
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, open_body, parse_header
-from fleetfed.shared.wire.messages import Commit, Receipt, Response, Reveal
+from fleetfed.shared.wire.messages import Commit, Proposal, Receipt, Response, Reveal
 from fleetfed.shared.wire.selection import split_fraction
 from fleetfed.shared.wire.topics import Broadcast, BroadcastTopic, MemberKind, MemberTopic, Verb, parse
 from tests.simulation.network import Message
@@ -63,9 +64,14 @@ class Ledger:
         """Message ids of the operator's requests that the coordinator answered."""
         self.secrets: list[bytes] = []
         """All that ever opened a seed or a body."""
+        self.noise: dict[tuple[str, int], Words] = {}
+        """A gateway and a round to the noise that the gateway added last."""
+        self.counted_sites: dict[int, int] = {}
+        """A DP round to the number of sites whose noise the coordinator counted."""
+        self._proposed: dict[tuple[str, int], frozenset[bytes]] = {}
+        self._commits: dict[bytes, frozenset[bytes]] = {}
         self._senders: dict[bytes, tuple[str, int]] = {}
         self._gateway_headers: dict[str, SignedHeader] = {}
-        self._sets: set[frozenset[bytes]] = set()
         self._said: dict[tuple[object, ...], bytes] = {}
         self._assemblers: dict[tuple[str, str], Assembler] = {}
 
@@ -105,7 +111,21 @@ class Ledger:
 
     def unmasking(self, members: Iterable[bytes]) -> None:
         """Masks are about to be taken from sums over these members."""
-        assert frozenset(members) in self._sets, "masks are taken away for a set that no commit has"
+        unmasked = frozenset(members)
+        sites = set(map(self._site_of, unmasked))
+        whole_sites = [{each for each in commit if self._site_of(each) in sites} for commit in self._commits.values()]
+        assert unmasked in whole_sites, "masks are taken away for a set that is not whole sites of a commit"
+
+    def rounds_sent(self, device: str) -> set[int]:
+        """The rounds for which a broker took an update of this device."""
+        return {number for sender, number in self._senders.values() if sender == device}
+
+    def gateway_of(self, update: bytes) -> str:
+        """The gateway of the device that sent this update."""
+        return BELOW[self._site_of(update)]
+
+    def _site_of(self, update: bytes) -> str:
+        return self._setting.devices[self._senders[update][0]]
 
     # --- One kind of message each -------------------------------------------------------------------------------------
 
@@ -119,6 +139,9 @@ class Ledger:
 
     def _proposal(self, topic: MemberTopic, header: SignedHeader, body: bytes) -> None:
         self._once(header.encode() + body, topic.verb, topic.member, header.fields.round)
+        proposal = codec.decode(Proposal, open_body(header.fields, body), limit=_LIMIT)
+        updates = frozenset(parse_header(each).fields.message_id for each in proposal.headers)
+        self._proposed[topic.member, header.fields.round] = updates
 
     def _commit(self, topic: MemberTopic, header: SignedHeader, body: bytes) -> None:
         self._once(header.encode() + body, topic.verb, topic.member, header.fields.round)
@@ -126,7 +149,7 @@ class Ledger:
         assert not _NEVER & set(commit.excluded.values()), f"{topic.member}: {commit.excluded}"
         packed = commit.members
         members = frozenset(packed[start : start + 16] for start in range(0, len(packed), 16))
-        self._sets.add(members)
+        self._commits[header.hash] = members
         devices = [self._senders[member][0] for member in members]
         assert len(set(devices)) == len(devices), f"a commit has a device twice: {devices}"
         for site, count in Counter(self._setting.devices[device] for device in devices).items():
@@ -135,7 +158,11 @@ class Ledger:
     def _reveal(self, topic: MemberTopic, header: SignedHeader, body: bytes) -> None:
         self._once(header.encode() + body, topic.verb, topic.member, header.fields.round)
         reveal = codec.decode(Reveal, open_body(header.fields, body), limit=_LIMIT)
-        assert reveal.count >= self._setting.minimum, f"{topic.member} reveals a sum of {reveal.count}"
+        assert reveal.reason is None, f"{topic.member} rejects its commit: {reveal.detail}"
+        committed = self._commits[reveal.commit] & self._proposed[topic.member, header.fields.round]
+        remaining = [each for each in committed if self._site_of(each) not in reveal.left_out]
+        assert reveal.count == len(remaining), f"{topic.member} reveals {reveal.count} of {len(remaining)} updates"
+        assert bool(reveal.words) == bool(remaining), f"{topic.member} reveals words without contributors"
 
     def _receipt(self, topic: MemberTopic, payload: bytes) -> None:
         named = (each for each in self.headers if each[:4] == payload[4:8])

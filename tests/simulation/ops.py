@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
+from itertools import chain
 
 from hypothesis import strategies as st
 
-from tests.simulation.setting import PLAIN, SITES, Setting
-
-GATEWAYS = len(SITES)
+from tests.simulation.setting import PLAIN, Setting
 
 
 class Choice(Enum):
@@ -191,6 +190,13 @@ class PartitionSite:
 
 
 @dataclass(frozen=True)
+class LoseReveals:
+    """A gateway's reveals do not reach the tier above until `Heal`. An eavesdropper still hears them."""
+
+    gateway: int
+
+
+@dataclass(frozen=True)
 class Heal:
     """Every link and every broker works again."""
 
@@ -223,6 +229,7 @@ Op = (
     | SleepDevice
     | WakeDevice
     | PartitionSite
+    | LoseReveals
     | Heal
     | RevokeDevice
 )
@@ -235,8 +242,8 @@ def operations(setting: Setting = PLAIN) -> st.SearchStrategy[list[Op]]:
     a round would come far enough for a fault to matter.
     """
     devices = st.integers(1, setting.size)
-    gateways = st.integers(1, GATEWAYS)
-    members = st.sampled_from(["c-main", *SITES, *setting.devices])
+    gateways = st.integers(1, len(setting.gateways))
+    members = st.sampled_from(["c-main", *setting.gateways, *setting.devices])
     seeds = st.integers(0, 1000)
     messages = st.integers(0, 10_000)
     crashes = [
@@ -265,6 +272,7 @@ def operations(setting: Setting = PLAIN) -> st.SearchStrategy[list[Op]]:
         st.builds(SleepDevice, devices),
         st.builds(WakeDevice, devices),
         st.builds(PartitionSite, gateways),
+        st.builds(LoseReveals, gateways),
         st.builds(Heal),
         st.builds(RevokeDevice, devices),
     )
@@ -285,6 +293,35 @@ def operations(setting: Setting = PLAIN) -> st.SearchStrategy[list[Op]]:
     return st.one_of(
         st.lists(st.one_of(progress, faults), max_size=40),
         st.lists(small_steps, min_size=3, max_size=25).map(lambda steps: [*on_their_way, *steps]),
+    )
+
+
+def child_failures(setting: Setting) -> st.SearchStrategy[list[Op]]:
+    """Rounds in which the sums of child gateways are lost, and servers crash while the parents wait and reveal."""
+    gateways = st.integers(1, len(setting.gateways))
+    children = st.sampled_from([2, 4, 5])
+    seeds = st.integers(0, 1000)
+    after = st.sampled_from(After)
+    trouble = st.one_of(
+        st.builds(lambda number, when: [CrashGateway(number, when), Restart(f"g-{number}")], gateways, after),
+        st.builds(lambda when: [CrashCoordinator(when), Restart("c-main")], after),
+        st.tuples(st.builds(CrashGateway, children, after)),
+        st.tuples(st.builds(PartitionSite, gateways)),
+        st.tuples(st.builds(ReplayOld, st.integers(0, 10_000))),
+        st.just([Heal()]),
+    )
+    # A few of these steps take the round past the deadlines of both parents.
+    step = st.builds(
+        lambda milliseconds, progress, faults, rest: [AdvanceTime(milliseconds), progress, *faults, rest],
+        st.sampled_from([21_000, 41_000]),
+        st.builds(Deliver, st.integers(0, 12), seeds),
+        trouble,
+        st.builds(DeliverAll, seeds),
+    )
+    return st.builds(
+        lambda losses, steps: [DeliverAll(), *losses, *all_train(setting), DeliverAll(), *chain(*steps)],
+        st.lists(st.builds(LoseReveals, children), min_size=1, max_size=2),
+        st.lists(step, min_size=3, max_size=5),
     )
 
 

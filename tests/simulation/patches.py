@@ -14,6 +14,7 @@ import sqlalchemy
 
 from fleetfed.cloud_coordinator.coordinator import runtime as coordinator_runtime
 from fleetfed.cloud_coordinator.coordinator.modes import secure as updates
+from fleetfed.cloud_coordinator.coordinator.privacy.noising import PrivateSums
 from fleetfed.cloud_coordinator.coordinator.storage import store
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
@@ -21,6 +22,7 @@ from fleetfed.device import update
 from fleetfed.device.agent import runtime as device_runtime
 from fleetfed.device.round.events import SignUpdate
 from fleetfed.gateway import runtime as gateway_runtime
+from fleetfed.gateway.modes.base import Summation
 from fleetfed.gateway.modes.secure import MaskedRules
 from fleetfed.gateway.publishing import relay as gateway_relay
 from fleetfed.shared.machine import Machine
@@ -72,7 +74,7 @@ def watched(world: World) -> Iterator[Patch]:
 
     handle, of_round, sign = Machine.handle, Versions.of_round, update.sign
     add_seal, new = store.CoordinatorStore.add_seal, MaskedRules.new_secrets
-    unmask = updates.MaskedUpdates._unmask
+    unmask, release, read = updates.MaskedUpdates._unmask, Summation.release, PrivateSums.read
 
     def handle_and_validate(machine: Any, event: object, now: int) -> Any:
         instructions = handle(machine, event, now)
@@ -93,8 +95,21 @@ def watched(world: World) -> Iterator[Patch]:
         return message
 
     def note_unmasking(masked: Any, words: bytes, record: Any) -> Any:
-        ledger.unmasking(member.message_id for member in record.members)
+        ledger.unmasking(member.message_id for member in record.included)
         return unmask(masked, words, record)
+
+    def note_noise(summation: Any, local_sum: Any, members: Any, source: Any) -> Any:
+        exact = local_sum.words.copy()
+        released = release(summation, local_sum, members, source)
+        if summation.rules.plan.privacy is not None:
+            gateway = ledger.gateway_of(members[0])
+            ledger.noise[gateway, summation.rules.plan.round] = released.words - exact
+        return released
+
+    def note_counted_noise(reader: Any, total: Any, plan: Any) -> Any:
+        usable = read(reader, total, plan)
+        ledger.counted_sites[plan.round] = usable.sites
+        return usable
 
     def note_seal(database: Any, number: int, secret: bytes) -> None:
         ledger.secrets.append(secret)
@@ -110,5 +125,7 @@ def watched(world: World) -> Iterator[Patch]:
     yield Versions, "of_round", note_sum
     yield update, "sign", note_contribution
     yield updates.MaskedUpdates, "_unmask", note_unmasking
+    yield Summation, "release", note_noise
+    yield PrivateSums, "read", note_counted_noise
     yield store.CoordinatorStore, "add_seal", note_seal
     yield MaskedRules, "new_secrets", note_secrets

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 import pytest
 
 from tests.simulation.ops import (
-    GATEWAYS,
     After,
     CrashCoordinator,
     CrashGateway,
@@ -31,7 +30,7 @@ pytestmark = pytest.mark.timeout(1800)
 def deaths(setting: Setting, stride: int, offset: int = 0) -> Iterator[tuple[Op, ...]]:
     """Operations with one death, ``stride`` deaths apart."""
     trained = (StartRound(), DeliverAll(), *all_train(setting))
-    who: list[Op] = [CrashGateway(number + 1, after) for number in range(GATEWAYS) for after in After]
+    who: list[Op] = [CrashGateway(number + 1, after) for number in range(len(setting.gateways)) for after in After]
     who += [CrashCoordinator(after) for after in After]
     every = itertools.product(range(STEPS[setting]), who)
     for step, death in itertools.islice(every, offset, None, stride):

@@ -7,7 +7,7 @@ import functools
 import gc
 import os
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 from unittest import mock
 
@@ -16,6 +16,7 @@ import sqlalchemy as sa
 
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import SiteRules
 from fleetfed.cloud_coordinator.coordinator.modes import plain as plain_updates
+from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
 from fleetfed.cloud_coordinator.coordinator.storage import tables
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.device.storage.store import DeviceStore
@@ -25,6 +26,8 @@ from fleetfed.gateway.machine.round_state import RoundMachine
 from fleetfed.gateway.machine.state_machine import GatewayMachine
 from fleetfed.gateway.modes.base import Summation
 from fleetfed.gateway.modes.secure import MaskedRules
+from fleetfed.gateway.round import results
+from fleetfed.gateway.round.saved_round import SavedRound
 from fleetfed.gateway.storage import journal
 from fleetfed.shared.aggregate.accumulator import decode_words
 from fleetfed.shared.errors import FleetFedError
@@ -40,6 +43,7 @@ from tests.simulation.ops import (
     Deliver,
     DeliverAll,
     DeviceTrains,
+    LoseReveals,
     Op,
     Restart,
     RevokeDevice,
@@ -47,7 +51,7 @@ from tests.simulation.ops import (
     StartRound,
     all_train,
 )
-from tests.simulation.setting import PLAIN, SECURE, Setting
+from tests.simulation.setting import GATEWAY_NOISE_TIERS, PLAIN, PLAIN_TIERS, SECURE, Setting
 from tests.simulation.world import simulate
 
 
@@ -194,6 +198,57 @@ def _minimum_ignored() -> AbstractContextManager[Any]:
     return mock.patch.object(SiteRules, "judge", return_value=None)
 
 
+def _missing_sites_not_named() -> AbstractContextManager[Any]:
+    sums_below = SavedRound.sums_below
+    return mock.patch.object(SavedRound, "sums_below", lambda self: (sums_below(self)[0], {}))
+
+
+def _reveal_forgotten() -> AbstractContextManager[Any]:
+    load = journal.Journal._load_round
+
+    def forgetful(self: journal.Journal, facts: dict[str, bytes]) -> SavedRound:
+        return dataclasses.replace(load(self, facts), reveal=None, done=False)
+
+    # The bodies stay as well, or there could be no second reveal.
+    keep_bodies = mock.patch.object(journal, "_erase_secrets_rows", return_value=[])
+    stack = ExitStack()
+    stack.enter_context(keep_bodies)
+    stack.enter_context(mock.patch.object(journal.Journal, "_load_round", forgetful))
+    return stack
+
+
+def _part_of_a_site_unmasked() -> AbstractContextManager[Any]:
+    included = vars(tables.ExchangeRecord)["included"].fget
+    return mock.patch.object(
+        tables.ExchangeRecord, "included", property(lambda self: included(self)[bool(self.left_out) :])
+    )
+
+
+def _noise_of_left_out_sites_counted() -> AbstractContextManager[Any]:
+    reader = RoundUpdates.reader
+
+    def with_all_sites(self: RoundUpdates, sums: Any, exchanges: Any) -> Any:
+        return reader(self, sums, [dataclasses.replace(each, left_out={}) for each in exchanges])
+
+    return mock.patch.object(RoundUpdates, "reader", with_all_sites)
+
+
+def _left_out_devices_not_told() -> AbstractContextManager[Any]:
+    to_site_round = results._to_site_round
+
+    def without_exceptions(record: SavedRound) -> Any:
+        site_round = to_site_round(record)
+        return dataclasses.replace(site_round, result=dataclasses.replace(site_round.result, left_out={}))
+
+    return mock.patch.object(results, "_to_site_round", without_exceptions)
+
+
+def _lost_sum(setting: Setting, *trouble: Op) -> tuple[Setting, tuple[Op, ...]]:
+    """Return a round in which g-2 reveals without the sum of g-4, and g-1 still waits for that of g-5."""
+    trained = (LoseReveals(4), LoseReveals(5), StartRound(), DeliverAll(), *all_train(setting), DeliverAll())
+    return setting, (*trained, AdvanceTime(41_000), DeliverAll(), *trouble)
+
+
 def _round(setting: Setting, step: int = 0, *trouble: Op, seed: int = 0) -> tuple[Setting, tuple[Op, ...]]:
     """Return a round in which ``trouble`` happens ``step`` steps after all devices have trained."""
     trained = (StartRound(), DeliverAll(), *all_train(setting))
@@ -241,6 +296,14 @@ FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting
     "the coordinator keeps its seal key": (_key_of_coordinator_kept, _round(SECURE)),
     "a gateway keeps its seal key": (_key_of_gateway_kept, _round(SECURE)),
     "the coordinator's log keeps its seal key": (_log_not_emptied, _round(SECURE)),
+    "a parent does not name a missing site": (_missing_sites_not_named, _lost_sum(PLAIN_TIERS)),
+    "the devices of a missing site are not told": (_left_out_devices_not_told, _lost_sum(PLAIN_TIERS)),
+    "a parent reveals again after a restart": (
+        _reveal_forgotten,
+        _lost_sum(PLAIN_TIERS, CrashGateway(2), Restart("g-2")),
+    ),
+    "a part of a site is unmasked": (_part_of_a_site_unmasked, _lost_sum(GATEWAY_NOISE_TIERS)),
+    "the noise of a missing site is counted": (_noise_of_left_out_sites_counted, _lost_sum(GATEWAY_NOISE_TIERS)),
 }
 """Each fault with a history that exposes it. If a change of the protocol moves a step, `deaths` finds the new one."""
 

@@ -15,6 +15,8 @@ A failure is:
 - a round that, once everything works again, does not end as committed, or as aborted with a reason; a number of a round
   or of a version that is given twice;
 - two different messages where the protocol knows one, or a masked sum over too few (`ledger`);
+- a sum that lacks a part of a site's committed updates, or a site that its reveal does not name;
+- in a DP round, other noise in a sum than the coordinator counts, or an update that is not charged to its device;
 - in secure mode, a sum that differs in one bit from that of what its devices packed, a sum that is dropped as garbage,
   or a key on the disk of coordinator or gateway when its round is over;
 - at the end, a device with a receipt that does not know whether its update is in a version, or that is told so wrongly;
@@ -27,7 +29,7 @@ A failure is:
 Not a failure:
 
 - an accepted update that is in no version: its gateway did not reveal before the coordinator's expiry, the gateway
-  below did not propose before its parent did, the round was aborted, or its device was revoked;
+  below did not propose or reveal before its parent did, the round was aborted, or its device was revoked;
 - an aborted round, where faults leave too few contributors;
 - a round that is opened again and again while nobody answers;
 - whatever a broker that lost its state had promised, until its clients have connected again.
@@ -82,7 +84,7 @@ from tests.simulation.members import (
 )
 from tests.simulation.network import Message, Move, Network, SimulatedSession
 from tests.simulation.patches import outside, watched
-from tests.simulation.setting import PLAIN, SITES, Setting
+from tests.simulation.setting import DIRECT, PLAIN, SITES, Setting
 
 CLOUD, WEST = 1, 2
 """Ports of the two brokers."""
@@ -202,7 +204,10 @@ class World:
                 ("g-1", west, UpstreamConfig(broker=cloud)),
                 ("g-2", west, UpstreamConfig(site="s-1")),
                 ("g-3", cloud, UpstreamConfig()),
+                ("g-4", west, UpstreamConfig(site="s-2")),
+                ("g-5", west, UpstreamConfig(site="s-1")),
             )
+            if name in ("g-1", "g-2", "g-3") or name in self.setting.gateways
         }
         self.devices = {}
         for name, site in self.setting.devices.items():
@@ -332,6 +337,8 @@ class World:
                 self.network.broker((CLOUD, WEST)[broker]).up = True
             case ops.PartitionSite(gateway):
                 self._partition(f"g-{gateway}")
+            case ops.LoseReveals(gateway):
+                self.network.broker(_uplink_port(f"g-{gateway}")).loses_reveals_of.add(f"g-{gateway}")
             case ops.Heal():
                 self.network.heal()
             case ops.Duplicate(member, which):
@@ -351,7 +358,7 @@ class World:
             self.members[member].start()
 
     def _partition(self, gateway: str) -> None:
-        port = WEST if gateway == "g-2" else CLOUD
+        port = _uplink_port(gateway)
         self.network.cut.add((gateway, port))
         for link in self.network.links(gateway):
             if link.client.config.port == port:
@@ -483,6 +490,10 @@ class World:
         """Where everybody stands."""
         states = {name: str(each.machine.state) if each.alive else "dead" for name, each in self.members.items()}
         return f"{states}, behind: {self._behind()}, at {self.loop.now - START} ms"
+
+
+def _uplink_port(gateway: str) -> int:
+    return CLOUD if DIRECT[gateway] == gateway else WEST
 
 
 def _is_signed(topic: str) -> bool:
