@@ -63,7 +63,7 @@ _CHILD_STARTUP_CODE: Final = (
 _ALLOWED_NUMPY_NAMES: Final = frozenset({"_frombuffer", "_reconstruct", "dtype", "ndarray", "scalar"})
 _ALLOWED_RESULT_NAMES: Final = frozenset(
     {"Heartbeat", "Returned", "Raised", "Trained", "Comparison", "Tuned", "Evaluated", "Contribution"}
-    | {"DataProblem", "DeclineReason", "HeldBack", "RejectReason"}
+    | {"DataProblem", "DeclineReason", "HeldBack", "Metric", "RejectReason"}
 )
 
 

@@ -26,7 +26,7 @@ def test_simulate_command_saves_the_model_whose_hash_it_reports(
 @pytest.mark.filterwarnings("ignore:round ")
 def test_simulate_command_warns_if_it_makes_a_trained_file_worse(tmp_path: Path) -> None:
     model = run(3, optimizer="adam", learning_rate=0.01, epochs=3).save(tmp_path / "trained.tflite")
-    with pytest.warns(UserWarning, match="worse than the initial model: accuracy went from"):
+    with pytest.warns(UserWarning, match="worse than the initial model: balanced_accuracy went from"):
         assert app.run(["simulate", str(model), "digits", "--rounds=1", "--set=learning_rate=3"]) == 0
 
 

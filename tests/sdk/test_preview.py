@@ -61,6 +61,7 @@ def test_command_stops_before_training_with_a_wrong_range(command, cameras, tmp_
     assert not (tmp_path / "fleet").exists()
 
 
+@pytest.mark.filterwarnings("ignore:the last version is worse")
 def test_examples_of_an_added_class_do_not_count_as_a_low_score(capsys) -> None:
     x, y = digit_pictures(0, 100)
     y[10:] = 10

@@ -38,7 +38,7 @@ def trained() -> Run:
     ],
 )
 def test_last_round_that_harms_a_trained_model_warns(trained: Run, settings: dict[str, Any], expected: str) -> None:
-    with pytest.warns(UserWarning, match=f"worse than the initial model: {expected}"):
+    with pytest.warns(UserWarning, match=f"worse than the initial model: balanced_{expected}"):
         run(1, trained, server=Ascent(), **settings)
 
 

@@ -46,7 +46,8 @@ def test_an_aborted_round_has_all_columns_and_its_reason() -> None:
     history = run(
         1, quorum_minimum=6, pace=lambda device, number: None if (device, number) == ("d-02", 1) else 2
     ).history
-    assert [tuple(row) for row in history] == [HISTORY_COLUMNS, (*HISTORY_COLUMNS, "holdout_baseline_accuracy")]
+    from_counts = ("holdout_balanced_accuracy", "holdout_baseline_balanced_accuracy", "holdout_baseline_accuracy")
+    assert [tuple(row) for row in history] == [HISTORY_COLUMNS, (*HISTORY_COLUMNS, *from_counts)]
     assert [row["reason"] for row in history] == [
         "only 5 of 6 required contributors (quorum_minimum); silent (1)",
         None,

@@ -98,7 +98,7 @@ def test_padding_does_not_count_in_the_perplexity_of_a_large_vocabulary() -> Non
 def test_undefined_metrics_are_omitted() -> None:
     card = with_output(CARD, shape=(1,), classes=2, probabilities=True)
     found = federated(card, np.full((100, 1), 0.1), np.zeros(100, int))
-    assert found.values.keys() == {"accuracy", "perplexity"}
+    assert found.values.keys() == {"accuracy", "balanced_accuracy", "baseline_balanced_accuracy", "perplexity"}
     assert found.by_class(["walk", "fall"])["fall"] == {"support": 0} | dict.fromkeys(
         found.per_class.keys() - {"support"}
     )

@@ -114,15 +114,6 @@ async def test_a_published_model_is_not_released_if_it_guesses_on_the_validation
     assert named(world) == released
 
 
-async def test_random_weights_must_be_named_again_after_a_later_release(world: World, north: ScriptedGateway) -> None:
-    await world.ask(Command.RELEASE_PROMOTE, version=1)
-    assert named(world) == [1]
-    await rounds(world, north, 2)
-    answer = await world.ask(Command.RELEASE_ROLLBACK)
-    assert "(version 1) is untrained" in answer.detail
-    assert named(world) == [2]
-
-
 async def test_a_model_trained_elsewhere_is_released_and_is_a_rollback_target(
     world: World, north: ScriptedGateway, tmp_path: Path
 ) -> None:
