@@ -281,14 +281,14 @@ def set_passphrase(file: Path, new_passphrase_file: str | None, as_json: bool) -
 @key_directory_option
 @output.json_option
 def publish(operator: Path | None, out: Path | None, directory: Path, as_json: bool) -> int:
-    """Send the active trust metadata to the coordinator, and the list of members to the hub.
+    """Send the trust metadata and the list of sites to the coordinator, and the list of members to the hub.
 
     The coordinator timestamps the metadata and publishes it to the fleet. If the coordinator is unreachable, copy the
     file to trust/bundle.bin in its identity directory and restart it.
 
     An operator also sends the expiry dates of limited certificates and external CAs, for `fleetfed round status`.
 
-    The exit code is 1 if a staged change could not be sent because it lacks signatures.
+    The exit code is 1 if the list of sites was not delivered, or if a staged change lacks signatures.
     """
     keyring, owners = open_owners(directory)
     bundle = owners.bundle()
@@ -301,6 +301,7 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
     if (operator := operator_of_fleet(operator, keyring.fleet)) is None:
         raise ConfigError("specify --config operator.toml or --out FILE")
     from fleetfed.sdk.client.hub import Hub
+    from fleetfed.sdk.client.trust_exchange import deliver_sites
 
     try:
         # The hub comes first, because its broker may not admit a new coordinator yet.
@@ -312,9 +313,11 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
         output.print_json(status)
     else:
         output.pairs(_status_fields(status))
+    if problem := deliver_sites(operator, keyring.site_list()):
+        click.echo(problem, err=True)
     if missing := owners.missing():
         click.echo(f"The staged {missing[0].role} metadata lacks signatures. Next: fleetfed keys sign", err=True)
-    return exits.FAILED if missing else 0
+    return exits.FAILED if missing or problem else 0
 
 
 @click.command(epilog=output.example("fleetfed keys status", "fleetfed keys status --json"))

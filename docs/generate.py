@@ -46,6 +46,7 @@ from fleetfed.shared.wire import (
     messages,
     privacy,
     results,
+    sites,
     telemetry,
     topics,
     trust,
@@ -169,7 +170,7 @@ def message_tables() -> str:
     for cls in (
         each
         for module in dict.fromkeys(
-            (messages, devices, results, masking, privacy, analytics, trust, telemetry, *purposes)
+            (messages, devices, sites, results, masking, privacy, analytics, trust, telemetry, *purposes)
         )
         for each in _own_dataclasses(module)
     ):

@@ -1,4 +1,4 @@
-"""The state that all tasks of a coordinator share: trust metadata, revocations, quarantine and the audit log."""
+"""The state that all tasks of a coordinator share: trust metadata, revocations, sites, quarantine and the audit log."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import FleetQuarantine
+from fleetfed.cloud_coordinator.coordinator.members.site_list import AuthoritySites
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
@@ -91,6 +92,7 @@ class SharedState:
         # A restore replaces the database but leaves this copy, so later revocations are not lost.
         self._list_copy = config.state / "revoked.bin"
         self._adopt_newer_revocations()
+        self.sites = AuthoritySites(store, self.verifier, identity.sites)
 
     def _adopt_newer_revocations(self) -> None:
         copied = self._list_copy.read_bytes() if self._list_copy.exists() else b""

@@ -115,11 +115,6 @@ class DeviceListing:
             if self._members.state(MemberKind.GATEWAY, name) is not None
         }
         for name, device_list in below.items():
-            if self._members.is_too_old(name):
-                # Operators see only the top tier of gateways, so show this child's problem on its devices.
-                device_list = replace(
-                    device_list, devices=tuple(replace(row, problem="gateway_too_old") for row in device_list.devices)
-                )
             away = self._members.state(MemberKind.GATEWAY, name) not in PRESENT_STATES
             devices += (
                 (replace(device, state=MemberState.LOST) for device in device_list.devices)

@@ -1,4 +1,4 @@
-"""Send and fetch revocation lists, trust metadata and quarantine changes, for the commands that manage members."""
+"""Send and fetch the authority's signed files and quarantine changes, for the commands that manage members."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.messages import Revocations
 
 
@@ -53,6 +54,29 @@ def deliver_list(operator: Path | None, signed: bytes) -> str:
     except NoAnswerError as error:
         # The signed list is on disk, so only its delivery has to be repeated.
         return f"The list was not delivered: {str(error).rstrip('.')}. To try again, run: fleetfed revoke"
+    return ""
+
+
+def deliver_sites(operator: Path, signed: bytes | None) -> str:
+    """Send the signed list of sites to the coordinator; return why it was not delivered, or an empty string.
+
+    Args:
+        operator: ``operator.toml``.
+        signed: the list; None to send nothing.
+    """
+
+    async def send(sites: bytes) -> None:
+        async with ControlClient(OperatorConfig.load(operator)) as client:
+            await client.ask(commands.PublishSites(sites=sites))
+
+    try:
+        if signed is not None:
+            asyncio.run(send(signed))
+    except (NoAnswerError, RejectedError, ConfigError) as error:
+        return (
+            f"The coordinator did not get the list of sites: {str(error).rstrip('.')}. "
+            "Once it runs, run: fleetfed keys publish"
+        )
     return ""
 
 

@@ -1,7 +1,7 @@
 """Decide which commands a certificate allows. The rules depend on a command's base class, so they cover new commands.
 
 =============  ==========================  ===============================================
-key publisher  `Role.KEY_PUBLISHER`        only ``keys.publish`` and ``keys.revoke``
+key publisher  `Role.KEY_PUBLISHER`        only the ``keys.*`` commands
 viewer         `Role.VIEWER`               every `Query` but `GetStatistics`
 site operator  `Role.OPERATOR` of a site   also the quarantine of that site's devices
 operator       `Role.OPERATOR`             every command
@@ -17,6 +17,7 @@ from fleetfed.shared.control.commands import (
     GetStatistics,
     Operation,
     PublishRevocations,
+    PublishSites,
     PublishTrust,
     QuarantineDevice,
     Query,
@@ -53,8 +54,10 @@ def check_access(
         CommandError: The sender's role does not allow the command.
     """
     if sender.role is Role.KEY_PUBLISHER:
+        if isinstance(command, PublishRevocations | PublishSites):
+            return
         # A key publisher may not set `expiries`: no owner signs them, so it could hide or invent warnings.
-        if isinstance(command, PublishRevocations) or (isinstance(command, PublishTrust) and command.expiries is None):
+        if isinstance(command, PublishTrust) and command.expiries is None:
             return
         raise _not_allowed(command, f"{sender.id} is a key publisher, and may only publish and revoke keys")
     if (isinstance(command, Query) and not isinstance(command, GetStatistics)) or controls_fleet(sender):

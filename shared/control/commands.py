@@ -349,7 +349,7 @@ class HoldReleases(Change[replies.ReleaseList]):
 
 @dataclass(frozen=True, kw_only=True)
 class ListGateways(Query[replies.GatewayPage]):
-    """Return gateways in the order of their ids. ``after`` is the ``next`` of the previous page."""
+    """Return the sites, each after its parent. ``after`` is the ``next`` of the previous page."""
 
     command = Command.FLEET_LIST
     after: Text = ""
@@ -385,7 +385,7 @@ class ListDevices(Query[replies.DevicePage]):
 
 @dataclass(frozen=True, kw_only=True)
 class ShowMember(Query[replies.GatewayDetails | replies.DeviceDetails]):
-    """Return one gateway or device."""
+    """Return one device or site. ``id`` may name a site or its gateway."""
 
     command = Command.FLEET_SHOW
     id: Text
@@ -465,6 +465,14 @@ class PublishRevocations(Change[replies.RevocationSummary]):
 
     command = Command.KEYS_REVOKE
     revocations: bytes
+
+
+@dataclass(frozen=True, kw_only=True)
+class PublishSites(Change[replies.Empty]):
+    """Activate a signed `SiteList` message. A list that is not newer than the current one changes nothing."""
+
+    command = Command.KEYS_SITES
+    sites: bytes
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,6 +11,7 @@
       trust/root.json           the pinned root of the fleet's trust metadata
       trust/bundle.bin          what the owners had signed when the identity was issued
       trust/revocations.bin     the revocation list at that time, if there was one
+      trust/sites.bin           coordinator only: the list of sites at that time, if there was one
       trust/*.key               coordinator only: the keys of timestamp and snapshot
 """
 
@@ -41,6 +42,7 @@ TRUST_DIRECTORY: Final = "trust"
 ROOT_FILE: Final = "root.json"
 BUNDLE_FILE: Final = "bundle.bin"
 REVOCATIONS_FILE: Final = "revocations.bin"
+SITES_FILE: Final = "sites.bin"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +58,7 @@ class Identity:
         root: the pinned root of the fleet's trust metadata; empty only while the identity is being issued.
         bundle: what the owners had signed when the identity was issued.
         revocations: the signed revocation list at that time (in its short form for a device); empty for none.
+        sites: a coordinator's signed list of sites at that time; empty for none. It is not saved.
         task: the task for which the identity signs and verifies; empty for the default task. It is not saved.
     """
 
@@ -68,6 +71,7 @@ class Identity:
     root: bytes = b""
     bundle: bytes = b""
     revocations: bytes = b""
+    sites: bytes = b""
     task: str = ""
 
     @classmethod
@@ -117,6 +121,7 @@ class Identity:
             root=_read_trust(directory / TRUST_DIRECTORY / ROOT_FILE),
             bundle=_read_trust(directory / TRUST_DIRECTORY / BUNDLE_FILE),
             revocations=_read_optional(directory / TRUST_DIRECTORY / REVOCATIONS_FILE),
+            sites=_read_optional(directory / TRUST_DIRECTORY / SITES_FILE),
         )
 
     def save(self, directory: Path, *, next_issuer: bytes = b"") -> None:

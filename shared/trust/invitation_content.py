@@ -56,6 +56,7 @@ _OPTIONAL_FILE_PATTERNS: Final = {
     "gateway": (_REVOCATIONS_FILE_PATTERN, r"identity/parent\.toml"),
     "coordinator": (
         _REVOCATIONS_FILE_PATTERN,
+        r"identity/trust/sites\.bin",
         r"identity/trust/(snapshot|timestamp)(\.[0-9]+)?\.key",
         _MODEL_FILE_PATTERN,
         r"model\.card",

@@ -72,6 +72,12 @@ MAX_MICRO_FILE_BYTES: Final = 8 * MIB
 MAX_TENSORS: Final = 1024
 MAX_DEVICES_LISTED_UPSTREAM: Final = 4000
 """A gateway names at most this many devices upstream, so that the list fits one packet."""
+MAX_SITES: Final = 10_000
+MAX_NESTED_TIERS: Final = 7
+"""The tiers of gateways below a top-tier gateway."""
+MAX_REPORTED_SITES: Final = 1000
+MAX_SITE_REPORT_BYTES: Final = 56 * KIB
+"""A gateway's reports on the sites below it take at most this much before compression. Every broker retains that."""
 MAX_REVOCATION_ENTRIES: Final = 100_000
 MAX_QUARANTINED_DEVICES: Final = 1000
 

@@ -19,6 +19,8 @@ from fleetfed.device import config as device_config
 from fleetfed.gateway import config as gateway_config
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.wire.envelope import decode_message
+from fleetfed.shared.wire.sites import SiteList
 
 
 def acl(hub: JoinedHub, site: str = "_") -> str:
@@ -154,7 +156,7 @@ def test_operator_without_the_key_directory_can_lock_out_but_not_invite_move_or_
     result = hub.run("revoke d-1", 1)
     assert (result["revoked"], result["locked_out"]) == ([], ["d-1"])
     assert "user d-1\ntopic deny" in acl(hub)
-    hub.run("revoke --keys away")
+    assert "list of sites" in hub.fails("revoke --keys away", 1)
     assert not Path("away/revocations.bin").exists()
     assert hub.run("revoke --undo d-1", 1)["unlocked"] == ["d-1"]
     assert "d-1" not in acl(hub)
@@ -217,3 +219,17 @@ def test_coordinator_joins_with_only_the_rotated_online_keys(hub: JoinedHub) -> 
     hub.run("invite coordinator --model digits --replace --out second", code=1)
     hub.run("join second --dir cloud")
     assert {each.name for each in Path("cloud").rglob("trust/*.key")} == {"timestamp.2.key", "snapshot.3.key"}
+
+
+def test_list_of_sites_follows_invitations_replacements_and_revocations(hub: JoinedHub) -> None:
+    def listed(path: str = "keys/sites.bin") -> list[tuple[str, str, str]]:
+        sites, _ = decode_message(SiteList, Path(path).read_bytes())
+        return [(place.site, place.parent, place.gateway) for place in sites.sites]
+
+    hub.run("join coordinator.invitation --dir cloud")
+    assert listed("cloud/coordinator/identity/trust/sites.bin") == [("main", "_", "g-main")]
+    hub.run("invite gateway --site ward --upstream main")
+    hub.run("invite gateway --site ward --replace --out new.invitation", 1)
+    assert listed() == [("main", "_", "g-main"), ("ward", "main", "g-ward-2")]
+    hub.run("revoke g-ward-2", 1)
+    assert listed() == [("main", "_", "g-main")]

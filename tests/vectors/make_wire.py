@@ -11,7 +11,7 @@ from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire import devices, masking, micro, results
+from fleetfed.shared.wire import devices, masking, micro, results, sites
 from fleetfed.shared.wire import messages as m
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import Digest, MessageKind
@@ -141,7 +141,14 @@ BODIES: dict[MessageKind, tuple[Role, Any]] = {
         m.Request(command=m.Command.ROUND_START, arguments={"rounds": -3, "fraction": 0.5, "note": None}),
     ),
     MessageKind.RESPONSE: (Role.COORDINATOR, m.Response(request=b"q" * 16, result={"round": 4, "ok": True})),
-    MessageKind.STATUS: (Role.COORDINATOR, m.Status(state="collecting", round=4, version=3)),
+    MessageKind.STATUS: (
+        Role.COORDINATOR,
+        m.Status(state="collecting", round=4, version=3, sites_not_ready={"south": m.SiteState.DOWN}),
+    ),
+    MessageKind.SITES: (
+        Role.AUTHORITY,
+        sites.SiteList(version=3, sites=(sites.SitePlace(site="south", parent="north", gateway="g-south", serial=9),)),
+    ),
     MessageKind.REVOCATIONS: (Role.AUTHORITY, m.Revocations(version=2, serials=(9, 70_000, 5_000_000_000))),
     MessageKind.COSIGN: (Role.GATEWAY, masking.Cosign(plan=PLAN, seal_key=b"k" * 32)),
     MessageKind.RESULTS: (

@@ -33,6 +33,7 @@ KINDS = {
     19: "results",
     20: "devices",
     21: "micro_release",
+    22: "sites",
 }
 ROLES = {1: "authority", 2: "coordinator", 3: "gateway", 4: "device", 5: "operator", 7: "enroller"}
 

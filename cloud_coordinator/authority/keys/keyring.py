@@ -13,6 +13,7 @@
       coordinators/     certificates of the coordinators, whose keys are listed in the trust metadata
       trust/            the owners' part of the trust metadata, see `fleetfed.cloud_coordinator.authority.keys.owners`
       revocations.bin   the current signed revocation list, as it is published
+      sites.bin         the current signed list of sites, for the coordinator
       tls/              the TLS authorities, see `fleetfed.cloud_coordinator.authority.keys.pki`
       identities/ID/    one directory per member, as `fleetfed.shared.trust.identity` reads it
 
@@ -26,7 +27,7 @@ import json
 import os
 import tomllib
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Self
@@ -53,6 +54,7 @@ from fleetfed.shared.wire.envelope import MessageKind, decode_message
 from fleetfed.shared.wire.limits import MAX_PLAN_BYTES, MAX_REVOCATION_ENTRIES
 from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.revocations import extension_of
+from fleetfed.shared.wire.sites import SiteList, SitePlace
 from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
 
 
@@ -352,6 +354,7 @@ class Keyring:
                     write_atomic(files.ca, authorities.bundle(request.listener).read_bytes())
                     write_atomic(directory / TLS_DIRECTORY / "crl.pem", authorities.crl(request.listener).read_bytes())
                 progress(member)
+            self._update_site_list(now)
         return issued
 
     def extend(self, names: Sequence[str], *, now: Milliseconds, days: int | None = None) -> tuple[IssuedIdentity, ...]:
@@ -501,6 +504,7 @@ class Keyring:
                 self._update_revocation_lists(
                     changed, authorities, now=now, active=active, extra_serials=enrolled_serials, extra_devices=devices
                 )
+            self._update_site_list(now)
         return tuple(member for member in changed if member.serial in serials_to_revoke)
 
     def revocations(self) -> bytes | None:
@@ -509,6 +513,29 @@ class Keyring:
             return (self.directory / "revocations.bin").read_bytes()
         except FileNotFoundError:
             return None
+
+    def site_list(self) -> bytes | None:
+        """Return the current signed list of sites; None if no gateway was ever issued."""
+        try:
+            return (self.directory / "sites.bin").read_bytes()
+        except FileNotFoundError:
+            return None
+
+    def _update_site_list(self, now: Milliseconds) -> None:
+        """Sign the list of sites again if it differs from the registry, or is corrupt."""
+        gateways = [member for member in self.members if member.role is MemberRole.GATEWAY]
+        places = tuple(
+            SitePlace(site=member.site, parent=member.upstream, gateway=member.id, serial=member.serial)
+            for member in gateways
+            if not member.revoked
+        )
+        stored = SiteList(version=0)
+        with suppress(RemoteProtocolError):
+            stored, _ = decode_message(SiteList, self.site_list() or b"")
+        if not gateways or (stored.version and stored.sites == places):
+            return
+        body = SiteList(version=max(stored.version + 1, now), sites=places)
+        write_atomic(self.directory / "sites.bin", self._signer().sign(MessageKind.SITES, body, now=now).encode())
 
     def verifier(self) -> Verifier:
         """Return a verifier with the current revocation list; raise `StorageError` if that is corrupt."""

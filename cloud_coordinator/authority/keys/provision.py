@@ -12,7 +12,14 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import tuf
-from fleetfed.shared.trust.identity import BUNDLE_FILE, KEY_FILE, REVOCATIONS_FILE, ROOT_FILE, TRUST_DIRECTORY
+from fleetfed.shared.trust.identity import (
+    BUNDLE_FILE,
+    KEY_FILE,
+    REVOCATIONS_FILE,
+    ROOT_FILE,
+    SITES_FILE,
+    TRUST_DIRECTORY,
+)
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.tuf import Snapshot, Timestamp
@@ -125,8 +132,21 @@ def revocations_for_devices(keyring: Keyring) -> bytes:
     return short_list(keyring.revocations() or b"")
 
 
+def _provision_site_list(keyring: Keyring) -> None:
+    signed = keyring.site_list()
+    for member in keyring.members:
+        if signed and member.role is MemberRole.COORDINATOR and not member.revoked:
+            directory = keyring.identity_directory(member.id)
+            if directory.exists():
+                write_atomic(directory / TRUST_DIRECTORY / SITES_FILE, signed)
+
+
 def provision_identities(keyring: Keyring, owners: Owners, members: Iterable[IssuedIdentity]) -> None:
-    """Write root, bundle and revocation list into identity directories. Coordinators also get the online keys."""
+    """Write root, bundle and revocation list into identity directories. Coordinators also get the online keys.
+
+    Every coordinator gets the list of sites, even if it is not among ``members``.
+    """
+    _provision_site_list(keyring)
     bundle = owners.bundle()
     full_list = keyring.revocations()
     device_list = revocations_for_devices(keyring)

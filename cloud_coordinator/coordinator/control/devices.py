@@ -138,6 +138,7 @@ def list_devices(
     quarantined: Container[str],
     now: Milliseconds,
     releases: Sequence[Release] = (),
+    site_gateways: Mapping[str, str] = {},
 ) -> DevicePage:
     """Return one page of the devices that match a query, with counts over all matching devices.
 
@@ -148,6 +149,7 @@ def list_devices(
         quarantined: Ids of the quarantined devices.
         now: The current time, in unix milliseconds.
         releases: The releases in the manifest.
+        site_gateways: The gateway of each site. A device of another site belongs to the gateway that lists it.
 
     Raises:
         CommandError: ``after`` is invalid.
@@ -160,7 +162,8 @@ def list_devices(
     def remaining() -> Iterator[tuple[SortKey, str, DeviceSummary]]:
         for gateway, devices in matching.items():
             for device in devices:
-                healthy = gateway not in offline_gateways and _is_healthy(device, now) and device.id not in quarantined
+                is_online = site_gateways.get(device.site, gateway) not in offline_gateways
+                healthy = is_online and _is_healthy(device, now) and device.id not in quarantined
                 key = (int(healthy), device.site, device.id)
                 if after is None or key > after:
                     yield key, gateway, device
@@ -184,14 +187,15 @@ def list_devices(
             break
         size = size + len(encoded)
         last_key = key
-        remarks = notes(device, quarantined=quarantined, now=now) + (
-            ["its gateway is offline"] if gateway in offline_gateways else []
-        )
+        own_gateway = site_gateways.get(device.site, gateway)
+        remarks = notes(device, quarantined=quarantined, now=now)
+        if own_gateway in offline_gateways:
+            remarks.append("its gateway is offline")
         summary_fields = {field.name: getattr(device, field.name) for field in fields(device)}
         reported_at = lists[gateway].at
         rows.append(
             DeviceRow(
-                **summary_fields, gateway=gateway, told=reported_at, notes=tuple(remarks), has_problem=key[0] == 0
+                **summary_fields, gateway=own_gateway, told=reported_at, notes=tuple(remarks), has_problem=key[0] == 0
             )
         )
     truncated = any(device_list.truncated for device_list in lists.values())

@@ -118,6 +118,8 @@ class Dispatcher:
                 return self.tasks.remove(command)
             case commands.PublishRevocations():
                 return self.keys.revoke(command)
+            case commands.PublishSites():
+                return self.keys.place_sites(command)
             case commands.PublishTrust():
                 return self.keys.publish(command)
         raise AssertionError(f"{command.command} has no handler")

@@ -1,9 +1,9 @@
-"""Answer the queries about gateways and devices."""
+"""Answer the queries about sites and devices."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -12,6 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.control.devices import list_devices,
 from fleetfed.cloud_coordinator.coordinator.engine.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
+from fleetfed.cloud_coordinator.coordinator.members.sites import Site, SiteTable, not_ready
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared import schema
@@ -27,8 +28,9 @@ from fleetfed.shared.control.replies import (
 )
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.wire.devices import DeviceList
-from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.messages import MemberState, SiteState
 from fleetfed.shared.wire.presence import format_mismatch
+from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _MAX_DEVICES_SHOWN_PER_GATEWAY: Final = 100
 """The ``fleet.devices`` command lists a gateway's remaining devices."""
@@ -39,6 +41,7 @@ class FleetCommands:
     """The read-only ``fleet.*`` commands."""
 
     fleet: KnownFleet
+    sites: SiteTable
     store: CoordinatorStore
     quarantine: QuarantineList
     clock: Callable[[], int]
@@ -46,12 +49,12 @@ class FleetCommands:
     status: StatusPublisher
 
     def gateways(self, query: commands.ListGateways) -> GatewayPage:
-        """Return a page of gateways, and totals of the whole fleet."""
+        """Return a page of sites, and totals of the whole fleet."""
         fleet = self.fleet
         limit = min(query.limit, report.MAX_PAGE_ROWS)
-        names = fleet.presences.keys() | fleet.device_counts.keys()
-        remaining = sorted(name for name in names if name > query.after)
-        gateways = tuple(self._gateway(name) for name in remaining[:limit])
+        sites = self.sites.observe(self.clock())
+        after = tuple(query.after.split("/"))
+        remaining = [site for site in sites if site.lineage > after]
         devices = 0
         devices_ready = 0
         for name, count in fleet.device_counts.items():
@@ -62,11 +65,12 @@ class FleetCommands:
         if query.with_status:
             status = replace(self.status.current(), history=(), audit="")
         return GatewayPage(
-            gateways=gateways,
-            next=remaining[limit - 1] if len(remaining) > limit else "",
-            gateways_total=len(names),
+            gateways=tuple(map(self._row, remaining[:limit])),
+            next="/".join(remaining[limit - 1].lineage) if len(remaining) > limit else "",
+            gateways_total=len(sites),
             quarantined=self._quarantine_rows(),
-            devices=devices,
+            # The subtrees lack dead sites after a restart, and the rows lack sites that are not placed yet.
+            devices=max(devices, sum(site.counts.devices for site in sites)),
             devices_ready=devices_ready,
             status=status,
         )
@@ -82,62 +86,95 @@ class FleetCommands:
         """Return a page of the devices that match a query."""
         lists = dict(self.fleet.lists)
         quarantined = self.quarantine.devices
-        offline_gateways = {
-            name for name in lists if self.fleet.state(name) not in (MemberState.READY, MemberState.SLEEPING)
-        }
+        sites = self.sites.observe(self.clock())
         # Listing a large fleet takes about a second, so use a thread to keep rounds running.
-        return await asyncio.to_thread(
+        page = await asyncio.to_thread(
             list_devices,
             lists,
             query,
-            offline_gateways=offline_gateways,
+            offline_gateways=self._offline_gateways(sites),
             quarantined=quarantined,
             now=self.clock(),
             releases=self.registry.releases.named,
+            site_gateways={site.place.site: site.place.gateway for site in sites},
         )
+        return replace(page, sites_not_ready=not_ready(site for site in sites if query.site in ("", site.place.site)))
+
+    def _offline_gateways(self, sites: Sequence[Site]) -> set[str]:
+        present = (MemberState.READY, MemberState.SLEEPING)
+        direct = {name for name in self.fleet.lists if self.fleet.state(name) not in present}
+        return direct | {site.place.gateway for site in sites if not site.state.is_present}
 
     def member(self, query: commands.ShowMember) -> GatewayDetails | DeviceDetails:
-        """Return one gateway with its devices, or one device."""
-        fleet = self.fleet
+        """Return one site with its devices, or one device. An ID takes precedence over a site's name."""
         name = query.id
-        if name in fleet.presences or name in fleet.device_counts:
-            listed = fleet.lists.get(name, DeviceList())
-            return GatewayDetails(
-                **vars(self._gateway(name)),
-                kind="gateway",
-                members=listed.devices[:_MAX_DEVICES_SHOWN_PER_GATEWAY],
-                truncated=listed.truncated or len(listed.devices) > _MAX_DEVICES_SHOWN_PER_GATEWAY,
-            )
-        gateway, summary = fleet.device(name) or ("", None)
+        sites = {site.place.site: site for site in self.sites.observe(self.clock())}
+        for site in sites.values():
+            if site.place.gateway == name:
+                return self._details(site, sites)
+        gateway, summary = self.fleet.device(name) or ("", None)
+        if summary is not None and summary.site in sites:
+            gateway = sites[summary.site].place.gateway
         facts: Table = {}
         for source in filter(None, (self.store.device(name), summary)):
             facts |= to_table(source)
-        if not facts:
-            raise CommandError(
-                "no_such_member",
-                f"{name} is not in any gateway's device list and has never contributed. See `fleetfed fleet list`.",
-            )
-        return schema.build(DeviceDetails, facts | {"kind": "device", "gateway": gateway})
-
-    def _gateway(self, name: str) -> GatewayRow:
-        row = GatewayRow(id=name, state=self.fleet.state(name))
-        if (presence := self.fleet.presences.get(name)) is not None:
-            contested = self.fleet.contested_at(name)
-            notes = member_notes(contested=contested, clock_offset=presence.clock_offset, now=self.clock())
-            notes += filter(None, [format_mismatch("it", presence), too_old_note(presence)])
-            row = replace(row, since=presence.since, software=presence.software, notes=tuple(notes))
-        if (count := self.fleet.device_counts.get(name)) is None:
-            return row
-        return replace(
-            row,
-            site=count.site,
-            level=count.level,
-            devices=count.devices,
-            ready=count.ready,
-            sleeping=count.sleeping,
-            lost=count.lost,
-            model_version=count.model_version,
-            round=count.round,
-            answered=count.answered,
-            expected=count.expected,
+        if facts:
+            return schema.build(DeviceDetails, facts | {"kind": "device", "gateway": gateway})
+        if name in sites:
+            return self._details(sites[name], sites)
+        raise CommandError(
+            "no_such_member",
+            f"{name} is not a site or a gateway, is not in any device list, and has never contributed. "
+            "See `fleetfed fleet list`.",
         )
+
+    def _details(self, site: Site, sites: dict[str, Site]) -> GatewayDetails:
+        top_tier_gateway = sites[site.lineage[0]].place.gateway
+        listed = self.fleet.lists.get(top_tier_gateway, DeviceList())
+        members = tuple(device for device in listed.devices if device.site == site.place.site)
+        return GatewayDetails(
+            **vars(self._row(site)),
+            kind="gateway",
+            members=members[:_MAX_DEVICES_SHOWN_PER_GATEWAY],
+            truncated=listed.truncated or len(members) > _MAX_DEVICES_SHOWN_PER_GATEWAY,
+        )
+
+    def _row(self, site: Site) -> GatewayRow:
+        place = site.place
+        presence = site.presence
+        counts = site.counts
+        notes = _site_notes(site)
+        if presence is not None:
+            contested = self.fleet.contested_at(place.gateway)
+            notes += member_notes(contested=contested, clock_offset=presence.clock_offset, now=self.clock())
+            notes += filter(None, [format_mismatch("it", presence), too_old_note(presence)])
+        return GatewayRow(
+            id=place.gateway,
+            site=place.site,
+            state=site.state,
+            parent="" if place.parent == CLOUD_SITE else place.parent,
+            depth=len(site.lineage) - 1,
+            last_contact=site.last_contact,
+            since=None if presence is None else presence.since,
+            software=None if presence is None else presence.software,
+            notes=tuple(notes),
+            devices=counts.devices,
+            ready=counts.ready,
+            sleeping=counts.sleeping,
+            lost=counts.lost,
+            model_version=counts.model_version,
+            round=counts.round,
+            answered=counts.answered,
+            expected=counts.expected,
+        )
+
+
+def _site_notes(site: Site) -> list[str]:
+    notes = []
+    if site.place.parent != CLOUD_SITE and len(site.lineage) == 1:
+        notes.append(f"its parent {site.place.parent} has no gateway")
+    if site.state is SiteState.DOWN and site.presence and site.presence.state is MemberState.DISCONNECTED:
+        notes.append("stopped on purpose")
+    if site.unplaced:
+        notes.append(f"reports on unknown sites ({site.unplaced}): run `fleetfed keys publish`")
+    return notes

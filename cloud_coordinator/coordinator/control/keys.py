@@ -1,4 +1,4 @@
-"""Execute the commands that deliver revocation lists and trust metadata."""
+"""Execute the commands that deliver revocation lists, lists of sites and trust metadata."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from dataclasses import dataclass
 from fleetfed.cloud_coordinator.coordinator.control import report
 from fleetfed.cloud_coordinator.coordinator.engine.membership import Membership
 from fleetfed.cloud_coordinator.coordinator.members.expiries import save_expiries
+from fleetfed.cloud_coordinator.coordinator.members.site_list import AuthoritySites
 from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.clock import Milliseconds
-from fleetfed.shared.control.commands import PublishRevocations, PublishTrust
+from fleetfed.shared.control.commands import PublishRevocations, PublishSites, PublishTrust
 from fleetfed.shared.control.errors import CommandError
-from fleetfed.shared.control.replies import RevocationSummary, TrustStatus
+from fleetfed.shared.control.replies import Empty, RevocationSummary, TrustStatus
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import limits
@@ -36,6 +37,7 @@ class KeyCommands:
     clock: Callable[[], int]
     membership: Membership
     registry: ModelRegistry
+    sites: AuthoritySites
 
     def revoke(self, command: PublishRevocations) -> Callable[[], RevocationSummary]:
         """Activate a signed revocation list."""
@@ -45,6 +47,22 @@ class KeyCommands:
         def apply() -> RevocationSummary:
             self.membership.revoke(command.revocations, revocations)
             return RevocationSummary(version=revocations.version, revoked=len(revocations.serials))
+
+        return apply
+
+    def place_sites(self, command: PublishSites) -> Callable[[], Empty]:
+        """Activate a signed list of sites."""
+        try:
+            sites = self.sites.open(command.sites)
+        except RemoteProtocolError as error:
+            raise CommandError(
+                "not_the_authoritys", f"the list of sites is invalid ({error}). Sign it again with `fleetfed revoke`."
+            ) from error
+
+        def apply() -> Empty:
+            self.sites.adopt(command.sites, sites)
+            self.membership.update()
+            return Empty()
 
         return apply
 

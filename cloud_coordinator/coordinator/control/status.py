@@ -63,6 +63,7 @@ class StatusReporter:
             rejected=self.rejected.snapshot(),
             awaited=awaited.describe_awaited(status, now=now),
             absent=awaited.describe_absent(status),
+            sites_not_ready=status.sites_not_ready,
             trust=report.trust_status(self.trust.store.status(now)),
             warnings=tuple(filter(None, self.warnings())),
             policy_gaps=tuple(self.active.modes.policy_gaps(run.config, self.active.updates)),

@@ -13,6 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
+from fleetfed.cloud_coordinator.coordinator.members.sites import SiteTable, not_ready
 from fleetfed.cloud_coordinator.coordinator.modes.cohorts import find_short_sites
 from fleetfed.cloud_coordinator.coordinator.publishing.lag import Lag
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
@@ -51,6 +52,7 @@ class StatusPublisher:
     context: Context
     machine: CoordinatorMachine
     fleet: KnownFleet
+    sites: SiteTable
     versions: Versions
     history: deque[RoundRecord]
     quarantine: QuarantineList
@@ -102,6 +104,7 @@ class StatusPublisher:
             below_cohort=self.short_sites()[: limits.MAX_LISTED_MISSING_MEMBERS],
             pausing=machine.round is not None and machine.run.desired_state is DesiredState.PAUSE,
             audit=self.audit.anchor.decode(),
+            sites_not_ready=not_ready(self.sites.observe(self.context.clock())),
         )
 
     def _waiting_for(self) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -37,7 +37,7 @@ class _AnswerTimes:
 
 
 def deadline_advice(
-    indexes: Iterable[ListIndex], config: RoundConfig, *, failing: bool, now: Milliseconds
+    indexes: Iterable[ListIndex], config: RoundConfig, *, failing: bool, now: Milliseconds, away: Container[str] = ()
 ) -> list[str]:
     """Return warnings that suggest a longer deadline, if a site cannot fill its cohort or the fleet its quorum.
 
@@ -46,6 +46,7 @@ def deadline_advice(
         config: The configuration of the rounds.
         failing: Whether the last round made no version.
         now: The current time, in unix milliseconds.
+        away: The sites that are down. No deadline helps them.
     """
     cohort = config.aggregation.minimum_cohort
     times_by_site = partial(_times_by_site, config=config, now=now)
@@ -53,6 +54,8 @@ def deadline_advice(
     for index in indexes:
         sites = index.cached("answer times", times_by_site, depends_on=(config, index.overdue(now)))
         for site, times in sites.items():
+            if site in away:
+                continue
             groups[f"site {site}", cohort].append(times)
             if config.quorum_minimum > cohort:
                 groups["the fleet", config.quorum_minimum].append(times)

@@ -19,6 +19,7 @@ from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import DeviceCount, MemberState, MissingAnswer, Plan, Presence
 from fleetfed.shared.wire.selection import is_selected, site_fraction
+from fleetfed.shared.wire.sites import SitePlace
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _MAX_REPORTED_PROBLEMS: Final = 5
@@ -55,6 +56,7 @@ class KnownFleet:
         owners: The owner of each device that has sent an update since the coordinator started. It is filled only if
             rounds need several owners.
         owner_changes: How often each gateway's updates have changed `owners`.
+        report_changes: Grows whenever a presence or a device count may have changed.
     """
 
     def __init__(self) -> None:
@@ -65,25 +67,58 @@ class KnownFleet:
         self.progress = Progress()
         self.owners: dict[str, str] = {}
         self.owner_changes = Counter[str]()
+        self.report_changes = 0
         self._identity_conflicts: dict[str, IdentityConflict] = {}
         self._serials: dict[str, int] = {}
         self._expelled: set[str] = set()
+        self._heard: set[str] = set()
+        self._unconfirmed: set[str] = set()
 
     def update_presence(self, gateway: str, presence: Presence | None, *, now: Milliseconds = 0) -> bool:
         """Record a gateway's presence, None for a cleared one; return whether anything changed."""
+        self.report_changes += 1
         previous = self.presences.get(gateway)
         if presence is None:
             self._identity_conflicts.pop(gateway, None)
+            self._heard.discard(gateway)
             return self.presences.pop(gateway, None) is not None
         if previous is None and len(self.presences) >= MAX_TRACKED_GATEWAYS:
             return False
-        if presence.is_stale_will(previous) or presence == previous:
+        if presence.is_stale_will(previous):
             return False
+        was_confirmed = gateway not in self._unconfirmed
+        self._heard.add(gateway)
+        self._unconfirmed.discard(gateway)
+        if presence == previous:
+            return not was_confirmed
         self.presences[gateway] = presence
         self._identity_conflicts[gateway] = self._identity_conflicts.get(gateway, IdentityConflict()).record(
             presence.session, now
         )
         return True
+
+    def connection_lost(self) -> None:
+        """Start collecting presences anew, since some may arrive before the coordinator learns of a broker restart."""
+        self._heard.clear()
+
+    def broker_restarted(self) -> None:
+        """Expect each ready gateway to repeat its presence, because a restarted broker sends no wills."""
+        ready = {name for name, presence in self.presences.items() if presence.state is MemberState.READY}
+        self._unconfirmed = ready - self._heard
+        self.report_changes += 1
+
+    def confirmed_presence(self, gateway: str) -> Presence | None:
+        """Return a gateway's presence; None if it has none, is revoked, or has not returned to a restarted broker."""
+        if gateway in self._unconfirmed or gateway in self._expelled:
+            return None
+        return self.presences.get(gateway)
+
+    def direct_places(self) -> list[SitePlace]:
+        """Return the site that each direct gateway has proved with its certificate."""
+        return [
+            SitePlace(site=count.site, parent=CLOUD_SITE, gateway=name, serial=self._serials[name])
+            for name, count in self.device_counts.items()
+        ]
 
     def contested_at(self, gateway: str) -> Milliseconds:
         """Return when two processes last used a gateway's identity at once, in unix milliseconds; 0 for never."""
@@ -91,6 +126,7 @@ class KnownFleet:
 
     def update_device_count(self, gateway: str, device_count: DeviceCount, serial: int = 0) -> bool:
         """Record a gateway's verified device count and its certificate's serial; return whether anything changed."""
+        self.report_changes += 1
         self._expelled.discard(gateway)
         if self.device_counts.get(gateway) == device_count:
             return False
@@ -130,6 +166,7 @@ class KnownFleet:
 
         The broker no longer accepts its messages, so the presence that it retained would stay "ready" forever.
         """
+        self.report_changes += 1
         self._serials.pop(gateway, None)
         self.lists.pop(gateway, None)
         self.indexes.pop(gateway, None)
@@ -200,14 +237,6 @@ class KnownFleet:
             f"read {format_time(now + median)}: correct this clock, for example with NTP (timedatectl set-ntp true)"
         )
 
-    def too_old_gateways(self) -> str:
-        """Return a warning if direct gateways are too old to understand a required field."""
-        names = sorted(
-            name for name, presence in self.presences.items() if presence.too_old and name not in self._expelled
-        )
-        listed = ", ".join(names[:_MAX_REPORTED_PROBLEMS])
-        return listed and f"gateways are too old for the policy, model or plan: {listed}. See `fleetfed fleet list`"
-
     def newer_database(self, version: int) -> str:
         """Return a warning if most gateways serve a later version than this database has.
 
@@ -245,11 +274,7 @@ class KnownFleet:
             gateways: Maps each direct gateway that has not answered to the time until which the round waits for it, or
                 to 0 if it is not awaited.
         """
-        lost = (name for name in self.presences if self.state(name) is MemberState.LOST)
-        direct = [
-            MissingAnswer(member=name, site=CLOUD_SITE, until=until)
-            for name, until in (dict.fromkeys(lost, 0) | dict(gateways)).items()
-        ]
+        direct = [MissingAnswer(member=name, site=CLOUD_SITE, until=until) for name, until in gateways.items()]
         below = {
             name: device_count
             for name, device_count in self.device_counts.items()

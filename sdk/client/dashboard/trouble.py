@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from fleetfed.sdk.client.dashboard.view import View
+from fleetfed.sdk.client.dashboard.view import Site, View
 from fleetfed.shared.clock import Milliseconds, format_duration
 from fleetfed.shared.control import aborts, cohorts
 from fleetfed.shared.control.commands import UnquarantineDevice
@@ -19,7 +19,7 @@ from fleetfed.shared.control.replies import DeviceRow, RoundRow
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.device_names import name_order
-from fleetfed.shared.wire.messages import MemberState, Outcome, ShortSite
+from fleetfed.shared.wire.messages import MemberState, Outcome, ShortSite, SiteState
 
 _MAX_DEVICE_NAMES_PER_MESSAGE: Final = 3
 """A message names at most this many devices, and only counts the rest."""
@@ -91,17 +91,39 @@ def _coordinator_problems(view: View) -> Iterator[Trouble]:
 def _site_problems(view: View, now: Milliseconds) -> Iterator[Trouble]:
     latest = 0 if view.status is None else view.status.version
     for site in view.sites:
-        name = site.name
+        name = site.site
         gateway = site.id
         show = Remedy(line=f"fleetfed fleet show {shlex.quote(gateway)}")
-        if site.state not in (MemberState.READY, MemberState.SLEEPING):
-            since = f"{format_duration(now - site.since)} ago" if site.since else "unexpectedly"
-            details = f"Its gateway {gateway} went offline {since}. Its devices keep their updates until it is back."
-            yield Trouble(what=f"Site {name} is offline.", why=details, severe=True, remedy=show)
-        elif 0 < (version := site.model_version or 0) < latest - _MAX_VERSION_LAG:
-            yield Trouble(what=f"Site {name} is {latest - version} versions behind.", remedy=show)
-        for note in site.notes or ():
+        if site.state is SiteState.UNREACHABLE:
+            continue
+        if site.state is SiteState.INVITED:
+            details = f"Its gateway {gateway} must join with its invitation."
+            yield Trouble(what=f"Site {name} was invited and has never connected.", why=details, remedy=show)
+        elif site.state is SiteState.NO_DEVICES:
+            details = f"Its gateway {gateway} is connected. The devices are off, or cannot reach it."
+            yield Trouble(what=f"Site {name} has none of its usual devices.", why=details, severe=True, remedy=show)
+        elif not site.state.is_present:
+            yield Trouble(what=f"Site {name} is down.", why=_outage(view, site, now), severe=True, remedy=show)
+        elif 0 < site.model_version < latest - _MAX_VERSION_LAG:
+            yield Trouble(what=f"Site {name} is {latest - site.model_version} versions behind.", remedy=show)
+        for note in site.notes:
             yield Trouble(what=f"Gateway {gateway}: {note}.", remedy=show)
+
+
+def _outage(view: View, site: Site, now: Milliseconds) -> str:
+    """Describe a site that is down, and name the sites behind it."""
+    if site.state is SiteState.NOT_READY:
+        text = f"Its gateway {site.id} is connected, but not ready."
+    else:
+        text = f"The last contact with its gateway {site.id} was {format_duration(now - site.last_contact)} ago."
+    text += " Its devices keep their updates until it is back."
+    cut_off = [site.site]
+    for other in view.sites:
+        if other.state is SiteState.UNREACHABLE and other.parent in cut_off:
+            cut_off.append(other.site)
+    if len(cut_off) > 1:
+        text += f" Unreachable behind it: {', '.join(cut_off[1:])}."
+    return text
 
 
 def _lost_device_problems(view: View, now: Milliseconds) -> Iterator[Trouble]:
@@ -112,10 +134,10 @@ def _lost_device_problems(view: View, now: Milliseconds) -> Iterator[Trouble]:
             lost_by_gateway[device.gateway].append(device)
     for site in view.sites:
         devices = lost_by_gateway[site.id]
-        count = max(site.lost or 0, len(lost_by_gateway[site.id]))
-        if site.state != MemberState.READY or count <= _TOLERATED_LOST_DEVICE_FRACTION * (site.devices or 0):
+        count = max(site.lost, len(lost_by_gateway[site.id]))
+        if site.state is not SiteState.READY or count <= _TOLERATED_LOST_DEVICE_FRACTION * site.devices:
             continue
-        name = site.name
+        name = site.site
         location = f" in {name}" if has_several_sites else ""
         last_heard_ms = max((device.heard or device.since for device in devices), default=0)
         last_heard_text = f" Last heard {format_duration(now - last_heard_ms)} ago." if last_heard_ms else ""
@@ -153,7 +175,7 @@ def _quarantine_problems(view: View) -> Iterator[Trouble]:
 
 def _undersized_sites(view: View) -> tuple[ShortSite, ...]:
     """Return the sites that are too small, except offline ones, which `_site_problems` reports."""
-    offline_sites = {site.site for site in view.sites if site.state != MemberState.READY}
+    offline_sites = {site.site for site in view.sites if site.state is not SiteState.READY}
     return (
         ()
         if view.status is None

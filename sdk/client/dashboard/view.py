@@ -27,14 +27,9 @@ NO_RELEASES: Final = ReleaseList(releases=(), held=False)
 
 @dataclass(frozen=True, kw_only=True)
 class Site(GatewayRow):
-    """A gateway's row, in which connected devices that are quarantined count in ``quarantined``, not in ``ready``."""
+    """A site's row, in which connected devices that are quarantined count in ``quarantined``, not in ``ready``."""
 
     quarantined: int = 0
-
-    @property
-    def name(self) -> str:
-        """The site's name, or the gateway's id while the name is unknown."""
-        return self.site or self.id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,8 +47,7 @@ class View:
         settings: the settings of the current rounds.
         privacy: the privacy guarantee of these rounds, and the budget spent.
         warnings: the coordinator's warnings about its configuration and the trust metadata.
-        sites: the gateways with their device counts (`fleetfed fleet list`). Quarantined devices are counted
-            separately.
+        sites: the sites, each after its parent (`fleetfed fleet list`). Quarantined devices are counted separately.
         devices: the devices, those with problems first. Complete for a small fleet (`fleetfed fleet devices`).
         devices_total: the total number of devices.
         quarantined: devices that later plans leave out.
@@ -89,7 +83,7 @@ class View:
     @property
     def naming(self) -> Naming:
         """The display names of the members in this view."""
-        sites = {site.name for site in self.sites} | {device.site for device in self.devices}
+        sites = {site.site for site in self.sites} | {device.site for device in self.devices}
         return Naming(names=self.names, sites=frozenset(sites))
 
     def name_of(self, device: str) -> str:

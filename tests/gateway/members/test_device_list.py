@@ -113,11 +113,3 @@ def test_device_lists_of_child_gateways_are_forwarded() -> None:
     members.remove(MemberKind.GATEWAY, "g-south")
     listing.schedule(NOW + 10_000)
     assert [each.id for each in listing.build(NOW + 20_000).devices] == ["d-00000"]
-
-
-def test_devices_below_a_too_old_gateway_report_it() -> None:
-    members, listing = site(0)
-    presence = Presence(state=MemberState.NOT_READY, session=1, too_old="policy.limit")
-    members.take_presence(MemberKind.GATEWAY, "g-old", presence, now=NOW)
-    listing.take("g-old", site(1)[1].build(NOW), NOW)
-    assert [each.problem for each in listing.build(NOW).devices] == ["gateway_too_old"]

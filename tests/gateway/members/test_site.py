@@ -270,7 +270,7 @@ def test_device_count_reports_a_lost_gateway_and_counts_its_devices_as_lost() ->
     members.take_presence(MemberKind.GATEWAY, "g-2", Presence(state=MemberState.LOST, session=ready().session), now=1)
     device_count = members.device_count("north", model_version=2, round=0, answered=0, expected=0)
     assert (device_count.devices, device_count.ready, device_count.sleeping, device_count.lost) == (6, 2, 1, 3)
-    assert [(each.member, each.site, each.until) for each in device_count.missing] == [("g-2", "north", 0)]
+    assert [(report.path, report.state) for report in device_count.sites] == [(("g-1",), "ready"), (("g-2",), "lost")]
 
 
 def test_the_retained_will_of_a_gateway_may_arrive_after_its_device_count() -> None:

@@ -18,6 +18,7 @@ from fleetfed.shared.control.replies import (
     DevicePage,
     DeviceRow,
     GatewayPage,
+    GatewayRow,
     RoundRow,
     VersionRow,
 )
@@ -72,7 +73,7 @@ async def test_gateway_pagination_continues_to_the_last_page(operator: OperatorC
     answer_with(
         coordinator,
         *(
-            reply_table(GatewayPage, gateways=[{"id": name, "state": "ready"}], next=after)
+            reply_table(GatewayPage, gateways=[reply_table(GatewayRow, id=name, state="ready")], next=after)
             for name, after in (("a", "a"), ("b", ""))
         ),
     )

@@ -46,8 +46,8 @@ function earlierScoreFigure() {
 }
 
 function devicesFigure() {
-  const connected = shown.sites.filter((site) => site.state === "ready");
-  const ready = connected.reduce((sum, site) => sum + (site.ready ?? 0), 0);
+  const connected = shown.sites.filter(isConnected);
+  const ready = connected.reduce((sum, site) => sum + site.ready, 0);
   const sites = connected.length === shown.sites.length
     ? plural(connected.length, "site")
     : `${connected.length} of ${plural(shown.sites.length, "site")}`;

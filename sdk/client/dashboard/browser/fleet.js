@@ -1,4 +1,4 @@
-// The fleet by site, the worst first. In a small fleet each device is a square; in a large one those in trouble are.
+// The tree of sites, the worst first. In a small fleet each device is a square; in a large one those in trouble are.
 
 const MAX_SITES = 50;
 /** Sites above which there is a field to find one. */
@@ -11,6 +11,15 @@ const STATES = {
   lost: "lost",
   disconnected: "stopped",
 };
+const SITE_STATES = {
+  no_devices: "has none of its devices",
+  sleeping: "is asleep",
+  not_ready: "is not ready",
+  down: "is down",
+  unreachable: "is behind a parent that is down",
+  invited: "was invited and has never connected",
+};
+const INDENT_PIXELS = 16;
 /** Between the lines that tell of a device: screen readers pause at a comma. */
 const LINE_END = ",\n";
 const MISSED = {
@@ -29,18 +38,18 @@ function drawFleet() {
   const wanted = byId("find").value.trim().toLowerCase();
   const devices = byGateway(shown.devices);
   const found = shown.sites.filter((site) => matches(wanted, site, devices.get(site.id) ?? []));
-  const sites = found.sort((one, other) => badness(other) - badness(one)).slice(0, MAX_SITES);
+  const sites = asTree(found).slice(0, MAX_SITES);
   const left = found.length - sites.length;
   byId("find").hidden = !wanted && shown.sites.length <= MANY_SITES;
   byId("squares").hidden = !shown.devices.length || !byId("find").hidden;
   fill(
     byId("sites"),
     sites.map((site) => siteItem(site, devices.get(site.id) ?? [])),
-    left ? element("li", { class: "empty" }, `and ${left} more sites, none in a worse state`) : null,
+    left ? element("li", { class: "empty" }, `and ${left} more sites`) : null,
     found.length ? null : element(
       "li",
       { class: "empty" },
-      wanted ? "No site or device has that name." : "No gateway has connected yet.",
+      wanted ? "No site or device has that name." : "The fleet has no site yet.",
     ),
   );
   markAwaited();
@@ -58,33 +67,52 @@ const matches = (wanted, site, devices) =>
     name?.toLowerCase().includes(wanted)
   );
 
+const isConnected = (site) => site.state === "ready" || site.state === "no_devices";
+
 /** Sites that are away come first, then those that lost most of their devices. */
-const badness = (site) => (site.state === "ready" ? (site.lost ?? 0) / (site.devices || 1) : 2);
+const badness = (site) => (isConnected(site) ? site.lost / (site.devices || 1) : 2);
+
+/** Put each site below its parent, and the branch with the worst site first. Parents come before their children. */
+function asTree(sites) {
+  const branches = new Map();
+  const top = [];
+  for (const site of sites) {
+    const branch = { site, children: [] };
+    (branches.get(site.parent)?.children ?? top).push(branch);
+    branches.set(site.site, branch);
+  }
+  const worst = ({ site, children }) => Math.max(badness(site), ...children.map(worst));
+  const flatten = (level) =>
+    level.sort((one, other) => worst(other) - worst(one)).flatMap(({ site, children }) => [site, ...flatten(children)]);
+  return flatten(top);
+}
 
 function siteItem(site, devices) {
-  const isHere = site.state === "ready";
-  const all = devices.length >= (site.devices ?? 0);
+  const isHere = isConnected(site);
+  const all = devices.length >= site.devices;
   const drawn = all ? devices : devices.filter((device) => kindOf(device, isHere) !== "ready");
   const heading = element(
     "div",
     { class: "site" },
-    element("b", {}, site.site ?? site.id),
-    element("span", {}, isHere ? site.id : `${site.id} is ${STATES[site.state]}`),
+    element("b", {}, site.site),
+    element("span", {}, site.state === "ready" ? site.id : `${site.id} ${SITE_STATES[site.state]}`),
     element("span", {}, siteCount(site)),
   );
-  return element(
+  const item = element(
     "li",
-    { class: isHere ? null : "away" },
+    { class: site.state === "ready" ? null : "away" },
     heading,
     all ? null : countsBar(site),
     isHere || all ? squares(drawn.sort(byName), isHere) : null,
   );
+  item.style.marginLeft = `${INDENT_PIXELS * site.depth}px`;
+  return item;
 }
 
 function siteCount(site) {
   if (site.expected) return `${number(site.answered)} of ${number(site.expected)} answered`;
-  if (site.state !== "ready") return plural(site.devices ?? 0, "device");
-  return `${number(site.ready ?? 0)} of ${number(site.devices ?? 0)} ready`;
+  if (!isConnected(site)) return plural(site.devices, "device");
+  return `${number(site.ready)} of ${number(site.devices)} ready`;
 }
 
 function countsBar({ devices, ready, sleeping, lost, quarantined = 0 }) {

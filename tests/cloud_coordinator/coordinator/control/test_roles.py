@@ -50,6 +50,7 @@ ALLOWED: dict[str, tuple[set[str], dict[str, Any]]] = {
     "fleet.unquarantine": (SITE, {"id": "a"}),
     "fleet.withdraw": (FLEET, {"id": "a"}),
     "keys.revoke": (KEYS, {"revocations": b"x"}),
+    "keys.sites": (KEYS, {"sites": b"x"}),
     "keys.publish": (KEYS, {"bundle": b"x"}),
     "audit.list": (READERS, {}),
     "json.allow": (FLEET, {"id": "op", "certificate": b"x"}),

@@ -49,12 +49,30 @@ def test_unreachable_coordinator_is_listed_first() -> None:
 
 
 def test_offline_site_is_reported_once_instead_of_per_device() -> None:
-    gone = site("north", state="lost", since=NOW - 5 * MINUTE)
+    gone = site("north", state="down", last_contact=NOW - 5 * MINUTE)
     devices = (device("d-01", "north", state="lost", notes=["its gateway is offline"]),)
     (found,) = trouble(ShortSite(site="north", devices=0, needed=5), sites=(gone,), devices=devices)
-    assert found.what == "Site north is offline."
-    assert "went offline 5 min ago" in found.why
+    assert found.what == "Site north is down."
+    assert "was 5 min ago" in found.why
     assert found.severe
+
+
+def test_sites_behind_a_dead_parent_are_named_in_the_parents_problem() -> None:
+    sites = (
+        site("north", state="down", last_contact=NOW),
+        site("south", state="unreachable", parent="north", lost=8),
+        site("ward", state="unreachable", parent="south", lost=8),
+    )
+    (problem,) = trouble(sites=sites)
+    assert problem.why.endswith("Unreachable behind it: south, ward.")
+
+
+def test_invited_site_and_site_without_its_devices_are_reported_once_each() -> None:
+    problems = trouble(sites=(site("east", state="invited"), site("west", state="no_devices", lost=8)))
+    assert [problem.what for problem in problems] == [
+        "Site west has none of its usual devices.",
+        "Site east was invited and has never connected.",
+    ]
 
 
 def test_lost_devices_are_grouped_by_site() -> None:
