@@ -32,7 +32,10 @@ groups:
           description: Only {{ $value | humanizePercentage }} of the expected devices contributed to the latest version.
           runbook_url: docs/runbooks/participation-low.md
       - alert: FleetfedSiteDown
-        expr: fleetfed_site_connected == 0
+        # One cut uplink pages once: not per task, and not for the sites behind it.
+        expr: |
+          max without (task) (fleetfed_site_connected) == 0
+          unless on (instance, site) fleetfed_site_state{state=~"unreachable|invited"}
         for: 5m
         labels: {severity: page, failure: communication}
         annotations:
@@ -43,6 +46,7 @@ groups:
         expr: |
           sum by (site, task) (fleetfed_fleet_devices{state="lost"})
             / (sum by (site, task) (fleetfed_fleet_devices) > 0) > 0.2
+          unless on (site) fleetfed_site_connected == 0
         for: 15m
         labels: {severity: ticket, failure: dropout}
         annotations:
@@ -50,7 +54,7 @@ groups:
           description: "{{ $value | humanizePercentage }} of the site's devices disconnected unexpectedly."
           runbook_url: docs/runbooks/devices-lost.md
       - alert: FleetfedStale
-        expr: fleetfed_site_model_lag_versions > 3
+        expr: fleetfed_site_model_lag_versions > 3 unless on (site) fleetfed_site_state{state="unreachable"}
         for: 15m
         labels: {severity: ticket, failure: version_skew}
         annotations:
@@ -158,7 +162,12 @@ groups:
   - name: fleetfed-communication
     rules:
       - alert: FleetfedTargetDown
-        expr: up{job=~"fleetfed.*"} == 0
+        # FleetfedSiteDown pages for the processes of a site that is down, and of the sites behind it.
+        expr: |
+          up{job=~"fleetfed.*"} == 0
+          unless on (instance) (
+            last_over_time(fleetfed_build_info[7d]) and on (site) fleetfed_site_state{state=~"down|unreachable"}
+          )
         for: 5m
         labels: {severity: page, failure: communication}
         annotations:
@@ -166,7 +175,9 @@ groups:
           description: The process is down, or its [monitoring] listen address is unreachable.
           runbook_url: docs/runbooks/target-down.md
       - alert: FleetfedNotReady
-        expr: fleetfed_ready == 0
+        expr: |
+          fleetfed_ready == 0
+          unless on (instance) (fleetfed_build_info and on (site) fleetfed_site_state{state=~"down|unreachable"})
         for: 5m
         labels: {severity: page, failure: communication}
         annotations:

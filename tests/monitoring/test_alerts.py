@@ -9,11 +9,17 @@ from typing import Any, Final
 
 import pytest
 import yaml
-from fleetfed_testing.alert_series import FIRING, HEALTHY, HOUR
+from fleetfed_testing.alert_series import FIRING, HEALTHY, HOUR, cloud
+from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.prometheus import ALERTS, hurried, seconds
+from fleetfed_testing.site_tree import SiteTree
+from prometheus_client import generate_latest
 
-from fleetfed.shared.monitoring.catalog import SERIES_NAMES
+from fleetfed.cloud_coordinator.coordinator.monitoring import add_metrics
+from fleetfed.shared.monitoring.catalog import SERIES_NAMES, MetricSource
 from fleetfed.shared.monitoring.failures import COUNTED_MODES
+from fleetfed.shared.monitoring.samples import Samples
+from fleetfed.shared.wire.messages import MemberState
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 REAL: Final = ROOT / "tests/monitoring/test_real_alerts.py"
@@ -85,6 +91,44 @@ def test_certificate_alert_fires_60_days_ahead_except_for_devices(tmp_path: Path
 
     cases = [("gateway", 61, 0), ("gateway", 60, 1), ("device", 45, 0), ("device", 14, 1)]
     done = _replay(tmp_path, [("FleetfedCertificateExpires", series(role, days), fires) for role, days, fires in cases])
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def _site_series(world: World) -> dict[str, str]:
+    """Return the coordinator's series about sites, as two tasks would export them for three hours."""
+    samples = Samples(MetricSource.COORDINATOR)
+    add_metrics(samples, world.coordinator)
+    page = generate_latest(samples).decode()
+    lines = re.findall(r"^(fleetfed_(?:site|fleet)_\w+)\{(.*)\} (\S+)$", page, re.MULTILINE)
+    return {cloud(name, labels, f'task="{task}"'): f"{value}x200" for name, labels, value in lines for task in "ab"}
+
+
+@pytest.mark.needs("promtool")
+@pytest.mark.long
+async def test_cut_uplink_fires_one_alert_for_that_site_also_after_a_restart_above_it(tmp_path: Path) -> None:
+    world = World(tmp_path)
+    tree = SiteTree(world)
+    await tree.publish()
+    # The site east stays invited.
+    await tree.start("north", "west", "south", "ward")
+    connected = _site_series(world)
+    await tree.announce("south", MemberState.LOST)
+    cut = _site_series(world)
+    await world.restart()
+    await tree.start("north", "west")
+    restarted = _site_series(world)
+    await world.close()
+    # Prometheus still reaches the gateway of south, but not that of ward.
+    gateways = {
+        'fleetfed_build_info{job="fleetfed",instance="s",site="south"}': "1x200",
+        'fleetfed_ready{job="fleetfed",instance="s"}': "0x200",
+        'fleetfed_build_info{job="fleetfed",instance="w",site="ward"}': "1x5",
+        'up{job="fleetfed",instance="w"}': "0x200",
+    }
+    cases = [("", connected, 0), ("", connected | gateways, 2)]
+    for series in (cut | gateways, restarted | gateways):
+        cases += [("", series, 1), ('FleetfedSiteDown",site="south', series, 1)]
+    done = _replay(tmp_path, cases)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

@@ -92,9 +92,7 @@ async def test_killed_processes_fire_alerts_that_clear_after_restart(tmp_path: P
     }
     async with running(tmp_path / "fleet", metrics=True, **fleet_shape) as fleet, monitored(fleet) as prometheus:
         await fleet.kill("g-south")
-        await prometheus.until(
-            firing={"FleetfedTargetDown": [instance(fleet, "g-south")], "FleetfedSiteDown": [{"site": "south"}]}
-        )
+        await prometheus.until(firing={"FleetfedSiteDown": [{"site": "south"}]}, quiet=("FleetfedTargetDown",))
         assert "firing" in prometheus.ever()["FleetfedSiteDown"]
         await fleet.begin(5)
         await prometheus.until(firing={"FleetfedStale": [{"site": "south"}]})
