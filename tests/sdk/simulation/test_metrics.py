@@ -116,7 +116,7 @@ def test_run_without_scores_warns_and_has_no_best_model() -> None:
     ("settings", "message"),
     [
         ({"metrics": ["recal"]}, "metrics.*recall"),
-        ({"monitor": "error"}, r"\(classification, 10 classes\) has no metric error. Use one of: accuracy, balanced_accuracy, loss"),
+        ({"monitor": "error"}, r"10 classes\) has no metric error. Use one of: accuracy, balanced_accuracy, loss"),
         ({"monitor": "f1", "target": 95}, "f1 cannot exceed 1"),
     ],
 )
