@@ -4,22 +4,20 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from fleetfed_testing.replies import reply
 
 from fleetfed.sdk.client.dashboard.view import NO_RELEASES, View
 from fleetfed.sdk.local.ending import describe_release
-from fleetfed.shared.control.replies import RejectedCandidate, VersionRow
+from fleetfed.shared.control.replies import RejectedCandidate, ReleaseRow, VersionRow
+
+LATEST_IS_5 = View(fleet="f", operator="o", versions=(reply(VersionRow, version=5, metrics={}),))
 
 
 async def test_rejection_holdbacks_and_all_warnings_are_shown() -> None:
     rejected = RejectedCandidate(version=4, comparison=None, reason="it is worse")
-    view = View(
-        fleet="f",
-        operator="o",
-        versions=(reply(VersionRow, version=5, metrics={}),),
-        releases=replace(NO_RELEASES, rejected=(rejected,)),
-        warnings=("a new kind of warning",),
-    )
+    releases = replace(NO_RELEASES, rejected=(rejected,))
+    view = replace(LATEST_IS_5, releases=releases, warnings=("a new kind of warning",))
     devices = {"d-1": {"release": {"held_back": "worse", "detail": "it scores 0.2"}}, "d-2": {}}
     assert await describe_release(None, view, devices) == [  # type: ignore[arg-type]
         "No version is released to applications.",
@@ -27,3 +25,27 @@ async def test_rejection_holdbacks_and_all_warnings_are_shown() -> None:
         "Warning: d-1 holds the release back: it scores 0.2",
         "Warning: a new kind of warning",
     ]
+
+
+async def test_reason_that_a_warning_gives_is_not_repeated() -> None:
+    rejected = RejectedCandidate(version=5, comparison=None, reason="the devices sent no comparison")
+    view = replace(
+        LATEST_IS_5,
+        releases=replace(NO_RELEASES, rejected=(rejected,)),
+        warnings=("releases wait, because the devices sent no comparison",),
+    )
+    text = "\n".join(await describe_release(None, view, {}))  # type: ignore[arg-type]
+    assert (text.count("no comparison"), "rejected" in text) == (1, False)
+
+
+@pytest.mark.parametrize(("accuracy", "is_shown"), [(0.88, True), (0.99, False)])
+async def test_balanced_accuracy_is_shown_if_the_accuracy_misses_its_baseline(accuracy: float, is_shown: bool) -> None:
+    class Coordinator:
+        async def ask(self, _: object) -> VersionRow:
+            metrics = {"accuracy": accuracy, "baseline_accuracy": 0.97, "balanced_accuracy": 0.78}
+            return reply(VersionRow, metrics=metrics)
+
+    release = reply(ReleaseRow, version=5, state="active", metric="accuracy", score=accuracy, comparison=None)
+    view = replace(LATEST_IS_5, releases=replace(NO_RELEASES, releases=(release,)))
+    (line,) = await describe_release(Coordinator(), view, {})  # type: ignore[arg-type]
+    assert ("the mean recall of the classes, is 0.78" in line) == is_shown
