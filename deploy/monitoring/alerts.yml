@@ -34,8 +34,9 @@ groups:
       - alert: FleetfedSiteDown
         # One cut uplink pages once: not per task, and not for the sites behind it.
         expr: |
-          max without (task) (fleetfed_site_connected) == 0
-          unless on (instance, site) fleetfed_site_state{state=~"unreachable|invited"}
+          max without (task) (
+            fleetfed_site_connected unless on (instance, site, task) fleetfed_site_state{state=~"unreachable|invited"}
+          ) == 0
         for: 5m
         labels: {severity: page, failure: communication}
         annotations:

@@ -128,6 +128,12 @@ async def test_cut_uplink_fires_one_alert_for_that_site_also_after_a_restart_abo
     cases = [("", connected, 0), ("", connected | gateways, 2)]
     for series in (cut | gateways, restarted | gateways):
         cases += [("", series, 1), ('FleetfedSiteDown",site="south', series, 1)]
+    # A task that is added during the outage has never heard from the site.
+    added_task = {
+        cloud("fleetfed_site_connected", 'site="south"', 'task="c"'): "0x200",
+        cloud("fleetfed_site_state", 'site="south",state="invited"', 'task="c"'): "1x200",
+    }
+    cases.append(('FleetfedSiteDown",site="south', restarted | added_task, 1))
     done = _replay(tmp_path, cases)
     assert done.returncode == 0, done.stdout + done.stderr
 
