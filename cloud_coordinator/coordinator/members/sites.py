@@ -174,7 +174,8 @@ class SiteTable:
     def _places(self) -> dict[str, SitePlace]:
         """Return the place of each site whose gateway is not revoked."""
         listed = self._listed.current
-        if listed.version > self._list_version:
+        # The version falls if the last list came from an authority that is no longer trusted.
+        if listed.version not in (0, self._list_version):
             self._records = {place.site: self._placed(place) for place in listed.sites}
             self._list_version = listed.version
             self._is_saved = False

@@ -173,6 +173,21 @@ async def test_list_is_accepted_only_from_the_authority_and_never_goes_back(tree
     assert "ward" not in await tree.rows()
 
 
+async def test_version_of_a_list_that_is_no_longer_trusted_does_not_block_later_lists(tree: SiteTree) -> None:
+    world = tree.world
+    await tree.publish()
+    await tree.rows()
+    world.coordinator.timer()
+    # After a stolen authority is replaced, its stored list fails verification in the same way.
+    world.coordinator.context.store.put_document("site_list", tree.signed_list("op", Role.OPERATOR))
+    await world.restart()
+    assert list(await tree.rows()) == list(PARENTS)
+    successor = SiteTree(world)
+    del successor.gateways["ward"]
+    await successor.publish()
+    assert "ward" not in await tree.rows()
+
+
 async def test_list_in_the_identity_is_used_before_any_command(world: World) -> None:
     tree = SiteTree(world)
     world.identity = replace(world.identity, sites=tree.signed_list())
