@@ -233,3 +233,10 @@ def test_list_of_sites_follows_invitations_replacements_and_revocations(hub: Joi
     assert listed() == [("main", "_", "g-main"), ("ward", "main", "g-ward-2")]
     hub.run("revoke g-ward-2", 1)
     assert listed() == [("main", "_", "g-main")]
+
+
+def test_gateway_cannot_be_placed_below_a_site_that_is_below_it(hub: JoinedHub) -> None:
+    hub.run("invite gateway --site south --upstream main")
+    hub.run("invite gateway --site ward --upstream south")
+    assert "ward is below main" in hub.fails("invite gateway --site main --replace --upstream ward --out new", 2)
+    assert not any(member.revoked for member in Keyring.load(Path("keys")).members)
