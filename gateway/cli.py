@@ -69,17 +69,12 @@ def _run(arguments: argparse.Namespace) -> None:
     log_format = arguments.log_format or config.log_format
     configure_logging("gateway", arguments.log_level or config.log_level, log_format=log_format)
     wait = arguments.wait if arguments.once else None
-    try:
-        run_program(
-            config.state,
-            lambda: make_gateway(finder.config, finder).once(wait),
-            replaceable=REPLACEABLE_FILES,
-            make_waiting=None if arguments.once else lambda error: _make_waiting_service(finder.config, error),
-        )
-    except NotReadyError:
-        # A gateway on a timer may never run for a whole minute. Its next run uses the answer.
-        finder.ask()
-        raise
+    run_program(
+        config.state,
+        lambda: make_gateway(finder.config, finder).once(wait),
+        replaceable=REPLACEABLE_FILES,
+        make_waiting=None if arguments.once else lambda error: _make_waiting_service(finder.config, error),
+    )
 
 
 def make_parser() -> argparse.ArgumentParser:

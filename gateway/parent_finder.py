@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.gateway.config import GatewayConfig, load
-from fleetfed.shared.clock import steady_ms
+from fleetfed.shared.clock import DAY_MS, steady_ms
 from fleetfed.shared.errors import FleetFedError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.assignment import ParentAddress, assign_parent
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
@@ -26,7 +26,9 @@ _CHECK_INTERVAL_SECONDS: Final = 1.0
 
 
 class ParentFinder:
-    """Asks the hub for the parent's broker while the parent is missing.
+    """Asks the hub for the parent's broker while the parent is missing, and also at the start and once a day.
+
+    A gateway on a timer may never run for a whole minute. A replaced parent may keep running and announce itself.
 
     Args:
         path: The gateway's ``gateway.toml``.
@@ -43,29 +45,28 @@ class ParentFinder:
         self.config: GatewayConfig = load(path)
         invited = ParentAddress.invited(self.config.identity)
         self._invited = invited if invited and invited.site == self.config.upstream.site else None
-        self._identity: Identity | None = None
+        self._check_in_at = steady_ms()
 
     async def run(self, identity: Identity, has_parent: Callable[[], bool], on_moved: Callable[[], None]) -> None:
         """Call ``on_moved`` once `config` has another address. A gateway that was not invited as a child never asks."""
         if self._invited is None:
             return
-        self._identity = identity
         upstream = self.config.upstream
         search = GatewaySearch()
         while self.config.upstream == upstream:
-            if search.is_due(has_gateway=has_parent(), now=steady_ms()):
+            now = steady_ms()
+            if search.is_due(has_gateway=has_parent(), now=now) or now >= self._check_in_at:
+                self._check_in_at = now + DAY_MS
                 # A daemon thread, so that a hub that does not answer cannot delay the gateway's shutdown.
-                make_thread(self.ask, name="hub").start()
+                make_thread(self.ask, identity, name="hub").start()
             await asyncio.sleep(_CHECK_INTERVAL_SECONDS)
         _log.info("the gateway of %s has a new address. Reconnecting", upstream.site)
         on_moved()
 
-    def ask(self) -> None:
-        """Ask the hub now, and store its answer. A failure is only logged. This does nothing before `run`."""
+    def ask(self, identity: Identity) -> None:
+        """Ask the hub for an invited child's parent now, and store the answer. A failure is only logged."""
         invited = self._invited
-        identity = self._identity
-        if invited is None or identity is None:
-            return
+        assert invited is not None
         config = self.config
         tls = config.identity / TLS_DIRECTORY
         try:
