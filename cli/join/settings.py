@@ -78,7 +78,8 @@ class SettingsFile:
             base = self._merge(invited, declared or {})
         else:
             updated = {key: value for key, value in invited.items() if earlier.get(key) != value}
-            base = self._merge(self.current, updated, warn=True)
+            current = _without_former_uplink(self.current, earlier=earlier, invited=invited)
+            base = self._merge(current, updated, warn=True)
         return self._merge(base, changes, warn=True)
 
     def text_for(self, table: Table) -> bytes:
@@ -97,3 +98,15 @@ class SettingsFile:
                 message = f"warning: removing {self._service.name}.{name}, which the new settings do not allow."
                 console.print_lines(message, file=sys.stderr)
         return merged
+
+
+def _without_former_uplink(current: Table, *, earlier: Table, invited: Table) -> Table:
+    """Remove the upstream address that only the earlier invitation set. It would win over a new parent's address."""
+    former = earlier.get("upstream", {}).get("broker")
+    upstream = current.get("upstream")
+    if not former or "broker" in invited.get("upstream", {}):
+        return current
+    if not isinstance(upstream, dict) or not isinstance(upstream.get("broker"), dict):
+        return current
+    own_settings = {name: value for name, value in upstream["broker"].items() if former.get(name) != value}
+    return current | {"upstream": upstream | {"broker": own_settings}}

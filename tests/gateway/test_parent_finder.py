@@ -119,3 +119,12 @@ def test_corrupt_answer_on_disk_falls_back_to_the_invitations_address(hub: Joine
     ask(finder)
     (finder.config.state / "parent.toml").write_bytes(b"\0")
     assert address() == ("old.example", 1)
+
+
+def test_top_tier_gateway_that_joins_again_as_a_child_leaves_the_hubs_broker(hub: JoinedHub) -> None:  # noqa: F811
+    hub.run("invite gateway --site north --broker old.example:1")
+    hub.run("invite gateway --site ward --broker ward.example")
+    hub.run("join ward.invitation --dir ward")
+    hub.run("invite gateway --site ward --replace --upstream north --out new.invitation", code=1)
+    hub.run("join new.invitation --dir ward")
+    assert address() == ("old.example", 1)
