@@ -20,7 +20,7 @@ from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.releasing import named
-from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
+from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by, rounds
 
 
 @pytest.fixture

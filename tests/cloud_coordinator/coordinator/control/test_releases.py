@@ -9,7 +9,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed.shared.wire.messages import Command, MemberState
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.releasing import named, started
-from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
+from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by, rounds
 
 
 async def test_operator_can_promote_roll_back_and_hold_releases(tmp_path: Path) -> None:

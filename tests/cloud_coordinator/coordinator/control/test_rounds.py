@@ -16,7 +16,7 @@ from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Command, Mode, Outcome
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.retained import state
-from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by
+from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.releasing import named, started
-from tests.cloud_coordinator.coordinator.training.test_guard import rounds
+from tests.cloud_coordinator.coordinator.round.test_guard import rounds
 
 INPUTS = (0.0,) * 12 + (1.0,) * 12
 

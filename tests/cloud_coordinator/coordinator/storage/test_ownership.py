@@ -16,7 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.recovery.backup import claim_store, 
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.messages import Command
-from tests.cloud_coordinator.coordinator.training.test_guard import rounds
+from tests.cloud_coordinator.coordinator.round.test_guard import rounds
 
 
 @pytest.fixture(params=["directory", "object store"])

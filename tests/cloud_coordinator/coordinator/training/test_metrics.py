@@ -20,7 +20,7 @@ from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.metric import Metric, missed_baselines
 from tests.cloud_coordinator.coordinator.releasing import named, started
-from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by
+from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by
 
 
 def finding(part: float) -> dict[str, Any]:
