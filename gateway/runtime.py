@@ -438,7 +438,7 @@ class Gateway(Service):
     async def _follow_parent(self) -> None:
         def has_parent() -> bool:
             node = self.receiver.node
-            return node is not None and node.state is MemberState.READY
+            return node is not None and node.state is MemberState.READY and not self._verifier.is_revoked(node.serial)
 
         if self._parent_finder is not None:
             await self._parent_finder.run(self._identity, has_parent, self.restart)

@@ -154,6 +154,14 @@ class DeviceReceiver:
         return self._node_serial
 
     @property
+    def has_gateway(self) -> bool:
+        """Whether a gateway that is not revoked has announced itself. A sleeping one counts."""
+        node = self.node
+        if node is None or self._verifier.is_revoked(node.serial):
+            return False
+        return node.state in (MemberState.READY, MemberState.SLEEPING)
+
+    @property
     def is_revoked(self) -> bool:
         """Whether this device's certificate is revoked. A gateway's receipt applies until a newer list arrives."""
         if self._verifier.is_revoked(self.certificate.serial):

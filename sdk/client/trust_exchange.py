@@ -53,7 +53,7 @@ def deliver_list(operator: Path | None, signed: bytes) -> str:
         asyncio.run(send())
     except NoAnswerError as error:
         # The signed list is on disk, so only its delivery has to be repeated.
-        return f"The list was not delivered: {str(error).rstrip('.')}. To try again, run: fleetfed revoke"
+        return f"The list was not delivered: {str(error).rstrip('.?')}. To try again, run: fleetfed revoke"
     return ""
 
 
@@ -74,7 +74,7 @@ def deliver_sites(operator: Path, signed: bytes | None) -> str:
             asyncio.run(send(signed))
     except (NoAnswerError, RejectedError, ConfigError) as error:
         return (
-            f"The coordinator did not get the list of sites: {str(error).rstrip('.')}. "
+            f"The coordinator did not get the list of sites: {str(error).rstrip('.?')}. "
             "Once it runs, run: fleetfed keys publish"
         )
     return ""

@@ -21,7 +21,7 @@ def test_documented_example_config_loads(tmp_path: Path) -> None:
     assert module.__doc__ is not None
     example = "\n".join(line[4:] for line in module.__doc__.splitlines() if line.startswith("    ") or not line)
     assert load_config(write(tmp_path, example)) == BrokerConfig(
-        host="0.0.0.0",
+        host="",
         port=8883,
         tls=TlsFiles(tmp_path / "ca.pem", tmp_path / "broker.pem", tmp_path / "broker.key", tmp_path / "crl.pem"),
         acl_file=tmp_path / "acl",

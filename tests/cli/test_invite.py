@@ -240,3 +240,11 @@ def test_gateway_cannot_be_placed_below_a_site_that_is_below_it(hub: JoinedHub) 
     hub.run("invite gateway --site ward --upstream south")
     assert "ward is below main" in hub.fails("invite gateway --site main --replace --upstream ward --out new", 2)
     assert not any(member.revoked for member in Keyring.load(Path("keys")).members)
+
+
+def test_site_keeps_its_parent_if_it_is_invited_again_after_a_revocation(hub: JoinedHub) -> None:
+    hub.run("invite gateway --site south --upstream main")
+    hub.run("revoke g-south", 1)
+    hub.run("invite gateway --site south --out again")
+    (latest,) = (member for member in Keyring.load(Path("keys")).members if member.id == "g-south-2")
+    assert latest.upstream == "main"

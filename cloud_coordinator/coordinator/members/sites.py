@@ -177,6 +177,7 @@ class SiteTable:
         # The version falls if the last list came from an authority that is no longer trusted.
         if listed.version not in (0, self._list_version):
             self._records = {place.site: self._placed(place) for place in listed.sites}
+            self._connected.intersection_update(self._records)
             self._list_version = listed.version
             self._is_saved = False
         for place in self._fleet.direct_places():

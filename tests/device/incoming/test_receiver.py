@@ -155,6 +155,15 @@ def test_revoked_device_rejects_plans_before_training() -> None:
     assert "fleetfed join --replace" in verdict.detail
 
 
+def test_gateway_that_keeps_running_counts_as_missing_once_it_is_revoked() -> None:
+    device = receiver()
+    presence = Presence(state=MemberState.READY, session=3, serial=GATEWAY.certificate.serial)
+    device.receive(f"{ROOT}/b/node", codec.encode(presence), NOW)
+    had_gateway = device.has_gateway
+    device.receive(f"{ROOT}/b/revoked-short", short_list(signed_list(2, others=(presence.serial,))), NOW)
+    assert (had_gateway, device.has_gateway) == (True, False)
+
+
 def signed_list(version: int, *, devices: int = 0, others: tuple[int, ...] = (), claimed: int = 0) -> bytes:
     body = Revocations(version=version, serials=(*others, *range(10**6, 10**6 + devices)), for_devices=others)
     extension = extension_of(dataclasses.replace(body, version=claimed or version))

@@ -139,6 +139,16 @@ async def test_revoked_gateway_loses_its_row_and_its_child_is_down(tree: SiteTre
     assert (rows["ward"]["state"], rows["ward"]["notes"]) == ("down", ["its parent south has no gateway"])
 
 
+async def test_removed_site_that_is_invited_again_has_never_connected(tree: SiteTree) -> None:
+    await revoke(tree, "ward")
+    del tree.gateways["ward"]
+    await tree.publish()
+    assert "ward" not in await tree.rows()
+    tree.gateways["ward"] = "g-ward-2"
+    await tree.publish()
+    assert await tree.states() == {"ward": "invited"}
+
+
 @pytest.mark.parametrize(
     ("liar", "path"),
     [("west", ("g-ward",)), ("west", ("g-south", "g-ward")), ("east", ("g-ward",)), ("north", ("g-ward",))],
