@@ -73,6 +73,7 @@ def test_device_completes_a_round_and_applies_the_next_patch(site: Site) -> None
     site.gateway.end_round(plan.round, plan_hash, version=2)
     status = site.wait_status(lambda s: s["model_version"] == 2 and s["rounds"][-1]["outcome"] == "accepted")
     assert status["model_sha256"] == hashlib.sha256(file).hexdigest()
+    assert status["site"] == "north"
     assert status["rejected"] == {}
     assert status["rounds"][0]["steps"] == 6
     assert site.gateway.presence["d-1"].work_time == status["rounds"][0]["work_time"] > 0

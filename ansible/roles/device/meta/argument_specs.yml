@@ -5,10 +5,10 @@ argument_specs:
     options:
       device_id:
         type: str
-        description: Its ID; by default C(d-) and the host's name, with hyphens for dots.
+        description: Its ID; by default C(d-) and the host's name, with hyphens for dots. Set it to keep the identity of a renamed host.
       device_site:
         type: str
-        description: The site that it joins; by default the only one.
+        description: Its site; by default the only one. The playbook C(site) moves the device after a change.
       device_owner:
         type: str
         description: The person or organization responsible for it; by default the site.

@@ -9,10 +9,13 @@ argument_specs:
         description: The site that it serves.
       gateway_upstream:
         type: str
-        description: The upstream site; by default the coordinator's. List that site's gateway first.
+        description: The parent's site; by default the coordinator is the parent. List the parent's gateway first.
       gateway_broker:
         type: str
-        description: This host's name, as C(HOST[:PORT]), to give the site its own broker.
+        description: This host's name, as C(HOST[:PORT]), to give the site its own broker. After a change, the gateway gets a new identity.
+      gateway_image:
+        type: str
+        description: A container image to run in place of the package, such as C(fleetfed/gateway:0.4.0). The host needs Docker.
       gateway_settings:
         type: dict
         description: Settings for C(gateway.toml).

@@ -1,13 +1,21 @@
 ---
+- name: Compare the inventory with the fleet
+  ansible.builtin.import_tasks: compare.yml
+
 - name: Join as a gateway
   ansible.builtin.import_role:
     name: fleetfed.fleet.common
     tasks_from: join
   vars:
     common_service: gateway
+    common_image: "{{ gateway_image }}"
     common_invite: >-
-      {{ ['gateway', '--site', gateway_site, '--upstream', gateway_upstream, '--broker', gateway_broker] + (['--replace'] if common_replaced else []) }}
+      {{ ['gateway', '--site', gateway_site, '--upstream', gateway_upstream or '_', '--broker', gateway_broker]
+         + (['--replace'] if common_replaced or common_change else []) }}
     common_file: g-{{ inventory_hostname }}
+    common_site: "{{ gateway_site }}"
+    common_current_id: "{{ gateway_difference.id }}"
+    common_change: "{{ gateway_difference.change }}"
     # A revoked host must not get new keys by deleting its old ones.
     common_is_first: "{{ (operator_home ~ '/keys/identities/g-' ~ gateway_site) is not exists }}"
     common_settings: >-

@@ -4,6 +4,8 @@ gateway_shared_broker:
   gateway:
     # The hub's public name may lead to a firewall.
     broker: "{{ operator_connection | combine({'host': 'localhost'} if gateway_on_hub else {}) }}"
+    # The parent may have its own broker.
+    upstream: "{{ {'broker': operator_connection} if gateway_upstream else none }}"
 gateway_own_broker:
   broker: "{{ operator_connection | dict2items | selectattr('key', 'match', 'proxy') | items2dict | combine(gateway_broker_settings) }}"
   gateway:

@@ -16,6 +16,15 @@
   loop_control:
     label: inventory
 
+- name: Check that the hub keeps its addresses
+  vars:
+    hub_wanted: {address: "{{ hub_address }}", port: "{{ hub_port }}", broker: "{{ hub_existing_broker }}", broker_port: "{{ hub_broker_port }}"}
+  ansible.builtin.assert:
+    that: not hub_wanted | fleetfed.fleet.hub_problem(operator_network)
+    fail_msg: "{{ hub_wanted | fleetfed.fleet.hub_problem(operator_network) }}"
+    quiet: true
+  when: operator_has_fleet and inventory_hostname not in replace_hub | default('') | split(',')
+
 - name: Create the operator's directory
   ansible.builtin.file:
     path: "{{ operator_home }}"

@@ -4,7 +4,7 @@ hub_arguments: >-
      + ['--port', hub_port, '--broker-port', hub_broker_port, '--existing-broker', hub_existing_broker] }}
 hub_operator:
   identity: keys/identities/operator
-  hub: https://{{ '[%s]' % hub_address if ':' in hub_address else hub_address }}:{{ hub_port }}
+  hub: https://{{ hub_address | fleetfed.fleet.with_port(hub_port) }}
   broker: "{{ {'host': hub_existing_broker or hub_address, 'port': hub_broker_port | int} | combine(operator_connection, operator_broker) }}"
 hub_enroller:
   monitoring: "{{ {'listen': hub_metrics} if hub_metrics else {} }}"

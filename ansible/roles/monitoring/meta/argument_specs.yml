@@ -26,7 +26,7 @@ argument_specs:
       monitoring_alerts:
         type: str
         default: ""
-        description: An optional rules file on the control node, such as C(deploy/monitoring/alerts.yml).
+        description: The absolute path of a rules file on the control node, such as the source tree's C(deploy/monitoring/alerts.yml).
       monitoring_targets:
         type: list
         elements: str

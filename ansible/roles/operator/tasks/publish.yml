@@ -8,3 +8,9 @@
   fleetfed.fleet.operator:
     argv: [keys, publish]
   changed_when: false
+
+# An earlier run may have moved a device or replaced a gateway without reaching the coordinator.
+- name: Send the revocation list
+  fleetfed.fleet.operator:
+    argv: [revoke]
+  changed_when: false

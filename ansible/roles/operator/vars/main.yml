@@ -3,4 +3,8 @@ operator_home: "{{ operator_directory | expanduser }}"
 # Every variable fleetfed_broker_NAME is the setting NAME of [broker].
 operator_names: "{{ query('ansible.builtin.varnames', '^fleetfed_broker_.') }}"
 operator_connection: "{{ dict(operator_names | map('replace', 'fleetfed_broker_', '') | zip(query('ansible.builtin.vars', *operator_names))) }}"
-operator_device_id: d-{{ inventory_hostname | lower | regex_replace('^d-', '') | regex_replace('[^a-z0-9_-]', '-') }}
+operator_device_id: "{{ inventory_hostname | fleetfed.fleet.device_id }}"
+operator_has_fleet: "{{ (operator_home ~ '/operator.toml') is file }}"
+operator_network: "{{ lookup('ansible.builtin.file', operator_home ~ '/keys/network.toml') | fleetfed.fleet.from_toml if operator_has_fleet else {} }}"
+# After members.yml.
+operator_members: "{{ operator_listed.json.members if operator_has_fleet else [] }}"

@@ -1,0 +1,10 @@
+---
+# Sets operator_members for all hosts of the play. Before the first run, --check has no fleet to ask.
+- name: List the members # noqa: run-once[task]
+  fleetfed.fleet.operator:
+    argv: [members]
+  register: operator_listed
+  changed_when: false
+  check_mode: false
+  run_once: true
+  when: operator_has_fleet
