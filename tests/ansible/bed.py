@@ -24,7 +24,11 @@ NAME: Final = "fleetfed-test-hosts"
 HUB, CLOUD, FIRST, SECOND = HOSTS = ("hub", "cloud", "d-1", "d-2")
 ADDRESSES: Final = {host: f"10.213.7.{number}" for number, host in enumerate(HOSTS, 10)}
 SECRET: Final = 'hunter2 "a" \\ $b'
-_SYSTEMS: Final = {"ubuntu": ("ubuntu:24.04", ""), "debian": ("debian:bookworm-slim", "python3-venv")}
+_SYSTEMS: Final = {
+    "ubuntu": ("ubuntu:24.04", ""),
+    "debian": ("debian:bookworm-slim", "python3-venv"),
+    "docker": (f"{NAME}/debian", "docker.io"),
+}
 """The base and the packages of each image."""
 DEBIAN: Final = ROOT / "tests" / "containers" / "standins" / "debian.sh"
 _CA: Final = Path("/etc/ssl/certs/ca-certificates.crt")
@@ -119,44 +123,43 @@ class ControlNode:
         return json.loads(output[output.index("{") :])
 
 
-class Bed(ControlNode):
-    """A control node and its hosts. The hub runs Ubuntu, and the others Debian."""
+class Hosts(ControlNode):
+    """A control node, and hosts whose containers' names start with ``name``."""
 
-    def up(self) -> None:
-        """Start bare hosts, and write the inventory."""
-        self.down()
-        self._images()
-        run("docker", "network", "create", "--subnet", "10.213.7.0/24", NAME)
-        run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self.directory / "ssh")
-        for host in HOSTS:
-            image = f"{NAME}/{'ubuntu' if host == HUB else 'debian'}"
-            run("docker", "run", "-d", "--name", f"{NAME}-{host}", "--hostname", host, "--network", NAME,
-                 "--ip", ADDRESSES[host], *_FLAGS, image, *BOOT_COMMAND)  # fmt: skip
-            self.shell(host, "cat > /root/.ssh/authorized_keys", stdin=(self.directory / "ssh.pub").read_text())
-        for host in HOSTS:
-            self.wait(host, "systemctl is-active ssh")
-        self._data()
-        self._inventory()
+    name = NAME
 
-    def down(self) -> None:
-        """Remove containers and network."""
-        run("docker", "rm", "-f", "-v", *(f"{NAME}-{host}" for host in HOSTS), check=False)
-        run("docker", "network", "rm", NAME, check=False)
+    def boot(self, host: str, system: str, *options: str) -> None:
+        """Start a bare host that accepts the key ``ssh``. The options are those of `docker run`."""
+        key = self.directory / "ssh"
+        if not key.exists():
+            run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key)
+        names = ("--name", f"{self.name}-{host}", "--hostname", host)
+        run("docker", "run", "-d", *names, *options, *_FLAGS, f"{NAME}/{system}", *BOOT_COMMAND)
+        self.shell(host, "cat > /root/.ssh/authorized_keys", stdin=key.with_suffix(".pub").read_text())
+
+    def write_data(self, *devices: str) -> None:
+        """Write ``validation.npz``, and ``HOST.npz`` for each device."""
+        from fleetfed.sdk.data import datasets
+
+        partition = datasets.load("digits", datasets.PartitionConfig(devices=len(devices), scheme="iid"))
+        partition.validation.save(self.directory / "validation.npz")
+        for name, part in zip(devices, partition.devices, strict=True):
+            part.save(self.directory / f"{name}.npz")
 
     def power(self, action: str, *hosts: str) -> None:
-        """``stop``, ``start`` or ``restart`` hosts."""
-        run("docker", action, *(f"{NAME}-{host}" for host in hosts))
-        for host in hosts if action != "stop" else ():
+        """``kill``, ``stop``, ``start`` or ``restart`` hosts."""
+        run("docker", action, *(f"{self.name}-{host}" for host in hosts))
+        for host in hosts if action in ("start", "restart") else ():
             self.wait(host, "systemctl is-active ssh")
 
     def clone(self, source: str, target: str, paths: str) -> None:
         """Copy files from one host to another, with their owners."""
-        pack = f"docker exec {NAME}-{source} sh -c 'tar c {paths}'"
-        run("sh", "-c", f"{pack} | docker exec -i {NAME}-{target} tar x --numeric-owner -C /")
+        pack = f"docker exec {self.name}-{source} sh -c 'tar c {paths}'"
+        run("sh", "-c", f"{pack} | docker exec -i {self.name}-{target} tar x --numeric-owner -C /")
 
     def put(self, host: str, file: Path, target: str) -> None:
         """Copy a file to a host."""
-        run("sh", "-c", f"docker exec -i {NAME}-{host} install -D -m 644 /dev/stdin {target} < {file}")
+        run("sh", "-c", f"docker exec -i {self.name}-{host} install -D -m 644 /dev/stdin {target} < {file}")
 
     def packages(self, version: str, fault: str = "") -> str:
         """Return a directory like that of `make packages`, with another version and one of `FAULTS`."""
@@ -171,26 +174,48 @@ class Bed(ControlNode):
 
     def shell(self, host: str, command: str, *, stdin: str = "", check: bool = True) -> str:
         """Run a shell command as root on a host; return its output."""
-        done = run("docker", "exec", "-i", f"{NAME}-{host}", "sh", "-ec", command, stdin=stdin, check=check)
+        done = run("docker", "exec", "-i", f"{self.name}-{host}", "sh", "-ec", command, stdin=stdin, check=check)
         return done.stdout.strip()
 
     def wait(self, host: str, command: str) -> None:
         """Repeat a shell command until it succeeds."""
-        run("docker", "exec", f"{NAME}-{host}", "timeout", PATIENCE, "sh", "-c", f"until {command}; do sleep 1; done")
+        run(
+            "docker",
+            "exec",
+            f"{self.name}-{host}",
+            "timeout",
+            PATIENCE,
+            "sh",
+            "-c",
+            f"until {command}; do sleep 1; done",
+        )
+
+
+class Bed(Hosts):
+    """Four hosts. The hub runs Ubuntu, and the others Debian."""
+
+    def up(self) -> None:
+        """Start bare hosts, and write the inventory."""
+        self.down()
+        self._images()
+        run("docker", "network", "create", "--subnet", "10.213.7.0/24", NAME)
+        for host in HOSTS:
+            self.boot(host, "ubuntu" if host == HUB else "debian", "--network", NAME, "--ip", ADDRESSES[host])
+        for host in HOSTS:
+            self.wait(host, "systemctl is-active ssh")
+        self.write_data(HUB, FIRST, SECOND)
+        self._inventory()
+
+    def down(self) -> None:
+        """Remove containers and network."""
+        run("docker", "rm", "-f", "-v", *(f"{NAME}-{host}" for host in HOSTS), check=False)
+        run("docker", "network", "rm", NAME, check=False)
 
     def _images(self) -> None:
         run("sh", DEBIAN)
         run("sh", HERE / "ubuntu.sh")
-        for system in _SYSTEMS:
-            _build_image(system, self.directory / "image")
-
-    def _data(self) -> None:
-        from fleetfed.sdk.data import datasets
-
-        partition = datasets.load("digits", datasets.PartitionConfig(devices=3, scheme="iid"))
-        partition.validation.save(self.directory / "validation.npz")
-        for name, part in zip((HUB, FIRST, SECOND), partition.devices, strict=True):
-            part.save(self.directory / f"{name}.npz")
+        for system in ("ubuntu", "debian"):
+            build_image(system, self.directory / "image")
 
     def _inventory(self) -> None:
         variables = {
@@ -239,7 +264,7 @@ class LoneHost:
         """Start the host, and install this source tree."""
         self.down()
         run("sh", DEBIAN)
-        _build_image("debian", directory / "image")
+        build_image("debian", directory / "image")
         run("docker", "run", "-d", "--name", self.name, *_FLAGS, f"{NAME}/debian", *BOOT_COMMAND)
         # Booting empties /tmp, which pip uses.
         self.wait("systemctl is-active ssh")
@@ -266,7 +291,8 @@ class LoneHost:
         self.shell(f"timeout {PATIENCE} sh", stdin=f"until {command}; do sleep 1; done")
 
 
-def _build_image(system: str, context: Path) -> None:
+def build_image(system: str, context: Path) -> None:
+    """Build the image of a bare host. Its base must exist."""
     base, packages = _SYSTEMS[system]
     context.mkdir(exist_ok=True)
     shutil.copy(HERE / "Dockerfile.host", context / "Dockerfile")
