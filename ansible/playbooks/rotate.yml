@@ -1,5 +1,8 @@
 ---
 # Run this once a year. It renews the trust metadata, and connects to no host by SSH.
+- name: Check Ansible's configuration
+  ansible.builtin.import_playbook: check_facts.yml
+
 - name: Renew the trust metadata
   hosts: hubs
   gather_facts: false

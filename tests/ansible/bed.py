@@ -95,6 +95,7 @@ class ControlNode:
             "ANSIBLE_HOST_KEY_CHECKING": "False",
             "ANSIBLE_SSH_CONTROL_PATH_DIR": "/tmp/fleetfed-ssh",
             "ANSIBLE_TIMEOUT": "60",
+            "ANSIBLE_INJECT_FACT_VARS": "false",
             "ANSIBLE_NOCOLOR": "1",
             "ANSIBLE_PIPELINING": "True",
             "LC_ALL": "C.UTF-8",

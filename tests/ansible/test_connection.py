@@ -87,3 +87,14 @@ def test_ipv6_addresses_reach_the_operator_the_authority_and_prometheus(tmp_path
     jobs = yaml.safe_load((tmp_path / "prometheus.yml").read_text())["scrape_configs"]
     targets = [target for job in jobs for group in job["static_configs"] for target in group["targets"]]
     assert targets == ["[fd00::1]:9100", "cloud:9464", "[fd00::1]:9467", "[fd00::9]:80"]
+
+
+@pytest.mark.parametrize("playbook", ["site", "upgrade", "decommission", "revoke", "rotate"])
+def test_playbook_stops_before_it_contacts_a_host_if_facts_can_override_the_inventory(
+    tmp_path: Path, playbook: str
+) -> None:
+    node = ControlNode(tmp_path)
+    (tmp_path / "hosts.json").write_text(json.dumps({"hubs": {"hosts": {"hub": {}}}, "devices": {"hosts": {"d": {}}}}))
+    command = "ansible-playbook", "-i", "hosts.json", f"fleetfed.fleet.{playbook}"
+    output = node.run("env", "--unset=ANSIBLE_INJECT_FACT_VARS", *command).output
+    assert ("ANSIBLE_INJECT_FACT_VARS=false" in output, output.count("TASK [")) == (True, 1)

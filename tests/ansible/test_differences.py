@@ -26,7 +26,7 @@ HUB = {"address": "FD00:0::1", "port": "8443", "broker": "", "broker_port": 8883
 
 
 def device(hosts: tuple[str, ...] = ("one",), **wanted: str) -> Any:
-    return filters["device_difference"]({"id": "d-1", "site": "", "owner": ""} | wanted, MEMBERS, hosts)
+    return filters["device_difference"]({"id": "d-1", "site": "", "owner": ""} | wanted, MEMBERS, hosts, ["east"])
 
 
 def gateway(wanted: dict[str, Any], *others: str, address: tuple[str, int] = ("south.test", 8883)) -> Any:
@@ -115,3 +115,8 @@ def test_former_gateway_in_the_inventory_does_not_take_its_site_back_unless_it_i
 def test_changed_address_of_the_hub_is_a_problem(change: dict[str, Any]) -> None:
     assert not filters["hub_problem"](HUB, NETWORK)
     assert "replace_hub" in filters["hub_problem"](HUB | change, NETWORK)
+
+
+def test_device_moves_only_to_a_site_that_has_a_gateway_or_gets_one() -> None:
+    assert device(site="east")["change"] == "d-1 moves from north to east."
+    assert "The site sooth has no gateway" in device(site="sooth")["problem"]

@@ -5,9 +5,10 @@
     name: fleetfed.fleet.operator
     tasks_from: members
 
-- name: Find the host of each ID # noqa: run-once[task]
+- name: Find the host of each ID, and the sites # noqa: run-once[task]
   ansible.builtin.set_fact:
     device_hosts: "{{ groups.devices | fleetfed.fleet.hosts_by_device_id(hostvars) }}"
+    device_sites: "{{ groups.gateways | default([]) | map('extract', hostvars) | map(attribute='gateway_site', default='') }}"
   run_once: true
 
 - name: Compare the device with the inventory

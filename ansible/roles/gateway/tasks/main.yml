@@ -12,7 +12,8 @@
     common_invite: >-
       {{ ['gateway', '--site', gateway_site, '--upstream', gateway_upstream or '_', '--broker', gateway_broker]
          + (['--replace'] if common_replaced or common_change else []) }}
-    common_file: g-{{ inventory_hostname }}
+    # An unused invitation for another site must not be taken for this one.
+    common_file: g-{{ gateway_site }}.{{ inventory_hostname }}
     common_site: "{{ gateway_site }}"
     common_current_id: "{{ gateway_difference.id }}"
     common_change: "{{ gateway_difference.change }}"
