@@ -31,14 +31,14 @@ def trained() -> Run:
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({}, "accuracy went from .* on all devices' held-out examples"),
-        ({"validation": (X, Y)}, "accuracy went from .* on the validation set"),
+        ({}, "balanced_accuracy went from .* on all devices' held-out examples"),
+        ({"validation": (X, Y)}, "balanced_accuracy went from .* on the validation set"),
         ({"monitor": "loss"}, "loss went from"),
         ({"monitor": "f1"}, "f1 went from"),
     ],
 )
 def test_last_round_that_harms_a_trained_model_warns(trained: Run, settings: dict[str, Any], expected: str) -> None:
-    with pytest.warns(UserWarning, match=f"worse than the initial model: balanced_{expected}"):
+    with pytest.warns(UserWarning, match=f"worse than the initial model: {expected}"):
         run(1, trained, server=Ascent(), **settings)
 
 
