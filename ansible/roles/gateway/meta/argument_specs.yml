@@ -9,7 +9,7 @@ argument_specs:
         description: The site that it serves.
       gateway_upstream:
         type: str
-        description: The parent's site; by default the coordinator is the parent. List the parent's gateway first. After a change, the gateway gets a new identity.
+        description: The parent's site; by default the coordinator. List the parent's gateway first. After a change, the gateway gets a new identity.
       gateway_broker:
         type: str
         description: This host's name, as C(HOST[:PORT]), to give the site its own broker. After a change, the gateway gets a new identity.
