@@ -16,10 +16,12 @@ from typing import Final
 from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import certificates
-from fleetfed.shared.trust.identity import issuer_of
+from fleetfed.shared.trust.identity import SITES_FILE, issuer_of
 from fleetfed.shared.trust.keys import SigningKey, is_key_file
 from fleetfed.shared.trust.metadata import roots_of
 from fleetfed.shared.trust.verifier import Verifier
+from fleetfed.shared.wire.envelope import decode_message
+from fleetfed.shared.wire.sites import SiteList
 
 _REVOCATIONS_FILE: Final = "authority/revocations.bin"
 _PEM_BLOCK_PATTERN: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]+-----([^-]+)-----END [A-Z0-9 ]+-----")
@@ -98,6 +100,8 @@ def _is_valid(path: Path, data: bytes) -> bool:
         certificates.verify(data, issuer_of(data, table) or bytes.fromhex(table["authority"]))
     elif path.name == "bundle.bin":
         roots_of(data)
+    elif path.name == SITES_FILE:
+        decode_message(SiteList, data)
     elif path.suffix == ".key":
         return is_key_file(data)
     elif path.suffix == ".json":

@@ -11,7 +11,7 @@
       trust/root.json           the pinned root of the fleet's trust metadata
       trust/bundle.bin          what the owners had signed when the identity was issued
       trust/revocations.bin     the revocation list at that time, if there was one
-      trust/sites.bin           coordinator only: the list of sites at that time, if there was one
+      trust/sites.bin           coordinator only: the list of sites at that time
       trust/*.key               coordinator only: the keys of timestamp and snapshot
 """
 

@@ -41,7 +41,7 @@ _MEMBER_FILES: Final = (
 _REQUIRED_FILES: Final = {
     "enroller": _MEMBER_FILES,
     "broker": (*_KEY_AND_TLS_FILES, "identity/tls/crl.pem"),
-    "coordinator": _MEMBER_FILES,
+    "coordinator": (*_MEMBER_FILES, "identity/trust/sites.bin"),
     "gateway": _MEMBER_FILES,
     "operator": _MEMBER_FILES,
 }
@@ -56,7 +56,6 @@ _OPTIONAL_FILE_PATTERNS: Final = {
     "gateway": (_REVOCATIONS_FILE_PATTERN, r"identity/parent\.toml"),
     "coordinator": (
         _REVOCATIONS_FILE_PATTERN,
-        r"identity/trust/sites\.bin",
         r"identity/trust/(snapshot|timestamp)(\.[0-9]+)?\.key",
         _MODEL_FILE_PATTERN,
         r"model\.card",

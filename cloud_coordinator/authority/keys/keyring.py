@@ -515,7 +515,7 @@ class Keyring:
             return None
 
     def site_list(self) -> bytes | None:
-        """Return the current signed list of sites; None if no gateway was ever issued."""
+        """Return the current signed list of sites; None if no identity was ever issued."""
         try:
             return (self.directory / "sites.bin").read_bytes()
         except FileNotFoundError:
@@ -532,7 +532,7 @@ class Keyring:
         stored = SiteList(version=0)
         with suppress(RemoteProtocolError):
             stored, _ = decode_message(SiteList, self.site_list() or b"")
-        if not gateways or (stored.version and stored.sites == places):
+        if stored.version and stored.sites == places:
             return
         body = SiteList(version=max(stored.version + 1, now), sites=places)
         write_atomic(self.directory / "sites.bin", self._signer().sign(MessageKind.SITES, body, now=now).encode())

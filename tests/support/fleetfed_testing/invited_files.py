@@ -34,8 +34,10 @@ def invited_files(service: str, *, issuer: SigningKey = AUTHORITY, **changes: An
         not_after=1,
         public_key=SigningKey.from_seed(_SEED).public,
     )
+    sites = {"identity/trust/sites.bin": b"sites"} if service == "coordinator" else {}
     return {
         **_TLS,
+        **sites,
         "identity/fleet.toml": f'authority = "{AUTHORITY.public.hex()}"\n'.encode(),
         "identity/certificate.bin": issue(replace(certificate, **changes), issuer),
         "identity/trust/root.json": b"root",
