@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
@@ -17,6 +16,7 @@ from fleetfed.models.assembly.built import (
 )
 from fleetfed.models.labels import resolve_class_names
 from fleetfed.models.loader import SourceKind, load_model, source_kind
+from fleetfed.sdk.caller import warn
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.pytorch import is_module
 from fleetfed.sdk.run import Run
@@ -118,7 +118,7 @@ def build(
         options["standardize"] = None
         run = build(model, **options)
         if run.card.origin is not None:
-            warnings.warn(ORIGIN_DROPPED_NOTE, stacklevel=2)
+            warn(ORIGIN_DROPPED_NOTE)
         return Run(model=run.model, card=scaled_on_device(BuiltModel(data=run.model, card=run.card)).card)
     options["clip"] = options.pop("gradient_clipping")
     if is_module(model):
@@ -155,13 +155,13 @@ def _load(source: str | Path, **arguments: Any) -> Run:
     if not tflite_source.is_tflite(source):
         _warn(built.notes)
     elif built.notes:
-        warnings.warn("\n- ".join((f"{Path(source).name} was imported:", *built.notes)), stacklevel=4)
+        warn("\n- ".join((f"{Path(source).name} was imported:", *built.notes)))
     return Run(model=built.data, card=built.card)
 
 
 def _warn(notes: Sequence[str]) -> None:
     for note in notes:
-        warnings.warn(f"devices differ from Keras: {note}", stacklevel=3)
+        warn(f"devices differ from Keras: {note}")
 
 
 def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:

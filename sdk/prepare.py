@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +13,7 @@ from fleetfed.models import builder, keras_source
 from fleetfed.models.assembly.built import BuiltModel, InputRange, describe_model
 from fleetfed.models.loader import SourceKind, load_and_report, source_kind
 from fleetfed.sdk import standardize
+from fleetfed.sdk.caller import warn
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.models import as_run, targets_of
@@ -109,7 +108,6 @@ def prepare_run(
     if not (is_keras and may_standardize):
         return start
     built = BuiltModel(data=start.model, card=start.card)
-    warn = partial(warnings.warn, stacklevel=4)
     standardized = standardize.apply(built, _read_examples(sources, start.card), rebuild, warn, settings)
     if standardized is None:
         return start

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from fleetfed.sdk.caller import warn
 from fleetfed.sdk.data import datasets, schemes
 from fleetfed.sdk.settings import as_toml
 from fleetfed.shared.config import build
@@ -39,6 +39,11 @@ class DataSource:
 
     config: DataConfig
     arrays: object = None
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether this process can read the examples. Function sources are excluded: a read consumes examples."""
+        return self.arrays is not None or (self.config.path is not None and self.config.path.exists())
 
     @classmethod
     def of(cls, data: Data, defaults: DataConfig, *, name: str) -> DataSource:
@@ -69,7 +74,7 @@ def _read_dataset(source: Any, config: DataConfig, name: str) -> tuple[Any, Any,
     intake = Intake(config, f"the {type(source).__name__} of {name}")
     content = functions.read_dataset(source, intake, Targets())
     for note in intake.describe(files.count(content, intake.where)):
-        warnings.warn(f"data of {name}: {note}", stacklevel=3)
+        warn(f"data of {name}: {note}")
     return content.x if len(content.x) > 1 else content.x["x"], content.y, content.w
 
 
@@ -207,7 +212,7 @@ def _read_all_examples(source: Any, model: Any) -> tuple[Any, Any, Any]:
         raise ConfigError(f"{source} can be read only for a built model. Pass model=fleetfed.build(...)")
     data = dataset.load(replace(config, path=Path(source)), card)
     for note in data.notes:
-        warnings.warn(f"{source}: {note}", stacklevel=3)
+        warn(f"{source}: {note}")
     return datasets.Examples(data.x, data.y, data.weights()).arrays
 
 

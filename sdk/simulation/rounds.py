@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import warnings
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
@@ -22,6 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.cloud_coordinator.coordinator.training.step import MeanRule, ring_of
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.sdk.caller import warn
 from fleetfed.sdk.run import Run, make_row
 from fleetfed.sdk.simulation import robust
 from fleetfed.sdk.simulation.modes import bytes_up, gateways_add_noise, noisy_site_sums
@@ -184,7 +184,7 @@ class SimulatedRounds:
         for device, note in sorted(item for result in results for item in result.notes.items()):
             if device not in self._warned_about_notes and len(self._warned_about_notes) < _MAX_WARNED_DEVICES:
                 self._warned_about_notes.add(device)
-                warnings.warn(f"data of {device}: {note}", stacklevel=5)
+                warn(f"data of {device}: {note}")
 
     def _warn_about_units(self, results: Sequence[TaskResult]) -> None:
         for result in results:
@@ -192,7 +192,7 @@ class SimulatedRounds:
         for device, note in sorted(unit_notes(self._magnitudes).items()):
             if device not in self._warned_about_units:
                 self._warned_about_units.add(device)
-                warnings.warn(f"data of {device}: {note}", stacklevel=5)
+                warn(f"data of {device}: {note}")
 
     def _invite(self, signed: SignedPlan) -> set[str]:
         """Return the devices that their sites invite. Like the coordinator, redraw if no device is selected."""

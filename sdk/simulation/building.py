@@ -1,0 +1,187 @@
+"""Build a simulation from its arguments: the devices, the configuration, the policy and the initial model."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privacy_off
+from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, SelectionConfig
+from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
+from fleetfed.sdk import flower, pytorch
+from fleetfed.sdk.callbacks import CallbackList
+from fleetfed.sdk.cohort import cohort_for
+from fleetfed.sdk.data.sources import Data, DataSource, by_device
+from fleetfed.sdk.prepare import prepare_run
+from fleetfed.sdk.run import Run
+from fleetfed.sdk.settings import as_toml
+from fleetfed.sdk.simulation.arguments import Arguments
+from fleetfed.sdk.simulation.worker import SITE_LABEL, SimulatedDevice, TrainerFactory
+from fleetfed.shared.config import build, merge
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.trust.files import build_policy
+from fleetfed.shared.trust.policy import Policy
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Simulation:
+    """Everything that the first round needs.
+
+    Attributes:
+        arguments: The call.
+        devices: The devices with their data and labels.
+        validation: The validation set, if any.
+        trainer: The caller's trainer, or that of Flower clients.
+        tables: The tables of ``coordinator.toml`` from which ``config`` was built.
+        config: The coordinator's configuration.
+        strategy: A custom server optimizer, if any.
+        policy: The fleet's policy.
+        callbacks: The caller's callbacks.
+        start: The initial model, with the history of a run that is continued.
+    """
+
+    arguments: Arguments
+    devices: list[SimulatedDevice]
+    validation: DataSource | None
+    trainer: TrainerFactory | None
+    tables: dict[str, Any]
+    config: CoordinatorConfig
+    strategy: Strategy | None
+    policy: Policy
+    callbacks: CallbackList
+    start: Run
+
+    @property
+    def sources(self) -> list[DataSource]:
+        """The data of each device, followed by the validation set."""
+        sources = [device.data for device in self.devices]
+        if self.validation is not None:
+            sources.append(self.validation)
+        return sources
+
+
+def build_simulation(arguments: Arguments) -> Simulation:
+    """Return the simulation that the arguments describe.
+
+    Raises:
+        ConfigError: A setting is invalid, the model cannot be built, or the data does not fit it.
+    """
+    user_rounds = arguments.rounds_table()
+    if turns_privacy_off(user_rounds):
+        del user_rounds["privacy"]
+    callbacks = CallbackList(arguments.callbacks, user_rounds)
+
+    defaults = build(DataConfig, as_toml({"holdout": arguments.holdout}), where="simulate")
+    data_by_device, trainer = _data_and_trainer(arguments)
+    devices = _build_devices(data_by_device, arguments.device_labels or {}, defaults)
+
+    strategy, server_table = _strategy_or_optimizer(arguments.server)
+    table = _with_defaults(user_rounds, list(site_sizes(devices).values()), combines=arguments.combine is not None)
+    tables = as_toml({"rounds": table, "optimizer": server_table, "clips": arguments.clips, "patch": arguments.patch})
+    placeholders = {"identity": ".", "state": ".", "broker": {"host": "none"}}
+    config = build(CoordinatorConfig, placeholders | tables, where="simulate")
+    policy = _build_policy(config.rounds, arguments.policy or {})
+
+    sources = [device.data for device in devices]
+    model = arguments.model
+    if pytorch.is_module(model):
+        model = pytorch.build(model, sources[0], batch=pytorch.batch_size_of(data_by_device[devices[0].id]))
+    start = prepare_run(
+        model,
+        sources,
+        settings=user_rounds | {"policy": arguments.policy},
+        seed=arguments.seed,
+        may_standardize=not arguments.replay and trainer is None and all(source.is_readable for source in sources),
+        progress=arguments.progress,
+    )
+    validation = None
+    if arguments.validation is not None:
+        validation = DataSource.of(arguments.validation, defaults, name="validation")
+    return Simulation(
+        arguments=arguments,
+        devices=devices,
+        validation=validation,
+        trainer=trainer,
+        tables=tables,
+        config=config,
+        strategy=strategy,
+        policy=policy,
+        callbacks=callbacks,
+        start=start,
+    )
+
+
+def site_sizes(devices: Sequence[SimulatedDevice]) -> Counter[str | None]:
+    """Return the number of devices at each site. Those without a site count under None."""
+    return Counter(device.labels.get(SITE_LABEL) for device in devices)
+
+
+def _data_and_trainer(arguments: Arguments) -> tuple[dict[str, Data], TrainerFactory | None]:
+    """Return each device's data, and the custom trainer. Flower clients are trainers that bring their own data."""
+    data_by_device = by_device(arguments.data)
+    clients = flower.trainer_for(data_by_device)
+    if not clients:
+        return data_by_device, arguments.trainer
+    if arguments.trainer is not None or arguments.validation is not None:
+        raise ConfigError("Flower clients train and evaluate the model themselves. Omit `trainer` and `validation`")
+    return dict.fromkeys(data_by_device, ()), clients
+
+
+def _build_policy(config: RoundConfig, overrides: Mapping[str, Any]) -> Policy:
+    defaults = {
+        "modes": [config.aggregation.mode.value],
+        "minimum_cohort": config.aggregation.minimum_cohort,
+        "weight_cap": config.aggregation.weight_cap,
+        "exact_statistics": True,
+    }
+    return build_policy(defaults | as_toml(overrides), where="simulate: policy")
+
+
+def _build_devices(
+    data_by_device: Mapping[str, Data], labels: Mapping[str, Mapping[str, str]], defaults: DataConfig
+) -> list[SimulatedDevice]:
+    if unknown := labels.keys() - data_by_device.keys():
+        raise ConfigError(
+            f"device_labels: there is no device {min(unknown)}. Device IDs look like {min(data_by_device)}"
+        )
+    return [
+        SimulatedDevice(id=name, data=DataSource.of(device_data, defaults, name=name), labels=labels.get(name, {}))
+        for name, device_data in data_by_device.items()
+    ]
+
+
+def _strategy_or_optimizer(
+    server: str | Mapping[str, Any] | Strategy,
+) -> tuple[Strategy | None, Mapping[str, Any] | None]:
+    """Return the argument ``server`` as either a custom object or an ``[optimizer]`` table."""
+    if isinstance(server, str):
+        if server in ("adam", "yogi", "adagrad"):
+            raise ConfigError(
+                f"server: {server} needs a learning rate. Pass {{'name': {server!r}, 'learning_rate': 0.01}}"
+            )
+        key = "factory" if ":" in server else "name"
+        return None, {key: server}
+    if isinstance(server, type):
+        raise ConfigError(
+            f"server: expected an instance, got a class. Pass {server.__name__}() or 'module:{server.__name__}'"
+        )
+    if isinstance(server, Mapping):
+        return None, server
+    return server, None
+
+
+def _with_defaults(user_rounds: dict[str, Any], sites: list[int], *, combines: bool) -> dict[str, Any]:
+    """Return a ``[rounds]`` table with the defaults that differ in a simulation with sites of these sizes."""
+    if combines and user_rounds.get("aggregation", {}).get("update_bytes"):
+        raise ConfigError("`combine` receives whole updates, so it cannot be used with `update_bytes`")
+    table = merge(
+        RoundConfig, {"selection": {"cohort_cap": max(SelectionConfig().cohort_cap, sum(sites))}}, user_rounds
+    )
+    config = build(RoundConfig, table, where="simulate")
+    cohort = max(cohort_for(min(sites), config.selection.fraction), config.aggregation.minimum_owners)
+    secure = {"minimum_cohort": cohort, "update_bytes": 0 if combines else None}
+    return merge(RoundConfig, {"aggregation": secure}, table)
