@@ -10,17 +10,24 @@ from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.metric import Metric
 
-OPTIONAL_COLUMNS: Final = ("mode", "patch", "lost", "up", "seconds")
+OPTIONAL_COLUMNS: Final = ("mode", "patch", "lost", "up", "seconds", "step factor")
 """The columns that are dropped on a narrow terminal, least important first."""
 
 
 def round_rows(rounds: Sequence[RoundRow]) -> tuple[Sequence[str], Iterable[Sequence[object]]]:
     """Return columns and cells of the last rounds."""
     metric = output.metric(row.scores for row in reversed(rounds))
-    columns = ("round>", "outcome", "mode", "version>", f"{metric}>", "devices>", "lost>", "up>", "patch>", "seconds>")
+    columns = ["round>", "outcome", "mode", "version>", f"{metric}>", "devices>", "lost>", "up>", "patch>", "seconds>"]
+    cells = [list(_cells(row, metric)) for row in rounds]
+    if any(row.step_factor not in (None, 1) for row in rounds):
+        columns.append("step factor>")
+        for row, row_cells in zip(rounds, cells, strict=True):
+            row_cells.append("-" if row.step_factor is None else f"{row.step_factor:.3g}")
     if any(row.drift for row in rounds):
-        return (*columns, "label drift>", "input drift>"), ((*_cells(row, metric), *_drift(row)) for row in rounds)
-    return columns, (_cells(row, metric) for row in rounds)
+        columns += ["label drift>", "input drift>"]
+        for row, row_cells in zip(rounds, cells, strict=True):
+            row_cells += _drift(row)
+    return columns, cells
 
 
 def _drift(row: RoundRow) -> tuple[str, str]:

@@ -1,9 +1,10 @@
 """FleetFed with default settings beside a float32 FedAvg that shares no code with it.
 
 Both sides run the same local training on the same examples in the same order. So any difference comes from weighting,
-clipping and compression. A score is an accuracy in percent or a mean squared error, as the mean over the seeds. The
-spread is the range of the control's scores. Bytes are per device and round, without headers. A task with a rare
-class ends in the round in which the control's recall exceeds 50 %. There the recall rises fastest, so a delay shows.
+clipping and compression. FleetFed sets ``cooldown=0``, which `bench.learning.cooldown` measures on its own. A score is
+an accuracy in percent or a mean squared error, as the mean over the seeds. The spread is the range of the control's
+scores. Bytes are per device and round, without headers. A task with a rare class ends in the round in which the
+control's recall exceeds 50 %. There the recall rises fastest, so a delay shows.
 
     python -m bench.learning.control
     python -m bench.learning.control rare_20 regression --seeds 1
@@ -108,7 +109,7 @@ def main() -> int:
     for name in options.tasks or TASKS:
         exact, tasks = zip(*(control(TASKS[name](np.random.default_rng(seed))) for seed in options.seeds), strict=True)
         for mode in options.modes:
-            scores, runs = zip(*(fleet(task, mode=mode) for task in tasks), strict=True)
+            scores, runs = zip(*(fleet(task, mode=mode, cooldown=0) for task in tasks), strict=True)
             rows, is_worse = [row for run in runs for row in run.history], learns_less(tasks[0], fmean(scores), exact)
             up = fmean(row["bytes_up"] / row["contributors"] for row in rows)
             down = fmean(row["bytes_down"] for row in rows) / (len(tasks[0].devices) + tasks[0].absent)

@@ -1,8 +1,9 @@
 """The size of masked updates and patches, and what they cost in accuracy.
 
 These tasks train TFLite models on real data. The control is the float32 FedAvg of `Run.compare`, which has no clips or
-weight cap. Both arms start from the same model, select the same devices and see the same batches. Sizes are those of
-the largest round and exclude headers and signatures. The score is the mean over the last rounds.
+weight cap. Both arms start from the same model, select the same devices and see the same batches. Both have
+``cooldown=0``. Sizes are those of the largest round and exclude headers and signatures. The score is the mean over the
+last rounds.
 
     python -m bench.learning.wire_accuracy cnn --data mnist.npz            # 12 minutes per arm and seed on one core
     python -m bench.learning.wire_accuracy wearables --data hmp.npz
@@ -98,7 +99,7 @@ def _changed(data: FleetExamples, change: Callable[[Any, Any], tuple[Any, Any]])
 
 def train(task: Task, seed: int, arm: dict[str, Any]) -> tuple[Run, Run]:
     """Return the run before the scored rounds, and after them."""
-    settings = {"holdout": 0, "seed": seed, "workers": 1, "progress": False, **task.settings, **arm}
+    settings = {"holdout": 0, "cooldown": 0, "seed": seed, "workers": 1, "progress": False, **task.settings, **arm}
     first = simulate(task.model, task.data.devices, task.rounds - task.scored, **settings)
     return first, simulate(first, task.data.devices, task.scored, validation=task.data.test, **settings | task.later)
 

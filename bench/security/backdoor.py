@@ -76,8 +76,8 @@ class Attack:
             rounds.tasks = 1
             return train(rounds, *arguments, by_site=True)
 
-        def falsified(rounds: SimulatedRounds, signed: Any, ring: Any, results: Any, *others: Any) -> Any:
-            grid = derive_scheme(signed.plan, tuple(each.size for each in rounds.server.run.card.tensors)).grid
+        def falsified(rounds: SimulatedRounds, planned: Any, ring: Any, results: Any, *others: Any) -> Any:
+            grid = derive_scheme(planned.signed.plan, tuple(each.size for each in rounds.server.run.card.tensors)).grid
             level = mean_delta(np.ones(grid.dimension, np.int64), grid, weight=min(EXAMPLES, grid.weight_cap))
             room = SITE // 2 * ring.own_limit
             for result in results:
@@ -89,7 +89,7 @@ class Attack:
                 # An attacker that overshoots loses its round. This one never does.
                 values = values.clip(-ring.limit(part.count), ring.limit(part.count))
                 result.words = encode_words(PartialSum(ring, ring.layout.pack(values, meta), part.count))
-            return step(rounds, signed, ring, results, *others)
+            return step(rounds, planned, ring, results, *others)
 
         return mock.patch.multiple(SimulatedRounds, _step=falsified, _train=one_sum_per_site)
 

@@ -34,11 +34,16 @@ Stage = tuple[int, Training]
 def fedavg(devices: Devices, rounds: Iterable[Round]) -> Iterator[tuple[Floats, dict[str, int]]]:
     """Run FedAvg: average the participants' models, weighted by example count (McMahan et al. 2017, algorithm 1).
 
+    The baseline has the run's own cooldown, so that a difference comes from the fleet's weighting and compression.
+
     Yields:
         After each round, the weights, and the examples that each device processed. A device whose trainer declines or
         diverges is left out of that round.
     """
-    weights = devices.experiment.initial.weights
+    initial = devices.experiment.initial
+    weights = initial.weights
+    tensors = initial.card.tensors
+    is_statistic = np.repeat([i in initial.card.statistics for i in range(len(tensors))], [t.size for t in tensors])
     for round_ in rounds:
         devices.load(weights)
         total = np.zeros(len(weights))
@@ -54,7 +59,8 @@ def fedavg(devices: Devices, rounds: Iterable[Round]) -> Iterator[tuple[Floats, 
                 total += trained.examples * trained.delta.astype(np.float64)
                 examples += trained.examples
                 examples_seen[name] = trained.seen
-        weights = (weights + total / max(examples, 1)).astype(np.float32)
+        factors = np.where(is_statistic, 1.0, round_.step_factor)
+        weights = (weights + factors * total / max(examples, 1)).astype(np.float32)
         yield weights, examples_seen
 
 

@@ -46,11 +46,18 @@ class InitialModel:
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """A round that made a version: its number, its common training settings, and those of each participant."""
+    """A round that made a version.
+
+    Attributes:
+        number: The number of the round.
+        training, participants: The common training settings, and those of each participant by its id.
+        step_factor: The cooldown's factor for the server's step.
+    """
 
     number: int
     training: Training
     participants: Mapping[str, Training]
+    step_factor: float = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -101,4 +108,5 @@ class Experiment:
             labels = self.labels.get(device, {}).items()
             return next((override.apply(common) for override in overrides if override.labels.items() <= labels), common)
 
-        return Round(row["round"], common, {device: training_of(device) for device in row["participants"]})
+        participants = {device: training_of(device) for device in row["participants"]}
+        return Round(row["round"], common, participants, row["step_factor"])

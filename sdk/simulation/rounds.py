@@ -25,7 +25,7 @@ from fleetfed.sdk.caller import warn
 from fleetfed.sdk.run import Run, make_row
 from fleetfed.sdk.simulation import robust
 from fleetfed.sdk.simulation.modes import bytes_up, gateways_add_noise, noisy_site_sums
-from fleetfed.sdk.simulation.server import SimulatedServer
+from fleetfed.sdk.simulation.server import PlannedRound, SimulatedServer
 from fleetfed.sdk.simulation.units import unit_notes
 from fleetfed.sdk.simulation.worker import SITE_LABEL, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
@@ -83,9 +83,11 @@ class SimulatedRounds:
         device_sites = [device.labels.get(SITE_LABEL, "") for device in self.devices if labels <= device.labels.items()]
         return EligibleFleet(devices=len(device_sites), sites=len(set(device_sites)))
 
-    def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
-        """Run a plan's round, and return its history row. ``only`` replaces the plan's selection of devices."""
+    def run(self, planned: PlannedRound) -> dict[str, Any]:
+        """Run a round, and return its history row."""
         start_time = time.perf_counter()
+        signed = planned.signed
+        only = planned.contributors
         config = self.config
         ring = ring_of(signed.plan, self.server.run.card)
         selected, missing = self._select_devices(signed, only)
@@ -135,7 +137,7 @@ class SimulatedRounds:
             row |= {"outcome": Outcome.ABORTED.value, "reason": reason, "contributors": 0, "bytes_down": 0}
         else:
             counted = {name: words for name, words in reports.items() if name in seconds}
-            row |= self._step(signed, ring, results, self._sum_meta_by_site(ring, counted))
+            row |= self._step(planned, ring, results, self._sum_meta_by_site(ring, counted))
             row["participants"] = tuple(sorted(seconds))
             if objects := self.server.run.card.objects:
                 measurement = measure_matches(
@@ -287,10 +289,11 @@ class SimulatedRounds:
         return {site: ring.meta.decode(np.sum(words, axis=0)) for site, words in sites.items()}
 
     def _step(
-        self, signed: SignedPlan, ring: Ring, results: Sequence[TaskResult], sites: Mapping[str, MetaSum]
+        self, planned: PlannedRound, ring: Ring, results: Sequence[TaskResult], sites: Mapping[str, MetaSum]
     ) -> dict[str, Any]:
         """Make and evaluate the next version; return its part of the row."""
         config = self.config
+        signed = planned.signed
         summed = RoundSum(ring, capacity=signed.plan.quorum.cohort_cap, robust=signed.plan.robust)
         sums = {
             min(result.seconds): decode_words(result.words, ring, count=len(result.seconds))
@@ -308,7 +311,7 @@ class SimulatedRounds:
             rule = _CustomMeanRule(
                 self.combine, ring, {name: body for result in results for name, body in result.bodies.items()}
             )
-        step = self.server.step(signed, summed.total(), rule, sites=len(contributing_sites))
+        step = self.server.step(planned, summed.total(), rule, sites=len(contributing_sites))
         run = self.server.run
         metrics = RunMetrics(config, run.card)
         version = signed.plan.model_version
@@ -324,6 +327,7 @@ class SimulatedRounds:
         if any(RejectReason.OUTLIER in result.declined.values() for result in results):
             limits.append(Limit.OUTLIERS)
         return {
+            "step_factor": planned.step_factor,
             "limits": tuple(limit.value for limit in limits),
             "outcome": Outcome.COMMITTED.value,
             "version": version + 1,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -16,7 +16,6 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
-from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.sdk.caller import warn
 from fleetfed.sdk.comparison.experiment import Experiment, InitialModel
 from fleetfed.sdk.run import Run, progress_line
@@ -24,7 +23,7 @@ from fleetfed.sdk.simulation.building import Simulation
 from fleetfed.sdk.simulation.checkpoint import Checkpoint, fingerprint
 from fleetfed.sdk.simulation.degradation import degradation_warnings
 from fleetfed.sdk.simulation.rounds import SimulatedRounds
-from fleetfed.sdk.simulation.server import SimulatedServer, recorded_rounds
+from fleetfed.sdk.simulation.server import PlannedRound, SimulatedServer, recorded_rounds
 from fleetfed.sdk.simulation.worker import SimulatedDevice
 from fleetfed.shared.control.limits import limit_warnings
 from fleetfed.shared.data.rehearsal import agreement_warnings
@@ -34,8 +33,6 @@ from fleetfed.shared.wire.metric import BASELINE_WARNINGS, BestScore, Score
 
 _TASKS_PER_WORKER: Final = 4
 _MAX_CONSECUTIVE_ABORTED_ROUNDS: Final = 10
-_Plans = Iterator[tuple[SignedPlan, Collection[str] | None]]
-"""Yields each round's plan and its devices. None means that the plan selects the devices."""
 
 
 def run_simulation(simulation: Simulation) -> Run:
@@ -85,7 +82,7 @@ def _open_evaluator(simulation: Simulation) -> Evaluator | None:
     return evaluator
 
 
-def _experiment_of(simulation: Simulation, recorded: list[tuple[SignedPlan, frozenset[str]]]) -> Experiment:
+def _experiment_of(simulation: Simulation, recorded: list[PlannedRound]) -> Experiment:
     start = simulation.start
     return Experiment(
         initial=InitialModel(start.model, start.card, start.module),
@@ -96,7 +93,7 @@ def _experiment_of(simulation: Simulation, recorded: list[tuple[SignedPlan, froz
         seed=simulation.arguments.seed,
         trainer=simulation.trainer,
         earlier_rows=len(start.history),
-        recorded={signed.plan.round: signed.plan.train for signed, _ in recorded},
+        recorded={planned.signed.plan.round: planned.signed.plan.train for planned in recorded},
     )
 
 
@@ -187,7 +184,7 @@ def _warn_of_poor_result(simulation: Simulation, experiment: Experiment, run: Ru
             warn(warning)
 
 
-def _run_rounds(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Iterator[dict[str, Any]]:
+def _run_rounds(simulated: SimulatedRounds, plans: Iterator[PlannedRound], *, first: int) -> Iterator[dict[str, Any]]:
     """Run rounds until the run is over, add their rows to the history, and yield them.
 
     Any rows from index ``first`` onward were restored from a checkpoint, and belong to this run.
@@ -202,9 +199,9 @@ def _run_rounds(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Ite
         best = best.after(metrics.ranking_score(row), count)
         committed_rounds = committed_rounds + (not row["reason"])
     try:
-        for signed, devices in plans:
+        for planned in plans:
             previous_model = server.run.model
-            row = simulated.run(signed, devices)
+            row = simulated.run(planned)
             server.run.history.append(row)
             score = Score.of(row)
             ranking_score = metrics.ranking_score(row)
@@ -239,24 +236,23 @@ def _warn_unmeasured(config: RoundConfig, rows: list[dict[str, Any]], best: Best
         warn(f"no round measured {', '.join(missing)}. {remedy}")
 
 
-def _new_plans(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:
+def _new_plans(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> Iterator[PlannedRound]:
     while True:
         if checkpoint is not None:
             checkpoint.store(simulated.server.run, finished=False)
-        plan = simulated.server.plan(seed=simulated.seed, devices=len(simulated.devices), eligible=simulated.eligible)
-        yield plan, None
+        yield simulated.server.plan(seed=simulated.seed, devices=len(simulated.devices), eligible=simulated.eligible)
 
 
-def _replayed_plans(simulated: SimulatedRounds, recorded: list[tuple[SignedPlan, frozenset[str]]]) -> _Plans:
-    for signed, members in recorded:
-        plan = signed.plan
+def _replayed_plans(simulated: SimulatedRounds, recorded: list[PlannedRound]) -> Iterator[PlannedRound]:
+    for planned in recorded:
+        plan = planned.signed.plan
         if plan.train.training.keep_state:
             raise ConfigError(f"replay: round {plan.round} uses keep_state, which cannot be simulated")
-        if unknown := members - {device.id for device in simulated.devices}:
+        if unknown := set(planned.contributors or ()) - {device.id for device in simulated.devices}:
             raise ConfigError(f"replay: there is no data for {min(unknown)}, which took part in round {plan.round}")
         if plan.train.model_sha256.hex() != simulated.server.run.sha256:
             raise ConfigError(
                 f"replay: the fleet began round {plan.round} with a different model. The arguments `model`, `data`, "
                 "`seed`, `server`, `clips` and `patch` must match the fleet's configuration"
             )
-        yield signed, members
+        yield planned

@@ -37,3 +37,10 @@ def test_round_table_fits_the_terminal_without_truncating_numbers(width: int) ->
     assert "…" not in "".join(lines)
     assert "0.9412*" in lines[1]
     assert ("148.0 kB" in lines[1]) == (width >= 80)
+
+
+def test_round_table_shows_the_step_factor_only_once_a_round_was_cooled() -> None:
+    full, cooled = (reply(RoundRow, **MADE, step_factor=factor) for factor in (1.0, 2 / 3))
+    assert "step factor>" not in round_rows([full])[0]
+    columns, rows = round_rows([full, cooled, reply(RoundRow, **MADE | {"version": 0})])
+    assert (columns[-1], [row[-1] for row in rows]) == ("step factor>", ["1", "0.667", "-"])

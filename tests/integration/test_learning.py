@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import numpy as np
 import pytest
 from numpy.random import default_rng
 from safetensors.numpy import load
 
+from bench.learning import cooldown as cooldown_bench
 from bench.learning.control import control, fleet, learns_less
 from bench.support.fedavg import Examples, Fit, Weights
 from bench.support.learning_tasks import TASKS, Task, regression
@@ -52,7 +54,7 @@ def test_default_settings_learn_as_much_as_float32_fedavg(name: str) -> None:
     exact, task = control(task_of(name, 10 if name in SHORT else 0))
     assert learns_less(task, task.score(task.first), [exact])
     for mode in ("secure", "plain"):
-        score, run = fleet(task, mode=mode)
+        score, run = fleet(task, mode=mode, cooldown=0)
         assert not learns_less(task, score, [exact]), mode
         assert name in ("unequal", "sketched") or not run.warnings, mode
 
@@ -75,10 +77,27 @@ def test_first_round_of_a_sketched_regression_does_not_raise_the_error() -> None
 @pytest.mark.long
 def test_sketch_whose_noise_costs_progress_grows_and_says_so() -> None:
     exact, task = control(regression(default_rng(1), 64, 800, rounds=12))
-    score, run = fleet(task)
+    score, run = fleet(task, cooldown=0)
     assert not learns_less(task, score, [exact])
     assert run.history[0]["bytes_up"] / 5 <= 40_000 < run.history[-1]["bytes_up"] / 5
     assert ["set aggregation.update_bytes" in each for each in run.warnings] == [True]
+
+
+@pytest.mark.long
+def test_cooled_rounds_leave_the_sketch_and_the_bit_width_as_they_are() -> None:
+    task = regression(default_rng(1), 64, 800, rounds=12)
+    plain, cooled = (fleet(task, cooldown=cooldown)[1] for cooldown in (0, 0.25))
+    before_cooldown = fleet(replace(task, rounds=9), cooldown=0)[1]
+    assert cooled.clips is not None
+    assert before_cooldown.clips is not None
+    assert cooled.clips.undone == before_cooldown.clips.undone
+    assert cooled.history[-1]["bytes_up"] == pytest.approx(plain.history[-1]["bytes_up"], rel=0.25)
+
+
+@pytest.mark.slow
+def test_cooldown_lifts_the_last_version_if_few_devices_with_different_classes_take_part() -> None:
+    job = cooldown_bench.shards(Path(), seed=1)
+    assert job.score() > job.score(cooldown=0) + 10
 
 
 def test_embedding_rows_that_no_device_trains_keep_their_values() -> None:

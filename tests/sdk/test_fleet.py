@@ -88,6 +88,11 @@ async def test_real_fleet_and_simulation_produce_identical_models(
             ):
                 assert row[name] == simulated.history[-1][name]
         assert row["missing"] == simulated.history[-1]["missing"] == {}
+        real = fleet.fit(8)
+        simulated = simulate(simulated, parts, 8, server=SERVER, pace=pace, mode="plain", time_budget_factor=0)
+        assert real.sha256 == simulated.sha256
+        row = real.history[-1]
+        assert row["step_factor"] == simulated.history[-1]["step_factor"] == 1 / 3
         # The hint comes from the gateway's list of devices, which follows their presence with a delay.
         await eventually(lambda: fleet.request("fleet.devices", state="ready")["matched"] == 3)
         too_few = asyncio.create_task(asyncio.to_thread(fleet.fit, 1, mode="secure", minimum_cohort=4))

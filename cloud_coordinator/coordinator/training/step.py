@@ -4,8 +4,8 @@ The same inputs give the same bytes in every process, so a crash during a step c
 all randomness comes from a key. Floating point is elementwise float64 in a fixed order. Under differential privacy the
 noise is added first, and no other code here sees the sum without it.
 
-``mean -> damping or noise limit -> server optimizer -> patch (with error feedback) -> file``. The next version is
-*defined* as the base with the patch applied, which is what every device will hold.
+``mean -> damping or noise limit -> server optimizer -> cooldown -> patch (with error feedback) -> file``. The next
+version is *defined* as the base with the patch applied, which is what every device will hold.
 """
 
 from __future__ import annotations
@@ -152,7 +152,8 @@ class Step:
         state: The server's state after the step.
         clips: The clips of the next plan.
         meta: The devices' summed reports.
-        moved: Root mean square of the change of the weights (`step_rms`).
+        moved: Root mean square of the change of the weights (`step_rms`), divided by the cooldown's factor. So the
+            steps of cooled rounds can be compared with all others.
         limits: The limits that scaled the step down or reduced its precision.
     """
 
@@ -198,6 +199,7 @@ def take_step(
     sums: SumReader = _EXACT_SUMS,
     strategy: Strategy | None = None,
     max_step: float = 0.0,
+    step_factor: float = 1.0,
 ) -> Step:
     """Make the next version.
 
@@ -213,6 +215,8 @@ def take_step(
         sums: Reads the total, and adds the noise in a DP round.
         strategy: A server optimizer that overrides the configured one.
         max_step: The policy's ``largest_step``, or 0 for no bound. A larger step is scaled down to it.
+        step_factor: The cooldown's factor (`RoundConfig.step_factor`). It scales the step that the round would take
+            otherwise. The optimizer's state and the next clips are computed from the full update.
 
     Raises:
         StepError: The sum is impossible, or the optimizer produces a non-finite value.
@@ -232,7 +236,8 @@ def take_step(
         adapts = plan.privacy is None
         if adapts and (slots := plan.train.sketch):
             decay = find_sparse(clips.undone, usable.values, slots, card)
-            if state.residual is not None:
+            # The measurement follows the last patch's rounding error, which a cooldown makes too small to detect.
+            if state.residual is not None and step_factor == 1:
                 decay = measure_decay(decay, vector, state.residual, slots, card)
             clips = replace(clips, undone=decay)
             if not clips.measured and card.metric is not Metric.ACCURACY:
@@ -260,6 +265,8 @@ def take_step(
             least_noise = tolerance.least_noise_after(plan.privacy, cohort)
             clips = replace(clips, least_noise=least_noise, noisy_steps=clips.noisy_steps + 1)
         moments = optimizer.state()
+        step = _scaled(step, step_factor, card)
+        max_step *= step_factor
         patch = partial(
             make_patch,
             bits=config.patch.bits,
@@ -306,7 +313,7 @@ def take_step(
         state=ServerState(name=name, optimizer=moments, residual=patched.residual),
         clips=clips,
         meta=meta,
-        moved=change_rms,
+        moved=change_rms / step_factor,
         limits=tuple(limit for limit, applies in limits.items() if applies),
     )
 

@@ -67,8 +67,8 @@ class Paper:
     tables: Mapping[str, Table]
 
 
-# Both papers wait for every device to finish its epochs, so the time budget is turned off.
-_COMMON_SETTINGS: Final = {"optimizer": "adam", "learning_rate": 0.001, "time_budget_factor": 0}
+# Both papers wait for every device to finish its epochs, and take full steps. So there is no time budget or cooldown.
+_COMMON_SETTINGS: Final = {"optimizer": "adam", "learning_rate": 0.001, "time_budget_factor": 0, "cooldown": 0}
 
 
 def _fedkeeper(model: str, *, rounds: int) -> Table:
@@ -118,6 +118,8 @@ WEARABLES: Final = Paper(
                 "rounds": 80,
                 "learning_rate": 0.02,
                 "server": {"name": "momentum", "beta1": 0.7},
+                # The second stage lowers the learning rate instead.
+                "cooldown": 0,
             },
             later_settings={"rounds": 20, "learning_rate": 0.004},
             baselines=True,

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from fleetfed_testing.simulated_digits import X, Y, run
+from safetensors.numpy import load
 
 from fleetfed import Run
 from fleetfed.device.training.trainer import Evaluated, Trained, TrainingTask
@@ -61,6 +62,15 @@ def test_fedavg_is_the_exact_mean_by_examples_whatever_limits_the_run() -> None:
     assert rows[ALONE_LABEL].metrics == {"w": (6000 + 0) / 2}
     assert rows[RUN_LABEL].metrics["w"] < 4000
     assert CENTRAL_LABEL not in rows
+
+
+def test_fedavg_has_the_cooldown_of_a_continued_run() -> None:
+    trainers = [Halfway(0.01, 10), Halfway(0.01, 10)]
+    data: dict[str, Any] = {"0": {}, "1": {}}
+    result = run(8, run_custom(1, *trainers), data, trainer=lambda name, _: trainers[int(name)], cooldown=1)
+    remaining = 0.005 * np.cumprod([1 - left / 9 / 2 for left in range(8, 0, -1)])
+    assert result.compare(weight).rows[FEDAVG_LABEL].curve[1:] == pytest.approx(0.01 - remaining, rel=0.01)
+    assert weight(load(result.model))["w"] == pytest.approx(0.01 - remaining[-1], rel=0.01)
 
 
 def test_baselines_skip_aborted_rounds_and_absent_devices() -> None:

@@ -112,3 +112,16 @@ def test_simulate_command_reports_the_round_of_its_checkpoint(
     assert app.run(command) == app.run(command) == 0
     printed = capsys.readouterr().out
     assert printed.count("round   1") == printed.count("which ends at round 1") == 1
+
+
+@pytest.mark.long
+def test_cooldown_survives_an_interruption_and_an_extension_cools_at_its_new_end(tmp_path: Path) -> None:
+    def interrupt_round_8(row: dict[str, Any]) -> None:
+        if row["round"] == 8:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        run(8, stop=interrupt_round_8, checkpoint=tmp_path / "kept")
+    assert results(run(8, checkpoint=tmp_path / "kept")) == results(run(8))
+    extended = run(12, checkpoint=tmp_path / "kept").history
+    assert [row["step_factor"] for row in extended[5:]] == pytest.approx([1, 2 / 3, 1 / 3, 1, 3 / 4, 2 / 4, 1 / 4])

@@ -80,6 +80,7 @@ def step(
     plan: Plan = PLAN,
     card: ModelCard = CARD,
     largest: float = 0.0,
+    factor: float = 1.0,
 ) -> Step:
     total = Accumulator(RING, capacity=10)
     for update in UPDATES:
@@ -93,6 +94,7 @@ def step(
         clips=CLIPS,
         config=settings,
         max_step=largest,
+        step_factor=factor,
     )
 
 
@@ -182,3 +184,19 @@ def test_a_step_above_the_policys_bound_is_scaled_down_except_for_the_moving_sta
     expected = read_weights(free.patched.file, CARD.table)[-5:] - before
     assert expected.any()
     assert read_weights(bounded.patched.file, CARD.table)[-5:] - before == pytest.approx(expected)
+
+
+def change_of(made: Step) -> Any:
+    return read_weights(made.patched.file, CARD.table) - read_weights(FILE, CARD.table)
+
+
+@pytest.mark.parametrize("name", OptimizerName)
+@pytest.mark.parametrize("largest", [0.0, 1e-3])
+def test_cooldown_scales_only_the_trained_weights(name: OptimizerName, largest: float) -> None:
+    card = replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.MEAN))
+    full, cooled = (step(config(name, bits=16), card=card, largest=largest, factor=factor) for factor in (1, 0.25))
+    quarter = change_of(full)[:-5] / 4
+    assert np.allclose(change_of(cooled)[:-5], quarter, atol=np.abs(quarter).max() / 1000)
+    assert np.array_equal(change_of(cooled)[-5:], change_of(full)[-5:])
+    assert cooled.moved == pytest.approx(full.moved, rel=0.01)
+    assert (cooled.state.optimizer, cooled.limits) == (full.state.optimizer, full.limits)

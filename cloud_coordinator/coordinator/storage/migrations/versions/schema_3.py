@@ -24,6 +24,7 @@ def upgrade() -> None:
         Column("parent", Integer, nullable=False),
         Column("origin", String(16), nullable=False),
         Column("source", Integer, nullable=False),
+        Column("last_full_step", Integer, nullable=False),
         Column("name", String(100), nullable=False),
         Column("sha256", LargeBinary(32), nullable=False),
         Column("size", BigInteger, nullable=False),
