@@ -59,7 +59,7 @@ deadline = 600.0               # seconds until gateways close a round
 
 [rounds.training]
 epochs = 1
-# optimizer = "sgd"            # or "adam", "adamw", "nadam"; the default is the model's compiled optimizer, or SGD
+# optimizer = "sgd"            # by its Keras name; the default is the model's compiled optimizer, or SGD
 # learning_rate = 0.05         # or a schedule by round: {{ 1 = 0.05, 80 = 0.01 }}
 # momentum = 0.9
 # proximal = 0.0               # FedProx

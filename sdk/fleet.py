@@ -186,7 +186,7 @@ class Fleet:
             rounds: The number of rounds to complete.
             epochs: The number of local epochs per round.
             learning_rate: The devices' learning rate, or its schedule.
-            optimizer: The devices' optimizer: ``sgd``, ``adam``, ``adamw`` or ``nadam``.
+            optimizer: The devices' optimizer, by its Keras name in lower case, such as ``adam``.
             fraction: The fraction of the devices that each round selects.
             mode: ``secure`` for secure aggregation, or ``plain`` if the policy allows it.
             stop: Called in another thread with each round's history row. Return true to pause after the open round.

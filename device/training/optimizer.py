@@ -1,7 +1,7 @@
 """Build the plan's optimizer, and keep its state between rounds if the plan asks for that.
 
-The state is one file, which is replaced atomically. It takes four bytes per weight for SGD, and eight for Adam and its
-variants. It stays valid across rounds that the device missed. It is discarded after an update that was not counted, a
+The state is one file, which is replaced atomically. It takes four bytes per weight for SGD, and eight for the
+others. It stays valid across rounds that the device missed. It is discarded after an update that was not counted, a
 new model, a rollback, a change of optimizer, or a plan that keeps no state.
 """
 
@@ -18,7 +18,7 @@ import numpy as np
 
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.optimizers import Adam, Sgd, training_signature
+from fleetfed.shared.model.optimizers import Adam, RmsProp, Sgd
 from fleetfed.shared.model.optimizers import Optimizer as Rule
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import Disk, write_atomic
@@ -46,6 +46,8 @@ def build_optimizer(training: Training, *, noise: int) -> Rule:
     }
     if training.optimizer is Optimizer.SGD:
         return Sgd(momentum=training.momentum, nesterov=training.nesterov, **common)
+    if training.optimizer is Optimizer.RMSPROP:
+        return RmsProp(rho=training.beta2, epsilon=training.epsilon, **common)
     return Adam(
         beta1=training.beta1,
         beta2=training.beta2,
@@ -63,7 +65,7 @@ class _OptimizerHeader:
         since: `Plan.since`.
         round: the round that stored the state.
         layout: layout hash of the model card.
-        rule: signature of the optimizer.
+        rule: class name of the optimizer.
         steps: number of steps so far.
         digest: digest of the values.
     """
@@ -102,7 +104,7 @@ class OptimizerState:
                 if magic != _MAGIC or size > _MAX_HEADER_BYTES:
                     raise ValueError("it is not a valid optimizer state file")
                 header = codec.decode(_OptimizerHeader, file.read(size), limit=_MAX_HEADER_BYTES)
-                if (header.since, header.layout, header.rule) != (since, model.card.layout, training_signature(rule)):
+                if (header.since, header.layout, header.rule) != (since, model.card.layout, type(rule).__name__):
                     return False
                 if header.round not in counted:
                     return False
@@ -130,7 +132,7 @@ class OptimizerState:
                 since=since,
                 round=round_,
                 layout=model.card.layout,
-                rule=training_signature(rule),
+                rule=type(rule).__name__,
                 steps=model.steps,
                 digest=digest(raw),
             )

@@ -123,9 +123,8 @@ class TrainingVariables(Variables):
         self._assign("w", name, decayed - move, SGD_SIGNATURE)
         second_moment = self.load("s", name) * hyperparameters["keep2"] + g * g * hyperparameters["take2"]
         self._assign("s", name, second_moment, ADAM_SIGNATURE)
-        self._assign(
-            "w", name, decayed - move / (unary("SQRT", second_moment) + hyperparameters["floor"]), ADAM_SIGNATURE
-        )
+        divisor = unary("SQRT", second_moment + hyperparameters["floor2"]) + hyperparameters["floor"]
+        self._assign("w", name, decayed - move / divisor, ADAM_SIGNATURE)
 
     def _assign(self, letter: str, name: str, values: Tensor, *signatures: str) -> None:
         shaped = values.reshape(*self._weights[name].values.shape)

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from fleetfed.models.builder.programs import Programs
     from fleetfed.shared.aggregate.statistics import Statistics
 
-BUILDER_VERSION = 9
+BUILDER_VERSION = 10
 """Increase it whenever the builder would produce a different file from the same model."""
 
 

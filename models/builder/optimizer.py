@@ -8,22 +8,22 @@ import keras
 
 from fleetfed.shared.config import build
 from fleetfed.shared.model.compiled import OptimizerSettings, as_schedule
+from fleetfed.shared.wire.messages import Optimizer
 
-_OPTIMIZER_NAME_BY_CLASS: Final = {
-    keras.optimizers.SGD: "sgd",
-    keras.optimizers.Adam: "adam",
-    keras.optimizers.AdamW: "adamw",
-    keras.optimizers.Nadam: "nadam",
-}
-_SETTING_BY_KERAS_OPTION: Final = {"beta_1": "beta1", "beta_2": "beta2", "clipnorm": "clip_norm"}
+_OPTIMIZER_BY_CLASS: Final = {type(keras.optimizers.get(kind.value)): kind for kind in Optimizer}
+_SETTING_BY_KERAS_OPTION: Final = {"beta_1": "beta1", "beta_2": "beta2", "rho": "beta2", "clipnorm": "clip_norm"}
 _COMMON_OPTIONS: Final = ("weight_decay", "clipnorm")
-_OPTIMIZER_SPECIFIC_OPTIONS: Final = ("momentum", "nesterov", "beta_1", "beta_2", "epsilon")
+_OPTIMIZER_SPECIFIC_OPTIONS: Final = ("momentum", "nesterov", "beta_1", "beta_2", "rho", "epsilon")
 _REMEDY_BY_UNSUPPORTED_OPTION: Final = {
     "amsgrad": "Devices use plain Adam",
     "clipvalue": "Use clipnorm instead",
     "global_clipnorm": "Use clipnorm instead",
     "use_ema": "The fleet averages the devices' weights instead",
     "gradient_accumulation_steps": "Build the model with a larger --batch instead",
+}
+_REMEDY_BY_UNSUPPORTED_RMSPROP_OPTION: Final = {
+    "momentum": "Devices use plain RMSprop, whose steps are smaller. Raise the learning rate, or use Adam",
+    "centered": "Devices use plain RMSprop",
 }
 
 
@@ -39,36 +39,35 @@ def read_optimizer(model: keras.Model) -> tuple[OptimizerSettings | None, list[s
     if optimizer is None:
         return None, []
     name = type(optimizer).__name__
-    kind = _OPTIMIZER_NAME_BY_CLASS.get(type(optimizer))
-    config = {
-        key: getattr(optimizer, key, None)
-        for key in (*_COMMON_OPTIONS, *_OPTIMIZER_SPECIFIC_OPTIONS, *_REMEDY_BY_UNSUPPORTED_OPTION)
-    }
-    if kind == "adamw" and not optimizer.weight_decay:
+    kind = _OPTIMIZER_BY_CLASS.get(type(optimizer))
+    remedies = _REMEDY_BY_UNSUPPORTED_OPTION
+    if kind is Optimizer.RMSPROP:
+        remedies = remedies | _REMEDY_BY_UNSUPPORTED_RMSPROP_OPTION
+    config = {key: getattr(optimizer, key, None) for key in (*_COMMON_OPTIONS, *_OPTIMIZER_SPECIFIC_OPTIONS, *remedies)}
+    if kind is Optimizer.ADAMW and not optimizer.weight_decay:
         # In a plan, AdamW with a weight decay of 0 would get the default decay, so use plain Adam.
-        kind = "adam"
-    notes = [
-        f"The optimizer's {key} is ignored. {remedy}."
-        for key, remedy in _REMEDY_BY_UNSUPPORTED_OPTION.items()
-        if config.get(key)
-    ]
+        kind = Optimizer.ADAM
+    notes = [f"The optimizer's {key} is ignored. {remedy}." for key, remedy in remedies.items() if config[key]]
     keys = (*_COMMON_OPTIONS, *_OPTIMIZER_SPECIFIC_OPTIONS) if kind else _COMMON_OPTIONS
     table: dict[str, Any] = {
-        _SETTING_BY_KERAS_OPTION.get(key, key): config[key] for key in keys if config.get(key) is not None
+        _SETTING_BY_KERAS_OPTION.get(key, key): config[key]
+        for key in keys
+        if config[key] is not None and key not in remedies
     }
-    # RMSprop's learning rate carries over to Adam. The rates of other unsupported optimizers have different scales.
-    if kind or isinstance(optimizer, keras.optimizers.RMSprop):
+    # The learning rate of an unsupported optimizer does not carry over, because it has another scale than Adam's.
+    if kind:
         table["learning_rate"] = _learning_rate(optimizer)
     if isinstance(table.get("learning_rate"), dict):
         notes.append(
             "The learning rate schedule advances by one step per round, not per batch. Give its lengths in rounds."
         )
     if not kind:
-        rate = "the same learning rate" if "learning_rate" in table else "a learning rate of 0.001"
+        supported = ", ".join(keras_class.__name__ for keras_class in _OPTIMIZER_BY_CLASS)
         notes.append(
-            f"Devices cannot run {name}, so they use Adam with {rate}. They support SGD, Adam, AdamW and Nadam."
+            f"Devices cannot run {name}, so they use Adam with a learning rate of 0.001. They support {supported}."
         )
-    return build(OptimizerSettings, table | {"optimizer": kind or "adam"}, where=f"the model's {name}"), notes
+    table["optimizer"] = (kind or Optimizer.ADAM).value
+    return build(OptimizerSettings, table, where=f"the model's {name}"), notes
 
 
 def _learning_rate(optimizer: Any) -> float | dict[str, float]:

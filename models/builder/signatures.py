@@ -219,7 +219,7 @@ class Signatures:
                     + g * g * hyperparameters["take2"]
                 )
                 self._second_moments[index].assign(second_moment)
-                move /= tf.sqrt(second_moment) + hyperparameters["floor"]
+                move /= tf.sqrt(second_moment + hyperparameters["floor2"]) + hyperparameters["floor"]
             value = value * (1.0 - hyperparameters["decay"]) - move
             constraint = self._pieces[index].constraint
             return self._weights[index].assign(constraint(value) if constraint else value, read_value=False)

@@ -213,7 +213,7 @@ class _Verification:
             move = first_moment * hyperparameters["rate"] + g * hyperparameters["fresh"]
             if "take2" in hyperparameters:
                 second_moment = second_moment * hyperparameters["keep2"] + g * g * hyperparameters["take2"]
-                move = move / (np.sqrt(second_moment) + hyperparameters["floor"])
+                move = move / (np.sqrt(second_moment + hyperparameters["floor2"]) + hyperparameters["floor"])
             expected = self._apply_constraints(before, before * -hyperparameters["decay"] - move)
             self._check(f"step {step + 1} of {type(rule).__name__}", (after - before)[trained], expected[trained])
             before = after

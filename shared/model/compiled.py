@@ -7,6 +7,7 @@ from dataclasses import dataclass, fields
 from typing import Annotated, Any, Final
 
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.optimizers import RmsProp
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.messages import Optimizer, Training
 
@@ -30,8 +31,9 @@ class OptimizerSettings:
             Rounds count from the model's publication. Defaults to the compiled one, and otherwise to 0.05 for SGD and
             0.001 for the others.
         momentum: The momentum for SGD. Other optimizers ignore it. Defaults to the compiled one, or 0.9.
-        beta1: The decay rate of the first moment. SGD ignores it. Defaults to the compiled one, or 0.9.
-        beta2: The decay rate of the second moment. SGD ignores it. Defaults to the compiled one, or 0.999.
+        beta1: The decay rate of the first moment. SGD and RMSprop ignore it. Defaults to the compiled one, or 0.9.
+        beta2: The decay rate of the second moment, which is RMSprop's ``rho``. SGD ignores it. Defaults to the compiled
+            one, and otherwise to 0.9 for RMSprop and 0.999 for the others.
         epsilon: A small constant for numerical stability. SGD ignores it. Defaults to the compiled one, or 1e-7.
         nesterov: Whether SGD uses Nesterov momentum. Defaults to the compiled setting, or false.
         weight_decay: The weight decay. Each step shrinks the weights by this value times the learning rate. Defaults to
@@ -69,6 +71,8 @@ class OptimizerSettings:
             settings = _explicit_settings(compiled) | settings
         if settings.get("optimizer", Optimizer.SGD) is not Optimizer.SGD:
             settings.setdefault("learning_rate", _DEFAULT_ADAM_LEARNING_RATE)
+        if settings.get("optimizer") is Optimizer.RMSPROP:
+            settings.setdefault("beta2", RmsProp().rho)
         if isinstance(rates := settings.get("learning_rate"), dict):
             settings["learning_rate"] = rates[
                 max((start_round for start_round in rates if int(start_round) <= round_), key=int)

@@ -26,7 +26,7 @@ from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, ORIGINAL_LOGIT
 from fleetfed.shared.model.card import FEATURES_NAME, ModelCard, TensorKind
 from fleetfed.shared.model.detection_scores import BoxCounts, count_boxes, f1_score
 from fleetfed.shared.model.feeds import check_examples, check_targets, has_features, input_feeds, loss_feeds
-from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
+from fleetfed.shared.model.optimizers import Adam, Optimizer, RmsProp, Sgd
 from fleetfed.shared.model.runtime import make_interpreter
 from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.model.table import split_weights
@@ -358,6 +358,11 @@ class Model:
         name = optimizers.training_signature(optimizer)
         constants = optimizers.step_constants(optimizer, self.steps)
         names = self._input_names(name)
+        if isinstance(optimizer, RmsProp) and "floor2" not in names:
+            raise ConfigError(
+                f"model {self.card.name} cannot train with RMSprop, because its file is from {self.card.builder}. "
+                "Build it again, or choose another optimizer"
+            )
         if IS_REHEARSED_INPUT in names and IS_REHEARSED_INPUT not in feeds:
             logits = np.zeros((self.card.batch, *self.card.output.rehearsed_shape), np.float32)
             feeds = feeds | {ORIGINAL_LOGITS_INPUT: logits, IS_REHEARSED_INPUT: np.zeros(self.card.batch, np.float32)}

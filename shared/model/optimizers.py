@@ -5,9 +5,9 @@ Per tensor, with the gradient ``g``, the weights ``w``, their values ``anchor`` 
     g      <- g + mu * (w - anchor)
     g      <- g * min(1, clip / norm(g))
     first  <- first * keep + g * take
-    second <- second * keep2 + g * g * take2                 Adam's family
+    second <- second * keep2 + g * g * take2                 all but SGD
     move   <- first * rate + g * fresh
-    move   <- move / (sqrt(second) + floor)                  Adam's family
+    move   <- move / (sqrt(second + floor2) + floor)         all but SGD
     w      <- w * (1 - decay) - move
 
 `step_constants` computes the constants so that the rules are Keras's, with their defaults and bias corrections. The
@@ -36,7 +36,7 @@ MOVING_STATISTIC_MOMENTUM: Final = 0.9
 device takes few steps in a round, so `estimate_statistic` then removes what remains of the initial value."""
 
 COMMON_CONSTANT_NAMES: Final = ("mu", "step", "rate", "fresh", "decay", "keep", "take")
-ADAM_CONSTANT_NAMES: Final = ("keep2", "take2", "floor")
+ADAM_CONSTANT_NAMES: Final = ("keep2", "take2", "floor2", "floor")
 """The constants that both training signatures take, and those that only ``train_adam`` takes. See `step_constants`."""
 
 _NADAM_DECAY: Final = 0.96
@@ -103,7 +103,22 @@ class Adam(_CommonSettings):
     nesterov: bool = False
 
 
-Optimizer = Sgd | Adam
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RmsProp(_CommonSettings):
+    """RMSprop, with epsilon under the square root as in Keras. It has no momentum, and is not centered.
+
+    Attributes:
+        lr: learning rate.
+        rho: decay of the mean square.
+        epsilon: added to the mean square.
+    """
+
+    lr: float = 0.001
+    rho: float = 0.9
+    epsilon: float = 1e-7
+
+
+Optimizer = Sgd | Adam | RmsProp
 
 
 def training_signature(optimizer: Optimizer) -> str:
@@ -122,7 +137,13 @@ def step_constants(optimizer: Optimizer, step: int) -> dict[str, np.float32]:
         Every number that `training_signature` may take, by name; a file without batch normalization has no ``live``,
         and one that cannot clip has no ``clip``.
     """
-    values = _sgd(optimizer, step) if isinstance(optimizer, Sgd) else _adam(optimizer, step)
+    match optimizer:
+        case Sgd():
+            values = _sgd(optimizer, step)
+        case Adam():
+            values = _adam(optimizer, step)
+        case RmsProp():
+            values = _rmsprop(optimizer, step)
     values |= {
         "decay": optimizer.lr * optimizer.weight_decay,
         "clip": optimizer.clip_norm or float(np.finfo(np.float32).max),
@@ -173,5 +194,19 @@ def _adam(rule: Adam, step: int) -> dict[str, float]:
         "fresh": rule.lr * fresh,
         "keep2": rule.beta2 if step else 0.0,
         "take2": 1 - rule.beta2,
+        "floor2": 0.0,
         "floor": floor,
+    }
+
+
+def _rmsprop(rule: RmsProp, step: int) -> dict[str, float]:
+    return {
+        "keep": 0.0,
+        "take": 0.0,
+        "rate": 0.0,
+        "fresh": rule.lr,
+        "keep2": rule.rho if step else 0.0,
+        "take2": 1 - rule.rho,
+        "floor2": rule.epsilon,
+        "floor": 0.0,
     }

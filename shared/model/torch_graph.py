@@ -176,7 +176,7 @@ class TorchGraph:
             second = (
                 self._slot("s", index).mul_(constants["keep2"]).addcmul_(gradient, gradient, value=constants["take2"])
             )
-            move /= second.sqrt() + constants["floor"]
+            move /= (second + constants["floor2"]).sqrt_() + constants["floor"]
         weight.mul_(1 - constants["decay"]).sub_(move)
 
     def _slot(self, letter: str, index: int) -> Any:

@@ -18,6 +18,7 @@ import fleetfed
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import file_fields
 from fleetfed.shared.model.interpreter import Adam, Model, Sgd
+from fleetfed.shared.model.optimizers import RmsProp
 from fleetfed.shared.model.tensors import flat_weights
 from tests.pytorch.nets import cnn, digits
 
@@ -33,6 +34,8 @@ ORDER = np.arange(50)
         (Sgd(lr=0.05, momentum=0.9), lambda weights: optim.SGD(weights, 0.05, momentum=0.9)),
         (Sgd(lr=0.05, momentum=0.9, nesterov=True), lambda weights: optim.SGD(weights, 0.05, 0.9, nesterov=True)),
         (Adam(lr=0.01, weight_decay=0.1, epsilon=1e-12), lambda w: optim.AdamW(w, 0.01, eps=1e-12, weight_decay=0.1)),
+        # PyTorch adds its epsilon outside the root, so both get one that is too small to matter.
+        (RmsProp(epsilon=1e-24), lambda weights: optim.RMSprop(weights, 0.001, alpha=0.9, eps=1e-12)),
         (Sgd(lr=0.05, proximal=2.0, clip_norm=0.5), lambda weights: optim.SGD(weights, 0.05)),
     ],
 )

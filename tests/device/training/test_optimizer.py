@@ -13,13 +13,13 @@ import pytest
 from fleetfed.device.training.optimizer import OptimizerState, build_optimizer
 from fleetfed.models import zoo
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
+from fleetfed.shared.model.optimizers import Adam, Optimizer, RmsProp, Sgd
 from fleetfed.shared.system.files import Disk
 from fleetfed.shared.wire.messages import Optimizer as Name
 from fleetfed.shared.wire.messages import Training
 
 MODEL = zoo.load("digits", seed=1)
-RULES: list[Optimizer] = [Sgd(lr=0.05, momentum=0.9), Adam(lr=0.003)]
+RULES: list[Optimizer] = [Sgd(lr=0.05, momentum=0.9), Adam(lr=0.003), RmsProp()]
 
 
 def train(model: Model, rule: Optimizer, steps: int, *, seed: int = 1) -> None:
@@ -47,6 +47,7 @@ def kept(path: Path, rule: Optimizer, *, since: int = 3) -> OptimizerState:
         (Name.ADAM, Adam(lr=0.01, beta1=0.7, clip_norm=2.0, noise=5)),
         (Name.ADAMW, Adam(lr=0.01, beta1=0.7, clip_norm=2.0, weight_decay=0.004, noise=5)),
         (Name.NADAM, Adam(lr=0.01, beta1=0.7, clip_norm=2.0, nesterov=True, noise=5)),
+        (Name.RMSPROP, RmsProp(lr=0.01, rho=0.999, clip_norm=2.0, noise=5)),
     ],
 )
 def test_plan_training_settings_map_to_the_optimizer_rule(name: Name, rule: Optimizer) -> None:
@@ -84,6 +85,10 @@ def test_optimizer_state_is_ignored_after_rollback_or_model_or_optimizer_change(
     assert model.steps == 0
     assert state.restore(model, replace(RULES[0], lr=0.01), since=3, counted=[1])
     assert model.steps == 5
+
+
+def test_adam_does_not_restore_the_state_of_rmsprop_although_they_share_a_signature(tmp_path: Path) -> None:
+    assert not kept(tmp_path, RmsProp()).restore(fresh(), Adam(), since=3, counted=[1])
 
 
 @pytest.mark.parametrize("damage", [lambda raw: raw[:3], lambda raw: raw[:-1], lambda raw: raw[:-9] + b"x" + raw[-8:]])

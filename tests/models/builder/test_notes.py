@@ -25,9 +25,9 @@ def test_each_difference_from_keras_produces_a_build_note(name, expected):
 def test_the_optimizer_and_the_metrics_have_notes_only_if_they_differ():
     model = edge_models.falls()[0]
     assert notes_on(trace_model(model, batch=2)) == []
-    model.compile("rmsprop", "binary_crossentropy", metrics=[keras.metrics.Hinge()])
+    model.compile("adagrad", "binary_crossentropy", metrics=[keras.metrics.Hinge()])
     optimizer, metric = notes_on(trace_model(model, batch=2))
-    assert "RMSprop" in optimizer
+    assert "Adagrad" in optimizer
     assert "Hinge" in metric
 
 
@@ -38,6 +38,6 @@ def test_dropout_masks_that_inference_does_not_use_have_no_note():
 
 def test_a_build_in_python_warns_with_the_notes():
     model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
-    model.compile("rmsprop", "mse")
-    with pytest.warns(UserWarning, match="differ from Keras.*RMSprop"):
+    model.compile("adagrad", "mse")
+    with pytest.warns(UserWarning, match="differ from Keras.*Adagrad"):
         fleetfed.build(model)

@@ -43,6 +43,8 @@ def read(optimizer: Any) -> tuple[Any, str]:
     [
         (lambda: keras.optimizers.SGD(0.03, momentum=0.5, nesterov=True, clipnorm=0.2), 1, 3),
         (lambda: keras.optimizers.AdamW(0.004, weight_decay=0.3, beta_1=0.7), 1, 3),
+        (lambda: "rmsprop", 1, 3),
+        (lambda: keras.optimizers.RMSprop(0.004, rho=0.6, epsilon=0.01), 1, 3),
         (lambda: keras.optimizers.SGD(keras.optimizers.schedules.ExponentialDecay(0.05, 1, 0.5)), 3, 1),
     ],
 )
@@ -59,12 +61,24 @@ def test_single_device_simulation_matches_keras_fit_with_the_compiled_optimizer(
         np.testing.assert_allclose(ours, theirs, atol=0.01 * np.abs(theirs - first).max())
 
 
+@pytest.mark.parametrize("kind", Optimizer)
+def test_each_optimizer_of_devices_is_read_from_its_keras_name_without_a_note(kind: Optimizer) -> None:
+    training, notes = read(kind.value)
+    assert (training.optimizer, notes) == (kind, "")
+
+
+@pytest.mark.parametrize(("option", "value"), [("momentum", 0.9), ("centered", True)])
+def test_rmsprop_with_an_unsupported_option_runs_plain_and_has_a_note(option: str, value: Any) -> None:
+    training, notes = read(keras.optimizers.RMSprop(**{option: value}))
+    assert training == read("rmsprop")[0]
+    assert f"{option} is ignored. Devices use plain RMSprop" in notes
+
+
 def test_unsupported_optimizers_and_options_are_listed_in_notes() -> None:
-    assert read("adam")[1] == ""
-    training, notes = read(keras.optimizers.RMSprop(0.02))
-    assert (training.optimizer, training.learning_rate, "RMSprop" in notes) == (Optimizer.ADAM, 0.02, True)
     training, notes = read(keras.optimizers.Adadelta(1.0))
-    assert (training.learning_rate, "Adadelta" in notes) == (0.001, True)
+    assert (training.optimizer, training.learning_rate) == (Optimizer.ADAM, 0.001)
+    assert "cannot run Adadelta" in notes
+    assert "They support SGD, Adam, AdamW, Nadam, RMSprop." in notes
     _, notes = read(keras.optimizers.Adam(amsgrad=True, clipvalue=1.0, use_ema=True, gradient_accumulation_steps=2))
     assert all(name in notes for name in ("amsgrad", "clipvalue", "use_ema", "gradient_accumulation_steps"))
 

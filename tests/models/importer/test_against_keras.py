@@ -10,7 +10,7 @@ from fleetfed.models.importer.build import build
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.model.arrays import join, part_of
 from fleetfed.shared.model.card import Task
-from fleetfed.shared.model.interpreter import Sgd
+from fleetfed.shared.model.optimizers import RmsProp, Sgd
 from fleetfed.shared.model.table import read_weights, split_weights
 
 pytestmark = MARKS
@@ -72,6 +72,8 @@ class Unnormalized(Weights):
 def keras_optimizer(rule):
     if isinstance(rule, Sgd):
         return keras.optimizers.SGD(rule.lr, rule.momentum, clipnorm=rule.clip_norm)
+    if isinstance(rule, RmsProp):
+        return keras.optimizers.RMSprop(rule.lr, rule.rho, epsilon=rule.epsilon, clipnorm=rule.clip_norm)
     return keras.optimizers.Adam(
         rule.lr, rule.beta1, rule.beta2, rule.epsilon, weight_decay=rule.weight_decay, clipnorm=rule.clip_norm
     )

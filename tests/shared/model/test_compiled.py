@@ -29,6 +29,7 @@ ADAM = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=0.02, beta1=0.5
             Training(optimizer=Optimizer.ADAM, learning_rate=1, beta1=0.5),
         ),
         ({"optimizer": "sgd"}, ADAM, Training()),
+        ({"optimizer": "rmsprop"}, ADAM, Training(optimizer=Optimizer.RMSPROP, learning_rate=0.001, beta2=0.9)),
     ],
 )
 def test_omitted_settings_come_from_the_model(

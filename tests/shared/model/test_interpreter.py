@@ -3,12 +3,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing import pretrained
 from fleetfed_testing.model_vectors import STEPS, TOLERANCE, digest, distance, inputs
 
 from fleetfed.models import zoo
 from fleetfed.models.builder import BuiltModel
 from fleetfed.shared.errors import ConfigError, LocalProtocolError
 from fleetfed.shared.model.interpreter import Adam, Model, Sgd
+from fleetfed.shared.model.optimizers import RmsProp
 from fleetfed.shared.model.table import read_weights, write_weights
 
 VECTORS = Path(__file__).parents[2] / "vectors"
@@ -286,3 +288,11 @@ def test_training_result_is_independent_of_runtime_options(name, options):
     moved, expected = model.get_weights() - start, reference.get_weights() - start
     assert np.linalg.norm(moved - expected) < 1e-4 * np.linalg.norm(expected)
     assert model.evaluate(x, y).loss_sum == pytest.approx(reference.evaluate(x, y).loss_sum, rel=1e-4)
+
+
+def test_rmsprop_is_rejected_by_a_file_that_cannot_add_epsilon_under_the_root():
+    with Model(pretrained.FILE, pretrained.CARD) as model:
+        before = model.get_weights()
+        with pytest.raises(ConfigError, match=r"cannot train with RMSprop.*Build it again"):
+            model.train_epoch(pretrained.X.astype(np.float32), pretrained.Y, optimizer=RmsProp(), order=IN_ORDER(4))
+        np.testing.assert_array_equal(model.get_weights(), before)

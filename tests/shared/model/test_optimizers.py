@@ -16,6 +16,7 @@ from fleetfed.shared.model.optimizers import (
     MOVING_STATISTIC_MOMENTUM,
     Adam,
     Optimizer,
+    RmsProp,
     Sgd,
     estimate_statistic,
     step_constants,
@@ -36,6 +37,9 @@ RULES: dict[str, Optimizer] = {
     "nadam": Adam(nesterov=True),
     "nadam, other settings": Adam(lr=0.01, beta1=0.8, beta2=0.95, epsilon=1e-3, nesterov=True, weight_decay=0.01),
     "clipped": Adam(clip_norm=0.5),
+    "rmsprop": RmsProp(),
+    # This epsilon is near the smaller mean squares, so it matters on which side of the root it is.
+    "rmsprop, other settings": RmsProp(lr=0.01, rho=0.8, epsilon=0.1, weight_decay=0.01, clip_norm=5.0),
 }
 
 
@@ -57,7 +61,7 @@ def by_the_file(rule: Optimizer, steps: int) -> Iterator[Floats]:
         move = first * n["rate"] + g * n["fresh"]
         if training_signature(rule) == "train_adam":
             second = second * n["keep2"] + g * g * n["take2"]
-            move = move / (np.sqrt(second) + n["floor"])
+            move = move / (np.sqrt(second + n["floor2"]) + n["floor"])
         w = w * (1 - n["decay"]) - move
         yield w
 
@@ -93,11 +97,26 @@ def published_adam(rule: Adam) -> Callable[[Floats, Floats, int], Floats]:
     return step
 
 
+def published_rmsprop(rule: RmsProp) -> Callable[[Floats, Floats, int], Floats]:
+    """Goodfellow, Bengio and Courville 2016, "Deep Learning", algorithm 8.5."""
+    r = np.zeros(7)
+
+    def step(w: Floats, g: Floats, _: int) -> Floats:
+        nonlocal r
+        r = rule.rho * r + (1 - rule.rho) * g * g
+        return w - rule.lr * g / np.sqrt(rule.epsilon + r)
+
+    return step
+
+
+PUBLISHED: dict[type, Any] = {Sgd: published_sgd, Adam: published_adam, RmsProp: published_rmsprop}
+
+
 @pytest.mark.parametrize("name", RULES)
 @pytest.mark.long
 def test_in_graph_optimizer_matches_the_published_algorithm(name: str) -> None:
     rule = RULES[name]
-    step = published_sgd(rule) if isinstance(rule, Sgd) else published_adam(rule)
+    step = PUBLISHED[type(rule)](rule)
     w = np.linspace(-1, 2, 7)
     for t, found in enumerate(by_the_file(rule, STEPS)):
         g = gradient(w, t)
@@ -114,6 +133,8 @@ def keras_rule(rule: Optimizer) -> Any:
     common = {"weight_decay": rule.weight_decay or None, "clipnorm": rule.clip_norm or None}
     if isinstance(rule, Sgd):
         return keras.optimizers.SGD(rule.lr, momentum=rule.momentum, nesterov=rule.nesterov, **common)
+    if isinstance(rule, RmsProp):
+        return keras.optimizers.RMSprop(rule.lr, rho=rule.rho, epsilon=rule.epsilon, **common)
     kind = keras.optimizers.Nadam if rule.nesterov else keras.optimizers.Adam
     return kind(rule.lr, beta_1=rule.beta1, beta_2=rule.beta2, epsilon=rule.epsilon, **common)
 
@@ -140,6 +161,8 @@ def test_optimizer_defaults_match_keras() -> None:
     assert Adam() == Adam(
         lr=round(adam["learning_rate"], 6), beta1=adam["beta_1"], beta2=adam["beta_2"], epsilon=adam["epsilon"]
     )
+    rmsprop = keras.optimizers.RMSprop().get_config()
+    assert RmsProp() == RmsProp(lr=round(rmsprop["learning_rate"], 6), rho=rmsprop["rho"], epsilon=rmsprop["epsilon"])
 
 
 def test_proximal_term_keeps_weights_near_their_initial_values() -> None:
@@ -190,7 +213,7 @@ def test_built_model_training_matches_keras(normalized: Any, name: str, live: bo
     model, loss, built = normalized
     # An epsilon that is not tiny: else steps along a gradient of almost zero are the signs of rounding errors.
     rule = replace(RULES[name], live_statistics=live)
-    if isinstance(rule, Adam):
+    if not isinstance(rule, Sgd):
         rule = replace(rule, epsilon=1e-2)
     theirs, start = keras_rule(rule), model.get_weights()
     rng = np.random.default_rng(2)

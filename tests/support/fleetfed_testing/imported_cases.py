@@ -14,6 +14,7 @@ import numpy as np
 from fleetfed.shared.model.arrays import part_of
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Adam, Model, Optimizer, Sgd
+from fleetfed.shared.model.optimizers import RmsProp
 from fleetfed_testing.model_cases import TOLERANCE, worst
 
 DIRECTORY = Path(os.environ.get("FLEETFED_MODEL_CASES", "/nonexistent")) / "imported"
@@ -22,6 +23,7 @@ OPTIMIZERS: dict[str, Optimizer] = {
     "sgd": Sgd(lr=0.05, momentum=0.9, clip_norm=0.1),
     # With a tiny epsilon, a step along a gradient of almost zero would be the sign of a rounding error.
     "adam": Adam(lr=0.05, beta1=0.8, beta2=0.95, epsilon=1e-2, clip_norm=0.1, weight_decay=0.5),
+    "rmsprop": RmsProp(lr=0.05, rho=0.8, epsilon=1e-3, clip_norm=0.1),
 }
 
 
