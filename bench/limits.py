@@ -56,6 +56,7 @@ BENCHMARKS: Final = (
         datasets=("mlperf-tiny", "cifar10-sample.npz"),
     ),
     Benchmark("learning.pretrained", "--tasks lora", ".venv-torch"),
+    Benchmark("learning.projects", "{data} wifi", ".venv-tf", datasets=("projects/wifi.npz",)),
     Benchmark("learning.sensors", "{data} --fleet-only", datasets=("skab.npz", "rooms.npz", "solar.npz")),
     Benchmark("learning.slow_device", "--rounds 4"),
     Benchmark("learning.unequal_data", "--times 10 --seeds 11"),

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.interpreter import Adam, Model, Optimizer, Sgd
+from fleetfed.shared.model.interpreter import Adam, Model, Sgd
 
 TOLERANCE = 1e-4
-RULES: dict[str, Optimizer] = {
+RULES: dict[str, Sgd | Adam] = {
     "sgd": Sgd(lr=0.05, momentum=0.9),
     "fedprox": Sgd(lr=0.05, momentum=0.5, proximal=0.7),
     # An epsilon that is not tiny: else steps along a gradient of almost zero are the signs of rounding errors.
@@ -22,7 +22,7 @@ RULES: dict[str, Optimizer] = {
 }
 
 
-def keras_optimizer(rule: Optimizer) -> Any:
+def keras_optimizer(rule: Sgd | Adam) -> Any:
     """Keras's optimiser of the same rule."""
     import keras
 
