@@ -201,13 +201,22 @@ def _deduplicate_subgraphs(model: Any) -> None:
     """Deduplicate subgraphs. Nested loops become equal only once their callees are, so repeat until nothing changes."""
     while True:
         first_index: dict[Any, int] = {}
-        replacements = {
-            index: first_index.setdefault(as_hashable(graph), index) for index, graph in enumerate(model.subgraphs)
-        }
+        replacements = {}
+        for index, graph in enumerate(model.subgraphs):
+            if _has_variable_shapes(graph):
+                # A signature resizes its loops' bodies only when its own batch size changes. It would fail on a body
+                # that another signature has resized since.
+                replacements[index] = index
+            else:
+                replacements[index] = first_index.setdefault(as_hashable(graph), index)
         unique_indices = sorted(set(replacements.values()))
         if len(unique_indices) == len(replacements):
             return
         _reorder(model, unique_indices, replacements)
+
+
+def _has_variable_shapes(graph: Any) -> bool:
+    return any(tensor.shapeSignature is not None and -1 in tensor.shapeSignature for tensor in graph.tensors)
 
 
 def _put_first(model: Any, name: str) -> None:

@@ -66,6 +66,23 @@ def test_the_same_model_gives_the_same_file():
 
 @tensorflow
 @quiet
+def test_a_model_with_a_loop_still_evaluates_after_inference_on_another_batch_size():
+    import keras
+
+    from fleetfed.models.builder import build
+
+    model = keras.Sequential([keras.Input((80, 2)), keras.layers.SimpleRNN(3), keras.layers.Dense(1)])
+    built = build(model, loss="mse")
+    x = np.random.default_rng(0).normal(size=(4, 80, 2)).astype(np.float32)
+    y = np.zeros((4, 1), np.float32)
+    with Model(built.data, built.card) as own:
+        before = own.evaluate(x, y)
+        own.infer(x[:1])
+        assert own.evaluate(x, y) == before
+
+
+@tensorflow
+@quiet
 def test_first_subgraph_runs_inference_without_the_signature_api():
     from ai_edge_litert.interpreter import Interpreter
 
