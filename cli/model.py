@@ -14,7 +14,7 @@ from fleetfed.cli import exits, output
 from fleetfed.cli.control import ask, connected, control_options
 from fleetfed.cli.export import export
 from fleetfed.cli.metrics import metrics
-from fleetfed.cli.model_files import describing_options, imported, low_score_option, source_options
+from fleetfed.cli.model_files import batch_size_option, describing_options, imported, low_score_option, source_options
 from fleetfed.cli.options import combined
 from fleetfed.sdk.client.pages import ask_versions
 from fleetfed.shared.control import commands
@@ -138,7 +138,7 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
         "fleetfed model build deployed.tflite --classes 3 --last-layers 1 --out models",
         "fleetfed model build detector.py:net --data examples.npz --out models",
         "fleetfed model build mymodel.py:net --loss mse --out models",
-        "fleetfed model build mypackage.nets:wrist --batch 32 --out models",
+        "fleetfed model build mypackage.nets:wrist --batch-size 32 --out models",
         "fleetfed model build weights.npz --name prices --classes 10",
         "fleetfed model build digits --seed 7 --out models",
     )
@@ -151,9 +151,7 @@ def _read_targets(data: Path | None, targets: Path | None) -> object:
     show_default=True,
     help="Output directory.",
 )
-@click.option(
-    "--batch", type=click.IntRange(1, 4096), help="Batch size for training.  [default: 16, or 4 for an object detector]"
-)
+@batch_size_option
 @click.option(
     "--name",
     default="",

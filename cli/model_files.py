@@ -56,6 +56,12 @@ source_options = combined(
         "of the input, and a Keras model predicts the change from the last row.",
     ),
 )
+batch_size_option = click.option(
+    "--batch-size",
+    type=click.IntRange(1, 4096),
+    help="Examples per training step. It is fixed when the model is built. Keras's default is 32.  "
+    "[default: 16, or 4 for an object detector]",
+)
 low_score_option = click.option(
     "--allow-low-score", is_flag=True, help="Continue even if a trained model scores near chance on the data."
 )

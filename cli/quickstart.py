@@ -9,7 +9,13 @@ import click
 
 from fleetfed.cli import local_fleet, output
 from fleetfed.cli.data_options import compare_option, reading_options
-from fleetfed.cli.model_files import describing_options, low_score_option, reject_if_built, source_options
+from fleetfed.cli.model_files import (
+    batch_size_option,
+    describing_options,
+    low_score_option,
+    reject_if_built,
+    source_options,
+)
 from fleetfed.cli.options import directory_option
 from fleetfed.shared.system.output import command_name
 
@@ -27,6 +33,7 @@ _DEFAULT_DIRECTORY: Final = Path("fleet")
 @click.argument("model", required=False, default="")
 @click.argument("data", required=False, default="")
 @source_options
+@batch_size_option
 @describing_options
 @low_score_option
 @reading_options
@@ -44,6 +51,7 @@ def quickstart(
     data: str,
     loss: str | None,
     objective: str | None,
+    batch_size: int | None,
     class_names: tuple[str, ...],
     directory: Path,
     **options: Any,
@@ -75,7 +83,7 @@ def quickstart(
     if not (options["pooling"] or is_per_device(Path(data))):
         raise click.UsageError("--no-pooling requires DATA to be a directory with one file per device")
     reject_if_built(model, loss, objective)
-    build = {"loss": loss, "objective": objective, "class_names": class_names}
+    build = {"loss": loss, "objective": objective, "batch_size": batch_size, "class_names": class_names}
     resume_command = (
         f"{command_name()} quickstart --keep{'' if directory == _DEFAULT_DIRECTORY else f' --dir {directory}'}"
     )

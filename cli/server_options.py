@@ -7,16 +7,19 @@ import os
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
-from fleetfed.cli.model_files import say
+from fleetfed.cli.model_files import batch_size_option, say
 from fleetfed.cli.options import F, combined
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import split_address
 from fleetfed.shared.node.hub_client import DEFAULT_PORT
 from fleetfed.shared.trust.invitation_content import DATA_SUFFIXES
+
+if TYPE_CHECKING:
+    from fleetfed.models.assembly.built import BuiltModel
 
 BROKER_PORT: Final = 8883
 EXISTING_FILE: Final = click.Path(path_type=Path, dir_okay=False, exists=True)
@@ -67,6 +70,7 @@ coordinator_options = combined(
         required=True,
         help="First model: a .keras or .tflite file, a .toml file with channels, or a built-in one like digits.",
     ),
+    batch_size_option,
     click.option("--validation", type=EXISTING_FILE, help="Examples on which the coordinator evaluates every version."),
 )
 
@@ -77,8 +81,12 @@ def broker_address(text: str, port: int) -> tuple[str, int]:
     return host and host_name(host), port
 
 
-def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
+def read_inputs(
+    model: str, validation: Path | None, *, batch_size: int | None = None, device_data: Path | None = None
+) -> dict[str, bytes]:
     """Return a coordinator's files by name, the model first.
+
+    ``device_data`` is the training data of a device on this machine. It is read only to warn of its scale.
 
     Raises:
         ConfigError: The model cannot be read or built.
@@ -90,15 +98,36 @@ def read_inputs(model: str, validation: Path | None) -> dict[str, bytes]:
     from fleetfed.shared.data.config import DataConfig
 
     data = None if validation is None else DataSource(DataConfig(path=validation))
-    built = load_and_report(model, say, targets=lambda: targets_of(data))
+    built = load_and_report(model, say, targets=lambda: targets_of(data), batch_size=batch_size)
     advice = scaling_advice(built.card)
     if advice:
         click.echo(f"Note: {advice}", err=True)
+    else:
+        _warn_of_raw_data(model, built, [path for path in (validation, device_data) if path is not None])
     files = {f"model{built.card.suffix}": built.data, "model.card": built.card.encode()}
     if validation is not None:
         suffixes = [suffix.lower() for suffix in validation.suffixes if suffix.lower() in DATA_SUFFIXES]
         files[f"validation{''.join(suffixes)}"] = validation.read_bytes()
     return files
+
+
+def _warn_of_raw_data(source: str, model: BuiltModel, paths: list[Path]) -> None:
+    """Warn if `simulate` would standardize this model. A fleet that does not exist yet has no statistics for that."""
+    from fleetfed.models.loader import SourceKind, source_kind
+    from fleetfed.sdk import standardize
+    from fleetfed.sdk.data.sources import DataSource
+    from fleetfed.sdk.prepare import sample_examples
+    from fleetfed.shared.data.config import DataConfig
+
+    reason = "this command does not have the devices' statistics"
+    examples = sample_examples([DataSource(DataConfig(path=path)) for path in paths], model)
+    if warning := standardize.raw_data_warning(model, examples, reason):
+        say(f"Warning: {warning}")
+    elif not examples and source_kind(source) is SourceKind.KERAS and standardize.is_sensitive_to_scale(model):
+        say(
+            f"Note: {source} gets no standardization, because {reason}. If it takes inputs or regression targets far "
+            "from 1 and does not scale them, pass the file from `fleetfed simulate --out` instead"
+        )
 
 
 def require_new(path: Path, option: str) -> Path:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +10,14 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.data_options import compare_option, partition_options, reading_options, reject_partitioning
-from fleetfed.cli.model_files import describing_options, low_score_option, reject_if_built, say, source_options
+from fleetfed.cli.model_files import (
+    batch_size_option,
+    describing_options,
+    low_score_option,
+    reject_if_built,
+    say,
+    source_options,
+)
 from fleetfed.cli.training_options import training_options
 from fleetfed.shared.system import extras, plugins
 
@@ -45,6 +53,7 @@ if TYPE_CHECKING:
 )
 @compare_option
 @source_options
+@batch_size_option
 @describing_options
 @low_score_option
 @output.json_option
@@ -59,6 +68,7 @@ def simulate(
     reading: DataConfig,
     loss: str | None,
     objective: str | None,
+    batch_size: int | None,
     compare: bool,
     seed: int,
     settings: dict[str, Any],
@@ -80,6 +90,7 @@ def simulate(
     extras.require("demo", "fleetfed.device", purpose="a simulation")
     from fleetfed.models import tflite_source
     from fleetfed.models.loader import SourceKind, source_kind
+    from fleetfed.sdk import standardize
     from fleetfed.sdk.data import datasets
     from fleetfed.sdk.prepare import prepare_files
     from fleetfed.sdk.run import Run
@@ -93,7 +104,7 @@ def simulate(
     partitioning = datasets.PartitionConfig(
         devices=devices, scheme=partition, alpha=alpha, per_device=per_device, seed=seed
     )
-    hints = {"loss": loss, "objective": objective, **described}
+    hints = {"loss": loss, "objective": objective, "batch_size": batch_size, **described}
     built, examples = prepare_files(model, data, partitioning, reading, say, settings=settings, **hints)
     start = Run(model=built.data, card=built.card)
     if out is not None and out.suffix != start.card.suffix:
@@ -113,7 +124,11 @@ def simulate(
     } | settings
     path = Path(data)
     device_data = dict(zip(datasets.device_files(path), parts, strict=True)) if datasets.is_per_device(path) else parts
-    _finish(simulation.simulate(start, device_data, **arguments), out, compare=compare, as_json=as_json)
+    with warnings.catch_warnings():
+        # `prepare_files` has given this warning, and it knew the model before the build.
+        warnings.filterwarnings("ignore", standardize.WARNING_PREFIX)
+        run = simulation.simulate(start, device_data, **arguments)
+    _finish(run, out, compare=compare, as_json=as_json)
 
 
 def _finish(run: Run, out: Path | None, *, compare: bool, as_json: bool) -> None:

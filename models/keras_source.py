@@ -35,9 +35,16 @@ def is_function(source: str) -> bool:
     return ":" in source and not source.endswith(_KERAS_FILE_SUFFIXES)
 
 
-def flags(*, loss: str | None = None, objective: str | None = None, class_names: Sequence[str] = ()) -> list[str]:
+def flags(
+    *,
+    loss: str | None = None,
+    objective: str | None = None,
+    class_names: Sequence[str] = (),
+    batch_size: int | None = None,
+) -> list[str]:
     """Return the options of `fleetfed model build` for these arguments."""
-    pairs = [("loss", loss), ("objective", objective), *(("class-name", class_name) for class_name in class_names)]
+    pairs = [("loss", loss), ("objective", objective), ("batch-size", batch_size)]
+    pairs += [("class-name", class_name) for class_name in class_names]
     return [f"--{name}={value}" for name, value in pairs if value]
 
 

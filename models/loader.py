@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fleetfed.models import keras_source, tflite_source, zoo
-from fleetfed.models.assembly.built import BuiltModel
+from fleetfed.models.assembly.built import BuiltModel, check_same_batch_size
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.models.sensors import description
 from fleetfed.shared.errors import ConfigError
@@ -65,15 +65,19 @@ def load_model(
     options = {name: value for name, value in options.items() if tflite_source.is_given(value)}
     if kind is SourceKind.KERAS:
         return keras_source.build(str(source), *keras_source.flags(**options), y=targets())
+    batch_size = options.pop("batch_size", None)
     if kind is SourceKind.FILE_WITH_CARD and not options:
         stored = _read_with_card(path)
         if stored.card.signatures != INFERENCE_SIGNATURES:
+            check_same_batch_size(stored.card, batch_size)
             return stored
     if tflite_source.is_tflite(path):
-        return tflite_source.build(path, y=targets(), **options)
+        return tflite_source.build(path, y=targets(), batch_size=batch_size, **options)
     if options:
         raise ConfigError(f"{source} defines the whole model, so it takes no options. Omit {', '.join(options)}")
-    return zoo.load(str(source), seed) if kind is SourceKind.BUILT_IN else description.build(path, seed)
+    built = zoo.load(str(source), seed) if kind is SourceKind.BUILT_IN else description.build(path, seed)
+    check_same_batch_size(built.card, batch_size)
+    return built
 
 
 def load_and_report(source: str | Path, on_progress: Callable[[str], object], **arguments: Any) -> BuiltModel:

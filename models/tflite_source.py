@@ -7,7 +7,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final
 
-from fleetfed.models.assembly.built import DEFAULT_BATCH_SIZE, BuiltModel
+from fleetfed.models.assembly.built import BuiltModel, check_same_batch_size
 from fleetfed.models.assembly.names import valid_name
 from fleetfed.models.importer.isolation import import_model
 from fleetfed.models.importer.options import ImportOptions
@@ -94,10 +94,8 @@ def build(path: Path, **options: Any) -> BuiltModel:
 
         data = make_inference_file(data)
     elif card is not None and is_trainable:
-        defaults = {"batch": DEFAULT_BATCH_SIZE, "frozen": "float32"}
-        if explicit_options.keys() - {"y", *defaults} or any(
-            explicit_options.get(name, default) != default for name, default in defaults.items()
-        ):
+        check_same_batch_size(card, explicit_options.pop("batch_size", None))
+        if explicit_options.keys() - {"y", "frozen"} or explicit_options.get("frozen", "float32") != "float32":
             raise ConfigError(
                 f"{path} is trainable already, and takes no options. To change it, run `fleetfed model export {path} "
                 "--out plain.tflite`, and build from that file"

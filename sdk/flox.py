@@ -90,6 +90,8 @@ def federated_learning(
         return running.fit(loops, **settings)
     if fleet is not None or devices is None:
         raise ConfigError("pass either `devices` (for a simulation) or `fleet` (for a running fleet)")
+    if processing is not None and "validation_data" in others:
+        raise ConfigError("`validation_data` would not get the `processing`. Pass it as `validation`")
     data = by_device(devices)
     if processing is not None:
         data = {name: _process(device_data, processing) for name, device_data in data.items()}

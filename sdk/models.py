@@ -12,6 +12,8 @@ from fleetfed.models.assembly.built import (
     STANDARDIZE_ON_DEVICE,
     BuiltModel,
     InputRange,
+    check_batch_size,
+    check_same_batch_size,
     scaled_on_device,
 )
 from fleetfed.models.labels import resolve_class_names
@@ -28,7 +30,7 @@ from fleetfed.shared.errors import ConfigError
 def build(
     model: Any,
     *,
-    batch: int | None = None,
+    batch_size: int | None = None,
     name: str = "",
     class_names: Sequence[str] = (),
     label_file: str | Path | None = None,
@@ -54,11 +56,13 @@ def build(
     """Build a trainable .tflite from a Keras model or an ordinary .tflite, with the options of `fleetfed model build`.
 
     Pass the result to `simulate` or `Fleet.publish`, or write it with `Run.save`. Each note of
-    `fleetfed model check` is issued as a warning.
+    `fleetfed model check` is issued as a warning. `simulate` cannot add standardization to a built model, so pass
+    ``standardize`` if the data's scale is far from 1.
 
     Args:
         model: A Keras model, the path of a .tflite, .keras or .h5 file, or ``"file.py:function"``.
-        batch: The batch size for training. It is fixed in the file. Defaults to 16, or to 4 for an object detector.
+        batch_size: The number of examples in a training step. It is fixed in the file. Defaults to 16, or to 4 for an
+            object detector. Keras's default is 32.
         name: The name of the model. Defaults to the Keras model's name.
         class_names: The name of each class, in order.
         label_file: A text file with these names, one per line. A .tflite may have its own.
@@ -111,6 +115,8 @@ def build(
         ((4,), 10)
     """
     options = {key: value for key, value in locals().items() if key not in ("model", "label_file")}
+    if batch_size is not None:
+        check_batch_size(batch_size)
     options["class_names"] = resolve_class_names(class_names, label_file)
     if isinstance(standardize, str):
         if standardize != STANDARDIZE_ON_DEVICE:
@@ -132,8 +138,8 @@ def build(
     for key in tflite_source.IMPORT_OPTIONS:
         if tflite_source.is_given(options.pop(key)):
             raise ConfigError(f"`{key}` applies only to a .tflite file. Change the Keras model instead")
-    if batch is None:
-        del options["batch"]
+    if batch_size is None:
+        del options["batch_size"]
     # Imported late, since it needs TensorFlow.
     from fleetfed.models import builder
 
@@ -164,24 +170,26 @@ def _warn(notes: Sequence[str]) -> None:
         warn(f"devices differ from Keras: {note}")
 
 
-def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:
+def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None, batch_size: int | None = None) -> Run:
     """Return a run with this model.
 
     Args:
         model: A Keras model or file, the name of a built-in model, a .tflite file, a file with a card, or a `Run`.
         seed: The random seed for a built-in model's initial weights.
         data: Examples whose targets the model is built for.
+        batch_size: The batch size; None for the default. A model that is built already must have it.
 
     Raises:
         ConfigError: there is no such model, or it cannot be built.
     """
     if isinstance(model, Run):
+        check_same_batch_size(model.card, batch_size)
         return model
     if isinstance(model, str | Path):
-        return _load(model, seed=seed, targets=lambda: targets_of(data))
+        return _load(model, seed=seed, targets=lambda: targets_of(data), batch_size=batch_size)
     if not (hasattr(model, "layers") or is_module(model)):
         raise ConfigError(f"model: expected a Keras model, a name, a path or a Run, got {type(model).__name__}")
-    return build(model, y=targets_of(data))
+    return build(model, y=targets_of(data), batch_size=batch_size)
 
 
 def targets_of(data: DataSource | None) -> Any:

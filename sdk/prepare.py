@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 
@@ -23,7 +23,10 @@ from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.sources import name_classes
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
+
+_MAX_SAMPLED_DEVICES: Final = 8
 
 
 def prepare_files(
@@ -40,8 +43,8 @@ def prepare_files(
 ) -> tuple[BuiltModel, datasets.Partition]:
     """Return the model and the devices' examples for a command's MODEL and DATA.
 
-    ``settings`` are the run's settings. ``hints`` are ``loss`` and ``objective``. ``on_progress`` gets the lines for
-    the user.
+    ``settings`` are the run's settings. ``hints`` are ``loss``, ``objective`` and ``batch_size``. ``on_progress`` gets
+    the lines for the user.
 
     Raises:
         ConfigError: The model cannot be loaded, or the data does not fit it.
@@ -58,6 +61,9 @@ def prepare_files(
     def rebuild(statistics: Statistics) -> BuiltModel:
         return standardize.build(source, keras_source.flags(**hints), statistics, targets())
 
+    def show_warning(warning: str) -> None:
+        on_progress(f"Warning: {warning}")
+
     datasets.check_exists(data)
     kind = source_kind(source)
     if kind not in (SourceKind.BUILT_IN, SourceKind.FILE_WITH_CARD):
@@ -65,11 +71,13 @@ def prepare_files(
     if kind is SourceKind.ORDINARY_TFLITE:
         hints["input_range"] = input_range
     model, partition = read_data(load_and_report(source, on_progress, seed=partitioning.seed, targets=targets, **hints))
-    if kind is not SourceKind.KERAS or settings.get("replay"):
+    if settings.get("replay"):
         return model, partition
-    standardized = standardize.apply(
-        model, partition.devices, rebuild, lambda problem: on_progress(f"Warning: {problem}"), settings
-    )
+    if kind is not SourceKind.KERAS:
+        if warning := standardize.raw_data_warning(model, partition.devices, standardize.BUILT_MODEL_REASON):
+            show_warning(warning)
+        return model, partition
+    standardized = standardize.apply(model, partition.devices, rebuild, show_warning, settings)
     if standardized is not None:
         model, partition = read_data(standardized)
     if standardized is not None or model.card.scales_on_device:
@@ -83,6 +91,7 @@ def prepare_run(
     *,
     settings: Mapping[str, Any],
     seed: int,
+    batch_size: int | None,
     may_standardize: bool,
     progress: bool,
 ) -> Run:
@@ -99,21 +108,45 @@ def prepare_run(
 
     def rebuild(statistics: Statistics) -> BuiltModel:
         if is_name:
-            return standardize.build(str(model), (), statistics, targets_of(sources[0]))
-        return builder.build(model, y=targets_of(sources[0]), standardize=statistics)
+            options = keras_source.flags(batch_size=start.card.batch)
+            return standardize.build(str(model), options, statistics, targets_of(sources[0]))
+        return builder.build(model, batch_size=start.card.batch, y=targets_of(sources[0]), standardize=statistics)
 
-    start = with_names(as_run(model, seed=seed, data=sources[0]))
     is_name = isinstance(model, str | Path)
     is_keras = source_kind(model) is SourceKind.KERAS if is_name else not isinstance(model, Run)
-    if not (is_keras and may_standardize):
+    if is_keras and batch_size is None:
+        # As in Keras's `fit`, a dataset's batches set the size. A device with few examples has only a smaller batch.
+        batch_size = max(source.batch_size for source in sources) or None
+    start = with_names(as_run(model, seed=seed, data=sources[0], batch_size=batch_size))
+    if not may_standardize:
         return start
     built = BuiltModel(data=start.model, card=start.card)
+    if not (is_keras and all(source.is_readable for source in sources)):
+        reason = "some devices' data cannot be read before training" if is_keras else standardize.BUILT_MODEL_REASON
+        if warning := standardize.raw_data_warning(built, sample_examples(sources, built), reason):
+            warn(warning)
+        return start
     standardized = standardize.apply(built, _read_examples(sources, start.card), rebuild, warn, settings)
     if standardized is None:
         return start
     if progress:
         print(f"{standardize.describe(standardized.card)}. To deploy it, use the file from `run.save`", flush=True)
     return with_names(Run(model=standardized.data, card=standardized.card))
+
+
+def sample_examples(sources: Sequence[DataSource], model: BuiltModel) -> list[datasets.Examples]:
+    """Return the examples of the first few readable sources, to show their scale.
+
+    The result is empty if the model takes any scale, or if the examples do not fit it.
+    """
+    if not standardize.is_sensitive_to_scale(model):
+        return []
+    try:
+        readable = [source for source in sources if source.is_readable]
+        return _read_examples(readable[:_MAX_SAMPLED_DEVICES], model.card)
+    # Whoever trains or evaluates on these examples reports the error.
+    except (ConfigError, OSError):
+        return []
 
 
 def _read_examples(sources: Sequence[DataSource], card: ModelCard) -> list[datasets.Examples]:

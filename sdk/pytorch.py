@@ -20,7 +20,7 @@ def from_torch(
     x: Any,
     y: Any = None,
     *,
-    batch: int | None = None,
+    batch_size: int | None = None,
     objective: str = "",
     class_names: Sequence[str] = (),
     name: str = "",
@@ -37,7 +37,7 @@ def from_torch(
             The examples determine shapes and dtypes, and are not stored. Pass floats, or integers for tokens.
         y: Their targets, as integer or string labels of shape (n,), or other numbers of shape (n, ...). Omit them for
             an autoencoder or a causal language model.
-        batch: The number of examples in a training step. Defaults to a ``DataLoader``'s batch size, or else 32.
+        batch_size: The number of examples in a training step. Defaults to a ``DataLoader``'s batch size, or else 32.
         objective: ``classification``, ``multi_label``, ``regression``, ``reconstruction`` or ``custom``. By default, it
             follows from the targets.
         class_names: The name of each class. Defaults to the sorted labels, if these are strings and cover all classes.
@@ -62,9 +62,12 @@ def from_torch(
     if objective and objective not in objectives:
         raise ConfigError(f"there is no objective {objective!r}. Use one of: {', '.join(objectives)}")
     source = DataSource.of(x if y is None else (x, y), DataConfig(), name="from_torch")
-    batch = batch_size_of(x) if batch is None else batch
+    if batch_size is None:
+        batch_size = batch_size_of(x)
     chosen_task = Task(objective) if objective else None
-    return build(module, source, batch=batch, task=chosen_task, class_names=class_names, name=name, send_base=send_base)
+    return build(
+        module, source, batch_size=batch_size, task=chosen_task, class_names=class_names, name=name, send_base=send_base
+    )
 
 
 def batch_size_of(data: object) -> int:

@@ -25,11 +25,14 @@ _MODEL_SETTING_HINT: Final = (
 )
 _MISPLACED_SETTING_HINTS: Final = {
     "epsilon": "Pass privacy={'epsilon': …} for differential privacy, or training={'epsilon': …} for Adam",
-    **dict.fromkeys(("loss", "batch", "batch_size", "class_names", "objective", "frozen"), _MODEL_SETTING_HINT),
+    **dict.fromkeys(("loss", "batch_size", "class_names", "objective", "frozen"), _MODEL_SETTING_HINT),
     **dict.fromkeys(("input_range", "label_file", "examples", "rehearse"), _MODEL_SETTING_HINT),
     **dict.fromkeys(("combine", "scaffold"), "It needs individual updates, which are available only in a simulation"),
+    "batch": "The batch size is called `batch_size`",
     "checkpoint": "A running fleet resumes automatically after a crash",
-    **dict.fromkeys(("validation", "server", "clips", "patch"), "For a running fleet, set it in coordinator.toml"),
+    **dict.fromkeys(
+        ("validation", "validation_data", "server", "clips", "patch"), "For a running fleet, set it in coordinator.toml"
+    ),
 }
 
 

@@ -32,6 +32,8 @@ _log = logging.getLogger(__name__)
 _MIN_FEATURE_RMS: Final = 0.01
 _MAX_FEATURE_RMS: Final = 5.0
 """Data needs no standardization if its largest root mean square of a feature is between these limits."""
+WARNING_PREFIX: Final = "the model needs standardized data"
+BUILT_MODEL_REASON: Final = "it is built already"
 
 
 def apply(
@@ -75,8 +77,47 @@ def _check_statistics_allowed(settings: Mapping[str, Any]) -> None:
     else:
         return
     raise ConfigError(
-        f"the model needs standardized data, but {reason}, so it gets raw values and may learn little. "
+        f"{WARNING_PREFIX}, but {reason}, so it gets raw values and may learn little. "
         "Build it with public statistics: `fleetfed model build --standardize FILE`"
+    )
+
+
+def is_sensitive_to_scale(model: BuiltModel) -> bool:
+    """Return whether data that is far from 1 may keep a model from learning, as far as its file shows."""
+    card = model.card
+    if not card.signatures or card.series is not None or card.scales_on_device or card.output.std:
+        return False
+    return is_untrained(model.data, card)
+
+
+def raw_data_warning(model: BuiltModel, devices: Sequence[Examples], reason: str) -> str:
+    """Return a warning if a model needs standardization for these examples; else an empty string.
+
+    ``reason`` says why it cannot get it.
+    """
+    if not devices or not is_sensitive_to_scale(model):
+        return ""
+    try:
+        moments = required_statistics(model.card, devices, model.data)
+    # This runs a regression, but `fleetfed init` must also work without a TFLite runtime.
+    except ConfigError as error:
+        _log.warning("the scale of the data is not checked: %s", error)
+        return ""
+    if moments is None:
+        return ""
+    raw_parts = []
+    if moments.mean.size and _is_far_from_one(moments) and not model.card.inputs[0].std:
+        raw_parts.append("inputs")
+    if moments.target_mean.size:
+        targets = replace(moments, mean=moments.target_mean, variance=moments.target_variance)
+        if _is_far_from_one(targets):
+            raw_parts.append("targets")
+    if not raw_parts:
+        return ""
+    return (
+        f"{WARNING_PREFIX}, but {reason}. Its {' and '.join(raw_parts)} are far from 1, so it may learn little. "
+        "Scale the data, or use the standardized model that `simulate` makes from a Keras model and arrays or files. "
+        "See docs/how-to/statistics.md"
     )
 
 

@@ -80,6 +80,7 @@ Only a validation set protects releases from wrong labels or an attacker, or und
 def init(
     name: str,
     model: str,
+    batch_size: int | None,
     validation: Path | None,
     here: bool,
     data: Path | None,
@@ -115,6 +116,7 @@ def init(
         broker=broker_address(broker, broker_port),
         site=site,
         model=model,
+        batch_size=batch_size,
         validation=validation,
         directory=directory,
         key_settings=key_settings,
@@ -144,7 +146,7 @@ def _report_setup(setup: LocalSetup) -> None:
 def _invite_servers(fleet: NewFleet, out: Path, as_json: bool) -> None:
     operator_file = require_new(fleet.operator_file(), "--dir")
     files = {name: require_new(out / f"{name}.invitation", "--out") for name in ("hub", "coordinator")}
-    inputs = read_inputs(fleet.model, fleet.validation)
+    inputs = read_inputs(fleet.model, fleet.validation, batch_size=fleet.batch_size)
     keyring = fleet.create_keys(operator_file.with_name("keys"), inputs)
     coordinator, _, *hub = keyring.members
     invitations.write_invitation(keyring, hub, files["hub"], now=unix_ms())

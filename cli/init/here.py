@@ -70,7 +70,9 @@ class LocalSetup:
         joined = _join_records()
         authority = next((record.anchor.authority for record in joined.values()), "")
         with as_operator():
-            inputs = read_inputs(self.fleet.model, self.fleet.validation)
+            inputs = read_inputs(
+                self.fleet.model, self.fleet.validation, batch_size=self.fleet.batch_size, device_data=self.data
+            )
             keyring = resume.open_keys(self.fleet, inputs, joined_authority=authority)
         self._join_servers(keyring, inputs, joined)
         if self.has_device:

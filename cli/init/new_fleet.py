@@ -25,7 +25,7 @@ class NewFleet:
     Attributes:
         hosts, port, broker: As for `invitations.issue_hub`.
         site: The site whose gateway runs on the hub; empty for none.
-        model, validation: As for `read_inputs`.
+        model, batch_size, validation: As for `read_inputs`.
         directory: Where ``keys/`` and ``operator.toml`` go; None for the user's configuration directory.
         key_settings: The values of `key_options`.
     """
@@ -36,6 +36,7 @@ class NewFleet:
     broker: tuple[str, int]
     site: str
     model: str
+    batch_size: int | None
     validation: Path | None
     directory: Path | None
     key_settings: dict[str, Any]

@@ -106,7 +106,7 @@ def _changed_options(fleet: NewFleet, keyring: Keyring, inputs: dict[str, bytes]
     has_weights = hashlib.sha256(next(iter(inputs.values()))).digest() in policy.models
     matches = {
         "its name": keyring.fleet == fleet.name,
-        "--model": has_card and has_weights,
+        "--model or --batch-size": has_card and has_weights,
         "--hub or --port": network.hub == hub_url(fleet.hosts[0], fleet.port),
         "--existing-broker": broker is not None and other_broker == ("" if broker.id else broker.host),
         "--broker-port": broker is not None and broker.port == broker_port,

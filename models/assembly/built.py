@@ -36,6 +36,7 @@ from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire import limits
 
 DEFAULT_BATCH_SIZE: Final = 16
+MAX_BATCH_SIZE: Final = 4096
 FROZEN_TYPES: Final = ("float32", "float16", "int8")
 STANDARDIZE_ON_DEVICE: Final = "device"
 """The value of the option ``standardize`` that selects `scaled_on_device`."""
@@ -75,10 +76,24 @@ class BuiltModel:
         return replace(self, data=data, card=card), Span(offset=len(self.data), size=len(content))
 
 
-def check_options(batch: int, frozen: str, input_range: InputRange | None) -> None:
+def check_batch_size(batch_size: object) -> None:
+    """Raise `ConfigError` unless a model can be built with this batch size."""
+    if type(batch_size) is not int or not 1 <= batch_size <= MAX_BATCH_SIZE:
+        raise ConfigError(f"`batch_size` must be an int between 1 and {MAX_BATCH_SIZE}, not {batch_size!r}")
+
+
+def check_same_batch_size(card: ModelCard, batch_size: int | None) -> None:
+    """Raise `ConfigError` if a model that is built already has another batch size. None accepts any."""
+    if batch_size not in (None, card.batch):
+        raise ConfigError(
+            f"the batch size cannot be set to {batch_size}, because model {card.name} is built for {card.batch}. "
+            "Omit it, or pass the model from which this one was built"
+        )
+
+
+def check_options(batch_size: int, frozen: str, input_range: InputRange | None) -> None:
     """Raise `ConfigError` if an option of a build is out of range."""
-    if not 1 <= batch <= 4096:
-        raise ConfigError(f"`batch` must be between 1 and 4096, not {batch}")
+    check_batch_size(batch_size)
     if frozen not in FROZEN_TYPES:
         raise ConfigError(f"`frozen` must be one of {', '.join(FROZEN_TYPES)}, not {frozen!r}")
     if input_range is not None:

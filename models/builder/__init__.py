@@ -15,7 +15,7 @@ Example::
 
     from fleetfed.models.builder import build_to_directory
 
-    paths = build_to_directory("fleetfed.models.zoo.models:digits", Path("runs/models"), batch=16)
+    paths = build_to_directory("fleetfed.models.zoo.models:digits", Path("runs/models"), batch_size=16)
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ class BuiltPaths:
 def build(
     model: keras.Model,
     *,
-    batch: int = DEFAULT_BATCH_SIZE,
+    batch_size: int = DEFAULT_BATCH_SIZE,
     name: str = "",
     class_names: Sequence[str] = (),
     loss: Any = None,
@@ -85,7 +85,7 @@ def build(
 
     Args:
         model: a built model. Its layers must use only operations that the builder's rules cover.
-        batch: examples in one training step, fixed in the file.
+        batch_size: examples in one training step, fixed in the file.
         name: the model's name in cards and topics. If empty, the Keras model's name is used.
         class_names: one name per class, or empty.
         loss: a Keras loss or its name. If None, the compiled loss is used. See `losses` for the rules.
@@ -119,15 +119,15 @@ def build(
     from fleetfed.models.builder.statistics import with_device_momentum
     from fleetfed.models.builder.verify import verify
 
-    check_options(batch, frozen, input_range)
+    check_options(batch_size, frozen, input_range)
     optimizer = read_optimizer(model)[0]
     clip = clip or bool(optimizer and optimizer.clip_norm)
     hints = {"loss": loss, "objective": objective, "y": y, "target_shape": target_shape}
     with quiet(), gc_disabled(), computing_in(model, "float32"), with_device_momentum(model), ExitStack() as stack:
-        programs = trace_model(model, batch=batch, **hints)
+        programs = trace_model(model, batch=batch_size, **hints)
         if standardization := choose_standardization(programs, standardize):
             stack.enter_context(standardization.applied_to(model))
-            programs = trace_model(model, batch=batch, std=standardization.output_moments[1], **hints)
+            programs = trace_model(model, batch=batch_size, std=standardization.output_moments[1], **hints)
         name = name or valid_name(model.name)
         check_names(name, class_names, main_output(programs.objective.outputs).classes)
         for note in (notes := tuple(notes_on(programs))):

@@ -19,7 +19,7 @@ _REMEDY_BY_UNSUPPORTED_OPTION: Final = {
     "clipvalue": "Use clipnorm instead",
     "global_clipnorm": "Use clipnorm instead",
     "use_ema": "The fleet averages the devices' weights instead",
-    "gradient_accumulation_steps": "Build the model with a larger --batch instead",
+    "gradient_accumulation_steps": "Build the model with a larger --batch-size instead",
 }
 _REMEDY_BY_UNSUPPORTED_RMSPROP_OPTION: Final = {
     "momentum": "Devices use plain RMSprop, whose steps are smaller. Raise the learning rate, or use Adam",

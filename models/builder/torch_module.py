@@ -34,7 +34,7 @@ def build_from_module(
     data: Dataset,
     *,
     name: str = "",
-    batch: int,
+    batch_size: int,
     task: Task | None = None,
     class_names: Sequence[str] = (),
     send_base: bool = False,
@@ -47,7 +47,7 @@ def build_from_module(
     Args:
         module: The ``torch.nn.Module``, which is not changed.
         data: Some examples, read without a card.
-        name, batch, task, class_names, send_base: As for `fleetfed.from_torch`.
+        name, batch_size, task, class_names, send_base: As for `fleetfed.from_torch`.
 
     Raises:
         ConfigError: The module cannot be trained on these examples.
@@ -84,7 +84,7 @@ def build_from_module(
     )
     outputs = (replace(output, class_names=names),)
     card = replace(
-        card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch, clips=True, local_base=base_hash
+        card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch_size, clips=True, local_base=base_hash
     )
     card.check_readable()
     return file, ModelCard.decode(card.encode())

@@ -63,9 +63,9 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     original = choose_outputs(read_network(data), options.outputs)
     if family := find_family(data, original):
         return _build_object_detector(
-            data, original, family, replace(options, batch=options.batch or _DETECTOR_BATCH_SIZE)
+            data, original, family, replace(options, batch_size=options.batch_size or _DETECTOR_BATCH_SIZE)
         )
-    options = replace(options, batch=options.batch or DEFAULT_BATCH_SIZE)
+    options = replace(options, batch_size=options.batch_size or DEFAULT_BATCH_SIZE)
     _check_trainable(original, options)
     source = data
     notes_on_labels: list[str] = []
@@ -78,7 +78,7 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     examples = None
     notes_on_examples: list[str] = []
     if options.examples is None:
-        x = random_examples(inputs, options.batch)
+        x = random_examples(inputs, options.batch_size)
     else:
         examples, notes_on_examples = read_examples(options.examples, inputs)
         x, _ = examples.batch(np.arange(len(examples)))
@@ -106,7 +106,7 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     file, card = _write(program, source, options, optimizer)
     is_pretrained = not options.classes and has_clearly_trained_head(original)
     card = replace(card, is_pretrained=is_pretrained, added_classes=options.add_classes)
-    batch = x[np.arange(options.batch) % len(x)]
+    batch = x[np.arange(options.batch_size) % len(x)]
     built = assemble(file, card, program.initial_weights(), "float32")
     with Model(built.data, card) as model:
         agreement = verify.verify_scores(model, original, [] if options.classes else output_specs, x, runs)
@@ -236,7 +236,7 @@ def _write(
 ) -> tuple[bytes, ModelCard]:
     return write_program(
         program,
-        batch=options.batch,
+        batch=options.batch_size,
         clip=options.clip,
         metadata={"fleetfed_import": hashlib.sha256(original).digest()},
         name=options.name,

@@ -43,7 +43,7 @@ def import_model(data: bytes, options: ImportOptions) -> BuiltModel:
         CannotBuildError: the file is corrupt, cannot be trained, or does not fit the options.
     """
     seconds = int(
-        (_BASE_CPU_LIMIT_SECONDS + _CPU_LIMIT_SECONDS_PER_MODEL_MB * len(data) / 1e6) * max(options.batch / 16, 1)
+        (_BASE_CPU_LIMIT_SECONDS + _CPU_LIMIT_SECONDS_PER_MODEL_MB * len(data) / 1e6) * max(options.batch_size / 16, 1)
     )
     with tempfile.TemporaryDirectory(prefix="fleetfed-import-") as directory:
         result_file = Path(directory, "answer")
@@ -68,9 +68,13 @@ def import_model(data: bytes, options: ImportOptions) -> BuiltModel:
 
 def _describe_crash(code: int, log: bytes, seconds: int) -> Problem:
     if code == -signal.SIGXCPU:
-        return Problem(f"the import took more than {seconds} s of CPU time", "check the file, or use a smaller --batch")
+        return Problem(
+            f"the import took more than {seconds} s of CPU time", "check the file, or use a smaller --batch-size"
+        )
     if code == -signal.SIGKILL:
-        return Problem("the import was killed, probably for lack of memory", "use a smaller --batch, or --last-layers")
+        return Problem(
+            "the import was killed, probably for lack of memory", "use a smaller --batch-size, or --last-layers"
+        )
     if code < 0:
         return Problem(f"it crashed the TFLite runtime ({signal.strsignal(-code)})", "copy or convert the model again")
     last_line = log.decode(errors="replace").strip().rpartition("\n")[2]
@@ -98,7 +102,7 @@ def try_import(data: bytes, options: ImportOptions) -> BuiltModel | list[Problem
         description, _, remedy = str(error).partition(". ")
         return [Problem(description, remedy[:1].lower() + remedy[1:] or "check the file and the options")]
     except MemoryError:
-        return [Problem("the import ran out of memory", "check the file, or use a smaller --batch")]
+        return [Problem("the import ran out of memory", "check the file, or use a smaller --batch-size")]
     # The runtime accepts some inconsistent files, on which any step can fail.
     except Exception as error:  # noqa: BLE001
         remedy = "copy or convert the model again. If it runs in your application, please report this as a bug"

@@ -32,7 +32,7 @@ class ImportOptions:
         add_classes: the number of classes to append to the head. The existing classes keep their weights.
         outputs: the tensors to use as outputs, by name or index; empty for the file's own outputs.
         card: the file's card if it is an inference-only export, else None. Its inputs and class names are reused.
-        batch: the batch size; 0 for the default.
+        batch_size: the examples in one training step; 0 for the default.
         name, class_names, objective, y, clip, frozen, input_range, input_unit, columns: as for
             `fleetfed.models.builder.build`.
 
@@ -51,7 +51,7 @@ class ImportOptions:
     add_classes: int = 0
     outputs: Sequence[str] = ()
     card: ModelCard | None = None
-    batch: int = 0
+    batch_size: int = 0
     class_names: Sequence[str] = ()
     objective: str = ""
     y: Any = None
@@ -62,7 +62,7 @@ class ImportOptions:
     columns: Sequence[str] = ()
 
     def __post_init__(self) -> None:
-        check_options(self.batch or DEFAULT_BATCH_SIZE, self.frozen, self.input_range)
+        check_options(self.batch_size or DEFAULT_BATCH_SIZE, self.frozen, self.input_range)
         if self.objective and self.objective not in _IMPORTABLE_TASKS:
             raise ConfigError(f"`objective` must be one of {', '.join(_IMPORTABLE_TASKS)}, not {self.objective!r}")
         if self.last_layers < 0:

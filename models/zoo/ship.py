@@ -32,7 +32,7 @@ SERIES_BY_MODEL = {"wrist": Series(period=1 / 32, channels=_ACCELEROMETER_CHANNE
 
 def shipped_build(name: str) -> BuiltModel:
     """Build a built-in model from its Keras code, with the random weights that Keras initialized."""
-    built = build_from_source(f"fleetfed.models.zoo.models:{name}", batch=BATCH_SIZE_BY_MODEL[name], name=name)
+    built = build_from_source(f"fleetfed.models.zoo.models:{name}", batch_size=BATCH_SIZE_BY_MODEL[name], name=name)
     values, unit = INPUT_RANGE_AND_UNIT_BY_MODEL[name]
     inputs = (replace(built.card.inputs[0], range=values, unit=unit),)
     return replace(built, card=replace(built.card, inputs=inputs, series=SERIES_BY_MODEL.get(name)))

@@ -15,19 +15,20 @@ from fleetfed.sdk.caller import warn
 from fleetfed.sdk.data import datasets, schemes
 from fleetfed.sdk.settings import as_toml
 from fleetfed.shared.config import build
-from fleetfed.shared.data import box_rows, dataset, files, functions
+from fleetfed.shared.data import box_rows, dataset, files, functions, input_lists, keras_data
 from fleetfed.shared.data.box_layout import is_export
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.functions import is_dataset
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.targets import Targets
-from fleetfed.shared.data.torch_data import is_dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, by_position, join
 
 Data = tuple[Any, ...] | Array | str | Path | Mapping[str, Any]
 """Examples: ``(x, y)``, ``(x, y, sample_weight)``, ``x`` alone for an autoencoder, a path, or a ``[data]`` table.
 
-A dictionary of arrays and a PyTorch ``Dataset`` or ``DataLoader`` are examples too.
+A dictionary of arrays, a ``tf.data.Dataset``, a ``PyDataset``, and a PyTorch ``Dataset`` or ``DataLoader`` are examples
+too.
 """
 FleetData = Sequence[Data] | Mapping[str, Data] | str | Path
 """The data of all devices: a list, a dictionary by device id, or a directory with a file for each."""
@@ -35,10 +36,14 @@ FleetData = Sequence[Data] | Mapping[str, Data] | str | Path
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DataSource:
-    """A worker's examples: either arrays, or settings that specify where to read them."""
+    """A worker's examples: either arrays, or settings that specify where to read them.
+
+    ``batch_size`` is that of the ``tf.data.Dataset`` or ``PyDataset`` that the arrays came from; 0 for other data.
+    """
 
     config: DataConfig
     arrays: object = None
+    batch_size: int = 0
 
     @property
     def is_readable(self) -> bool:
@@ -50,10 +55,11 @@ class DataSource:
         """Return the source of some data. ``defaults`` supplies the ``holdout`` if the data has none.
 
         Raises:
-            ConfigError: a setting is wrong, or a PyTorch dataset cannot be read.
+            ConfigError: a setting is wrong, or a dataset is endless or cannot be read.
         """
         if is_dataset(data):
-            return cls(defaults, _read_dataset(data, defaults, name))
+            arrays, largest_batch = _read_dataset(data, defaults, name)
+            return cls(defaults, arrays, largest_batch if keras_data.is_dataset(data) else 0)
         if isinstance(data, Mapping) and any(map(_is_array, data.values())) and not data.keys() & {"path", "function"}:
             return cls(defaults, dict(data))
         if not isinstance(data, str | Path | Mapping):
@@ -69,13 +75,17 @@ def _is_array(value: object) -> bool:
     return hasattr(value, "shape") or (isinstance(value, list) and any(map(np.ndim, value[:1])))
 
 
-def _read_dataset(source: Any, config: DataConfig, name: str) -> tuple[Any, Any, Any]:
-    """Return a PyTorch dataset as ``(x, y, sample_weight)`` arrays, which can be hashed and sent to any worker."""
-    intake = Intake(config, f"the {type(source).__name__} of {name}")
+def _read_dataset(source: Any, config: DataConfig, name: str) -> tuple[tuple[Any, Any, Any], int]:
+    """Return a dataset as ``(x, y, sample_weight)``, and the size of its largest batch.
+
+    Unlike the dataset, these arrays can be hashed and sent to any worker.
+    """
+    intake = Intake(config, f"the {type(source).__name__.lstrip('_')} of {name}")
     content = functions.read_dataset(source, intake, Targets())
     for note in intake.describe(files.count(content, intake.where)):
         warn(f"data of {name}: {note}")
-    return content.x if len(content.x) > 1 else content.x["x"], content.y, content.w
+    x = content.x if len(content.x) > 1 else content.x["x"]
+    return (x, content.y, content.w), intake.largest_batch
 
 
 def by_device(data: FleetData) -> dict[str, Data]:
@@ -95,6 +105,7 @@ def by_device(data: FleetData) -> dict[str, Data]:
         or is_dataset(data)
         or not len(data)
         or (isinstance(data, tuple | np.ndarray) and isinstance(data[0], np.ndarray))
+        or (isinstance(data, tuple) and isinstance(data[0], list))
     ):
         raise ConfigError(
             "`data` must be a list with one dataset per device. To split a dataset, use `partition(x, y, devices=10)`"
@@ -122,9 +133,9 @@ def partition(
     """Partition a dataset across devices, so that each example goes to exactly one device.
 
     Args:
-        x: The examples, with shape (n, ...) and any numeric dtype, or a dictionary of such arrays for several inputs.
-            Alternatively, a PyTorch ``Dataset`` or ``DataLoader``, which also supplies ``y``, or the path of data that
-            devices read.
+        x: The examples, with shape (n, ...) and any numeric dtype, or a list or dictionary of such arrays for several
+            inputs. Alternatively, a dataset or loader that `simulate` takes, which also supplies ``y``, or the path of
+            data that devices read. The result does not keep a dataset's batch size.
         y: The labels or regression targets, as integers, strings or floats of shape (n, ...). For several outputs, a
             list or dictionary of such arrays. None for an autoencoder. For an object detector, the boxes of each
             picture, as numbers of shape (k, 5).
@@ -158,6 +169,7 @@ def partition(
         x, y, weights = _read_all_examples(x, model)
         if sample_weight is None:
             sample_weight = weights
+    x = input_lists.by_input(x, y, getattr(model, "card", None))
     if isinstance(x, Mapping):
         first_input = next(iter(x.values()))
         xs = _per_example_array(np.asarray(first_input), x, "x")
@@ -202,11 +214,11 @@ def partition(
 
 
 def _read_all_examples(source: Any, model: Any) -> tuple[Any, Any, Any]:
-    """Return the examples at a path or in a PyTorch dataset as ``(x, y, sample_weight)``."""
+    """Return the examples at a path or in a dataset as ``(x, y, sample_weight)``."""
     # One device's memory limit does not apply to the data of a whole fleet.
     config = DataConfig(max_mib=1 << 20)
     if is_dataset(source):
-        return _read_dataset(source, config, "partition")
+        return _read_dataset(source, config, "partition")[0]
     card = getattr(model, "card", None)
     if card is None:
         raise ConfigError(f"{source} can be read only for a built model. Pass model=fleetfed.build(...)")

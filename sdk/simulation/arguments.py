@@ -24,11 +24,13 @@ class Arguments:
     data: FleetData | Sequence[Any] | Mapping[str, Any]
     rounds: int
     epochs: int | None
+    batch_size: int | None
     learning_rate: LearningRate | None
     optimizer: str | None
     fraction: float | None
     mode: str | None
     validation: Data | None
+    validation_data: Data | list[Any] | None
     holdout: float
     device_labels: Mapping[str, Mapping[str, str]] | None
     server: str | Mapping[str, Any] | Strategy
@@ -49,6 +51,13 @@ class Arguments:
     allow_low_score: bool
     progress: bool
     settings: Mapping[str, Any]
+
+    @property
+    def validation_set(self) -> Data | None:
+        """The validation set under either of its names. Keras also takes ``[x, y]`` for ``(x, y)``."""
+        if isinstance(self.validation_data, list):
+            return tuple(self.validation_data)
+        return self.validation if self.validation_data is None else self.validation_data
 
     def rounds_table(self) -> dict[str, Any]:
         """Return the ``[rounds]`` table with the settings that the caller chose.

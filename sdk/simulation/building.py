@@ -89,18 +89,20 @@ def build_simulation(arguments: Arguments) -> Simulation:
     sources = [device.data for device in devices]
     model = arguments.model
     if pytorch.is_module(model):
-        model = pytorch.build(model, sources[0], batch=pytorch.batch_size_of(data_by_device[devices[0].id]))
+        batch_size = arguments.batch_size or pytorch.batch_size_of(data_by_device[devices[0].id])
+        model = pytorch.build(model, sources[0], batch_size=batch_size)
     start = prepare_run(
         model,
         sources,
         settings=user_rounds | {"policy": arguments.policy},
         seed=arguments.seed,
-        may_standardize=not arguments.replay and trainer is None and all(source.is_readable for source in sources),
+        batch_size=arguments.batch_size,
+        may_standardize=not arguments.replay and trainer is None,
         progress=arguments.progress,
     )
     validation = None
-    if arguments.validation is not None:
-        validation = DataSource.of(arguments.validation, defaults, name="validation")
+    if arguments.validation_set is not None:
+        validation = DataSource.of(arguments.validation_set, defaults, name="validation")
     return Simulation(
         arguments=arguments,
         devices=devices,
@@ -126,7 +128,7 @@ def _data_and_trainer(arguments: Arguments) -> tuple[dict[str, Data], TrainerFac
     clients = flower.trainer_for(data_by_device)
     if not clients:
         return data_by_device, arguments.trainer
-    if arguments.trainer is not None or arguments.validation is not None:
+    if arguments.trainer is not None or arguments.validation_set is not None:
         raise ConfigError("Flower clients train and evaluate the model themselves. Omit `trainer` and `validation`")
     return dict.fromkeys(data_by_device, ()), clients
 

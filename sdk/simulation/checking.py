@@ -7,6 +7,7 @@ from concurrent.futures import Executor
 
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privacy_off
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.models.assembly.built import check_batch_size
 from fleetfed.sdk.caller import warn
 from fleetfed.sdk.cohort import cohort_warning
 from fleetfed.sdk.preview import preview
@@ -24,6 +25,10 @@ def check_arguments(arguments: Arguments) -> None:
     """Raise `ConfigError` for an invalid argument that is not a setting. Settings are checked when they are built."""
     if arguments.seed < 1 or arguments.workers < 0:
         raise ConfigError("`seed` must be at least 1, and `workers` must be at least 0")
+    if arguments.batch_size is not None:
+        check_batch_size(arguments.batch_size)
+    if arguments.validation is not None and arguments.validation_data is not None:
+        raise ConfigError("`validation` and `validation_data` are two names for the validation set. Pass only one")
     functions = (arguments.combine, arguments.trainer, arguments.pace, arguments.stop)
     if not all(function is None or callable(function) for function in functions):
         raise ConfigError("`combine`, `trainer`, `pace` and `stop` must be functions and can be set only from Python")

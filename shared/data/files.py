@@ -20,7 +20,7 @@ from typing import IO, Any, Final, NamedTuple, TextIO, cast
 
 import numpy as np
 
-from fleetfed.shared.data import fingerprints, unsupported
+from fleetfed.shared.data import fingerprints, input_lists, unsupported
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import SAMPLE_WEIGHT_NAME, DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
@@ -343,6 +343,8 @@ def _input_names(
     where: str, names: Sequence[str], config: DataConfig, targets: Targets, others: Sequence[str]
 ) -> dict[str, str]:
     """Return the name of each input's array, by the input's name. ``others`` names all but targets and weights."""
+    if targets.card is not None and (by_position := input_lists.keys_by_name(others, targets.card, where)):
+        return by_position
     inputs = () if targets.card is None or len(targets.card.inputs) == 1 else targets.card.inputs
     array_names = {}
     for model_input in inputs:

@@ -1,9 +1,9 @@
 """Load examples through custom functions: sensor sources and preprocessing.
 
 A function returns ``(x, y)``, ``(x, y, sample_weight)``, or a dict with the arrays that an ``.npz`` would have. As in
-Keras, ``x`` may be a dict by input, and ``y`` and ``sample_weight`` may be dicts or lists by output. For an
-autoencoder, ``x`` alone is enough. A sensor may also yield a sequence of such batches. A PyTorch ``Dataset`` or
-``DataLoader`` is read as a sequence of batches.
+Keras, ``x`` may be a dict or list by input, and ``y`` and ``sample_weight`` may be dicts or lists by output. For an
+autoencoder, ``x`` alone is enough. A sensor may also yield a sequence of such batches. A dataset or loader of PyTorch,
+TensorFlow or Keras is read as a sequence of batches.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.shared.data import box_rows, torch_data
+from fleetfed.shared.data import box_rows, input_lists, keras_data, torch_data
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content, count, from_arrays, objects_as_text
@@ -45,7 +45,7 @@ def read(intake: Intake, targets: Targets) -> Content:
     """
     config = intake.config
     value = torch_data.from_tensor(_call(config.function))
-    if torch_data.is_dataset(value):
+    if is_dataset(value):
         return read_dataset(value, intake, targets)
     if isinstance(value, tuple) and _is_ragged(value):
         value = _single_examples(value)
@@ -59,8 +59,15 @@ def read(intake: Intake, targets: Targets) -> Content:
     return join(_wrap_errors(iter(value), config.function), intake, targets)
 
 
+def is_dataset(value: object) -> bool:
+    """Return whether a value is a dataset or loader of PyTorch, TensorFlow or Keras, without importing them."""
+    return torch_data.is_dataset(value) or keras_data.is_dataset(value)
+
+
 def read_dataset(source: Any, intake: Intake, targets: Targets) -> Content:
-    """Return the examples of a PyTorch ``Dataset`` or ``DataLoader``. Raises like `read`."""
+    """Return the examples of a dataset or loader. Raises like `read`."""
+    if keras_data.is_dataset(source):
+        return join(_wrap_errors(keras_data.batches(source, intake.where), intake.where), intake, targets)
     with torch_data.batches(source, intake.config.seed) as batches:
         return join(_wrap_errors(batches, intake.where), intake, targets)
 
@@ -143,6 +150,8 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
 def _wrap_errors(values: Iterator[Any], reference: str) -> Iterator[Any]:
     try:
         yield from itertools.takewhile(lambda item: item is not None, values)
+    except DataError:
+        raise
     except (Exception, SystemExit) as error:
         raise _failure(reference, error) from error
 
@@ -169,6 +178,7 @@ def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterato
             elif examples:
                 empty_streak = 0
                 total_bytes += batch.nbytes
+                intake.largest_batch = max(intake.largest_batch, examples)
                 yield batch.map(objects_as_text)
         if config.function and (
             empty_streak > _MAX_CONSECUTIVE_EMPTY_BATCHES
@@ -261,6 +271,8 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
     """Return a function's result in the form of data read from a file."""
     x, y, w = _as_triple(value)
     x = torch_data.from_tensor(x)
+    if y is not None:
+        x = input_lists.by_input(x, y, targets.card, is_batch=bool(config.function))
     if isinstance(x, np.ndarray) and x.dtype.names:
         x = {name: x[name] for name in x.dtype.names}
     has_named_inputs = isinstance(x, Mapping)

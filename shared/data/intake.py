@@ -37,6 +37,7 @@ class Intake:
         unusable: the number of skipped examples.
         is_full: whether older examples were left out.
         owns_arrays: whether the examples are in memory that the user's code does not share.
+        largest_batch: the most examples in one batch, if the source yields batches.
         notes: other remarks for the user.
     """
 
@@ -48,6 +49,7 @@ class Intake:
         self._cause_votes = 0
         self.is_full = False
         self.owns_arrays = False
+        self.largest_batch = 0
         self.notes: list[str] = []
         self._cause = ConfigError()
 

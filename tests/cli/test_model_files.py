@@ -41,7 +41,9 @@ def test_model_is_built_exported_and_given_another_class_with_its_description(ca
     before = Path("models/more.tflite").read_bytes()
     assert call(capsys, "model", "build", "models/more.tflite", "--out", "copy")[0] == 0
     assert Path("copy/more.tflite").read_bytes() == before
-    assert "is trainable already" in call(capsys, "model", "build", "models/more.tflite", "--batch", 3)[1]["detail"]
+    assert (
+        "is trainable already" in call(capsys, "model", "build", "models/more.tflite", "--name", "other")[1]["detail"]
+    )
     Path("models/more.card").unlink()
     assert "its .card file is missing" in call(capsys, "model", "build", "models/more.tflite")[1]["detail"]
 
@@ -175,4 +177,4 @@ def test_unknown_model_name_gets_the_same_error_from_every_command(command: str,
 
 def test_built_in_model_is_checked_but_takes_no_options(capsys) -> None:
     assert call(capsys, "model", "check", "digits")[1]["problems"] == []
-    assert "takes no options. Omit batch" in call(capsys, "model", "build", "digits", "--batch", 3)[1]["detail"]
+    assert "takes no options. Omit name" in call(capsys, "model", "build", "digits", "--name", "other")[1]["detail"]

@@ -46,9 +46,9 @@ def test_build_passes_options_to_the_subprocess_and_returns_its_files(
     model = write_model(tmp_path)
     answer = json.dumps({"model": str(model), "card": str(model.with_suffix(".card")), "notes": ["a note"]})
     builder(f"echo \"$@\" > '{tmp_path}/arguments'; echo '{answer}'")
-    built = keras_source.build("nets:make", "--batch", "4")
+    built = keras_source.build("nets:make", "--batch-size", "4")
     assert (built.data, built.card, built.notes) == (*small_model(), ("a note",))
-    assert re.search(r"model build nets:make --out .* --json --batch 4$", (tmp_path / "arguments").read_text())
+    assert re.search(r"model build nets:make --out .* --json --batch-size 4$", (tmp_path / "arguments").read_text())
 
 
 @pytest.mark.parametrize(

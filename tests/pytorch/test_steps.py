@@ -44,7 +44,7 @@ def test_weighted_training_matches_a_plain_pytorch_loop(ours: Any, theirs: Any, 
     module, w, smoothing = cnn(0), np.linspace(0.5, 2, 50, dtype=np.float32), 0.1 * custom
     if custom:
         module = Smoothed(module)
-    run = fleetfed.from_torch(module, X, Y, batch=16)
+    run = fleetfed.from_torch(module, X, Y, batch_size=16)
     with Model(run.model, run.card, module=module) as model:
         model.train_epoch(X, Y, optimizer=ours, order=ORDER, w=w)
         found = model.get_weights()
@@ -74,7 +74,7 @@ class Smoothed(nn.Module):  # type: ignore[misc]
 
 
 def test_the_optimizers_state_can_be_restored() -> None:
-    run = fleetfed.from_torch(cnn(), X, Y, batch=10)
+    run = fleetfed.from_torch(cnn(), X, Y, batch_size=10)
     whole, resumed = (Model(run.model, run.card, module=run.module) for _ in range(2))
     whole.train_epoch(X, Y, optimizer=Adam(), order=ORDER)
     resumed.set_weights(whole.get_weights())
@@ -85,7 +85,7 @@ def test_the_optimizers_state_can_be_restored() -> None:
 
 
 def test_batch_normalization_takes_a_last_batch_of_one() -> None:
-    run = fleetfed.from_torch(nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64), nn.Linear(64, 10)), X, Y, batch=49)
+    run = fleetfed.from_torch(nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64), nn.Linear(64, 10)), X, Y, batch_size=49)
     assert np.isfinite(Model(run.model, run.card, module=run.module).train_epoch(X, Y, optimizer=Sgd(), order=ORDER))
 
 

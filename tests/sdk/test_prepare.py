@@ -43,8 +43,17 @@ def test_statistics_describe_the_values_after_the_scale_of_a_data_table(classifi
     assert run.card.inputs[0].mean == pytest.approx(X.mean(axis=0) / 2, rel=1e-3)
 
 
+def test_batch_size_keeps_the_standardization(classifier):
+    card = fleetfed.simulate(classifier, DEVICES, 1, batch_size=32).card
+    assert card.batch == 32
+    assert card.inputs[0].mean == pytest.approx((1013, 20), rel=0.01)
+    by_default = fleetfed.simulate(classifier, DEVICES, 1)
+    assert fleetfed.simulate(classifier, DEVICES, 1, batch_size=16).sha256 == by_default.sha256
+
+
 def test_trained_or_built_model_keeps_its_raw_inputs(classifier):
-    assert not fleetfed.simulate(fleetfed.build(classifier), DEVICES, 1).card.inputs[0].std
+    with pytest.warns(UserWarning, match="it is built already. Its inputs are far from 1"):
+        assert not fleetfed.simulate(fleetfed.build(classifier), DEVICES, 1).card.inputs[0].std
     classifier.train_on_batch(X, Y)
     assert not fleetfed.simulate(classifier, DEVICES, 1).card.inputs[0].std
 

@@ -28,6 +28,7 @@ def test_as_toml_converts_numpy_values_and_drops_none() -> None:
         (1, "learningrate", "Did you mean learning_rate"),
         (1, "xyz", "Valid settings: .*fraction"),
         (1, "batch_size", "part of the model"),
+        (1, "batch", "is called `batch_size`"),
         (1, "combine", "only in a simulation"),
         (1, "server", r"coordinator\.toml"),
     ],

@@ -35,6 +35,7 @@ def fleet(tmp_path: Path) -> NewFleet:
         broker=("", free_port()),
         site="main",
         model="digits",
+        batch_size=None,
         validation=None,
         directory=tmp_path,
         key_settings=KEY_SETTINGS,
@@ -60,7 +61,7 @@ def test_repeated_attempt_names_the_option_that_cannot_take_effect(fleet: NewFle
     authority = attempt(fleet)
     options: dict[str, dict[str, Any]] = {
         "its name": {"name": "other"},
-        "--model": {"model": "wrist"},
+        "--model or --batch-size": {"model": "wrist"},
         "--hub": {"hosts": ("localhost",)},
         "--broker-port": {"broker": ("", 1)},
         "--site": {"site": "north"},

@@ -104,7 +104,7 @@ def test_sigmoids_added_classes_and_sample_weights_can_be_rehearsed(units, endin
         ({"examples": numbers(15, 5)}, "at least 16"),
         ({"classes": 2}, "replaces the head"),
         ({"objective": "regression"}, "needs a classifier"),
-        ({"batch": 1}, "batch of at least 2"),
+        ({"batch_size": 1}, "batch of at least 2"),
     ],
 )
 def test_impossible_rehearsal_is_rejected(options, message) -> None:

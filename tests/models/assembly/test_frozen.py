@@ -32,7 +32,7 @@ def model():
 def test_frozen_base_in_reduced_precision_shrinks_the_file_and_still_trains(model, kind, part):
     from fleetfed.models.builder import build
 
-    built = build(model, batch=4, frozen=kind)
+    built = build(model, batch_size=4, frozen=kind)
     base = 4 * sum(int(np.prod(weight.shape)) for weight in model.layers[0].weights)
     assert len(built.data) < 30_000 + part * base
     assert [slot.name for slot in built.card.tensors] == ["head/kernel", "head/bias"]

@@ -67,7 +67,7 @@ def test_a_built_model_learns(make: Any) -> None:
     from fleetfed.models.builder import build
 
     made = ARCHITECTURES[make]() if isinstance(make, str) else make()
-    built = build(made, batch=8, name="model")
+    built = build(made, batch_size=8, name="model")
     rng = np.random.default_rng(0)
     x: Any = np.empty(8, [(each.name, each.dtype, each.shape) for each in built.card.inputs])
     for each in built.card.inputs:

@@ -91,7 +91,7 @@ class Doubled(L.Layer):  # type: ignore[name-defined,misc]
 )
 def test_frozen_start_gets_a_signature_and_its_weights_are_stored_once(make, size, inputs):
     keras.utils.set_random_seed(1)
-    built = build(model := make(), batch=4)
+    built = build(model := make(), batch_size=4)
     assert built.card.features
     assert (built.card.features.size, built.card.features.inputs) == (size, inputs)
     assert len(built.data) < 4 * model.count_params() + 60_000
@@ -148,6 +148,6 @@ def test_hash_changes_with_the_weights_and_precision_of_the_base_but_not_with_th
         return features.sha256
 
     first = sha256()
-    assert first == sha256(classes=5, batch=2) != sha256(frozen="int8")
+    assert first == sha256(classes=5, batch_size=2) != sha256(frozen="int8")
     layers[-1].bias.assign(np.eye(32)[0])
     assert first != sha256()

@@ -25,7 +25,7 @@ def test_a_model_is_built_with_its_own_weights_from_a_file_and_from_a_function(t
 
     model = small()
     model.save(tmp_path / "saved.keras")
-    built = build_from_source(str(tmp_path / "saved.keras"), batch=3, class_names=("a", "b", "c"))
+    built = build_from_source(str(tmp_path / "saved.keras"), batch_size=3, class_names=("a", "b", "c"))
     flat = np.concatenate([value.reshape(-1) for value in model.get_weights()])
     assert read_weights(built.data, built.card.table).tobytes() == flat.tobytes()
     assert built.card.class_names == ("a", "b", "c")
@@ -42,13 +42,13 @@ def test_a_model_is_built_with_its_own_weights_from_a_file_and_from_a_function(t
         f"{tmp_path}/my_models.py:make",
         tmp_path / "out",
         name="mine",
-        batch=2,
+        batch_size=2,
         input_range=(-1.5, 1.5),
         input_unit="g",
     )
     card = ModelCard.decode(paths.card.read_bytes())
     assert (paths.model.name, card.name, card.task) == ("mine.tflite", "mine", "regression")
-    assert build_from_source("my_models:make", batch=2, name="mine").card.layout == card.layout
+    assert build_from_source("my_models:make", batch_size=2, name="mine").card.layout == card.layout
     assert (card.inputs[0].range, card.inputs[0].unit) == ((-1.5, 1.5), "g")
     Model(paths.model, card).get_weights()
 
@@ -60,7 +60,7 @@ def test_the_same_model_gives_the_same_file():
     from fleetfed.models.builder import build
 
     model = small()
-    first, second = build(model, batch=2), build(model, batch=2)
+    first, second = build(model, batch_size=2), build(model, batch_size=2)
     assert first == second
 
 
@@ -89,7 +89,7 @@ def test_first_subgraph_runs_inference_without_the_signature_api():
     from fleetfed.models.builder import build
 
     model = small()
-    interpreter = Interpreter(model_content=build(model, batch=4).data)
+    interpreter = Interpreter(model_content=build(model, batch_size=4).data)
     interpreter.allocate_tensors()
     (x,), (scores,) = interpreter.get_input_details(), interpreter.get_output_details()
     example = np.linspace(-1, 1, 5, dtype=np.float32)[None]
@@ -104,8 +104,8 @@ def test_first_subgraph_runs_inference_without_the_signature_api():
 def test_gradient_clipping_is_built_in_only_on_request():
     from fleetfed.models.builder import build
 
-    assert not build(small(), batch=4).card.clips
-    built = build(small(), batch=4, clip=True)
+    assert not build(small(), batch_size=4).card.clips
+    built = build(small(), batch_size=4, clip=True)
     assert built.card.clips
     x, y = np.ones((4, 5), np.float32), np.zeros(4, np.int32)
     with Model(built.data, built.card) as model:
@@ -124,7 +124,7 @@ def test_invalid_build_arguments_raise_descriptive_errors():
     for options, message in (
         ({"name": "Big Model"}, "model name"),
         ({"name": "x" * 49}, "model name"),
-        ({"batch": 0}, "`batch` must be between 1 and 4096, not 0"),
+        ({"batch_size": 0}, "`batch_size` must be an int between 1 and 4096, not 0"),
         ({"class_names": ["one"]}, "expected 3 class names, got 1"),
         ({"class_names": ["1", "2", "3"]}, "class 0 cannot be named '1', because a numeric name must equal"),
     ):

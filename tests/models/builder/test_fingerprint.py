@@ -76,8 +76,8 @@ def test_second_build_converts_nothing_and_has_its_own_weights_and_names(tmp_pat
     monkeypatch.setenv("FLEETFED_CACHE", str(tmp_path))
     first, second = (keras.Sequential([keras.Input((3,)), keras.layers.Dense(2, "softmax")]) for _ in range(2))
     lines: list[str] = []
-    builder.build(first, batch=4, on_progress=lines.append)
-    built = builder.build(second, batch=4, on_progress=lines.append)
+    builder.build(first, batch_size=4, on_progress=lines.append)
+    built = builder.build(second, batch_size=4, on_progress=lines.append)
     assert sum(line.startswith("Converting") for line in lines) == 1
     assert built.card.tensors[-1].name.startswith(second.layers[-1].name)
     x = np.random.default_rng(0).normal(size=(5, 3)).astype(np.float32)
@@ -92,7 +92,7 @@ def test_saved_model_builds_without_log_noise_and_then_without_tensorflow(tmp_pa
     monkeypatch.setenv("FLEETFED_CACHE", str(tmp_path / "cache"))
     monkeypatch.delenv("TF_CPP_MIN_LOG_LEVEL", raising=False)
     script = (
-        "import sys, fleetfed; run = fleetfed.build(sys.argv[1], batch=int(sys.argv[2])); "
+        "import sys, fleetfed; run = fleetfed.build(sys.argv[1], batch_size=int(sys.argv[2])); "
         "print('tensorflow' in sys.modules, run.card.batch, run.sha256)"
     )
 

@@ -264,7 +264,7 @@ def test_built_model_loss_gradients_and_steps_match_tensorflow(name, tmp_path):
     rng = np.random.default_rng(5)
     # Biases start at zero in Keras, and a zero hides a mistake.
     model.set_weights([v + 0.1 * np.abs(rng.normal(size=v.shape)).astype(np.float32) for v in model.get_weights()])
-    built = build(model, batch=BATCH, name="case", loss=loss)
+    built = build(model, batch_size=BATCH, name="case", loss=loss)
     expected = expectation(trace_model(model, batch=BATCH, loss=loss), built.card)
     directory = Path(os.environ.get("FLEETFED_MODEL_CASES", tmp_path))
     directory.mkdir(parents=True, exist_ok=True)

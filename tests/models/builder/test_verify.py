@@ -37,7 +37,7 @@ def test_build_fails_if_the_converted_file_differs_from_keras(monkeypatch, wrong
             lambda self, *feeds: (result := original_evaluate(self, *feeds)) | {"score": result["score"] + 2.0},
         )
     with pytest.raises(ConfigError, match="the converted file is wrong"):
-        build(small(), batch=4)
+        build(small(), batch_size=4)
 
 
 def test_non_finite_keras_loss_is_not_reported_as_a_conversion_error():

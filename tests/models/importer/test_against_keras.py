@@ -90,7 +90,7 @@ def compare(name, tmp_path, function, shapes, loss, metric=None, *, batch=4, res
     data = convert(lambda *inputs: function(weights, *inputs), *specs)
     inputs = {each: rng.uniform(-1, 1, (count, *shape)).astype(np.float32) for each, shape in shapes.items()}
     examples = inputs["x"] * 0.5 if restore else None
-    built = build(data, ImportOptions(name="case", batch=batch, clip=True, examples=examples, **options))
+    built = build(data, ImportOptions(name="case", batch_size=batch, clip=True, examples=examples, **options))
     card, reference = built.card, Reference(data, built, weights)
     x = as_examples(card, [inputs[each.name] for each in card.inputs])
     y = random_targets(card, count, rng)

@@ -14,7 +14,7 @@ from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.errors import ConfigError
 
 ORIGINAL = DIGITS_INT8.read_bytes()
-OPTIONS = ImportOptions(name="model", batch=2)
+OPTIONS = ImportOptions(name="model", batch_size=2)
 EXTREMES = (0, 1, -1, 2, 3, 127, 255, 1 << 16, 1 << 24, 2**31 - 1, -(2**31))
 
 

@@ -57,9 +57,11 @@ def test_csv_columns_are_matched_by_name_and_raw_units_cause_a_warning(tmp_path:
     assert {each.tobytes() for each in fleet.devices[1].x} <= {each.tobytes() for each in PARTS["d-02"][0]}
     ready = as_run("digits")
     unranged = replace(ready, card=replace(ready.card, inputs=(replace(ready.card.inputs[0], range=()),)))
-    with pytest.warns(UserWarning, match="data of d-01: input 'x' looks like raw units") as warned:
+    with pytest.warns(UserWarning, match="looks like raw units|needs standardized data") as warned:
         run(2, unranged, [(X * 255, Y), (X, Y)], learning_rate=1e-5)
-    assert len(warned) == 1
+    assert len(warned) == 2
+    assert "it is built already. Its inputs are far from 1" in str(warned[0].message)
+    assert "data of d-01: input 'x' looks like raw units" in str(warned[1].message)
 
 
 @pytest.mark.parametrize(
@@ -75,6 +77,11 @@ def test_csv_columns_are_matched_by_name_and_raw_units_cause_a_warning(tmp_path:
         ({"data": [(X, Y)]}, "set `mode` to 'plain'"),
         ({"training_for": [{"labels": {"a": "b"}}]}, "allows it with same_work=false"),
         ({"policy": {"minimum_cohort": 6}}, "expected at least 6"),
+        ({"class_weight": {0: 1, 1: 28}}, "from 1 to 28.*or class_weight=balanced.*allows it with same_work=false"),
+        ({"batch_size": 0}, "`batch_size` must be an int between 1 and 4096, not 0"),
+        ({"batch_size": 32.0}, "`batch_size` must be an int"),
+        ({"batch_size": 7}, "cannot be set to 7, because model digits is built for"),
+        ({"validation": (X, Y), "validation_data": (X, Y)}, "Pass only one"),
         ({"policy": {"same_works": False}}, "did you mean"),
         ({"executor": {}}, "no executor was given for device d-01"),
         ({"data": (X, Y)}, "partition"),

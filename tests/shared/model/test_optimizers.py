@@ -198,7 +198,7 @@ def normalized() -> Any:
     blocks = [layers.Dense(6), layers.BatchNormalization(momentum=0.9), layers.Activation("tanh"), layers.Dense(3)]
     model = keras.Sequential([layers.Input((5,)), *blocks], name="normalized")
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
-    return model, loss, build(model, batch=8, loss=loss, clip=True)
+    return model, loss, build(model, batch_size=8, loss=loss, clip=True)
 
 
 @pytest.mark.tensorflow

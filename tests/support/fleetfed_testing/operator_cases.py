@@ -129,7 +129,7 @@ def check(case: Case, tmp_path: Path) -> None:
             tape.watch(tensors)
             terms = [w[at] * tf.reduce_mean(tf.square(model(x[at, None]) - y[at])) for at in np.flatnonzero(w)]
             loss = tf.add_n(terms) / len(terms)
-        built = build(data, ImportOptions(name="case", batch=batch, objective="regression"))
+        built = build(data, ImportOptions(name="case", batch_size=batch, objective="regression"))
         gradient = _in_table_order(data, built, tensors, tape.gradient(loss, tensors))
         expected = {"x": x, "y": y, "w": w, "scores": scores, "losses": losses, "loss": loss, "gradient": gradient}
         leave_and_check(built, f"{case}-{batch}", tmp_path, expected)
