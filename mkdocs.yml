@@ -92,7 +92,7 @@ nav:
           - how-to/sites.md
           - how-to/enrollment.md
           - how-to/brokers.md
-          - how-to/rabbitmq-nats.md
+          - how-to/rabbitmq.md
           - how-to/networks.md
           - how-to/timers.md
           - how-to/workers.md

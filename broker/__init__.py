@@ -1,1 +1,1 @@
-"""The embedded MQTT broker, and configuration generators for Mosquitto, RabbitMQ and NATS."""
+"""The embedded MQTT broker, and configuration generators for Mosquitto and RabbitMQ."""

@@ -8,7 +8,6 @@ from typing import Final
 
 from fleetfed.broker.aws import render_policies
 from fleetfed.broker.inventory import Inventory
-from fleetfed.broker.nats import render_users
 from fleetfed.broker.rabbitmq import DEFINITIONS_DIRECTORY, render_definitions
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import write_atomic
@@ -22,12 +21,11 @@ class Engine(StrEnum):
 
     MOSQUITTO = "mosquitto"
     RABBITMQ = "rabbitmq"
-    NATS = "nats"
     AWS_IOT = "aws-iot"
 
 
 def render_permissions(engine: Engine, inventory: Inventory, directory: Path, *, arn: str = "") -> list[Path]:
-    """Write the permissions for RabbitMQ, NATS or AWS into ``directory``; return the files in load order.
+    """Write the permissions for RabbitMQ or AWS into ``directory``; return the files in load order.
 
     ``arn`` is for AWS only, see `render_policies`.
 
@@ -36,10 +34,9 @@ def render_permissions(engine: Engine, inventory: Inventory, directory: Path, *,
     """
     if engine is Engine.RABBITMQ:
         files = {directory / DEFINITIONS_DIRECTORY / name: text for name, text in render_definitions(inventory).items()}
-    elif engine is Engine.AWS_IOT:
-        files = {directory / name: text for name, text in render_policies(inventory, arn).items()}
     else:
-        files = {directory / "users.conf": render_users(inventory)}
+        assert engine is Engine.AWS_IOT, engine
+        files = {directory / name: text for name, text in render_policies(inventory, arn).items()}
     try:
         for path, text in files.items():
             path.parent.mkdir(parents=True, exist_ok=True)

@@ -45,7 +45,7 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
     for site, node in sorted(inventory.sites.items()):
         root = inventory.root(site)
         kinds = tuple(MemberKind) if site == CLOUD_SITE else (MemberKind.DEVICE, MemberKind.GATEWAY)
-        # A gateway subscribes with `+` for the member kind. NATS and RabbitMQ need a rule that covers this filter.
+        # A gateway subscribes with `+` for the member kind. RabbitMQ needs a rule that covers this filter.
         read = kinds if site == CLOUD_SITE else ("+",)
         users[node] += [AclRule(Access.READ, f"{root}/{kind}/+/{Direction.UP}/+") for kind in read]
         users[node] += [AclRule(Access.WRITE, f"{root}/{kind}/+/{Direction.DOWN}/+") for kind in kinds]

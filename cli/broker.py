@@ -62,7 +62,7 @@ def run(config_path: Path, log_format: str) -> int:
         "fleetfed broker render --keys keys --identity keys/identities/broker --out /etc/mosquitto/fleetfed",
         "fleetfed broker render --keys keys --site north --config north.toml --out north",
         "fleetfed broker render --inventory inventory.toml --config broker.toml --out out",
-        "fleetfed broker render --for nats --keys keys --out /etc/nats",
+        "fleetfed broker render --for rabbitmq --keys keys --out /etc/rabbitmq",
         "fleetfed broker render --for aws-iot --arn arn:aws:iot:eu-west-1:123456789012 --keys keys --out policies",
     ),
 )
@@ -148,8 +148,8 @@ def render_(
 
     Without --config or --identity, only the access list is written. Use this for an existing Mosquitto broker.
 
-    For RabbitMQ, the command writes a definitions directory. For NATS, it writes users.conf. For AWS IoT Core, it
-    writes one policy document per role. docs/how-to/rabbitmq-nats.md explains how to configure RabbitMQ and NATS.
+    For RabbitMQ, the command writes a definitions directory, as docs/how-to/rabbitmq.md explains. For AWS IoT Core, it
+    writes one policy document per role.
     """
     if (keys is None) == (inventory is None):
         raise click.UsageError("specify either --keys or --inventory")
@@ -161,7 +161,7 @@ def render_(
         )
     if (Engine(engine) is Engine.AWS_IOT) != bool(arn):
         raise click.UsageError("--for aws-iot and --arn arn:aws:iot:REGION:ACCOUNT must be used together")
-    if Engine(engine) in (Engine.RABBITMQ, Engine.NATS) and open_devices:
+    if Engine(engine) is Engine.RABBITMQ and open_devices:
         raise click.UsageError(
             f"--any-device is not supported for {engine}, which requires all devices to be listed in advance"
         )

@@ -123,8 +123,7 @@ class Client:
 
     async def subscribe(self, *filters: str) -> Rejection | None:
         """Subscribe; return None if the broker granted all filters."""
-        # The timeout is per filter, because NATS takes about a second for each. A retry would hide a failure.
-        return await self._request(lambda: self._connection.subscribe(filters, attempts=1), answers=len(filters))
+        return await self._request(lambda: self._connection.subscribe(filters))
 
     async def wait(self, condition: Callable[[], object], *, expected: bool = True) -> bool:
         """Wait for messages until ``condition`` holds; return whether it does. Wait less if ``expected`` is False."""
@@ -135,26 +134,26 @@ class Client:
                     await self._arrived.wait()
         return bool(condition())
 
-    async def _request(self, request: Callable[[], Awaitable[None]], *, answers: int = 1) -> Rejection | None:
+    async def _request(self, request: Callable[[], Awaitable[None]]) -> Rejection | None:
         """Make a request. Retry once after a rate limit, so that throttling is not reported as a missing feature."""
-        rejection = await self._attempt(request(), answers * self._timeout)
+        rejection = await self._attempt(request())
         if rejection is None or rejection.closed or rejection.code not in QUOTA_CODES.keys() - {PACKET_TOO_LARGE_CODE}:
             return rejection
         await asyncio.sleep(_RATE_LIMIT_WINDOW_SECONDS)
-        second_rejection = await self._attempt(request(), answers * self._timeout)
+        second_rejection = await self._attempt(request())
         if second_rejection is None:
             self.throttled = rejection
         return second_rejection
 
-    async def _attempt(self, request: Awaitable[None], seconds: float) -> Rejection | None:
+    async def _attempt(self, request: Awaitable[None]) -> Rejection | None:
         try:
-            await asyncio.wait_for(request, seconds)
+            await asyncio.wait_for(request, self._timeout)
         except BrokerRejectedError as error:
             return Rejection(str(error), error.code)
         except SessionLostError as error:
             return Rejection(f"the connection ended: {error}", self._connection.lost_code, closed=True)
         except TimeoutError:
-            return Rejection(f"the broker did not answer within {seconds:g} s; on a slow link, raise --timeout")
+            return Rejection(f"the broker did not answer within {self._timeout:g} s; on a slow link, raise --timeout")
         return None
 
     def _on_message(self, message: Message) -> None:

@@ -23,11 +23,10 @@ from fleetfed.sdk.client.connection import Connection, in_daemon_thread
 from fleetfed.sdk.client.locks import NoFreeSlotError
 from fleetfed.shared.mqtt import network
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.diagnosis import CLUSTER_HINT, ConnectionFailureLog, diagnose, explain_rejection
-from fleetfed.shared.mqtt.errors import SessionLostError, SubscribeRejectedError
+from fleetfed.shared.mqtt.diagnosis import ConnectionFailureLog, diagnose, explain_rejection
+from fleetfed.shared.mqtt.errors import SessionLostError, SubscribeRejectedError, check_granted
 from fleetfed.shared.mqtt.quota import Pacer, reconnect_pause
 from fleetfed.shared.mqtt.reconnect import Addresses, Backoff
-from fleetfed.shared.mqtt.suback import subscribe_with_retries
 from fleetfed.shared.wire import limits, tasks
 
 _log = logging.getLogger(__name__)
@@ -150,12 +149,12 @@ class OperatorSession:
         return self._connection
 
     async def _subscribe(self, connection: Connection, filters: Sequence[str]) -> None:
-        async def send(names: Sequence[str]) -> list[int]:
-            codes = await connection.call(lambda client: client.subscribe([(name, 1) for name in names]))
-            return [code.value if isinstance(code, ReasonCode) else code for code in codes]
-
-        by_name = {self._at_broker(topic_filter): topic_filter for topic_filter in filters}
-        await subscribe_with_retries(send, list(by_name), self._pacer, lambda name: by_name[name] in self._filters)
+        if not filters:
+            return
+        names = [self._at_broker(topic_filter) for topic_filter in filters]
+        await self._pacer.subscribing()
+        codes = await connection.call(lambda client: client.subscribe([(name, 1) for name in names]))
+        check_granted(names, [code.value if isinstance(code, ReasonCode) else code for code in codes])
 
     async def _connect_once(self) -> bool:
         """Make one connection and keep it until it ends; return whether to try another node without a pause."""
@@ -181,7 +180,7 @@ class OperatorSession:
     async def _use(self, config: ConnectionConfig, connection: Connection) -> None:
         """Subscribe, and offer the connection to callers until it ends."""
         self._connection = connection
-        self._rejection = f"the broker accepted the connection, but has not granted the subscriptions. {CLUSTER_HINT}"
+        self._rejection = "the broker accepted the connection, but has not granted the subscriptions. Check its log"
         try:
             await self._subscribe(connection, list(self._filters))
             self._rejection = ""

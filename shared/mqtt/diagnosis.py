@@ -28,7 +28,6 @@ from fleetfed.shared.trust.x509 import ValidityPeriod
 _log = logging.getLogger(__name__)
 
 _DAY_MS: Final = 86_400_000
-CLUSTER_HINT: Final = "In a cluster, check that every node is running"
 _WARNING_REPEAT_SECONDS: Final = 3600.0
 """After this time, the same reason is logged as a warning again."""
 _SHORT_CONNECTIONS_TO_SUSPECT_TAKEOVER: Final = 4
@@ -202,8 +201,7 @@ class ConnectionFailureLog:
         """Record that the client closes its connection because the broker rejected a filter."""
         self._log_error(
             f"the broker at {connection.host}:{connection.port} rejected the subscription to {error.topic} "
-            f"(reason code 0x{error.code:02x}). Check that its access list includes {connection.client_id}. "
-            f"{CLUSTER_HINT}",
+            f"(reason code 0x{error.code:02x}). Check that its access list includes {connection.client_id}",
             # The node and the filter may differ with each attempt, which must not cause a new log entry.
             key=f"subscription {error.code}",
         )

@@ -12,9 +12,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from fleetfed.shared.errors import FleetFedError
+from fleetfed.shared.mqtt.reasons import ReasonCode
 
 PACKET_TOO_LARGE_CODE: Final = 0x95
 QUOTA_CODES: Final = {PACKET_TOO_LARGE_CODE: "packet too large", 0x96: "message rate too high", 0x97: "quota exceeded"}
@@ -75,3 +77,15 @@ class SubscribeRejectedError(BrokerRejectedError):
 
     Many brokers accept a forbidden filter and then deliver nothing, so the absence of this error does not prove access.
     """
+
+
+def check_granted(filters: Sequence[str], codes: Sequence[int]) -> None:
+    """Check the reason codes of a SUBACK, which has one for each filter of its SUBSCRIBE.
+
+    Raises:
+        SubscribeRejectedError: the broker rejected a filter, or gave it no code.
+    """
+    for index, topic_filter in enumerate(filters):
+        code = codes[index] if index < len(codes) else ReasonCode.UNSPECIFIED
+        if code >= ReasonCode.UNSPECIFIED:
+            raise SubscribeRejectedError(topic_filter, code)

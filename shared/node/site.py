@@ -99,8 +99,8 @@ class SiteServer:
     def _check_order(self, topic: MemberTopic, report: HeaderFields) -> None:
         """Record a verified report, or reject it as `REPLAYED` if a later one has arrived.
 
-        NATS redelivers an unacknowledged message after later ones. A gateway reports only changes, so the old report
-        would stay in effect.
+        A broker may redeliver a message after later ones. A gateway reports only changes, so the old report would stay
+        in effect.
         """
         latest = self._latest.get(topic, report)
         # Neither field suffices alone: a clock can be set back, and a gateway that lost its state counts from 1.

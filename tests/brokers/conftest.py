@@ -1,14 +1,12 @@
-"""The brokers that a fleet can grow into, as parameters."""
+"""The broker that these tests start."""
 
 from __future__ import annotations
 
 import pytest
-from fleetfed_testing.engines import Nats, RabbitMq
-
-ENGINES = {"rabbitmq": RabbitMq, "nats": Nats}
+from fleetfed_testing.engines import RabbitMq
 
 
-@pytest.fixture(params=ENGINES)
-def engine(request: pytest.FixtureRequest) -> RabbitMq | Nats:
-    """One that is not started yet; skips where its program is missing."""
-    return ENGINES[request.param]()
+@pytest.fixture
+def engine() -> RabbitMq:
+    """A RabbitMQ that is not started yet. The test is skipped if it is not installed."""
+    return RabbitMq()

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Unpacks the brokers that these tests start. Debian only; needs no root, installs nothing and starts no service.
-#   install.sh [DIRECTORY]                   this Debian's RabbitMQ and NATS, into ".brokers" by default
+#   install.sh [DIRECTORY]                   this Debian's RabbitMQ, into ".brokers" by default
 #   install.sh --suite SUITE [DIRECTORY]     another Debian's (trixie, testing, sid), and its Mosquitto, with all the
 #                                         libraries they need down to libc, into ".brokers/SUITE"
 # FLEETFED_BROKERS=DIRECTORY then tells the tests to take those. MIRROR is where a suite comes from.
@@ -15,7 +15,7 @@ into=$(realpath -m "${1:-$(dirname "$0")/../../.brokers${suite:+/$suite}}")
 # What the brokers bring that is not installed here. Erlang's packages are named because apt leaves out what is installed
 # already, and a half of Erlang elsewhere would not be found from here.
 fetch_from_here() {
-  packages=(nats-server rabbitmq-server socat)
+  packages=(rabbitmq-server socat)
   packages+=($(apt-cache depends --recurse --no-recommends --no-suggests --no-conflicts --no-breaks --no-replaces \
     --no-enhances rabbitmq-server | grep -o '^erlang-[a-z0-9-]*' | grep -v hipe | sort -u))
   apt-get download -qq "${packages[@]}"
@@ -43,7 +43,7 @@ Acquire::Languages "none";
 CONF
   export APT_CONFIG=$PWD/apt/apt.conf
   apt-get update -qq
-  apt-get install -qq --yes --download-only --no-install-recommends mosquitto nats-server rabbitmq-server >/dev/null
+  apt-get install -qq --yes --download-only --no-install-recommends mosquitto rabbitmq-server >/dev/null
   mv apt/archives/*.deb .
 }
 
@@ -55,7 +55,7 @@ bring_own_libraries() {
   library=$(dirname "$loader")
   # Some packages leave the link by a library's short name to whoever installs them.
   PATH=$PATH:/sbin ldconfig -n "$library"
-  for program in "$into"/usr/sbin/{mosquitto,nats-server} "$into"/usr/lib/erlang/{bin,erts-*/bin,lib/*/priv/bin}/*; do
+  for program in "$into"/usr/sbin/mosquitto "$into"/usr/lib/erlang/{bin,erts-*/bin,lib/*/priv/bin}/*; do
     [[ -f $program && ! -L $program && $(head -c 4 "$program" | tr -d '\0') == $'\x7fELF' ]] || continue
     mv "$program" "$program.elf"
     printf '#!/bin/sh\nexec "%s" --library-path "%s" --argv0 "$0" "%s.elf" "$@"\n' \
@@ -82,5 +82,4 @@ if [[ -n $suite ]]; then
   # It ends with another status than 0 in some versions.
   "$into/usr/sbin/mosquitto" -h 2>/dev/null | head -n 1 || true
 fi
-"$into/usr/sbin/nats-server" --version
 echo "rabbitmq-server $(basename "$into"/usr/lib/rabbitmq/lib/rabbitmq_server-* | cut -d- -f2)"

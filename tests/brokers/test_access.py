@@ -1,4 +1,4 @@
-"""Covers who may do what on RabbitMQ and NATS, tried with a member's certificate and none of the fleet's code."""
+"""Covers who may do what on RabbitMQ, tried with a member's certificate and none of the fleet's code."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import json
 import queue
-import socket
 import ssl
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
@@ -16,7 +15,7 @@ from typing import Any
 
 import paho.mqtt.client as paho
 import pytest
-from fleetfed_testing.engines import Nats, RabbitMq
+from fleetfed_testing.engines import RabbitMq
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.waiting import PATIENCE, eventually
 from paho.mqtt.enums import CallbackAPIVersion
@@ -32,13 +31,13 @@ OTHER = "ff1/demo/north/d/d-02"
 NOT_AUTHORIZED = 0x87
 
 
-@pytest.fixture(params=[RabbitMq, Nats], ids=["rabbitmq", "nats"])
-async def fleet(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[LocalFleet]:
+@pytest.fixture
+async def fleet(engine: RabbitMq, tmp_path: Path) -> AsyncIterator[LocalFleet]:
     """A broker that knows a fleet of which nobody runs."""
-    async with prepared(tmp_path, devices=2, cohort=2, engine=request.param()) as fleet:
+    async with prepared(tmp_path, devices=2, cohort=2, engine=engine) as fleet:
         fleet.lay_out()
         await fleet.start_broker()
-        # A cluster that elects its leaders listens already, and rejects; so does RabbitMQ while it reads who is who.
+        # RabbitMQ rejects connections until it has read its users.
         for member in ("d-01", "d-02", "g-north"):
             await eventually(partial(comes_in, fleet, member))
         yield fleet
@@ -137,12 +136,11 @@ async def test_device_can_publish_and_subscribe_only_on_its_own_topics(fleet: Lo
 
 
 async def test_resubscribing_redelivers_the_retained_message(fleet: LocalFleet) -> None:
-    """Members do, where a grant took long: see `fleetfed.shared.mqtt.session`."""
+    """Members rely on this to fetch a chunk or the trust metadata again."""
     with connected(fleet, "g-north") as gateway, connected(fleet, "d-01") as device:
         assert device.listen(PLAN)
         gateway.say(PLAN, b"plan", retain=True)
         assert device.hear() == (PLAN, b"plan")
-        # A cluster's nodes learn of what is retained a little later.
         await eventually(lambda: device.listen(PLAN) and not device.messages.empty())
         assert device.hear() == (PLAN, b"plan")
 
@@ -188,7 +186,7 @@ async def test_spoofed_client_id_gives_no_access_to_another_session(fleet: Local
     with connected(fleet, "g-north") as gateway:
         assert gateway.listen("ff1/demo/_/b/plan")
         gateway.say(f"{OWN}/dn/receipt", b"for d-01")
-    # RabbitMQ closes the connection; NATS leaves out what the thief may not hear.
+    # RabbitMQ closes the connection.
     with contextlib.suppress(ConnectionRefusedError), connected(fleet, "d-02", client_id="d-01") as thief:
         thief.listen(f"{OTHER}/dn/+")
         assert thief.messages.empty()
@@ -197,29 +195,12 @@ async def test_spoofed_client_id_gives_no_access_to_another_session(fleet: Local
 
 
 async def test_revoked_member_is_disconnected_and_cannot_reconnect(fleet: LocalFleet) -> None:
-    assert isinstance(fleet.engine, RabbitMq | Nats)
+    assert isinstance(fleet.engine, RabbitMq)
     with connected(fleet, "d-01") as gone, connected(fleet, "d-02") as other:
         await asyncio.to_thread(fleet.engine.throw_out, fleet, "d-01")
         assert gone.grants.get(timeout=PATIENCE) is False, "its connection is closed"
-        # Nobody else's is. NATS elects its leaders again after a reload, and rejects subscriptions meanwhile.
-        await eventually(partial(other.listen, f"{OTHER}/dn/+"))
+        assert other.listen(f"{OTHER}/dn/+")
     assert not comes_in(fleet, "d-01")
-
-
-async def test_member_cannot_bypass_mqtt_with_the_native_nats_protocol(tmp_path: Path) -> None:
-    """NATS hands out everybody's messages under names that its own protocol could listen to."""
-    engine = Nats()
-    async with prepared(tmp_path, devices=2, cohort=2, engine=engine) as fleet:
-        fleet.lay_out()
-        await fleet.start_broker()
-        await eventually(lambda: comes_in(fleet, "d-02"))
-        with connected(fleet, "d-01") as sly:
-            assert not sly.listen("$MQTT/sub/#")
-        with socket.create_connection(("127.0.0.1", engine.plain_nats[0]), timeout=PATIENCE) as plain:
-            assert plain.recv(4096).startswith(b"INFO ")
-            with tls_of(fleet, "d-01").wrap_socket(plain, server_hostname="127.0.0.1") as secure:
-                secure.sendall(b'CONNECT {"verbose":false,"pedantic":false}\r\nSUB $MQTT.sub.> 1\r\nPING\r\n')
-                assert b"-ERR 'Authorization Violation'" in secure.recv(4096)
 
 
 def comes_in(fleet: LocalFleet, name: str) -> bool:

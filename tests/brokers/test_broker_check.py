@@ -1,4 +1,4 @@
-"""Covers `fleetfed broker check` on RabbitMQ and NATS, which deny access in other ways than Mosquitto."""
+"""Covers `fleetfed broker check` on RabbitMQ, which denies access in other ways than Mosquitto."""
 
 from __future__ import annotations
 

@@ -1,25 +1,22 @@
-"""Covers whole rounds on RabbitMQ and on a cluster of NATS servers that are killed in the middle of them.
+"""Covers whole rounds on RabbitMQ, also if it is killed in the middle of them.
 
 Every role is a process of its own, over TLS with client certificates. The model takes ten chunks and an update two,
-so that what a broker does with large payloads shows, too. RabbitMQ speaks MQTT 5 since 3.13, NATS 3.1.1 alone.
+so that what a broker does with large payloads shows, too. RabbitMQ speaks MQTT 5 since 3.13.
 """
 
 from __future__ import annotations
 
 import asyncio
-import zlib
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.engines import Nats, RabbitMq
+from fleetfed_testing.engines import RabbitMq
 from fleetfed_testing.local_fleet import Engine, LocalFleet, running
-from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
 
@@ -99,43 +96,6 @@ async def test_broker_restart_during_a_round_loses_no_accepted_update(tmp_path: 
         await fleet.start_again(BROKER_ID)
         fleet.release("d-04")
         await assert_counted_once(fleet, 4)
-
-
-def node_of(nats: Nats, member: str) -> str:
-    """The node that a member connects to first."""
-    return nats.names[zlib.crc32(member.encode()) % len(nats.names)]
-
-
-async def all_ready(fleet: LocalFleet, *, version: int) -> None:
-    """Wait until every device is ready: NATS drops clients while it elects leaders, and no round waits for those."""
-    await fleet.held_by_all(version)
-    async with asyncio.timeout(PATIENCE):
-        while (await fleet.ask(Command.ROUND_STATUS))["devices_ready"] < len(fleet.devices):  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
-
-
-@pytest.mark.parametrize("whose", ["g-north", COORDINATOR_ID])
-async def test_rounds_complete_when_a_nats_cluster_node_is_killed(tmp_path: Path, whose: str) -> None:
-    """NATS: a round goes on with two nodes of three, and so does the next; then the third comes back."""
-    nats = Nats()
-    async with running(tmp_path, devices=4, cohort=2, gateways=2, engine=nats) as fleet:
-        fleet.hold("d-03", "d-04")
-        await fleet.begin()
-        await fleet.answered(2)
-        victim = node_of(nats, whose)
-        await fleet.kill(victim)
-        fleet.release("d-03")
-        await fleet.has_a_receipt("d-03")
-        fleet.release("d-04")
-        await assert_counted_once(fleet, 4)
-        await all_ready(fleet, version=2)
-        await fleet.begin()
-        assert (await fleet.finished(2))["contributors"] == 4
-        await nats.start(fleet, victim)
-        await all_ready(fleet, version=3)
-        await fleet.begin()
-        assert (await fleet.finished(3))["contributors"] == 4
-        await fleet.held_by_all(4)
 
 
 async def test_rounds_complete_after_coordinator_and_gateway_restart(tmp_path: Path, engine: Engine) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import tomllib
 from pathlib import Path
 
@@ -31,11 +30,10 @@ def test_render_writes_the_config_files_for_each_broker(
         capsys, "broker", "render", "--keys", keys, "--identity", keys / "identities" / "operator", "--out", out
     )
     assert (code, answer["error"]) == (2, "config")
-    rabbitmq = ["definitions/1-topics.json", "definitions/2-access.json"]
-    for engine, files in (("rabbitmq", rabbitmq), ("nats", ["users.conf"])):
-        code, answer = call(capsys, "broker", "render", "--for", engine, "--keys", keys, "--out", out)
-        assert (code, answer["files"]) == (0, [str(out / file) for file in files])
-        assert all("g-north" in (out / file).read_text() for file in files)
+    files = [out / "definitions/1-topics.json", out / "definitions/2-access.json"]
+    code, answer = call(capsys, "broker", "render", "--for", "rabbitmq", "--keys", keys, "--out", out)
+    assert (code, answer["files"]) == (0, list(map(str, files)))
+    assert all("g-north" in file.read_text() for file in files)
     code, answer = call(capsys, "broker", "render", "--keys", keys, "--out", out / "existing")
     assert (code, [path.name for path in (out / "existing").iterdir()]) == (0, ["acl"])
     aws = ("broker", "render", "--for", "aws-iot", "--keys", keys, "--out", out)
@@ -43,7 +41,9 @@ def test_render_writes_the_config_files_for_each_broker(
     assert (
         str(out / "devices-north.json") in call(capsys, *aws, "--arn", "arn:aws:iot:eu-west-1:123456789012")[1]["files"]
     )
-    code, answer = call(capsys, "broker", "render", "--for", "nats", "--keys", keys, "--identity", keys, "--out", out)
+    code, answer = call(
+        capsys, "broker", "render", "--for", "rabbitmq", "--keys", keys, "--identity", keys, "--out", out
+    )
     assert (code, answer["error"]) == (2, "usage")
 
 
@@ -82,7 +82,7 @@ def test_a_wrong_broker_file_is_a_configuration_error(tmp_path: Path, capsys: py
         ("", "either --keys or --inventory"),
         ("--keys k --inventory /dev/null", "either --keys or --inventory"),
         ("--keys k --config c --identity i", "either --config or --identity"),
-        ("--keys k --for nats --any-device", "--any-device is not supported for nats"),
+        ("--keys k --for rabbitmq --any-device", "--any-device is not supported for rabbitmq"),
         ("--keys k --any-device --exact", "mutually exclusive"),
     ],
 )
@@ -94,15 +94,12 @@ def test_conflicting_render_options_fail_and_write_nothing(
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.parametrize(("engine", "file"), [("mosquitto", "acl"), ("nats", "users.conf")])
-def test_render_accepts_an_inventory_file_instead_of_keys(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], engine: str, file: str
-) -> None:
+def test_render_accepts_an_inventory_file_instead_of_keys(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     inventory = tmp_path / "inventory.toml"
     inventory.write_text('fleet = "demo"\ntopic_prefix = "lab"\n[sites]\nnorth = "g-north"\n')
-    assert run(["broker", "render", "--for", engine, "--inventory", str(inventory), "--out", str(tmp_path)]) == 0
-    assert capsys.readouterr().out.splitlines() == [str(tmp_path / file)]
-    assert re.search("lab.ff1.demo.north", (tmp_path / file).read_text())
+    assert run(["broker", "render", "--inventory", str(inventory), "--out", str(tmp_path)]) == 0
+    assert capsys.readouterr().out.splitlines() == [str(tmp_path / "acl")]
+    assert "lab/ff1/demo/north" in (tmp_path / "acl").read_text()
 
 
 def test_a_check_without_a_broker_fails_and_names_the_address(

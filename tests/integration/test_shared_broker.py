@@ -34,7 +34,7 @@ class ExistingBroker:
     """A broker that the fleet neither configures nor starts."""
 
     def __init__(self, port: int) -> None:
-        self.ports = [port]
+        self.port = port
 
     def lay_out(self, directory: Path, keyring: Keyring) -> None:
         pass

@@ -34,7 +34,6 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
 from fleetfed.sdk.client.session import OperatorSession
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.mqtt import suback
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.errors import SessionLostError
 from fleetfed.shared.mqtt.slots import CONNECTION_SLOTS_PER_OPERATOR
@@ -299,14 +298,13 @@ async def test_command_exits_cleanly_during_a_stalled_handshake(tmp_path: Path, 
     assert command.returncode == 4 or end == "interrupt"
 
 
-async def test_filter_that_times_out_is_retried_on_the_same_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(suback, "MIN_SECONDS_TO_TREAT_AS_TIMEOUT", 0.0)
+async def test_failed_subscription_is_repeated_on_a_new_connection() -> None:
     with RawBroker([]) as broker:
         broker.failures["up"] = 2
         async with process(ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="alice")) as one:
             await eventually(lambda: one.connects)
         assert broker.requested == [["up"]] * 3
-        assert broker.accepted == 1
+        assert broker.accepted == 3
 
 
 async def test_diagnosis_while_subscriptions_are_pending_names_them() -> None:

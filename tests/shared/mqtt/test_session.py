@@ -17,7 +17,6 @@ from fleetfed_testing.waiting import PATIENCE, eventually
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt import session
-from fleetfed.shared.mqtt.config import Protocol
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.reconnect import Backoff
@@ -52,21 +51,6 @@ async def test_retained_message_is_delivered_with_the_retain_flag(any_broker: Ru
     two = await peer(any_broker.config("d-2"), "plan")
     await two.until(lambda: two.messages)
     assert two.messages == [("plan", b"7", True)]
-
-
-async def test_slow_suback_triggers_resubscription_only_on_mqtt_311(
-    any_broker: RunningBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(session, "SLOW_SUBACK_SECONDS", 0.0)
-    one = await peer(any_broker.config("d-1"))
-    for topic in ("plan", "state/d-1"):
-        await one.session.publish(topic, b"7", retain=True)
-    modern = await peer(any_broker.config("d-3"), "plan")
-    await modern.session.publish("state/d-1", b"7", retain=True)
-    assert modern.messages == [("plan", b"7", True)], "a slow link to a broker that speaks MQTT 5 carries no copies"
-    two = await peer(any_broker.config("d-2", protocol=Protocol.V311), "plan", "state/+")
-    await two.until(lambda: len(two.messages) == 3)
-    assert sorted(two.messages) == [("plan", b"7", True), ("plan", b"7", True), ("state/d-1", b"7", True)]
 
 
 async def test_messages_queued_while_offline_are_delivered_after_reconnect(

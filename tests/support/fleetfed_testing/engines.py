@@ -7,10 +7,8 @@ on the machine is found, too.
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import shutil
-import signal
 import subprocess
 from pathlib import Path
 from typing import Final
@@ -54,20 +52,20 @@ class MosquittoBroker:
     """Mosquitto with the configuration that ``fleetfed broker render`` writes."""
 
     def __init__(self) -> None:
-        self.ports = [free_port()]
+        self.port = free_port()
         self._program = require("mosquitto")
 
     def lay_out(self, directory: Path, keyring: Keyring) -> None:
         """Write its files."""
         directory.rmdir()
         fleet = FleetDirectory(directory.parent)
-        write_broker(fleet, keyring, port=self.ports[0])
+        write_broker(fleet, keyring, port=self.port)
         write_mosquitto_config(fleet)
 
     async def start(self, fleet: LocalFleet, name: str = BROKER_ID) -> None:
         """Start it, and wait until it listens."""
         await fleet.fleet.supervisor.start(name, (self._program, "-c", str(fleet.directory.mosquitto_config)))
-        await listening(fleet, name, self.ports[0])
+        await listening(fleet, name, self.port)
 
     def forget(self) -> None:
         """Do nothing, because it stores nothing."""
@@ -81,7 +79,7 @@ class RabbitMq:
         self.version = tuple(int(part) for part in Path(self._server).parents[1].name.split("-")[1].split("."))
         self._erl = require("erl")
         self._epmd = require("epmd")
-        self.ports = [free_port()]
+        self.port = free_port()
         self._epmd_port, self._dist_port = free_port(), free_port()
 
     def lay_out(self, directory: Path, keyring: Keyring) -> None:
@@ -92,7 +90,7 @@ class RabbitMq:
         shutil.copy(SHIPPED / "rabbitmq" / "enabled_plugins", directory)
         text = (SHIPPED / "rabbitmq" / "rabbitmq.conf").read_text()
         assert "/etc/rabbitmq" in text
-        text = text.replace("/etc/rabbitmq", str(directory)).replace("default = 8883", f"1 = 127.0.0.1:{self.ports[0]}")
+        text = text.replace("/etc/rabbitmq", str(directory)).replace("default = 8883", f"1 = 127.0.0.1:{self.port}")
         (directory / "rabbitmq.conf").write_text(text)
 
     async def start(self, fleet: LocalFleet, name: str = BROKER_ID) -> None:
@@ -103,7 +101,7 @@ class RabbitMq:
             await fleet.fleet.supervisor.start("epmd", command)
             await listening(fleet, "epmd", self._epmd_port)
         await fleet.fleet.supervisor.start(name, (self._server,), environment=self._environment())
-        await listening(fleet, name, self.ports[0])
+        await listening(fleet, name, self.port)
 
     def _environment(self) -> dict[str, str]:
         return {
@@ -137,58 +135,3 @@ class RabbitMq:
     def forget(self) -> None:
         """What the disk held is gone."""
         shutil.rmtree(self._directory / "data")
-
-
-class Nats:
-    """A cluster of NATS servers with JetStream."""
-
-    def __init__(self, nodes: int = 3) -> None:
-        self._server = require("nats-server")
-        self.names = [f"n{number + 1}" for number in range(nodes)]
-        self.ports = [free_port() for _ in self.names]
-        self.plain_nats = [free_port() for _ in self.names]
-        self._routes = [free_port() for _ in self.names]
-
-    def lay_out(self, directory: Path, keyring: Keyring) -> None:
-        """Write the nodes' files."""
-        self._directory = directory
-        tls_into(directory / "tls", keyring)
-        render_permissions(Engine.NATS, inventory_of(keyring), directory)
-        text = (SHIPPED / "nats" / "nats.conf").read_text()
-        assert "/etc/nats" in text
-        (directory / "nats.conf").write_text(text.replace("/etc/nats", str(directory)))
-        script = SHIPPED / "nats" / "route-certificates.sh"
-        subprocess.run([script, directory / "routes", "127.0.0.1"], check=True, capture_output=True)
-
-    async def start(self, fleet: LocalFleet, name: str = BROKER_ID) -> None:
-        """Start all nodes, or the one with that name again."""
-        names = self.names if name == BROKER_ID else [name]
-        await asyncio.gather(*(self._start(fleet, each) for each in names))
-
-    async def _start(self, fleet: LocalFleet, name: str) -> None:
-        at = self.names.index(name)
-        routes = [f"nats-route://127.0.0.1:{port}" for port in self._routes]
-        environment = {
-            "NODE": name,
-            "MQTT_LISTEN": f"127.0.0.1:{self.ports[at]}",
-            "CLIENT_LISTEN": f"127.0.0.1:{self.plain_nats[at]}",
-            "ROUTE_LISTEN": f"127.0.0.1:{self._routes[at]}",
-            "ROUTES": json.dumps(routes),
-            "STORE": str(self._directory / name),
-        }
-        command = (self._server, "-c", str(self._directory / "nats.conf"))
-        await fleet.fleet.supervisor.start(name, command, environment=environment)
-        await listening(fleet, name, self.ports[at])
-
-    def throw_out(self, fleet: LocalFleet, name: str) -> None:
-        """Take a member's permissions away, as the documentation says."""
-        path = self._directory / "users.conf"
-        kept = path.read_text().split("  { user = ")
-        path.write_text("  { user = ".join(part for part in kept if not part.startswith(f'"CN={name},')))
-        for node in self.names:
-            os.kill(fleet.fleet.supervisor.pid(node), signal.SIGHUP)
-
-    def forget(self) -> None:
-        """What the disks held is gone."""
-        for name in self.names:
-            shutil.rmtree(self._directory / name)

@@ -48,16 +48,16 @@ class Engine(Protocol):
     """Some other broker than the embedded one.
 
     Attributes:
-        ports: where it takes members; several for a cluster.
+        port: where it takes members.
     """
 
-    ports: list[int]
+    port: int
 
     def lay_out(self, directory: Path, keyring: Keyring) -> None:
         """Write its files into a directory of its own."""
 
     async def start(self, fleet: LocalFleet, name: str) -> None:
-        """Start it as processes of the fleet's supervisor; ``name`` is `BROKER_ID`, or one of its nodes."""
+        """Start it as processes of the fleet's supervisor; ``name`` is `BROKER_ID`."""
 
     def forget(self) -> None:
         """Lose what it had on its disk."""
@@ -122,8 +122,7 @@ class LocalFleet:
         self.policy = dataclasses.replace(first_policy(minimum_cohort=cohort, allow_plain=plain), **(policy or {}))
         self.fleet = FleetProcesses(self.directory, self.tree, broker="embedded", metrics=metrics)
         self.engine = engine
-        self.port, *others = engine.ports if engine is not None else [free_port()]
-        self.others = [f"{layout.LOOPBACK_HOST}:{port}" for port in others]
+        self.port = engine.port if engine is not None else free_port()
         self.model = write_model(self.directory.path / "model", width=width)
         self.card = ModelCard.decode(self.model.with_suffix(".card").read_bytes())
         mode = (rounds or {}).get("mode", "plain" if plain else "secure")
@@ -193,7 +192,7 @@ class LocalFleet:
         else:
             self.directory.role(BROKER_ID).mkdir()
             self.engine.lay_out(self.directory.role(BROKER_ID), keyring)
-        layout.write_roles(self.directory, self.tree, self.settings, port=self.port, others=self.others)
+        layout.write_roles(self.directory, self.tree, self.settings, port=self.port)
         if self.profile is not Profile.NONE:
             for path in (self.directory.operator, *self.directory.path.glob("*/*.toml")):
                 path.write_text(path.read_text().replace("[broker]\n", f'[broker]\nprofile = "{self.profile}"\n'))

@@ -80,7 +80,6 @@ class ManagedBroker:
 
     def __init__(self, behind: int, enforced: Enforced) -> None:
         self.port = free_port()
-        self.ports = [self.port]
         self.enforced = enforced
         self.rejected: Counter[str] = Counter()
         self.most_subscriptions: Counter[str] = Counter()

@@ -30,7 +30,6 @@ PACKAGES: Final = {
     "mosquitto": "mosquitto",
     "mosquitto.h": "libmosquitto-dev",
     "mosquitto_rr": "mosquitto-clients",
-    "nats-server": "nats-server",
     "prometheus": "prometheus",
     "promtool": "prometheus",
     "rabbitmq-server": "rabbitmq-server",
