@@ -130,7 +130,6 @@ nav:
           - how-to/applications.md
           - how-to/releases.md
           - how-to/export.md
-          - how-to/microcontrollers.md
       - Operate:
           - how-to/dashboard.md
           - how-to/monitoring.md

@@ -28,7 +28,7 @@ from fleetfed.shared.wire.topics import (
     verbs,
 )
 
-_PER_TASK_BROADCASTS: Final = (Broadcast.STATUS, Broadcast.MODEL, Broadcast.MICRO, f"{Broadcast.MICRO}/#")
+_PER_TASK_BROADCASTS: Final = (Broadcast.STATUS, Broadcast.MODEL)
 _VIEWER_BROADCASTS: Final = (
     *CONTROL_BROADCASTS,
     *_PER_TASK_BROADCASTS,

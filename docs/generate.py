@@ -91,7 +91,6 @@ def topic_tables() -> str:
     notes = _enum_docs(topics, "Broadcast")
     broadcasts = [(f"`ff1/{{fleet}}/{{site}}/b/{what}`", "1", "yes", notes[what.name]) for what in topics.Broadcast]
     blob = ("`ff1/{fleet}/{site}/b/blob/{hash}/{index}`", "1", "yes", "One chunk of a content-addressed object.")
-    micro = ("`ff1/{fleet}/_/b/micro/{hash}/{index}`", "1", "yes", "One chunk of the release for microcontrollers.")
     notes = _enum_docs(topics, "JsonTopic")
     plain = [
         (
@@ -102,7 +101,7 @@ def topic_tables() -> str:
         )
         for what in topics.JsonTopic
     ]
-    return table(("Topic", "QoS", "Retained", "Contents"), [*members, *broadcasts, blob, micro, *plain])
+    return table(("Topic", "QoS", "Retained", "Contents"), [*members, *broadcasts, blob, *plain])
 
 
 def kind_table() -> str:

@@ -63,12 +63,6 @@ MAX_BLOB_BYTES: Final = 256 * MIB
 MAX_CHUNKS_PER_TRANSFER: Final = 8192
 MAX_PATCHES_PER_MANIFEST: Final = 16
 
-MICRO_CHUNK_BYTES: Final = 4 * KIB
-"""Chunks of a release for microcontrollers are small, because microcontrollers receive a whole MQTT message into
-RAM."""
-MAX_MICRO_FILE_BYTES: Final = 8 * MIB
-"""The size limit of a release for microcontrollers."""
-
 MAX_TENSORS: Final = 1024
 MAX_DEVICES_LISTED_UPSTREAM: Final = 4000
 """A gateway names at most this many devices upstream, so that the list fits one packet."""

@@ -16,17 +16,17 @@ def test_marked(): assert False
 
 def test_required(): assert not require("tinyproxy")
 
-@pytest.mark.needs("gcc", "clang")
+@pytest.mark.needs("git", "faketime")
 def test_one_of_two_installed(): assert False
 
-@pytest.mark.needs("gcc")
+@pytest.mark.needs("git")
 def test_installed(): pass
 """
 
 
 def test_run_without_a_program_skips_its_tests_and_names_the_package(tmp_path: Path) -> None:
     (tmp_path / "test_some.py").write_text(TESTS)
-    (tmp_path / "gcc").touch()
+    (tmp_path / "git").touch()
     support = Path(__file__).parents[1] / "support"
     environment = {"PATH": str(tmp_path), "PYTHONPATH": str(support), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(
@@ -37,5 +37,5 @@ def test_run_without_a_program_skips_its_tests_and_names_the_package(tmp_path: P
         text=True,
         check=False,
     )
-    assert "2 more tests: sudo apt install tinyproxy-bin\n   1 more test: sudo apt install clang\n" in done.stdout
+    assert "2 more tests: sudo apt install tinyproxy-bin\n   1 more test: sudo apt install faketime\n" in done.stdout
     assert "1 passed, 3 skipped" in done.stdout

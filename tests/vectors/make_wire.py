@@ -11,7 +11,7 @@ from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire import devices, masking, micro, results, sites
+from fleetfed.shared.wire import devices, masking, results, sites
 from fleetfed.shared.wire import messages as m
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import Digest, MessageKind
@@ -115,7 +115,6 @@ BODIES: dict[MessageKind, tuple[Role, Any]] = {
             lost=0,
         ),
     ),
-    MessageKind.MICRO_RELEASE: (Role.COORDINATOR, b"an inference-only file"),
     MessageKind.DEVICES: (
         Role.GATEWAY,
         devices.DeviceList(
@@ -228,8 +227,6 @@ def make() -> dict[str, Any]:
                 model_sha256=b"s" * 32,
                 boxes=tuple(bytes([reader]) * SEALED_KEY_BYTES for reader in b"GC") if masked else (),
             ).encode()
-        elif kind is MessageKind.MICRO_RELEASE:
-            extension = micro.encode_extension(version=7, decided=NOW)
         sent = signer.sign(kind, body, now=NOW, round=4, lifetime=60_000, extension=extension)
         found["messages"][name] = sent.encode().hex()
     return found

@@ -32,7 +32,6 @@ KINDS = {
     15: "cosign",
     19: "results",
     20: "devices",
-    21: "micro_release",
     22: "sites",
 }
 ROLES = {1: "authority", 2: "coordinator", 3: "gateway", 4: "device", 5: "operator", 7: "enroller"}
@@ -168,10 +167,6 @@ def message(data: bytes, authority: bytes) -> dict[str, Any]:
             "usage": usage,
         }
         found["body"] = raw
-    elif kind == "micro_release":
-        assert extension_end == 148
-        found["extension"] = {"version": number(data, 132, 8), "decided": number(data, 140, 8)}
-        found["body"] = body
     else:
         found["body"], end = msgpack_value(raw, 0)
         assert end == len(raw)

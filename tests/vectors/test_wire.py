@@ -93,8 +93,6 @@ def test_stored_vectors_decode_and_re_encode_to_identical_bytes(name: str) -> No
         extension = UpdateExtension.decode(header)
         assert extension.encode() == header.extension
         assert [box[:1] for box in extension.boxes] == ([b"G", b"C"] if name == "update_secure" else [])
-    elif kind is MessageKind.MICRO_RELEASE:
-        assert open_body(header.fields, data[header.size :]) == body
     else:
         raw = open_body(header.fields, data[header.size :])
         decoded = codec.decode(type(body), raw, limit=len(raw))
@@ -116,8 +114,6 @@ def test_second_decoder_reads_the_expected_fields_from_stored_vectors(name: str)
     if kind is MessageKind.UPDATE:
         extension = UpdateExtension.decode(header)
         assert seen["extension"] == plain(extension)
-    elif kind is MessageKind.MICRO_RELEASE:
-        assert seen["extension"] == {"version": 7, "decided": make_wire.NOW}
 
 
 @pytest.mark.parametrize("name", NAMES)

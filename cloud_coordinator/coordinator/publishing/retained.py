@@ -45,7 +45,6 @@ class Publisher:
         store, blobs: The database and the store of large objects.
         send: Queues a packet for the broker.
         chunk: The maximum chunk size, in bytes.
-        on_manifest: Called with the current manifest whenever it is published.
     """
 
     def __init__(
@@ -56,9 +55,7 @@ class Publisher:
         blobs: BlobStore,
         send: Callable[[Outgoing], None],
         chunk: int,
-        on_manifest: Callable[[Manifest], None],
     ) -> None:
-        self._on_manifest = on_manifest
         self._max_chunk_bytes = chunk
         self._topics = topics
         self._store = store
@@ -126,7 +123,6 @@ class Publisher:
         self._publish_chunks(ref for ref in self._current.refs if ref.digest not in old)
         self._retain(Broadcast.MODEL, self._current.message)
         self._clear(old | {ref.digest for ref in self._current.refs})
-        self._on_manifest(self._current.manifest)
 
     def publish_plan(self) -> None:
         """Publish the plan's quarantine list, then the stored plan, or its `RoundEnd` if the round is over."""
@@ -147,7 +143,6 @@ class Publisher:
             self._publish_chunks(refs.values())
             self._retain(Broadcast.MODEL, self._current.message)
             self._clear(set(refs))
-            self._on_manifest(self._current.manifest)
         self.publish_end()
 
     def need(self, need: Need, now: Milliseconds) -> int:

@@ -17,23 +17,19 @@ import pytest
 PACKAGES: Final = {
     "apparmor_parser": "apparmor",
     "chromium": "chromium",
-    "clang": "clang",
     "docker": "docker.io",
     "docker-compose": "docker-compose",
     "epmd": "rabbitmq-server",
     "erl": "rabbitmq-server",
     "faketime": "faketime",
-    "gcc": "gcc",
     "git": "git",
     "initdb": "postgresql",
     "microsocks": "microsocks",
     "mosquitto": "mosquitto",
-    "mosquitto.h": "libmosquitto-dev",
     "mosquitto_rr": "mosquitto-clients",
     "prometheus": "prometheus",
     "promtool": "prometheus",
     "rabbitmq-server": "rabbitmq-server",
-    "sodium.h": "libsodium-dev",
     "softhsm2-util": "softhsm2",
     "ssh-keygen": "openssh-client",
     "swtpm_localca": "swtpm-tools",
@@ -41,7 +37,7 @@ PACKAGES: Final = {
     "tinyproxy": "tinyproxy-bin",
     "tpm2_unseal": "tpm2-tools",
 }
-"""The Debian package of each program and C header."""
+"""The Debian package of each program."""
 
 _UNPACKED: Final = os.environ.get("FLEETFED_BROKERS", str(Path(__file__).parents[3] / ".brokers"))
 """Where `make brokers` unpacks packages."""
@@ -51,12 +47,12 @@ _REASON: Final = "needs the Debian package "
 
 
 def find(name: str) -> str | None:
-    """Return the path of a program or header; None if it is not installed."""
+    """Return the path of a program; None if it is not installed."""
     patterns = (
         *(glob.escape(_UNPACKED) + each for each in (_RABBITMQ, "/usr/lib/erlang/bin", "/usr/sbin")),
         _RABBITMQ,
         *map(glob.escape, os.get_exec_path()),
-        *("/usr/sbin", "/usr/local/sbin", "/usr/lib/postgresql/*/bin", "/usr/include"),
+        *("/usr/sbin", "/usr/local/sbin", "/usr/lib/postgresql/*/bin"),
     )
     found = (path for each in patterns for path in sorted(glob.glob(f"{each}/{name}"), reverse=True))
     return next(filter(os.path.isfile, found), None)

@@ -88,6 +88,6 @@ def test_acl_denies_plans_to_limited_roles_and_models_to_key_publisher(keyring: 
 
     for what in ("plan", "camera/plan", "bulletin"):
         assert readers(what) == ["fleet"]
-    for what in ("status", "camera/status", "model", "micro", "micro/ab/0", "camera/micro/ab/0", "blob/ab/0"):
+    for what in ("status", "camera/status", "model", "blob/ab/0"):
         assert readers(what) == ["fleet", "site", "viewer"]
     assert readers("node") == readers("revoked") == [each.id for each in people]
