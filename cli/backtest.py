@@ -54,7 +54,7 @@ _DETECTOR_FILE: Final = "detector.toml"
     "--learn",
     metavar="DURATION",
     type=durations.seconds,
-    help="First part, which only trains, such as 14d.  [default: a week, or a third of a shorter log]",
+    help="First part, which is only learned, such as 14d.  [default: a week, or a third of a shorter log]",
 )
 @click.option(
     "--renew",
@@ -62,7 +62,7 @@ _DETECTOR_FILE: Final = "detector.toml"
     default="7d",
     show_default=True,
     type=durations.seconds,
-    help="Time between releases, or 0 for only one.",
+    help="Time between releases, or 0 for only one. The built-in detector is only recalibrated.",
 )
 @click.option(
     "--margin",
@@ -105,7 +105,7 @@ def backtest(
 
     Each LOG is a CSV or JSON Lines export, or a directory of them. The command prints what it assumes about them. The
     model learns on the first part, and the rest is replayed through a device's own calibration and alarm logic.
-    Several machines train as a fleet, which is compared with each machine alone and with a trivial baseline.
+    A classifier or a forecaster trains as a fleet, which is compared with each machine alone and a trivial baseline.
 
     The results are a description for `fleetfed init --model`, a CSV table, and a page with plots.
     """

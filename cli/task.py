@@ -56,8 +56,12 @@ def add(name: str, model: Path | None, config: Path, timeout: float, as_json: bo
         added = Fleet(operator_config(config), timeout=timeout).add_task(name, source)
     if as_json:
         output.print_json({"task": name})
+        return
+    status = added.status()
+    if status["nothing_to_train"]:
+        print(f"Added the task {name}. Its detector needs no rounds")
     else:
-        step = "round start" if added.status()["version"] else "model publish FILE"
+        step = "round start" if status["version"] else "model publish FILE"
         print(f"Added the task {name}. Next: fleetfed {step} --task {name}")
 
 

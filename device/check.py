@@ -164,6 +164,9 @@ def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file
             raise
         yield f"data       {error}"
         return
+    if card.is_local_detector:
+        yield "training   none, because the built-in detector needs no rounds"
+        return
     if config.personal is not None:
         yield f"personal   {', '.join(personal_tensors(card, config.personal))}"
     try:

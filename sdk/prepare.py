@@ -25,6 +25,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.sources import name_classes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.series import NOTHING_TO_TRAIN_MESSAGE
 
 _MAX_SAMPLED_DEVICES: Final = 8
 
@@ -51,6 +52,7 @@ def prepare_files(
     """
 
     def read_data(model: BuiltModel) -> tuple[BuiltModel, datasets.Partition]:
+        _check_learns(model.card)
         card = describe_model(model.card, input_range, class_names)
         card = datasets.name_columns(model.data, card, data, reading)
         return replace(model, card=card), datasets.load(data, partitioning, card, reading)
@@ -85,6 +87,11 @@ def prepare_files(
     return model, partition
 
 
+def _check_learns(card: ModelCard) -> None:
+    if card.is_local_detector:
+        raise ConfigError(f"{NOTHING_TO_TRAIN_MESSAGE}. `fleetfed backtest` tries the detector on logs")
+
+
 def prepare_run(
     model: Any,
     sources: Sequence[DataSource],
@@ -102,6 +109,7 @@ def prepare_run(
     """
 
     def with_names(run: Run) -> Run:
+        _check_learns(run.card)
         # All tables are read in the order of the first one.
         card = dataset.name_columns(run.card, sources[0].config, arrays=sources[0].arrays)
         return replace(run, card=name_classes(run.model, card, (source.config.path for source in sources)))

@@ -1,4 +1,4 @@
-"""The anomaly detector's scoreboard: real logs from many sources, with and without the model, beside a baseline.
+"""The anomaly detector's scoreboard: real logs from many sources, beside a baseline.
 
 DIRECTORY has ``logs/*.csv.gz`` and ``servers.npz``. No detector sees a label. The scenarios are:
 
@@ -29,7 +29,7 @@ import pandas as pd
 from bench.support.anomaly_logs import Log, Tally, add_faults, combine, mahalanobis_alarms, read_log, runs, tally
 from fleetfed.sdk.backtest.alarms import list_alarms
 from fleetfed.sdk.backtest.exports import Hints, read_exports
-from fleetfed.sdk.backtest.replay import FLEET, NO_MODEL, Backtest, Options, replay
+from fleetfed.sdk.backtest.replay import FLEET, Backtest, Options, replay
 from fleetfed.sdk.models import as_run
 
 SCENARIOS: Final = ("steps", "rhythm", "lasting", "new")
@@ -49,19 +49,16 @@ def backtest(logs: dict[str, Log]) -> Backtest:
         exports = read_exports([Path(directory)], Hints(learn=learn))
         description = Path(directory, "detector.toml")
         description.write_text(exports.description)
-        return replay(as_run(description, seed=1), exports.machines, Options(learn=learn, alone=False))
+        return replay(as_run(description, seed=1), exports.machines, Options(learn=learn))
 
 
 def compare(result: Backtest, name: str, log: Log) -> list[Tally]:
     times = log.table.index.to_numpy().astype("datetime64[s]").astype(float)
-    tallies = []
-    for kind in (FLEET, NO_MODEL):
-        is_alarm = np.zeros(len(times), bool)
-        for alarm in list_alarms(result, kind):
-            if alarm.machine == name:
-                is_alarm[(times >= alarm.since) & (times < alarm.before)] = True
-        tallies.append(tally(log, is_alarm))
-    return [*tallies, tally(log, mahalanobis_alarms(log))]
+    is_alarm = np.zeros(len(times), bool)
+    for alarm in list_alarms(result, FLEET):
+        if alarm.machine == name:
+            is_alarm[(times >= alarm.since) & (times < alarm.before)] = True
+    return [tally(log, is_alarm), tally(log, mahalanobis_alarms(log))]
 
 
 def single_logs(directory: Path, scenario: str, seed: int) -> Iterator[tuple[str, list[Tally]]]:
@@ -119,7 +116,7 @@ def main() -> None:
     is_met = True
     for scenario in options.scenarios:
         for seed in options.seeds:
-            print(f"\n{f'{scenario}, seed {seed}':16} | {'FleetFed':32} | {'Without the model':32} | NumPy Mahalanobis")
+            print(f"\n{f'{scenario}, seed {seed}':16} | {'FleetFed':32} | NumPy Mahalanobis")
             if scenario == "new":
                 results = new_machines(options.directory, seed)
             else:

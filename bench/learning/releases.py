@@ -61,8 +61,7 @@ ROWS: Final[dict[str, Callable[[Path, int], Scenario]]] = {
     "digits-50-devices/sign-flip": partial(digits, event=Event.SIGN_FLIP, devices=50),
     **{f"digits-2-classes/{event}": partial(digits, event=event, two_classes=True) for event in _MAIN_EVENTS},
     **{f"digits-5-held-out/{event}": partial(digits, event=event, held_out=5) for event in _MAIN_EVENTS},
-    "detector/seasons": partial(seasons, model="detector"),
-    "forecaster/seasons": partial(seasons, model="forecaster"),
+    "forecaster/seasons": seasons,
 }
 
 

@@ -60,7 +60,6 @@ DETECTORS: Final = {
     "solar-faults": Part(
         "The solar plant with 15 steps and 15 noisy sensors",
         partial(sensor_logs.solar, has_faults=True),
-        # More weight on the model's error finds 28, but doubles the time in false alarms on the scoreboard.
         least={"faults found": 20},
     ),
     "skab": Part(
@@ -70,7 +69,7 @@ DETECTORS: Final = {
         most={"raw unlabeled rows": 0.15},
     ),
     "cold": Part(
-        "Six rooms that are cold for two days, four times, without retraining",
+        "Six rooms that are cold for two days, four times, with weekly calibrations only",
         partial(sensor_logs.rooms, cold=(16, 23, 30, 37), days=2),
         renew=0,
         least={"raw faults found": 0.95},
@@ -255,8 +254,7 @@ def compare(part: Part, logs: Logs, score: Callable[[Backtest], Columns], seeds:
     machines = read(logs)
     columns: dict[str, list[Scores]] = {}
     for seed in seeds:
-        # The distance alone does not depend on the seed.
-        options = Options(learn=logs.learn, renew=part.renew, seed=seed, baseline=not columns, alone=alone)
+        options = Options(learn=logs.learn, renew=part.renew, seed=seed, alone=alone)
         for kind, scores in score(replay(as_run(logs.description, seed=seed), machines, options)).items():
             columns.setdefault(kind, []).append(scores)
     return show(columns, part.least, part.most)
@@ -297,7 +295,9 @@ def main() -> int:
             else:
                 part, score = known[name]
                 alone = part.has_alone and not options.fleet_only
-                met.append(compare(part, part.write(*places), score, options.seeds, alone=alone))
+                # Nothing in the detector is random.
+                seeds = options.seeds[:1] if name in DETECTORS else options.seeds
+                met.append(compare(part, part.write(*places), score, seeds, alone=alone))
     print("\nAll limits are met." if all(met) else "\nA limit is missed.")
     return 0 if all(met) else 1
 

@@ -76,10 +76,9 @@ def rare_offset(source: Path, seed: int, *, degrees: int, teachers: int, weighte
     return _rare_fault(start, machines, seed, teachers=teachers, weighted=weighted)
 
 
-def seasons(source: Path, seed: int, *, model: str) -> Scenario:
+def seasons(source: Path, seed: int) -> Scenario:
     """Return six air stations that retrain every four weeks of a year. The score is the error on the next four."""
-    horizon = "\nhorizon = 6" if model == "forecaster" else ""
-    start = _built_in(f'model = "{model}"\nperiod = {HOUR}{horizon}', _AIR, seed)
+    start = _built_in(f'model = "forecaster"\nperiod = {HOUR}\nhorizon = 6', _AIR, seed)
     stations = np.random.default_rng(seed).permutation(np.load(source / "air.npz")["values"])[:SEASON_STATIONS]
     hours = range(STORED_HOURS, stations.shape[1], STORED_HOURS)
     stores = [[_stored(values, hour, start.card) for values in stations] for hour in hours]

@@ -37,13 +37,17 @@ Set up the hub. Members must reach its TCP {ports}:
   ssh {hub} sudo fleetfed join - < {hub_file}
 Set up the coordinator on another host:
   ssh HOST sudo fleetfed join - < {coordinator_file}
-Delete both files, because they contain private keys. Then add devices, and train:"""
+Delete both files, because they contain private keys. Then continue with:"""
 _ONE_MACHINE_MESSAGE = """
 The fleet {fleet} runs on this machine, and starts again after a reboot. Its keys are in {keys}: back them up.
 Other devices must reach this machine as {hub}, on TCP {ports}."""
 _TOO_FEW_DEVICES_MESSAGE = """\
 Updates are masked, so no round opens until {cohort} devices have joined.
 A fleet of one needs --minimum-cohort 1: see "Start again" in docs/how-to/one-machine.md."""
+_DETECTOR_MESSAGE = """\
+  mosquitto_sub -t 'fleetfed/#' -v   # at the sensors' broker
+
+The detector needs no rounds. A machine gets scores as soon as it has enough readings."""
 _NO_VALIDATION_MESSAGE = """
 This fleet has no validation set (--validation). Devices compare each release candidate with the active release.
 Only a validation set protects releases from wrong labels or an attacker, or under differential privacy."""
@@ -137,10 +141,12 @@ def _report_setup(setup: LocalSetup) -> None:
         return
     print(_ONE_MACHINE_MESSAGE.format(**_fleet_locations(fleet), hub=fleet.hosts[0], ports=_describe_ports(fleet)))
     cohort = fleet.key_settings["minimum_cohort"]
-    if cohort > 1:
+    needs_rounds = _needs_rounds(fleet)
+    if cohort > 1 and needs_rounds:
         print(_TOO_FEW_DEVICES_MESSAGE.format(cohort=cohort))
     print("\nNext, without sudo:" if sudo_user() else "\nNext:")
-    _print_next_commands(fleet, missing_devices=cohort - int(setup.has_device))
+    devices_needed = cohort if needs_rounds else 1
+    _print_next_commands(fleet, missing_devices=devices_needed - int(setup.has_device))
 
 
 def _invite_servers(fleet: NewFleet, out: Path, as_json: bool) -> None:
@@ -175,6 +181,12 @@ def _describe_ports(fleet: NewFleet) -> str:
     return f"{noun} {' and '.join(map(str, fleet.hub_ports.values()))}"
 
 
+def _needs_rounds(fleet: NewFleet) -> bool:
+    from fleetfed.models.sensors.description import describes_local_detector
+
+    return not describes_local_detector(fleet.model)
+
+
 def _print_next_commands(fleet: NewFleet, *, missing_devices: int) -> None:
     operator_file = fleet.operator_file()
     default_file = find_operator_file()
@@ -182,6 +194,9 @@ def _print_next_commands(fleet: NewFleet, *, missing_devices: int) -> None:
         print(f"  export FLEETFED_CONFIG={shlex.quote(str(operator_file.absolute()))}")
     if missing_devices:
         print(f"  fleetfed invite device --count {missing_devices}")
+    if not _needs_rounds(fleet):
+        print(_DETECTOR_MESSAGE)
+        return
     print("  fleetfed round start --rounds 20")
     if fleet.validation is None:
         print(_NO_VALIDATION_MESSAGE)

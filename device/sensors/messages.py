@@ -28,7 +28,7 @@ class SensorResult:
 
     Attributes:
         time: The time of the window's last row, in ISO 8601.
-        state: `ok`, `learning` until there is a trained release and enough data, `missing` or `stuck` for a faulty
+        state: `ok`, `learning` until there is a release and enough data, `missing` or `stuck` for a faulty
             sensor, or `failed` if no release loads or the model's output is unusable.
         version: The released model version, or 0 for none.
         channels: The channels that are missing or stuck. A value outside its range counts as missing.
@@ -36,6 +36,8 @@ class SensorResult:
             stuck, it uses the other channels.
         alarm: Whether an alarm is open. It follows the score or a fault's label with an on-delay and an off-delay.
         channel: The channel that most likely causes the score, or null without a score.
+        short_history: Whether the score rests on less than a day of this machine's readings. Its alarms are then more
+            often false.
         forecast: A forecaster's value for each channel.
         forecast_time: The time that the forecast is for.
         label: A classifier's class.
@@ -49,6 +51,7 @@ class SensorResult:
     score: float | None = None
     alarm: bool = False
     channel: str | None = None
+    short_history: bool = False
     forecast: dict[str, float] | None = None
     forecast_time: str | None = None
     label: str | None = None

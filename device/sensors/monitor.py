@@ -258,7 +258,8 @@ class Monitor:
                 self._machine,
                 iso_time(alarm.since),
             )
-        return {"score": score, "channel": series.channels[anomaly.channel].name}
+        channel = series.channels[anomaly.channel].name
+        return {"score": score, "channel": channel, "short_history": entry.get("short_history", False)}
 
     def _update_alarm(self, time: float, rows: int, period: float, *, is_fault: bool, is_urgent: bool = False) -> None:
         """Begin, continue or end the alarm after a window of this many rows."""

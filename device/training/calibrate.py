@@ -17,10 +17,10 @@ from fleetfed.shared.data.features import Batches, uncached
 from fleetfed.shared.data.machine_statistics import find_without_rare_peaks
 from fleetfed.shared.data.readings.examples import MAX_WINDOWS_PER_MACHINE, MachineExamples, read_machines
 from fleetfed.shared.data.readings.payloads import Skipped
-from fleetfed.shared.data.readings.windows import DAY_SECONDS
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.series import SHORT_HISTORY_SECONDS
 
 _WINDOWS_PER_CHUNK: Final = 16
 
@@ -94,8 +94,7 @@ def _calibrate_windows(
         return None
     is_dead = np.array([machine is not None and name in machine.dead for name in series.names])
     history_seconds = machine.before - machine.since if machine else len(windows) * series.period
-    # On its first day, a machine may still be warming up.
-    precision = window_score.fit_precision(x, is_dead, expects_drift=history_seconds < DAY_SECONDS)
+    precision = window_score.fit_precision(x, is_dead, expects_drift=history_seconds < SHORT_HISTORY_SECONDS)
     # The model needs all channels, so its reconstruction error is ignored if any channel is dead.
     error_weights = np.zeros(len(is_dead)) if is_dead.any() else window_score.fit_error_weights(errors)
     return {
@@ -154,6 +153,7 @@ def calibrate_machine(
         entry["statistics"] = machine.statistics.describe() if machine.statistics else None
     if card.is_detector:
         entry |= {"anomaly": None, "dead": machine.dead, "includes_alarms": machine.includes_alarms}
+        entry["short_history"] = bool(machine.before - machine.since < SHORT_HISTORY_SECONDS)
     if card.is_detector and len(machine.x) and len(examples := dataset.of_machines([machine], card)):
         _, holdout = dataset.split(examples, holdout=config.holdout, seed=config.seed)
         entry["anomaly"] = calibrate_detector(model, holdout, margin, interrupted, machine=machine)

@@ -2,7 +2,8 @@
 
 - The *distance* is the squared Mahalanobis distance from the machine's mean (Hotelling's T²). It detects abnormal
   values, and channels that no longer move together.
-- The *error* is the model's squared reconstruction error (SPE). It detects changed patterns over time.
+- The *error* is an autoencoder's squared reconstruction error (SPE). It detects changed patterns over time. The
+  built-in detector has none.
 
 Both are means over the last five rows. See Qin, "Statistical process monitoring: basics and beyond" (2003).
 """

@@ -32,7 +32,6 @@ SENSOR_NETWORKS_VERSION: Final = 3
 _DEFAULT_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.ADAM, learning_rate=1e-3)
 _CLASSIFIER_OPTIMIZER: Final = OptimizerSettings(optimizer=Optimizer.SGD, learning_rate=0.05)
 _HIDDEN_UNITS: Final = 64
-_MAX_LATENT_UNITS: Final = 8
 _FORECASTER_HIDDEN_UNITS: Final = 32
 _FORECASTER_RECENT_INPUT_ROWS: Final = 3
 _FORECASTER_AVERAGED_ROW_BLOCKS: Final = 4
@@ -58,7 +57,10 @@ def build_network(name: str, series: Series, window: int, classes: Sequence[str]
         # Classifiers use SGD: with Adam, a device with one class moves the weights as far as one with a rare fault.
         optimizer=_CLASSIFIER_OPTIMIZER if classes else _DEFAULT_OPTIMIZER,
         series=series,
+        is_local_detector=not classes and not series.horizon,
     )
+    if card.is_local_detector:
+        return assemble(data, card, np.ones(1, np.float32), "float32")
     weights = initial_weights(card, seed)
     if series.horizon:
         # Zero the last layer, so that the untrained forecaster repeats the last value.
@@ -67,22 +69,14 @@ def build_network(name: str, series: Series, window: int, classes: Sequence[str]
 
 
 def _detector(window: int, channels: int) -> Program:
-    """Return a dense autoencoder. Its bottleneck is much smaller than a window, so that it cannot copy a fault."""
-    size = window * channels
-    latent_units = min(max(size // 8, 1), _MAX_LATENT_UNITS)
-
-    def forward(variables: Variables, feeds: Mapping[str, Tensor]) -> list[Tensor]:
-        x = feeds["x"]
-        encoded = _perceptron(variables, "encoder", _flat(x))
-        return [_perceptron(variables, "decoder", encoded).reshape(*x.shape)]
-
+    """Return the identity. It has no reconstruction error, so a machine's score is its Mahalanobis distance."""
     shape = (window, channels)
     return Program(
         inputs=(Input(shape=shape, scaling=Scaling.DEVICE),),
         outputs=(Output(shape=shape, task=Task.RECONSTRUCTION, loss="mean_squared_error", steps=(window,)),),
-        weights=_weights("encoder", size, _HIDDEN_UNITS, latent_units)
-        | _weights("decoder", latent_units, _HIDDEN_UNITS, size),
-        forward=forward,
+        # A model file must have a weight. No round changes this one.
+        weights={"gain": Weight(np.ones(1, np.float32))},
+        forward=lambda variables, feeds: [feeds["x"] * variables.read("gain")],
     )
 
 

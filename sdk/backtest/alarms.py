@@ -156,7 +156,7 @@ def list_outages(backtest: Backtest) -> list[Alarm]:
 
 
 def summarize(backtest: Backtest) -> Summary:
-    """Compare the detectors."""
+    """Return the figures of a detector's alarms."""
     figures = {kind: count_alarms(backtest, kind) for kind in backtest.results}
     remarks = ["The first part counts as normal, unless it is labeled as a fault."]
     if not figures[FLEET].faults:

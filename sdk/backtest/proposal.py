@@ -44,7 +44,8 @@ _MAX_GAP_READING_INTERVALS: Final = 5
 _MAX_CHANNEL_RANGE_BOUND: Final = 1e15
 _MAX_STRAY_EARLY_TIMESTAMPS: Final = 3
 _MIN_DISTINCT_VALUES_FOR_OUTLIERS: Final = 8
-_MIN_COUNTER_RISES_PER_RESET: Final = 50
+_MIN_COUNTER_RISES_PER_FALL: Final = 10
+"""A counter falls at a reset, and whenever its logger reports a value that is too low."""
 
 
 class Proposal(NamedTuple):
@@ -128,7 +129,7 @@ def _objection(readings: list[Array], machine_count: int) -> str:
         return "constant at first"
     # A single rise from zero is a switch that was turned on, not a counter.
     is_switch = rises <= len(readings) and any(machine["value"][0] == 0 for machine in readings)
-    return "counting up" if not is_switch and _MIN_COUNTER_RISES_PER_RESET * falls <= rises else ""
+    return "counting up" if not is_switch and _MIN_COUNTER_RISES_PER_FALL * falls <= rises else ""
 
 
 def _far_values(readings: list[Array]) -> list[float]:

@@ -7,7 +7,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from logging import ERROR, getLogger
 from typing import Any, Final, cast
 
@@ -22,20 +22,18 @@ from fleetfed.sdk.backtest.playback import MachineLog, ReplayedMachine, class_na
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.simulate import simulate
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.readings.examples import MachineExamples
 from fleetfed.shared.data.readings.recording import Recording
 from fleetfed.shared.data.sensor_config import MAX_MACHINES_PER_DEVICE
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.card import ModelCard, Scaling
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.series import DEFAULT_ANOMALY_MARGIN_FACTOR, MIN_NORMAL_WINDOWS, Series
 
 FIRST_RELEASE_ROUNDS: Final = 20
 ROUNDS_PER_LATER_RELEASE: Final = 3
 FLEET: Final = "fleet"
 ALONE: Final = "alone"
-NO_MODEL: Final = "no model"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,8 +45,8 @@ class Options:
         margin: the devices' ``release.anomaly_margin``.
         data: the devices' ``[data]`` table.
         seed: as for `simulate`.
-        baseline: whether a detector is also replayed with only its Mahalanobis distance.
         alone: whether to also replay each machine with a model trained only on its own data, if there are several.
+            The built-in detector is always alone.
     """
 
     learn: float = 0.0
@@ -56,7 +54,6 @@ class Options:
     margin: float = DEFAULT_ANOMALY_MARGIN_FACTOR
     data: DataConfig = field(default_factory=DataConfig)
     seed: int = 1
-    baseline: bool = True
     alone: bool = True
 
 
@@ -67,7 +64,7 @@ class Backtest:
     Attributes:
         run: the fleet's last model.
         logs: each machine's log.
-        results: each machine's array of `result_dtype`, under `FLEET` and, if replayed, `ALONE` and `NO_MODEL`.
+        results: each machine's array of `result_dtype`, under `FLEET` and, if replayed, `ALONE`.
         times: when the fleet trained.
         taught: for each class index, the largest number of machines that trained on that class for one release.
         calibrations: each machine's last ``anomaly`` calibration with the fleet's model; empty if it has none.
@@ -81,16 +78,6 @@ class Backtest:
     taught: Counter[int]
     calibrations: dict[str, Mapping[str, Any]]
     warnings: list[str]
-
-
-class _NoModel:
-    """Returns its input unchanged, so that only the Mahalanobis distance contributes to the score."""
-
-    def __init__(self, card: ModelCard) -> None:
-        self.card = replace(card, inputs=(replace(card.inputs[0], scaling=Scaling.DEVICE, mean=(), std=()),))
-
-    def infer(self, x: Array, *, chunk: int = 0) -> Array:
-        return x
 
 
 def series_of(card: ModelCard) -> Series:
@@ -124,10 +111,9 @@ def replay(
     spans = {name: log.span for name, log in logs.items()}
     min_rows = card.window + series.horizon + (MIN_NORMAL_WINDOWS if has_alarms(card) else MIN_THRESHOLD_EXAMPLES)
     times = timeline.plan(spans, series.period, card.window, options.learn, options.renew, min_rows=min_rows)
-    has_alone = options.alone and len(logs) > 1
-    has_baseline = options.baseline and card.is_detector
+    has_alone = options.alone and len(logs) > 1 and not card.is_local_detector
     row_count = _count_rows(logs, times, times.releases[0], times.end)
-    on_rows = _counter((1 + has_alone + has_baseline) * row_count, progress)
+    on_rows = _counter((1 + has_alone) * row_count, progress)
 
     fleet = _Fleet(start, logs, times, options)
     results = {FLEET: fleet.replay(on_rows)}
@@ -136,8 +122,6 @@ def replay(
         results[ALONE] = {}
         for name, log in logs.items():
             results[ALONE] |= _Fleet(start, {name: log}, times, options).replay(on_rows)
-    if has_baseline:
-        results[NO_MODEL] = _Fleet(start, logs, times, options, stand_in=_NoModel(card)).replay(on_rows)
     return Backtest(
         run=fleet.run,
         logs=logs,
@@ -150,33 +134,25 @@ def replay(
 
 
 class _Fleet:
-    """Machines that share one model. If ``stand_in`` is given, they use it as the model and never train.
+    """Machines that share one model.
 
     Attributes:
         run, taught, warnings: as in `Backtest`.
         machines: the machines by name.
     """
 
-    def __init__(
-        self,
-        start: Run,
-        logs: Mapping[str, MachineLog],
-        times: timeline.Timeline,
-        options: Options,
-        stand_in: _NoModel | None = None,
-    ) -> None:
+    def __init__(self, start: Run, logs: Mapping[str, MachineLog], times: timeline.Timeline, options: Options) -> None:
         self._logs = logs
         self._times = times
         self._options = options
-        self._stand_in = stand_in
-        self._version = 0
+        self._version = 1 if start.card.is_local_detector else 0
         self.run = start
         self.taught = Counter[int]()
         self.warnings: list[str] = []
         self.machines = {}
         for name, log in logs.items():
             first = times.starts[name] + times.releases[0]
-            self.machines[name] = ReplayedMachine(log, (stand_in or start).card, options.data, options.margin, first)
+            self.machines[name] = ReplayedMachine(log, start.card, options.data, options.margin, first)
 
     def replay(self, on_rows: Callable[[int], object]) -> dict[str, Array]:
         """Return each machine's results."""
@@ -184,15 +160,8 @@ class _Fleet:
         for since, before in itertools.pairwise([*times.releases, times.end]):
             if not _count_rows(self._logs, times, since, before):
                 continue
-            if self._stand_in:
-                self._version += 1
-                self._serve(self._stand_in, since, before, on_rows)
-                continue
-            stored = (machine.examples(times.starts[name] + since) for name, machine in self.machines.items())
-            if examples := [
-                machine_examples for machine_examples in stored if len(machine_examples.x) >= MIN_THRESHOLD_EXAMPLES
-            ]:
-                self._train(examples)
+            if not self.run.card.is_local_detector:
+                self._train(since)
             with open_as_application(self.run.model, self.run.card) as model:
                 self._serve(model if self._version else None, since, before, on_rows)
         return {name: machine.results() for name, machine in self.machines.items()}
@@ -205,8 +174,14 @@ class _Fleet:
                 origin = self._times.starts[name]
                 machine.serve(model, self._version, origin + since, origin + before, on_rows)
 
-    def _train(self, examples: list[MachineExamples]) -> None:
+    def _train(self, since: float) -> None:
         """Train with default settings. The first release, and any release with a new class, gets more rounds."""
+        stored = (machine.examples(self._times.starts[name] + since) for name, machine in self.machines.items())
+        examples = [
+            machine_examples for machine_examples in stored if len(machine_examples.x) >= MIN_THRESHOLD_EXAMPLES
+        ]
+        if not examples:
+            return
         taught = Counter[int]()
         if self.run.card.classes:
             taught.update(number for machine_examples in examples for number in set(machine_examples.y.tolist()))

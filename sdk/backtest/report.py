@@ -131,7 +131,7 @@ def page(backtest: Backtest, summary: Summary, alarms: Sequence[Alarm], notes: I
 
 def _plots(backtest: Backtest, alarms: Sequence[Alarm]) -> list[str]:
     """Return the page's sections that plot each machine and the strongest alarms."""
-    parts = [f"<h2>Machines</h2><p>{_legend(backtest)}, releases are dotted, and the learning time is gray.</p>"]
+    parts = [f"<h2>Machines</h2><p>{_legend(backtest)}, renewals are dotted, and the learning time is gray.</p>"]
     by_alarms = sorted(backtest.logs, key=lambda name: -np.count_nonzero(backtest.results[FLEET][name]["alarm"]))
     if len(by_alarms) > _MAX_PLOTTED_MACHINES:
         parts.append(
@@ -141,7 +141,7 @@ def _plots(backtest: Backtest, alarms: Sequence[Alarm]) -> list[str]:
         log = backtest.logs[name]
         parts += [f"<h3>{escape(name)}</h3>", _plot(backtest, name, alarms, *log.span)]
         levels = zip(log.series.names, describe_levels(backtest.calibrations[name]), strict=False)
-        parts.append(_list(f"{channel}, in the last release: {text}." for channel, text in levels))
+        parts.append(_list(f"{channel}, at the end: {text}." for channel, text in levels))
     parts.append("<h2>The strongest alarms</h2>" if strongest(alarms) else "")
     for alarm in strongest(alarms):
         margin = 3 * (alarm.before - alarm.since)

@@ -42,7 +42,7 @@ class Timeline:
         if len(self.releases) > 1:
             renewals = f"with a renewal every {format_duration(self.releases[1] - first)}"
         lines = [
-            f"The first {format_duration(first)} train the model, and are not scored (--learn).",
+            f"The first {format_duration(first)} are for learning, and are not scored (--learn).",
             f"The other {format_duration(self.end - first)} are replayed {renewals} (--renew).",
         ]
         if len(set(self.starts.values())) > 1:

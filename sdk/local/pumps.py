@@ -6,7 +6,7 @@ import asyncio
 import json
 import math
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -17,22 +17,21 @@ import numpy as np
 
 from fleetfed.broker.config import BrokerConfig
 from fleetfed.broker.embedded.server import EmbeddedBroker
-from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.layout import LOOPBACK_HOST, Settings
-from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandFailedError
 
 DETECTOR_DESCRIPTION_FILE: Final = Path(__file__).with_name("pumps.toml")
 CLASSIFIER_DESCRIPTION_FILE: Final = Path(__file__).with_name("faults.toml")
-CLASSIFIER_TASK: Final = "faults"
+DETECTOR_TASK: Final = "alarms"
 FLOW_BY_PUMP: Final = {"pump-1": 30.0, "pump-2": 45.0, "pump-3": 75.0, "pump-4": 120.0, "pump-5": 160.0}
 """The usual flow of each pump, in l/min."""
 FAILING_PUMP: Final = "pump-3"
-_EARLIER_FAULT_FLOW_FRACTIONS: Final = {"pump-1": 0.92, "pump-5": 0.88}
-"""The pumps whose history has a valve fault, and the fraction of their flow that remained during it."""
+_LABELED_FAULT_FLOW_FRACTIONS: Final = {"pump-1": 0.9, "pump-5": 0.86}
+"""The pumps that have the fault first, and the fraction of their flow that remains."""
+_LABELED_FAULT_SECONDS: Final = 70
+_LABELED_NORMAL_SECONDS: Final = 200
 _FAULT_LABEL: Final = "valve"
-_CLASSIFIER_ROUNDS: Final = 10
 _WINDOW_SECONDS: Final = 30
 _UNIT_BY_CHANNEL: Final = {"flow": "l/min", "vibration": "mm/s", "current": "A"}
 _HISTORY_SECONDS: Final = 900
@@ -50,20 +49,21 @@ class Plant:
         self._port = port
         self._rng = np.random.default_rng(seed)
         self._fails_at = math.inf
+        self._flow_fractions: dict[str, float] = {}
         self._results: dict[str, list[tuple[float, dict[str, Any]]]] = {name: [] for name in FLOW_BY_PUMP}
         self._classifications: dict[str, dict[str, Any]] = {name: {} for name in FLOW_BY_PUMP}
         self._online: set[str] = set()
-        start_second = math.ceil(time.time())
-        self._earlier_fault = range(start_second - _HISTORY_SECONDS // 3, start_second - _HISTORY_SECONDS // 9)
+        self._has_history: set[str] = set()
         self._arrived = asyncio.Condition()
 
-    def connect(self, settings: Settings, classifier: Path) -> Settings:
-        """Return a fleet's settings with the pumps' topics, and with a second task for this classifier."""
+    def connect(self, settings: Settings, detector: Path) -> Settings:
+        """Return a fleet's settings with the pumps' topics, and a second task for this detector. No round starts."""
+        tasks = {DETECTOR_TASK: {"model": {"file": str(detector)}}}
         return replace(
             settings,
             data={pump: self._data_table(pump) for pump in FLOW_BY_PUMP},
-            tables={**settings.tables, "tasks": {CLASSIFIER_TASK: {"model": {"file": str(classifier)}}}},
-            device={**settings.device, "tasks": {CLASSIFIER_TASK: {}}},
+            tables={**settings.tables, "autostart": False, "tasks": tasks},
+            device={**settings.device, "tasks": {DETECTOR_TASK: {}}},
         )
 
     def _data_table(self, pump: str) -> dict[str, Any]:
@@ -73,14 +73,11 @@ class Plant:
         return {"sensors": {"broker": {"host": LOOPBACK_HOST, "port": self._port}, "channels": channels}}
 
     def _reading(self, pump: str, second: int) -> dict[str, float]:
-        """Return a pump's values. Its load oscillates slowly, and a fault reduces its flow by a tenth."""
+        """Return a pump's values. Its load oscillates slowly, and a fault reduces its flow."""
         size = FLOW_BY_PUMP[pump]
         load = 1 + 0.02 * math.sin(2 * math.pi * second / (40 + size / 4))
         flow, vibration, current = np.array([size, size / 40, size / 12]) * load * self._rng.normal(1, 0.01, 3)
-        if pump == FAILING_PUMP and second >= self._fails_at:
-            flow *= 0.9
-        if second in self._earlier_fault:
-            flow *= _EARLIER_FAULT_FLOW_FRACTIONS.get(pump, 1)
+        flow *= self._flow_fractions.get(pump, 1)
         return {"time": second, "flow": round(flow, 2), "vibration": round(vibration, 3), "current": round(current, 3)}
 
     async def publish_readings(self) -> None:
@@ -102,7 +99,7 @@ class Plant:
             content = json.loads(message.payload)
             if kind == "status":
                 await self._on_status(pump, sender, is_online=content["online"])
-            elif task:
+            elif not task:
                 self._classifications[pump] = content
             elif content["score"] is not None:
                 self._results[pump] = [*self._results[pump][-_HISTORY_SECONDS:], (time.time(), content)]
@@ -114,18 +111,13 @@ class Plant:
             self._online.discard(sender)
         elif sender not in self._online:
             self._online.add(sender)
-            if self._online >= {pump, f"{pump}.{CLASSIFIER_TASK}"}:
-                # The labels come first, so that the detector never mistakes an earlier fault for normal operation.
-                await self._publish_labels(pump)
+            if self._online >= {pump, f"{pump}.{DETECTOR_TASK}"} and pump not in self._has_history:
+                self._has_history.add(pump)
                 await self._publish_history(pump)
 
-    async def _publish_labels(self, pump: str) -> None:
-        fault = self._earlier_fault
-        labels = [{"label": "normal", "since": fault.start - _HISTORY_SECONDS, "before": fault.start}]
-        if pump in _EARLIER_FAULT_FLOW_FRACTIONS:
-            labels.append({"label": _FAULT_LABEL, "since": fault.start, "before": fault.stop})
-        for label in labels:
-            await self._client.publish(f"fleetfed/{pump}/label", json.dumps(label), qos=1)
+    async def _publish_label(self, pump: str, label: str, since: float, before: float) -> None:
+        content = {"label": label, "since": since, "before": before}
+        await self._client.publish(f"fleetfed/{pump}/label", json.dumps(content), qos=1)
 
     async def _publish_history(self, pump: str) -> None:
         now = math.ceil(time.time())
@@ -133,64 +125,80 @@ class Plant:
             batch = [self._reading(pump, second) for second in range(start, start + _READINGS_PER_MESSAGE)]
             await self._client.publish(f"plant/{pump}", json.dumps({"metrics": batch}), qos=1)
 
-    async def train_classifier(self, client: ControlClient, screen: Screen) -> None:
-        """Train the task that ``client`` controls, and wait until every device uses the result.
+    async def _wait_for(self, description: str, condition: Callable[[], object]) -> None:
+        async with _timeout_waiting_for(description), self._arrived:
+            await self._arrived.wait_for(condition)
+
+    async def label_faults(self, screen: Screen) -> None:
+        """Let some pumps fail, show their alarms, label the fault and repair it. No round is needed for that.
 
         Raises:
-            CommandFailedError: training or the rollout timed out.
+            CommandFailedError: the scores, the alarms or their ends did not arrive in time.
         """
+        await self._wait_for("score", lambda: all(self._results.values()))
         screen.say(
-            f"{' and '.join(_EARLIER_FAULT_FLOW_FRACTIONS)} once had a fault, "
-            f"which their owners labeled as {_FAULT_LABEL}"
+            f"Each device scores its pump, without a round. To watch: mosquitto_sub -p {self._port} -t 'fleetfed/#' -v"
         )
-        screen.say(f"A second task trains a classifier on the same topics, in {_CLASSIFIER_ROUNDS} rounds")
-        await client.ask(commands.StartRounds(settings={"rounds": _CLASSIFIER_ROUNDS, "target": 0.0}))
-        async with _timeout_waiting_for("trained classifier"):
-            async for status in client.watch():
-                if status.state == "finished":
-                    break
-            async with self._arrived:
-                await self._arrived.wait_for(
-                    lambda: all("label" in classification for classification in self._classifications.values())
-                )
+        faulty = _LABELED_FAULT_FLOW_FRACTIONS
+        names = " and ".join(faulty)
+        since = self._begin_fault(faulty)
+        screen.say(f"The valves of {names} stick for {_LABELED_FAULT_SECONDS} s")
+        for pump in faulty:
+            await self._show_alarm(pump, screen)
+        await asyncio.sleep(since + _LABELED_FAULT_SECONDS - time.time())
+        for pump in FLOW_BY_PUMP:
+            await self._publish_label(pump, "normal", since - _LABELED_NORMAL_SECONDS, since)
+        for pump in faulty:
+            await self._publish_label(pump, _FAULT_LABEL, since, time.time())
+        self._flow_fractions = {}
+        screen.say(f"The owners of {names} label the fault as {_FAULT_LABEL}, and repair it. All label normal time too")
+        await self._wait_for(
+            "end of the alarms", lambda: not any(self._results[pump][-1][1]["alarm"] for pump in faulty)
+        )
+
+    def _begin_fault(self, flow_fractions: dict[str, float]) -> float:
+        self._flow_fractions = flow_fractions
+        self._fails_at = time.time()
+        return self._fails_at
+
+    async def _show_alarm(self, pump: str, screen: Screen) -> None:
+        await self._wait_for("alarm", lambda: self._alarms(pump))
+        alarm_time, alarm = self._alarms(pump)[0]
+        screen.say(
+            f"Alarm after {alarm_time - self._fails_at:.0f} s on fleetfed/{pump}.{DETECTOR_TASK}/result: "
+            f"{json.dumps(alarm)}"
+        )
 
     async def show_fault(self, screen: Screen, plot: Path) -> None:
-        """Let one pump fail, show its alarm and the fault's name, and plot the scores of all pumps.
+        """Let another pump fail, show its alarm and the fault's name, and plot the scores of all pumps.
 
         Raises:
             CommandFailedError: the scores, the alarm or the fault's name did not arrive in time.
         """
-        screen.say(f"Each device now scores its pump. To watch: mosquitto_sub -p {self._port} -t 'fleetfed/#' -v")
         self._results = {name: [] for name in FLOW_BY_PUMP}
-        async with _timeout_waiting_for("alarm"), self._arrived:
-            await self._arrived.wait_for(lambda: min(map(len, self._results.values())) >= _PLOTTED_RESULTS_PER_PHASE)
-            self._fails_at = time.time()
-            screen.say(f"{FAILING_PUMP} loses a tenth of its flow")
-            await self._arrived.wait_for(self._alarms)
-            alarm_time, alarm = self._alarms()[0]
-            screen.say(
-                f"Alarm after {alarm_time - self._fails_at:.0f} s on fleetfed/{FAILING_PUMP}/result: "
-                f"{json.dumps(alarm)}"
-            )
-            await self._arrived.wait_for(lambda: len(self._alarms()) >= _PLOTTED_RESULTS_PER_PHASE)
+        await self._wait_for("class", lambda: all("label" in result for result in self._classifications.values()))
+        await self._wait_for("score", lambda: min(map(len, self._results.values())) >= _PLOTTED_RESULTS_PER_PHASE)
+        self._begin_fault({FAILING_PUMP: 0.9})
+        screen.say(f"{FAILING_PUMP}, which has never had a fault, loses a tenth of its flow")
+        await self._show_alarm(FAILING_PUMP, screen)
+        await self._wait_for("alarm", lambda: len(self._alarms(FAILING_PUMP)) >= _PLOTTED_RESULTS_PER_PHASE)
         self._plot(plot)
         screen.say(f"Plot of the scores: {plot}")
         screen.say(f"The classifier needs up to {_WINDOW_SECONDS} s of the fault")
         await asyncio.sleep(self._fails_at + _WINDOW_SECONDS - time.time())
-        async with _timeout_waiting_for("name for the fault"), self._arrived:
-            await self._arrived.wait_for(lambda: self._classifications[FAILING_PUMP].get("label") == _FAULT_LABEL)
-        screen.say(
-            f"On fleetfed/{FAILING_PUMP}.{CLASSIFIER_TASK}/result: {json.dumps(self._classifications[FAILING_PUMP])}"
+        await self._wait_for(
+            "name for the fault", lambda: self._classifications[FAILING_PUMP].get("label") == _FAULT_LABEL
         )
+        screen.say(f"On fleetfed/{FAILING_PUMP}/result: {json.dumps(self._classifications[FAILING_PUMP])}")
         labels = ", ".join(
             f"{pump} {result.get('label', result['state'])}" for pump, result in self._classifications.items()
         )
         screen.say(f"{FAILING_PUMP} names a fault that only other pumps had: {labels}")
 
-    def _alarms(self) -> list[tuple[float, dict[str, Any]]]:
+    def _alarms(self, pump: str) -> list[tuple[float, dict[str, Any]]]:
         return [
             (received_at, result)
-            for received_at, result in self._results[FAILING_PUMP]
+            for received_at, result in self._results[pump]
             if received_at > self._fails_at and result["alarm"]
         ]
 

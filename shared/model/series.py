@@ -20,6 +20,12 @@ DEFAULT_ANOMALY_MARGIN_FACTOR: Final = 1.4
 """The default of ``release.anomaly_margin``."""
 MIN_NORMAL_WINDOWS: Final = 200
 """A machine needs this many normal windows before its statistics are used for results."""
+SHORT_HISTORY_SECONDS: Final = 86_400
+"""A calibration from less than this has not seen a daily cycle, and the machine may still be warming up."""
+NOTHING_TO_TRAIN_MESSAGE: Final = (
+    "the built-in detector has nothing to train: each device learns what is normal for its machines, and raises alarms "
+    "without rounds. To name faults across the fleet, add a classifier (docs/tutorials/sensors.md#add-a-classifier)"
+)
 EARLIER_DAY_ROWS: Final = 6
 """The rows that `Series.earlier_days` puts before a window."""
 _NORMAL_CLASS_NAMES: Final = ("normal", "ok", "good", "healthy")

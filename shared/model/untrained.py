@@ -26,7 +26,7 @@ def is_untrained(file: bytes, card: ModelCard) -> bool:
     A new head on a pretrained base counts as untrained. A custom initializer is noticed only if biases start
     at a constant.
     """
-    if card.is_pretrained:
+    if card.is_pretrained or card.is_local_detector:
         return False
     weights = read_weights(file, card.table)
     widths = {output.shape[-1] for output in card.outputs if output.shape}

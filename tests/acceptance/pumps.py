@@ -15,6 +15,8 @@ from typing import IO, Final
 
 import numpy as np
 
+from tests.acceptance.machine import Machine
+
 _HISTORY: Final = 400
 """SKAB's leaderboard trains on this many rows of each run."""
 _RUNS: Final = range(7, 16)
@@ -47,6 +49,11 @@ def recordings() -> list[Recording]:
             is_fault = data["anomaly"][rows]
             found.append(Recording(values[: is_fault.argmax()], values[is_fault]))
     return found
+
+
+def wait_until_online(machine: Machine, tasks: int) -> None:
+    """Wait until this many tasks listen at a machine's broker, so that none misses a pump's history."""
+    machine.wait(f"""mosquitto_sub -t 'fleetfed/+/status' -C {tasks} -W 2 | grep -c '"online": true' | grep {tasks}""")
 
 
 class Pump:

@@ -12,7 +12,7 @@ from fleetfed_testing.waiting import wait_until
 from tests.acceptance import judge
 from tests.acceptance.guide import Guide
 from tests.acceptance.machine import Machine
-from tests.acceptance.pumps import Pump, recordings
+from tests.acceptance.pumps import Pump, recordings, wait_until_online
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800), pytest.mark.xdist_group("acceptance")]
 
@@ -33,10 +33,6 @@ def connect() -> Iterator[Callable[[Machine, str], Pump]]:
             return stack.enter_context(closing(Pump(machine.container, name, unused.pop())))
 
         yield start
-
-
-def wait_until_online(machine: Machine, tasks: int) -> None:
-    machine.wait(f"""mosquitto_sub -t 'fleetfed/+/status' -C {tasks} -W 2 | grep -c '"online": true' | grep {tasks}""")
 
 
 def heard(machine: Machine, field: str, seconds: int = 3, *, task: str = "") -> dict[str, list[Any]]:
@@ -67,7 +63,6 @@ def test_a_fault_that_one_pump_had_is_named_at_pumps_and_a_device_without_labels
     wait_until_online(box, tasks=1)
     # The tutorial asks for a mild fault. In SKAB, the first pump loses 4 l/min, the second 10, and the remote one 3.5.
     second, first, healthy = (connect(box, f"pump-{number}") for number in (2, 1, 3))
-    tutorial.follow("Train")
     wait_until(lambda: len(heard(box, "score")) == 3)
 
     first.close_valve()

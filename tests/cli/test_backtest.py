@@ -22,7 +22,7 @@ def log(tmp_path, monkeypatch) -> Path:
 def test_one_file_gives_a_description_a_table_and_a_page_and_a_second_run_keeps_them(log, capsys) -> None:
     code, first = call(capsys, "backtest", log)
     assert code == 0
-    assert [(each["alarms"], each["faults_found"]) for each in first["figures"].values()] == [(1, 1), (1, 1)]
+    assert [(each["alarms"], each["faults_found"]) for each in first["figures"].values()] == [(1, 1)]
     (alarm,) = csv.DictReader(Path("backtest/alarms.csv").read_text().splitlines())
     assert (alarm["start"], alarm["channel"], alarm["fault"]) == ("2030-03-17 17:56:40", "flow", "'=<b>valve")
     page = Path("backtest/report.html").read_text()

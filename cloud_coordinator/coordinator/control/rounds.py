@@ -39,6 +39,7 @@ from fleetfed.shared.control.replies import (
 from fleetfed.shared.control.states import State
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.model.series import NOTHING_TO_TRAIN_MESSAGE
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Plan
 
@@ -80,6 +81,7 @@ class RoundCommands:
 
     async def start(self, command: commands.StartRounds) -> Callable[[], RunStarted]:
         """Start rounds."""
+        self._check_model_learns()
         check_no_round(self.machine, "round start")
         settings = self._settings(command.settings)
         turns_off = turns_privacy_off(command.settings)
@@ -139,6 +141,7 @@ class RoundCommands:
         """Make the next round an evaluation round."""
         if not self.versions.recent:
             raise CommandError("no_such_version", "there is no model to evaluate. Run `fleetfed model publish` first.")
+        self._check_model_learns()
         event = events.MeasurementRequested(
             fraction=command.fraction, labels=command.labels, subject=events.LatestVersion(metrics=command.metrics)
         )
@@ -246,6 +249,10 @@ class RoundCommands:
             raise CommandError(error.reason.value, aborts.explain_plan_failure(error)) from error
         except PrivacyBudgetError as error:
             raise CommandError("privacy_budget", str(error)) from error
+
+    def _check_model_learns(self) -> None:
+        if self.versions.has_nothing_to_train:
+            raise CommandError("nothing_to_train", NOTHING_TO_TRAIN_MESSAGE)
 
     def _check_paused(self) -> None:
         machine = self.machine

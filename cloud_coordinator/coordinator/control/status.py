@@ -64,6 +64,7 @@ class StatusReporter:
             awaited=awaited.describe_awaited(status, now=now),
             absent=awaited.describe_absent(status),
             sites_not_ready=status.sites_not_ready,
+            nothing_to_train=status.nothing_to_train,
             trust=report.trust_status(self.trust.store.status(now)),
             warnings=tuple(filter(None, self.warnings())),
             policy_gaps=tuple(self.active.modes.policy_gaps(run.config, self.active.updates)),

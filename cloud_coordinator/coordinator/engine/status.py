@@ -105,6 +105,7 @@ class StatusPublisher:
             pausing=machine.round is not None and machine.run.desired_state is DesiredState.PAUSE,
             audit=self.audit.anchor.decode(),
             sites_not_ready=not_ready(self.sites.observe(self.context.clock())),
+            nothing_to_train=self.versions.has_nothing_to_train,
         )
 
     def _waiting_for(self) -> str:
@@ -137,6 +138,8 @@ class StatusPublisher:
 
     def short_sites(self) -> tuple[ShortSite, ...]:
         """Return the sites with too few devices for a masked sum under the current settings."""
+        if self.versions.has_nothing_to_train:
+            return ()
         quarantined = frozenset(self.quarantine.devices)
         return find_short_sites(self.fleet, self.machine.run.config, quarantined=quarantined, now=self.context.clock())
 

@@ -55,6 +55,12 @@ def headline(view: View, *, now: Milliseconds) -> Headline:
     status = view.status
     if status is None:
         return Headline(title="No status yet", doing="The coordinator has not published a status.")
+    if status.nothing_to_train and status.state == State.IDLE:
+        return Headline(
+            title="Devices raise alarms locally",
+            doing="The built-in detector needs no rounds.",
+            waits=_describe_delay(status, view.naming, now),
+        )
     is_open = status.state in (State.COLLECTING, State.STEPPING)
     current_round = min(status.made + is_open, status.rounds)
     run = f"{current_round} of {status.rounds} in this run" if status.rounds and current_round else ""

@@ -44,7 +44,9 @@ def read_records(path: Path, skipped: Skipped, *, may_grow: bool = True) -> Gene
             elif any(line.startswith(_INFLUX_HEADER) for line in head):
                 yield from _influx_records(text, skip)
             else:
-                for _ in range(_preamble_length(head)):
+                preamble_length = _preamble_length(head)
+                _check_no_header_is_skipped(path, head, preamble_length)
+                for _ in range(preamble_length):
                     text.readline()
                 table = TextTable(str(path), text, key="time", needed=False)
                 names = _deduplicate_names(table.names)
@@ -70,6 +72,26 @@ def _preamble_length(head: list[str]) -> int:
             if len(rows) > len(errors) and 2 * named_count >= len(table.names) > 1 and not is_title:
                 return length
     return 0
+
+
+def _check_no_header_is_skipped(path: Path, head: list[str], preamble_length: int) -> None:
+    """Raise `ConfigError` if the first line that fits the rows is itself a row, below a header that is too short."""
+    if not preamble_length:
+        return
+    first = TextTable("", io.StringIO("".join(head[preamble_length:])), key="time", needed=False)
+    above = [cell.strip() for cell in head[preamble_length - 1].split(first.separator)]
+    is_row = 2 * sum(map(_begins_like_number, first.names)) > len(first.names)
+    is_header = 1 < len(above) < len(first.names) and not any(map(_begins_like_number, above))
+    if is_row and is_header:
+        raise ConfigError(
+            f"{path}: the rows have {len(first.names)} values, but the header in line {preamble_length} has "
+            f"{len(above)} names. Name every column. If the values have decimal commas, quote them or use another "
+            "separator"
+        )
+
+
+def _begins_like_number(cell: str) -> bool:
+    return cell.lstrip('"+-')[:1].isdigit()
 
 
 def _deduplicate_names(names: list[str]) -> list[str]:

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from fleetfed_testing.asyncapi import documented
 from fleetfed_testing.device_site import digest
-from fleetfed_testing.pumps import START, WINDOW, model, rows, scaled, windows_of
+from fleetfed_testing.pumps import START, WINDOW, autoencoder, model, rows, windows_of
 from fleetfed_testing.small_models import decision_for
 
 from fleetfed.device import CurrentModel
@@ -109,7 +109,7 @@ def device(tmp_path: Path) -> Iterator[Device]:
 @pytest.fixture
 def watching(device: Device) -> Device:
     assert device.run(rows(250))["state"] == "learning"
-    device.release(scaled(model(), 0))
+    device.release(autoencoder())
     return device
 
 
@@ -186,13 +186,26 @@ def test_an_alarm_outlasts_releases_and_restarts_until_it_is_declared_normal(wat
 @pytest.fixture
 def hourly(device: Device) -> Device:
     """Return a device with a release, and with four weeks of a row an hour."""
-    built = scaled(model("detector", 3600), 0)
+    built = model("detector", 3600)
     device.now -= device.now % 3600
     device.series = built.card.series
     device.restart()
     device.run(rows(24 * 28))
     device.release(built)
     return device
+
+
+def test_detector_that_is_released_before_any_reading_scores_once_it_has_enough(device: Device) -> None:
+    device.release(model())
+    assert device.run(rows(250))["state"] == "learning"
+    device.calibrate()
+    result = device.run(rows(WINDOW, seed=1) * FAULT)
+    assert (result["alarm"], result["short_history"], result["version"]) == (True, True, 1)
+
+
+def test_history_of_weeks_is_not_marked_as_short(hourly: Device) -> None:
+    result = hourly.run(rows(1))
+    assert (result["state"], result["short_history"]) == ("ok", False)
 
 
 def run_days(device: Device, count: int, factors: Any) -> list[Any]:
@@ -443,7 +456,8 @@ def test_a_detectors_results_have_the_same_keys_in_every_state(device: Device) -
     device.release(model())
     results += map(device.run, (rows(WINDOW), np.tile(rows(1), (WINDOW, 1)), rows(WINDOW) * [1, np.nan]))
     assert [each["state"] for each in results] == ["learning", "ok", "stuck", "missing"]
-    assert {tuple(each) for each in results} == {("time", "state", "version", "channels", "score", "alarm", "channel")}
+    keys = ("time", "state", "version", "channels", "score", "alarm", "channel", "short_history")
+    assert {tuple(each) for each in results} == {keys}
 
 
 def test_only_the_three_longest_alarms_stay_out_of_training_and_an_open_one_is_among_them(watching: Device) -> None:

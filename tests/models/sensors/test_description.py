@@ -15,8 +15,10 @@ from fleetfed.models.export.compare import predict
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.models.sensors import description
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.untrained import is_untrained
+from fleetfed.shared.wire import compression
 
 SIZES = (20, 30, 75, 120, 200)
 
@@ -30,14 +32,20 @@ def train(directory: Path, kind: str, values: Any, labels: Any = None, rounds: i
 
 @pytest.mark.long
 def test_a_detector_finds_a_small_fault_on_pumps_of_any_size(tmp_path: Path) -> None:
-    run = train(tmp_path, "detector", lambda size: rows(300, size, seed=size))
+    run = fleetfed.build(describe(tmp_path))
     for size in SIZES:
-        new, log = windows_of(rows(100, size)), tmp_path / f"logs/{size}.csv"
+        new, log = windows_of(rows(100, size)), write_log(tmp_path / f"{size}.csv", rows(300, size, seed=size))
         assert run.anomaly(new, normal=log).is_anomaly.mean() < 0.05
         faulty = run.anomaly(new * [1, 0.9], normal=log)
         assert (faulty.is_anomaly.all(), set(faulty.channel)) == (True, {1})
     with pytest.raises(ConfigError, match="Use anomaly"):
         run.predict(new)
+
+
+@pytest.mark.long
+def test_simulating_the_detector_says_that_there_is_nothing_to_train(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"nothing to train.*classifier.*backtest"):
+        train(tmp_path, "detector", lambda size: rows(300, size))
 
 
 @pytest.mark.long
@@ -91,11 +99,11 @@ def test_the_shortest_window_of_one_constant_channel_gives_finite_outputs(tmp_pa
 
 @pytest.mark.parametrize("kind", description.BUILT_IN_MODELS)
 @pytest.mark.long
-def test_a_built_in_model_has_a_repeatable_card_counts_as_untrained_and_exports(tmp_path: Path, kind: str) -> None:
+def test_a_built_in_model_has_a_repeatable_card_and_exports(tmp_path: Path, kind: str) -> None:
     built, x = description.build(describe(tmp_path, kind), seed=5), windows_of(rows(12))
     x = first_day(x) if kind == "forecaster" else x
     assert built.card == model(kind).card
-    assert is_untrained(built.data, built.card)
+    assert is_untrained(built.data, built.card) == (kind != "detector")
     with Model(built.data, built.card) as runtime:
         np.testing.assert_allclose(predict(make_inference_file(built.data), x), runtime.infer(x), rtol=1e-3, atol=1e-4)
 
@@ -103,7 +111,7 @@ def test_a_built_in_model_has_a_repeatable_card_counts_as_untrained_and_exports(
 # The noise for only five devices is larger than a step may be.
 @pytest.mark.filterwarnings("ignore:round .*largest_step")
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", description.BUILT_IN_MODELS)
+@pytest.mark.parametrize("kind", ["forecaster", "classifier"])
 def test_a_built_in_model_trains_under_a_privacy_floor(tmp_path: Path, kind: str) -> None:
     policy = {"exact_statistics": False, "privacy": {}}
     privacy = {"mechanism": "gateways", "epsilon": 8, "participations": 2}
@@ -115,7 +123,10 @@ def test_a_built_in_model_trains_under_a_privacy_floor(tmp_path: Path, kind: str
 @pytest.mark.filterwarnings("ignore:mine.tflite was imported")
 @pytest.mark.long
 def test_only_an_autoencoder_can_be_standardized_on_devices(tmp_path: Path) -> None:
-    (tmp_path / "mine.tflite").write_bytes(make_inference_file(model().data))
+    vector = Path(__file__).parents[2] / "vectors/task_autoencoder"
+    size = ModelCard.decode(vector.with_suffix(".card").read_bytes()).file_bytes
+    trainable = compression.decompress(vector.with_suffix(".tflite.zst").read_bytes(), size=size)
+    (tmp_path / "mine.tflite").write_bytes(make_inference_file(trainable))
     with pytest.warns(UserWarning, match="applications get the trainable file"):
         assert fleetfed.build(tmp_path / "mine.tflite", standardize="device").card.scales_on_device
     with pytest.raises(ConfigError, match="needs an autoencoder"):

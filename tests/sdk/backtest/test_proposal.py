@@ -43,6 +43,17 @@ def test_unknown_text_column_is_ambiguous_only_if_its_values_overlap_in_time(tmp
     assert list(read(tmp_path, lines(7), "time,p,chiller", machine_column="chiller").machines) == ["a", "b"]
 
 
+def test_counter_that_is_sometimes_reported_too_low_is_left_out(tmp_path) -> None:
+    lines = [f"{row},{1000 + number - 300 * (number % 40 == 39)}" for number, row in enumerate(ROWS)]
+    assert "Left out as counting up: 'total'." in read(tmp_path, lines, "time,p,total").assumptions
+
+
+def test_header_with_fewer_names_than_values_is_not_taken_for_a_preamble(tmp_path) -> None:
+    lines = [f"2030-05-04T12:{row:02}:00Z,{row % 7},5,{row % 3},25" for row in range(60)]
+    with pytest.raises(ConfigError, match="rows have 5 values, but the header in line 1 has 3 names"):
+        read(tmp_path, lines, "time,p,q")
+
+
 def test_error_code_in_the_first_part_is_named(tmp_path) -> None:
     found = read(tmp_path, [f"{START - 60},-127", *ROWS])
     assert any(each.startswith("p is sometimes -127,") for each in found.assumptions)

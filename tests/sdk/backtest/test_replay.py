@@ -6,12 +6,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.pumps import START, model, rows
+from fleetfed_testing.pumps import START, autoencoder, model, rows
 
 from fleetfed.sdk.backtest import timeline
 from fleetfed.sdk.backtest.alarms import count_alarms, list_alarms, list_outages
 from fleetfed.sdk.backtest.playback import STATES
-from fleetfed.sdk.backtest.replay import FLEET, NO_MODEL, Backtest, Options, replay
+from fleetfed.sdk.backtest.replay import FLEET, Backtest, Options, replay
 from fleetfed.sdk.run import Run
 from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording, Stretch
 from fleetfed.shared.errors import ConfigError
@@ -28,7 +28,7 @@ def recorded(values, *faults, first=FIRST) -> Recording:
 
 
 def replayed(machines, kind="detector", **options: Any) -> Backtest:
-    built = model(kind)
+    built = autoencoder() if kind == "autoencoder" else model(kind)
     return replay(
         Run(model=built.data, card=built.card), machines, replace(Options(learn=250, renew=200, alone=False), **options)
     )
@@ -45,16 +45,15 @@ def eventful():
 
 
 @pytest.mark.long
-def test_live_device_with_the_same_models_publishes_the_same_results_across_a_renewal(tmp_path) -> None:
+def test_live_device_publishes_the_same_results_across_a_renewal(tmp_path) -> None:
     values = eventful()
-    first, second = (replayed({"p1": recorded(values[:end])}) for end in (450, None))
     device, live = Device(tmp_path), []
     with closing(device.store):
         device.run(values[:250])
-        for backtest, part in ((first, values[250:450]), (second, values[450:])):
-            device.release(replace(model(), data=backtest.run.model))
+        for part in (values[250:450], values[450:]):
+            device.release(model())
             live += [device.run(row[None]) for row in part]
-    results = second.results[FLEET]["p1"]
+    results = replayed({"p1": recorded(values)}).results[FLEET]["p1"]
     assert [each["alarm"] for each in live] == results["alarm"].tolist()
     assert [each["state"] for each in live] == [STATES[each] for each in results["state"]]
     assert [each["score"] or np.nan for each in live] == pytest.approx(results["score"].tolist(), rel=1e-4, nan_ok=True)
@@ -69,9 +68,23 @@ def test_later_readings_and_labels_of_any_machine_change_no_earlier_result() -> 
     one[500:] *= 1.5
     other[450:] *= 0.5
     after = replayed({"a": recorded(one, (350, 400), (500, 640)), "b": recorded(other)})
-    for kind in (FLEET, NO_MODEL):
-        assert before.results[kind]["a"][:250].tobytes() == after.results[kind]["a"][:250].tobytes()
-    assert [row["contributors"] for row in after.run.history] == [2] * len(after.run.history)
+    assert before.results[FLEET]["a"][:250].tobytes() == after.results[FLEET]["a"][:250].tobytes()
+
+
+@pytest.mark.long
+def test_detector_runs_no_round_and_scores_a_machine_as_it_does_alone() -> None:
+    alone = replayed({"a": recorded(eventful())})
+    together = replayed({"a": recorded(eventful()), "b": recorded(rows(640, size=50, seed=1))}, alone=True)
+    assert (list(together.results), len(together.run.history)) == ([FLEET], 0)
+    assert together.results[FLEET]["a"].tobytes() == alone.results[FLEET]["a"].tobytes()
+
+
+@pytest.mark.long
+def test_users_autoencoder_trains_as_a_fleet_and_raises_alarms() -> None:
+    machines = {"a": recorded(eventful()), "b": recorded(rows(640, size=50, seed=1))}
+    backtest = replayed(machines, "autoencoder", renew=0)
+    assert {row["contributors"] for row in backtest.run.history} == {2}
+    assert [alarm.channel for alarm in list_alarms(backtest, FLEET) if alarm.machine == "a"][:2] == ["flow", "current"]
 
 
 @pytest.mark.long
@@ -90,7 +103,7 @@ def test_late_machine_learns_without_a_release_and_one_without_a_channel_is_left
     broken = recorded(rows(600))
     del broken.readings["current"]
     machines = {"old": recorded(rows(600)), "new": recorded(rows(3700), first=FIRST + 400), "broken": broken}
-    backtest = replayed(machines, renew=0, baseline=False)
+    backtest = replayed(machines, renew=0)
     assert [STATES[each] for each in backtest.results[FLEET]["new"]["state"][[0, -1]]] == ["learning", "ok"]
     left_out, capacity = backtest.warnings
     assert left_out == "machine broken has no valid reading of current, so it is left out"
@@ -101,7 +114,7 @@ def test_late_machine_learns_without_a_release_and_one_without_a_channel_is_left
 def test_each_outage_is_one_event_that_names_its_channels() -> None:
     values = eventful()
     values[360:380] = np.nan
-    outages = list_outages(replayed({"a": recorded(values)}, baseline=False))
+    outages = list_outages(replayed({"a": recorded(values)}))
     assert [(outage.since - FIRST, outage.channel) for outage in outages] == [
         (363, "each of flow, current is missing"),
         (543, "flow is missing"),
@@ -114,7 +127,7 @@ def test_lasting_alarm_is_marked_as_learned_and_a_later_fault_gets_its_own() -> 
     values = rows(640)
     values[260:, 0] *= 0.9
     values[550:570, 1] *= 1.1
-    alarms = list_alarms(replayed({"a": recorded(values)}, baseline=False), FLEET)
+    alarms = list_alarms(replayed({"a": recorded(values)}), FLEET)
     assert [(alarm.channel, alarm.is_learned) for alarm in alarms] == [("flow", True), ("current", False)]
 
 
@@ -123,7 +136,7 @@ def test_log_that_is_faster_than_the_period_gets_a_warning() -> None:
     recording = recorded(rows(1200))
     for readings in recording.readings.values():
         readings["time"] = FIRST + np.arange(1200) / 4
-    assert "only 602 of 2,400 readings" in replayed({"a": recording}, baseline=False).warnings[0]
+    assert "only 602 of 2,400 readings" in replayed({"a": recording}).warnings[0]
 
 
 @pytest.mark.parametrize(

@@ -43,6 +43,12 @@ def scaled(built: BuiltModel, factor: float) -> BuiltModel:
     return replace(built, data=bytes(file))
 
 
+def autoencoder() -> BuiltModel:
+    """Return a user's detector of the same channels, which can be trained. It returns zeros at first."""
+    built = scaled(model(), 0)
+    return replace(built, card=replace(built.card, is_local_detector=False))
+
+
 def rows(count: int, size: float = 100, seed: int = 0) -> Any:
     """Return flow and current, each with 1 % noise."""
     return (np.array([size, size / 10]) * np.random.default_rng(seed).normal(1, 0.01, (count, 2))).astype(np.float32)

@@ -24,12 +24,13 @@ function drawNow() {
 
 /** Draw the buttons, unless they are the same: somebody may be about to press one. */
 function drawActions() {
-  const { state, pausing, made, rounds } = shown.status ?? {};
+  const { state, pausing, made, rounds, nothing_to_train } = shown.status ?? {};
   const left = !rounds || made < rounds;
-  const key = JSON.stringify([state, pausing, left, mayAct()]);
+  const key = JSON.stringify([state, pausing, left, nothing_to_train, mayAct()]);
   if (key === drawnActions) return;
   drawnActions = key;
-  fill(byId("actions"), mayAct() && state ? actions(state, pausing, left) : []);
+  const hasActions = state && !(nothing_to_train && state === "idle");
+  fill(byId("actions"), mayAct() && hasActions ? actions(state, pausing, left) : []);
 }
 
 function actions(state, pausing, left) {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from fleetfed_testing import pumps
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
+from fleetfed.cloud_coordinator.coordinator.config import ModelConfig
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.wire.messages import Command, Status
 from fleetfed.shared.wire.topics import Broadcast, Verb
@@ -47,9 +49,25 @@ async def test_a_catch_up_is_reported_before_missing_members(world: World) -> No
     assert world.coordinator.status.current().waiting_for == "version 7"
 
 
+@pytest.mark.parametrize("autostart", [False, True])
+@pytest.mark.long
+async def test_detector_is_released_without_a_round_and_nothing_is_awaited(tmp_path: Path, autostart: bool) -> None:
+    world = World(tmp_path, no_model=True, start=False, autostart=autostart)
+    world.config = replace(world.config, model=ModelConfig(file=pumps.model().save(tmp_path)))
+    world.open()
+    for command in (Command.ROUND_START, Command.ROUND_EVALUATE):
+        refusal = await world.ask(command)
+        assert (refusal.error, "add a classifier" in refusal.detail) == ("nothing_to_train", True)
+    status = (await world.ask(Command.ROUND_STATUS)).result
+    assert (status["state"], status["nothing_to_train"], status["waiting_for"]) == ("idle", True, "")
+    assert not status["warnings"]
+    assert world.coordinator.registry.released_version == 1
+    await world.close()
+
+
 @pytest.mark.parametrize(
     ("kind", "problem", "asks"),
-    [("classifier", "data_missing", True), ("classifier", "no_runtime", False), ("detector", "data_missing", False)],
+    [("classifier", "data_missing", True), ("classifier", "no_runtime", False), ("forecaster", "data_missing", False)],
 )
 @pytest.mark.long
 async def test_waiting_rounds_ask_for_labels_only_if_devices_lack_a_classifiers_examples(

@@ -31,6 +31,11 @@ def test_open_round_headline_shows_awaited_devices_and_time_left() -> None:
     assert (ROUND_STAGES[found.stage], found.part) == ("Devices train", 7 / 8)
 
 
+def test_headline_of_a_detector_does_not_miss_rounds() -> None:
+    found = said("idle", nothing_to_train=True)
+    assert (found.title, found.waits) == ("Devices raise alarms locally", "")
+
+
 def test_headline_announces_a_pending_pause() -> None:
     assert said("collecting", made=1, rounds=8, pausing=True).run == "2 of 8 in this run · pauses after this round"
     assert said("collecting", pausing=True).run == "pauses after this round"
