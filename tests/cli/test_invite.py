@@ -8,6 +8,7 @@ import pytest
 from fleetfed_testing.command_line import call
 from fleetfed_testing.containers import DIGITS
 from fleetfed_testing.joined_hub import JoinedHub
+from fleetfed_testing.pumps import describe
 
 from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.enrollment.authority import site_inventory_file
@@ -63,6 +64,12 @@ def test_init_says_what_a_missing_validation_set_leaves_unprotected(
     option = f"--validation {DIGITS / '1.npz'}" if validated else ""
     assert run(f"init acme --hub hub --model digits --dir {tmp_path} --out {tmp_path} {option}".split()) == 0
     assert ("Only a validation set protects releases" in capsys.readouterr().out) != validated
+
+
+def test_init_with_the_detector_suggests_no_round(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(f"init acme --hub hub --model {describe(tmp_path)} --dir {tmp_path} --out {tmp_path}".split()) == 0
+    printed = capsys.readouterr().out
+    assert ("needs no rounds" in printed, "round start" in printed) == (True, False)
 
 
 def test_device_invitation_says_how_to_name_data_or_sensors(hub: JoinedHub, capsys: pytest.CaptureFixture[str]) -> None:

@@ -58,7 +58,7 @@ class StatusReporter:
             evaluating=bool(run.measurement),
             gateways_ready=len(ready.gateways),
             devices_ready=ready.devices,
-            devices_needed=self.machine.devices_needed,
+            devices_needed=0 if status.nothing_to_train else self.machine.devices_needed,
             devices_not_ready=self.fleet.problems(),
             rejected=self.rejected.snapshot(),
             awaited=awaited.describe_awaited(status, now=now),
