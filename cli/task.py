@@ -58,7 +58,7 @@ def add(name: str, model: Path | None, config: Path, timeout: float, as_json: bo
         output.print_json({"task": name})
         return
     status = added.status()
-    if status["nothing_to_train"]:
+    if status.get("nothing_to_train"):
         print(f"Added the task {name}. Its detector needs no rounds")
     else:
         step = "round start" if status["version"] else "model publish FILE"

@@ -60,7 +60,7 @@ async def test_detector_is_released_without_a_round_and_nothing_is_awaited(tmp_p
         assert (refusal.error, "add a classifier" in refusal.detail) == ("nothing_to_train", True)
     status = (await world.ask(Command.ROUND_STATUS)).result
     assert (status["state"], status["nothing_to_train"], status["waiting_for"]) == ("idle", True, "")
-    assert not (status["warnings"] or status["devices_needed"] or status["below_cohort"])
+    assert not any(status[key] for key in ("warnings", "devices_needed", "below_cohort"))
     assert world.coordinator.registry.released_version == 1
     await world.close()
 
