@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import socket
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -127,26 +128,25 @@ def init(
     )
     if here:
         setup = LocalSetup(fleet=fleet, data=data, settings=settings, as_json=as_json)
-        setup.run()
+        inputs = setup.run()
         with as_operator():
-            _report_setup(setup)
+            _report_setup(setup, needs_rounds=_needs_rounds(inputs))
     else:
         _invite_servers(fleet, out or Path(), as_json)
 
 
-def _report_setup(setup: LocalSetup) -> None:
+def _report_setup(setup: LocalSetup, *, needs_rounds: bool) -> None:
     fleet = setup.fleet
     if setup.as_json:
         output.print_json(_fleet_locations(fleet) | {"services": setup.services})
         return
     print(_ONE_MACHINE_MESSAGE.format(**_fleet_locations(fleet), hub=fleet.hosts[0], ports=_describe_ports(fleet)))
     cohort = fleet.key_settings["minimum_cohort"]
-    needs_rounds = _needs_rounds(fleet)
     if cohort > 1 and needs_rounds:
         print(_TOO_FEW_DEVICES_MESSAGE.format(cohort=cohort))
     print("\nNext, without sudo:" if sudo_user() else "\nNext:")
     devices_needed = cohort if needs_rounds else 1
-    _print_next_commands(fleet, missing_devices=devices_needed - int(setup.has_device))
+    _print_next_commands(fleet, missing_devices=devices_needed - int(setup.has_device), needs_rounds=needs_rounds)
 
 
 def _invite_servers(fleet: NewFleet, out: Path, as_json: bool) -> None:
@@ -168,7 +168,9 @@ def _invite_servers(fleet: NewFleet, out: Path, as_json: bool) -> None:
             **_fleet_locations(fleet), **quoted, hub=fleet.hosts[0], ports=_describe_ports(fleet)
         )
     )
-    _print_next_commands(fleet, missing_devices=fleet.key_settings["minimum_cohort"])
+    _print_next_commands(
+        fleet, missing_devices=fleet.key_settings["minimum_cohort"], needs_rounds=_needs_rounds(inputs)
+    )
 
 
 def _fleet_locations(fleet: NewFleet) -> dict[str, object]:
@@ -181,20 +183,20 @@ def _describe_ports(fleet: NewFleet) -> str:
     return f"{noun} {' and '.join(map(str, fleet.hub_ports.values()))}"
 
 
-def _needs_rounds(fleet: NewFleet) -> bool:
-    from fleetfed.models.sensors.description import describes_local_detector
+def _needs_rounds(inputs: Mapping[str, bytes]) -> bool:
+    from fleetfed.shared.model.card import ModelCard
 
-    return not describes_local_detector(fleet.model)
+    return not ModelCard.decode(inputs["model.card"]).is_local_detector
 
 
-def _print_next_commands(fleet: NewFleet, *, missing_devices: int) -> None:
+def _print_next_commands(fleet: NewFleet, *, missing_devices: int, needs_rounds: bool) -> None:
     operator_file = fleet.operator_file()
     default_file = find_operator_file()
     if default_file is None or default_file.resolve() != operator_file.resolve():
         print(f"  export FLEETFED_CONFIG={shlex.quote(str(operator_file.absolute()))}")
     if missing_devices:
         print(f"  fleetfed invite device --count {missing_devices}")
-    if not _needs_rounds(fleet):
+    if not needs_rounds:
         print(_DETECTOR_MESSAGE)
         return
     print("  fleetfed round start --rounds 20")

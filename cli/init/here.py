@@ -54,8 +54,8 @@ class LocalSetup:
         """Whether this machine also trains."""
         return bool(self.data or self.settings)
 
-    def run(self) -> None:
-        """Create the keys, and join.
+    def run(self) -> dict[str, bytes]:
+        """Create the keys, and join. Return the coordinator's files, as `read_inputs` does.
 
         Raises:
             ConfigError: The options cannot be used on this machine, or conflict with an earlier attempt.
@@ -77,6 +77,7 @@ class LocalSetup:
         self._join_servers(keyring, inputs, joined)
         if self.has_device:
             self._join_device(keyring, has_joined="device" in joined)
+        return inputs
 
     def _check_settings(self) -> None:
         """Validate the device's settings early. Otherwise a mistake would show only after the servers have started."""

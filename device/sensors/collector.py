@@ -78,7 +78,7 @@ class Collector:
         machines: the machines by name.
         skipped: counts of skipped input, by channel and cause.
         classes: the classes of the released model, if any. The caller sets them.
-        has_news: whether a new machine or a label was stored. The caller resets it.
+        has_news: whether a new machine, a label or enough readings for a first score were stored. The caller resets it.
         history: `ReadingStore.shortest_history`, at most an hour old.
         write_problem: why the last write failed, or an empty string.
         erased: the serial numbers of the machines that `forget` has most recently erased.
@@ -252,6 +252,9 @@ class Collector:
         """Apply the other tasks' labels, write once the save interval has passed, and erase old readings hourly."""
         self._take_relayed(now)
         self._expire_if_due(now)
+        for machine in self.machines.values():
+            self._has_unsaved_news |= machine.monitor.is_calibration_due
+            machine.monitor.is_calibration_due = False
         interval = _FIRST_SAVE_INTERVAL_SECONDS if self._has_unsaved_news else self._save_interval
         if self.write_problem or self.unerased:
             interval = _SAVE_RETRY_SECONDS

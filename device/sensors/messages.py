@@ -36,7 +36,7 @@ class SensorResult:
             stuck, it uses the other channels.
         alarm: Whether an alarm is open. It follows the score or a fault's label with an on-delay and an off-delay.
         channel: The channel that most likely causes the score, or null without a score.
-        short_history: Whether the score rests on less than a day of this machine's readings. Its alarms are then more
+        short_history: Whether alarms rest on less than a day of this machine's normal readings. They are then more
             often false.
         forecast: A forecaster's value for each channel.
         forecast_time: The time that the forecast is for.

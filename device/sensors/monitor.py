@@ -22,7 +22,7 @@ from fleetfed.device.training.anomaly import Anomaly, detect_during_outage
 from fleetfed.shared.data.readings.recording import ALARM_LABEL, OPEN_END_UNIX_SECONDS, Stretch
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.series import Series, find_normal_class
+from fleetfed.shared.model.series import MIN_NORMAL_WINDOWS, SHORT_HISTORY_SECONDS, Series, find_normal_class
 from fleetfed.shared.wire import codec
 
 _log = logging.getLogger(__name__)
@@ -98,6 +98,7 @@ class Monitor:
         serial: as given.
         learned_at: the Unix time at which an alarm last ended because it was learned as normal, or None.
         failure: the cause of the last result in the state `failed`.
+        is_calibration_due: whether the machine has just got enough windows for its first score. The caller resets it.
     """
 
     def __init__(self, machine: str, state: bytes = b"", alarm_since: float | None = None, serial: int = 0) -> None:
@@ -109,6 +110,8 @@ class Monitor:
         self._stuck_at: dict[str, float] = {}
         self.learned_at: float | None = None
         self.failure = ""
+        self.is_calibration_due = False
+        self._learning_windows = 0
 
     @property
     def has_alarm(self) -> bool:
@@ -172,12 +175,20 @@ class Monitor:
                 fields |= self._score_anomaly(time, len(window), series, anomaly, detector)
         elif model is None or is_learning:
             fields = {"state": ResultState.LEARNING}
+            self._count_learning_window(window)
         else:
             fields = {"state": ResultState.OK} | self._output_fields(time, window, series, model, precomputed)
         if fields["state"] is not ResultState.OK and "score" not in fields:
             self._state.rows_above = self._state.rows_below = 0
         version = model.about["version"] if model else 0
+        if is_learning or has_alarms:
+            fields["short_history"] = not entry or entry["windows"] * series.period < SHORT_HISTORY_SECONDS
         return SensorResult(time=iso_time(time), version=version, alarm=self.has_alarm, **fields)
+
+    def _count_learning_window(self, window: Array) -> None:
+        if not np.isnan(window).any():
+            self._learning_windows += 1
+            self.is_calibration_due |= self._learning_windows == MIN_NORMAL_WINDOWS
 
     def _find_stuck(self, row: Array, series: Series, entry: Mapping[str, Any] | None) -> tuple[str, ...]:
         state = self._state
@@ -258,8 +269,7 @@ class Monitor:
                 self._machine,
                 iso_time(alarm.since),
             )
-        channel = series.channels[anomaly.channel].name
-        return {"score": score, "channel": channel, "short_history": entry.get("short_history", False)}
+        return {"score": score, "channel": series.channels[anomaly.channel].name}
 
     def _update_alarm(self, time: float, rows: int, period: float, *, is_fault: bool, is_urgent: bool = False) -> None:
         """Begin, continue or end the alarm after a window of this many rows."""

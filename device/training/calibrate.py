@@ -153,7 +153,6 @@ def calibrate_machine(
         entry["statistics"] = machine.statistics.describe() if machine.statistics else None
     if card.is_detector:
         entry |= {"anomaly": None, "dead": machine.dead, "includes_alarms": machine.includes_alarms}
-        entry["short_history"] = bool(machine.before - machine.since < SHORT_HISTORY_SECONDS)
     if card.is_detector and len(machine.x) and len(examples := dataset.of_machines([machine], card)):
         _, holdout = dataset.split(examples, holdout=config.holdout, seed=config.seed)
         entry["anomaly"] = calibrate_detector(model, holdout, margin, interrupted, machine=machine)

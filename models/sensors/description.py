@@ -81,12 +81,6 @@ def is_description(source: str | Path) -> bool:
     return Path(source).suffix == ".toml"
 
 
-def describes_local_detector(source: str | Path) -> bool:
-    """Return whether a model's name refers to a description of the built-in detector. Raise as `build`."""
-    path = Path(source)
-    return is_description(path) and path.is_file() and config.load(Description, path).model == "detector"
-
-
 def build(path: Path, seed: int = 0) -> BuiltModel:
     """Build the model that a file describes. The card of a built-in model does not depend on the seed.
 

@@ -11,6 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY_ROUNDS
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN_DOCUMENT, CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.metric import Score
@@ -20,7 +21,7 @@ def restore_machine(
     store: CoordinatorStore,
     active: ActiveRound,
     *,
-    latest: VersionRecord | None,
+    versions: Versions,
     defaults: RoundConfig,
     policy: Callable[[], Policy],
 ) -> CoordinatorMachine:
@@ -29,7 +30,7 @@ def restore_machine(
     Args:
         store: The database.
         active: Receives the open round, if there is one.
-        latest: The latest model version.
+        versions: The latest model versions.
         defaults: The configuration of rounds until an operator chooses one.
         policy: Returns the active policy.
 
@@ -54,13 +55,14 @@ def restore_machine(
     of_this_run = [record for record in rounds if record.number >= run.first_round]
     return CoordinatorMachine(
         run=run,
-        has_model=latest is not None,
+        has_model=versions.latest is not None,
         last_round=0 if last is None else last.number,
         versions_made=store.count_versions_since(run.first_round),
-        score=_latest_score(of_this_run, latest),
+        score=_latest_score(of_this_run, versions.latest),
         round_=round_,
         closed=_last_training_closed(of_this_run),
         policy=policy,
+        has_nothing_to_train=lambda: versions.has_nothing_to_train,
     )
 
 

@@ -18,8 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training.noise import EligibleFleet
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
 from fleetfed.shared.clock import Milliseconds
-from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
-from fleetfed.shared.model.series import NOTHING_TO_TRAIN_MESSAGE
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.kdf import KEY_BYTES
 from fleetfed.shared.trust.signer import SignedMessage
@@ -79,8 +78,6 @@ class RoundPlanner:
             ConfigError: The settings do not fit the model, or their differential privacy is not achievable.
             PrivacyBudgetError: The privacy budget does not cover the round.
         """
-        if request is None and self.modes.versions.has_nothing_to_train:
-            raise ConfigError(NOTHING_TO_TRAIN_MESSAGE)
         verifier = self.context.verifier
         randomness = self.context.randomness
         secret = SealSecret.from_bytes(randomness(KEY_BYTES))

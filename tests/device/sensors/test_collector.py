@@ -203,6 +203,29 @@ def test_detector_that_is_released_before_any_reading_scores_once_it_has_enough(
     assert (result["alarm"], result["short_history"], result["version"]) == (True, True, 1)
 
 
+def test_calibration_is_requested_as_soon_as_a_machine_has_enough_windows(device: Device) -> None:
+    device.release(model())
+    requested = []
+    for count in (100, 99 + WINDOW - 1, 2, 300):
+        device.run(rows(count, seed=count))
+        device.collector.save_if_due(device.now)
+        requested.append(device.collector.has_news)
+        device.collector.has_news = False
+        if len(requested) == 3:
+            device.releases.recalibrate(bool)
+    assert requested == [True, False, True, False]
+    assert device.run(rows(1))["state"] == "ok"
+
+
+def test_minutes_of_readings_that_are_days_apart_are_a_short_history(device: Device) -> None:
+    assert device.run(rows(150))["short_history"]
+    device.now += 3 * 86_400
+    device.run(rows(150, seed=1))
+    device.release(model())
+    result = device.run(rows(1))
+    assert (result["state"], result["short_history"]) == ("ok", True)
+
+
 def test_history_of_weeks_is_not_marked_as_short(hourly: Device) -> None:
     result = hourly.run(rows(1))
     assert (result["state"], result["short_history"]) == ("ok", False)

@@ -12,6 +12,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cloud_coordinator.coordinator.config import ModelConfig
 from fleetfed.sdk.models import as_run
+from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command, Status
 from fleetfed.shared.wire.topics import Broadcast, Verb
 
@@ -62,6 +63,19 @@ async def test_detector_is_released_without_a_round_and_nothing_is_awaited(tmp_p
     assert (status["state"], status["nothing_to_train"], status["waiting_for"]) == ("idle", True, "")
     assert not any(status[key] for key in ("warnings", "devices_needed", "below_cohort"))
     assert world.coordinator.registry.released_version == 1
+    await world.close()
+
+
+@pytest.mark.long
+async def test_detector_ends_a_schedule_and_is_not_paused_by_a_restore(tmp_path: Path) -> None:
+    world = World(tmp_path, autostart=False)
+    await world.ask(Command.ROUND_START, rounds=3, repeat=60.0)
+    assert (await world.publish(pumps.model().save(tmp_path))).error == ""
+    assert world.state() is State.IDLE
+    await world.coordinator.adoption.pause()
+    await world.restart()
+    status = (await world.ask(Command.ROUND_STATUS)).result
+    assert (status["state"], status["waiting_for"]) == ("idle", "")
     await world.close()
 
 
