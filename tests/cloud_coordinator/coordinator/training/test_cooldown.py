@@ -78,6 +78,13 @@ async def test_run_after_a_cooled_release_pauses_only_far_below_the_level_of_ful
 
 
 @pytest.mark.long
+async def test_drop_within_a_cooldown_is_judged_by_the_checkpoint_alone(world: World, north: ScriptedGateway) -> None:
+    judged_by(world, ScriptedEvaluator(0.3, 0.35, 0.6, 0.8, 0.9, 0.9, 0.4, 0.4))
+    await rounds(world, north, 8, cooldown=0.7)
+    assert world.state() is State.PAUSED
+
+
+@pytest.mark.long
 async def test_run_that_diverges_after_a_cooled_release_keeps_full_honest_steps_when_resumed(tmp_path: Path) -> None:
     world = World(tmp_path, rounds=secure_settings(start_when=3, rounds=8, cooldown=1.0))
     await world.join(ScriptedGateway(world.fleet, "north", DEVICES))
