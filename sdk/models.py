@@ -117,6 +117,7 @@ def build(
     options = {key: value for key, value in locals().items() if key not in ("model", "label_file")}
     if batch_size is not None:
         check_batch_size(batch_size)
+        options["batch_size"] = int(batch_size)
     options["class_names"] = resolve_class_names(class_names, label_file)
     if isinstance(standardize, str):
         if standardize != STANDARDIZE_ON_DEVICE:

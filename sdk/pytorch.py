@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+from fleetfed.models.assembly.built import check_batch_size
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.run import Run
 from fleetfed.shared.data import dataset
@@ -64,6 +65,9 @@ def from_torch(
     source = DataSource.of(x if y is None else (x, y), DataConfig(), name="from_torch")
     if batch_size is None:
         batch_size = batch_size_of(x)
+    else:
+        check_batch_size(batch_size)
+        batch_size = int(batch_size)
     chosen_task = Task(objective) if objective else None
     return build(
         module, source, batch_size=batch_size, task=chosen_task, class_names=class_names, name=name, send_base=send_base

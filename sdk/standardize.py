@@ -21,8 +21,8 @@ from fleetfed.sdk.statistics import statistics
 from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.card import ModelCard, Scaling
+from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.card import ModelCard, Scaling, Task
 from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.model.untrained import has_trained_layers, is_untrained
 from fleetfed.shared.wire.metric import Metric
@@ -54,6 +54,11 @@ def apply(
     """
     if model.card.scales_on_device:
         return None
+    if raw_parts := _raw_parts_among_several(model, devices):
+        warn(
+            f"{WARNING_PREFIX}, but several inputs or outputs are not standardized automatically. "
+            f"{_describe_raw(raw_parts)} Scale the data. See docs/how-to/statistics.md"
+        )
     moments = required_statistics(model.card, devices, model.data)
     if moments is None:
         return None
@@ -85,7 +90,8 @@ def _check_statistics_allowed(settings: Mapping[str, Any]) -> None:
 def is_sensitive_to_scale(model: BuiltModel) -> bool:
     """Return whether data that is far from 1 may keep a model from learning, as far as its file shows."""
     card = model.card
-    if not card.signatures or card.series is not None or card.scales_on_device or card.output.std:
+    is_standardized = card.scales_on_device or (card.output.std and len(card.inputs) == 1)
+    if not card.signatures or card.series is not None or is_standardized:
         return False
     return is_untrained(model.data, card)
 
@@ -103,22 +109,54 @@ def raw_data_warning(model: BuiltModel, devices: Sequence[Examples], reason: str
     except ConfigError as error:
         _log.warning("the scale of the data is not checked: %s", error)
         return ""
-    if moments is None:
-        return ""
     raw_parts = []
-    if moments.mean.size and _is_far_from_one(moments) and not model.card.inputs[0].std:
+    if moments and moments.mean.size and _is_far_from_one(moments) and not model.card.inputs[0].std:
         raw_parts.append("inputs")
-    if moments.target_mean.size:
+    if moments and moments.target_mean.size and not model.card.output.std:
         targets = replace(moments, mean=moments.target_mean, variance=moments.target_variance)
         if _is_far_from_one(targets):
             raw_parts.append("targets")
+    remedy = (
+        "Scale the data, or use the standardized model that `simulate` makes from a Keras model and arrays or files"
+    )
+    if among_several := _raw_parts_among_several(model, devices):
+        raw_parts += among_several
+        remedy = "Scale the data"
     if not raw_parts:
         return ""
-    return (
-        f"{WARNING_PREFIX}, but {reason}. Its {' and '.join(raw_parts)} are far from 1, so it may learn little. "
-        "Scale the data, or use the standardized model that `simulate` makes from a Keras model and arrays or files. "
-        "See docs/how-to/statistics.md"
-    )
+    return f"{WARNING_PREFIX}, but {reason}. {_describe_raw(raw_parts)} {remedy}. See docs/how-to/statistics.md"
+
+
+def _describe_raw(parts: Sequence[str]) -> str:
+    return f"Its {' and '.join(parts)} are far from 1, so it may learn little."
+
+
+def _raw_parts_among_several(model: BuiltModel, devices: Sequence[Examples]) -> list[str]:
+    """Name each of several float inputs, and each regression among several outputs, whose values are far from 1."""
+    card = model.card
+    has_several_inputs, has_several_outputs = len(card.inputs) > 1, len(card.outputs) > 1
+    if not (has_several_inputs or has_several_outputs) or not is_sensitive_to_scale(model):
+        return []
+    parts = []
+    if has_several_inputs and not has_trained_layers(model.data, card):
+        for spec in card.inputs:
+            is_unscaled = (spec.dtype, spec.scaling) == (FLOAT32, Scaling.NONE)
+            if is_unscaled and _is_raw([part_of(device.x, spec.name) for device in devices]):
+                parts.append(f"inputs {spec.name!r}")
+    if has_several_outputs:
+        for output in card.outputs:
+            if output.task is Task.REGRESSION and _is_raw([part_of(device.y, output.name) for device in devices]):
+                parts.append(f"targets {output.name!r}")
+    return parts
+
+
+def _is_raw(arrays: Sequence[Array]) -> bool:
+    """Return whether the devices' values are far from 1. Bytes are not, because devices scale them."""
+    tables = [values.reshape(-1, values.shape[-1] if values.ndim > 1 else 1) for values in arrays if values.size]
+    if not tables or tables[0].dtype == np.uint8:
+        return False
+    squares = np.sum([np.nansum(np.square(table, dtype=np.float64), axis=0) for table in tables], axis=0)
+    return _is_outside_limits(float(np.sqrt(squares.max() / sum(map(len, tables)))))
 
 
 def required_statistics(card: ModelCard, devices: Sequence[Examples], file: bytes = b"") -> Statistics | None:
@@ -179,8 +217,11 @@ def _statistics(arrays: Sequence[Array]) -> Statistics | None:
 
 
 def _is_far_from_one(moments: Statistics) -> bool:
-    largest = float(np.hypot(moments.mean, moments.std).max())
-    return largest > _MAX_FEATURE_RMS or 0 < largest < _MIN_FEATURE_RMS
+    return _is_outside_limits(float(np.hypot(moments.mean, moments.std).max()))
+
+
+def _is_outside_limits(largest_rms: float) -> bool:
+    return largest_rms > _MAX_FEATURE_RMS or 0 < largest_rms < _MIN_FEATURE_RMS
 
 
 def describe(card: ModelCard) -> str:

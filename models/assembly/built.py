@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from numbers import Integral
 from pathlib import Path
 from typing import Final
 
@@ -78,7 +79,11 @@ class BuiltModel:
 
 def check_batch_size(batch_size: object) -> None:
     """Raise `ConfigError` unless a model can be built with this batch size."""
-    if type(batch_size) is not int or not 1 <= batch_size <= MAX_BATCH_SIZE:
+    if (
+        isinstance(batch_size, bool)
+        or not isinstance(batch_size, Integral)
+        or not 1 <= int(batch_size) <= MAX_BATCH_SIZE
+    ):
         raise ConfigError(f"`batch_size` must be an int between 1 and {MAX_BATCH_SIZE}, not {batch_size!r}")
 
 

@@ -120,6 +120,7 @@ def build(
     from fleetfed.models.builder.verify import verify
 
     check_options(batch_size, frozen, input_range)
+    batch_size = int(batch_size)
     optimizer = read_optimizer(model)[0]
     clip = clip or bool(optimizer and optimizer.clip_norm)
     hints = {"loss": loss, "objective": objective, "y": y, "target_shape": target_shape}

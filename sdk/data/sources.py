@@ -148,6 +148,7 @@ def partition(
         alpha: The Dirichlet concentration. Smaller values make the data more non-IID.
         seed: The random seed. The same seed gives the same partition.
         model: The result of `build`, if ``x`` is a path. It determines the size of pictures and the class numbers.
+            It also decides whether a list of arrays holds inputs or examples, if their shapes fit both.
 
     Returns:
         A dictionary that maps each device id to its ``(x, y)`` or ``(x, y, sample_weight)``. A dictionary of arrays
@@ -155,7 +156,7 @@ def partition(
         Each array keeps its dtype and its shape after the first axis. Lists of boxes are padded to one float32 array.
 
     Raises:
-        ConfigError: The lengths differ, ``by`` is invalid, or there are too few examples.
+        ConfigError: The lengths differ, ``by`` is invalid, there are too few examples, or a list is ambiguous.
 
     Examples:
         >>> import fleetfed
@@ -169,7 +170,8 @@ def partition(
         x, y, weights = _read_all_examples(x, model)
         if sample_weight is None:
             sample_weight = weights
-    x = input_lists.by_input(x, y, getattr(model, "card", None))
+    card = getattr(model, "card", None)
+    x = input_lists.by_input(x, y, card) if card else input_lists.by_input_without_model(x, y)
     if isinstance(x, Mapping):
         first_input = next(iter(x.values()))
         xs = _per_example_array(np.asarray(first_input), x, "x")

@@ -18,7 +18,9 @@ from fleetfed.sdk.simulation.building import Simulation, site_sizes
 from fleetfed.sdk.simulation.modes import check_sites
 from fleetfed.sdk.simulation.worker import SimulatedDevice
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.wire.messages import Robust
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.optimizers import RmsProp
+from fleetfed.shared.wire.messages import Optimizer, Robust
 
 
 def check_arguments(arguments: Arguments) -> None:
@@ -55,6 +57,11 @@ def check_simulation(simulation: Simulation) -> None:
     _warn_of_small_sites(sites, config.aggregation.minimum_cohort)
     check_sites(config, len(sites))
     _check_executors(arguments.executor, simulation.devices)
+    has_training_graph = "train_adam" in start.card.signatures and simulation.trainer is None
+    if has_training_graph and config.training.optimizer is Optimizer.RMSPROP:
+        # A device would report only that its training failed.
+        with Model(start.model, start.card) as model:
+            model.check_optimizer(RmsProp())
     # Skip the preview for a custom trainer, which reads the data in its own way.
     if simulation.trainer is None and not start.history:
         _show_preview(start, simulation.devices, arguments.progress, arguments.allow_low_score)

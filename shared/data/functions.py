@@ -291,6 +291,11 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
             y = inputs.pop(config.y, None)
         arrays = {str(name): _as_array(part) for name, part in inputs.items()}
         examples = _first_length(arrays.values())
+        numeric_inputs = {name: part for name, part in arrays.items() if part.dtype.kind != "U"}
+        # Without a model, any key may name an input. So the search by name below is only for targets and weights.
+        keeps_all_inputs = y is not None and targets.card is None and len(numeric_inputs) > 1
+        if keeps_all_inputs:
+            arrays = {config.x: next(iter(numeric_inputs.values()))}
         if y is not None and (targets.objects or (not targets.needed and box_rows.is_ragged(y, examples))):
             y = box_rows.stack(y, where)
         for stem, values in ((config.y, y), (config.sample_weight, w)):
@@ -301,9 +306,10 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
     if has_named_inputs:
         arrays = _with_configured_names(arrays, config, targets)
     try:
-        return from_arrays(where, list(arrays), arrays.__getitem__, config, targets)._replace(columns=columns)
+        content = from_arrays(where, list(arrays), arrays.__getitem__, config, targets)
     except ConfigError as error:
         raise DataError(DataProblem.UNREADABLE, str(error)) from error
+    return content._replace(x=numeric_inputs if keeps_all_inputs else content.x, columns=columns)
 
 
 def _as_triple(value: Any) -> tuple[Any, Any, Any]:

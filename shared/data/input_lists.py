@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence, Sized
 from typing import Any, TypeGuard
 
-from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.card import MAX_INPUTS, ModelCard
 
 
@@ -22,11 +22,29 @@ def by_input(x: Any, y: Any, card: ModelCard | None, *, is_batch: bool = False) 
     if not _is_list_of_arrays(x):
         return x
     inputs = card.inputs if card else ()
-    is_one_wrapped_array = len(inputs) == len(x) == 1 and tuple(x[0].shape[1:]) == inputs[0].shape
+    is_one_wrapped_array = len(inputs) == len(x) == 1 and _is_example_shape(x[0].shape[1:], inputs[0].shape)
     has_row_per_target = _has_row_per_target(x, y, prefers_sequences=is_batch or len(inputs) == 1)
     if len(inputs) > 1 or is_one_wrapped_array or has_row_per_target:
         return {str(index): part for index, part in enumerate(x)}
     return x
+
+
+def by_input_without_model(x: Any, y: Any) -> Any:
+    """Convert like `by_input`, for a result that no model will check. Only the shapes decide.
+
+    Raises:
+        ConfigError: The shapes fit both a list of inputs and a list of examples.
+    """
+    if not _is_list_of_arrays(x) or len(x) > MAX_INPUTS:
+        return x
+    may_be_inputs = len({len(part) for part in x}) == 1 and _fits_examples(y, len(x[0]))
+    may_be_examples = len({tuple(part.shape) for part in x}) == 1 and _fits_examples(y, len(x))
+    if may_be_inputs and may_be_examples:
+        raise ConfigError(
+            f"x is a list of {len(x)} arrays of shape {tuple(x[0].shape)}, which may be inputs or examples. "
+            "For inputs, pass a dictionary by name. For examples, pass `np.stack(x)`. Or pass model=fleetfed.build(...)"
+        )
+    return {str(index): part for index, part in enumerate(x)} if may_be_inputs else x
 
 
 def keys_by_name(keys: Collection[str], card: ModelCard, where: str) -> dict[str, str]:
@@ -49,6 +67,21 @@ def keys_by_name(keys: Collection[str], card: ModelCard, where: str) -> dict[str
 
 def _is_list_of_arrays(value: Any) -> TypeGuard[Sequence[Any]]:
     return isinstance(value, list | tuple) and bool(value) and all(len(getattr(part, "shape", ())) for part in value)
+
+
+def _is_example_shape(found: Sequence[int], expected: tuple[int, ...]) -> bool:
+    """Return whether examples have the expected shape. They may omit the axis of a single channel."""
+    return expected in (tuple(found), (*found, 1))
+
+
+def _fits_examples(y: Any, examples: int) -> bool:
+    """Return whether these can be the targets of so many examples, for one output or for several."""
+    if y is None or (isinstance(y, Sized) and not isinstance(y, Mapping) and len(y) == examples):
+        return True
+    outputs = list(y.values()) if isinstance(y, Mapping) else y
+    return isinstance(outputs, list | tuple) and all(
+        isinstance(part, Sized) and len(part) == examples for part in outputs
+    )
 
 
 def _has_row_per_target(x: Sequence[Any], y: Any, *, prefers_sequences: bool) -> bool:

@@ -35,17 +35,23 @@ def _is_py_dataset(value: object) -> bool:
 
 
 def batches(source: Any, where: str) -> Iterator[Any]:
-    """Yield the batches of one epoch, with NumPy arrays. Several inputs become a dictionary.
+    """Yield the batches of one epoch, with NumPy arrays. Lists of inputs, targets or weights become dictionaries.
 
     Raises:
         DataError: The dataset is endless, or yields single examples.
     """
     items = _read_tf_dataset(source, where) if _is_tf_dataset(source) else _read_py_dataset(source, where)
     for item in items:
-        x, *rest = _as_arrays(tuple(item) if isinstance(item, tuple | list) else (item,), where)
-        if isinstance(x, list):
-            x = {str(index): part for index, part in enumerate(x)}
+        parts = _as_arrays(tuple(item) if isinstance(item, tuple | list) else (item,), where)
+        x, *rest = map(_keyed_by_position, parts)
         yield (x, *rest) if rest else x
+
+
+def _keyed_by_position(part: Any) -> Any:
+    """In a dataset, a list always has one array per input or output. Later steps could take it for a list of rows."""
+    if not isinstance(part, list):
+        return part
+    return {str(index): array for index, array in enumerate(part) if array is not None}
 
 
 def _read_py_dataset(source: Any, where: str) -> Iterator[Any]:
@@ -64,6 +70,15 @@ def _read_tf_dataset(source: Any, where: str) -> Iterator[Any]:
     length = int(source.cardinality())
     if length == tensorflow.data.INFINITE_CARDINALITY:
         raise DataError(DataProblem.UNREADABLE, f"{where} is endless. {remedy}")
+    spec = source.element_spec
+    shapes = [part.shape for part in tensorflow.nest.flatten(spec[0] if isinstance(spec, tuple) else spec)]
+    # `batch` leaves the length of the first axis unknown, so a vector of a fixed length is one example's features.
+    if all(shape.rank == 1 and shape.is_fully_defined() for shape in shapes):
+        raise DataError(
+            DataProblem.UNREADABLE,
+            f"{where} yields single examples of shape {shapes[0]}, expected batches. Call `batch(32)`. "
+            "If these are batches of scalars, omit `drop_remainder`",
+        )
     total_bytes = 0
     for count, item in enumerate(source.as_numpy_iterator(), start=1):
         total_bytes += sum(np.asarray(part).nbytes for part in tensorflow.nest.flatten(item))

@@ -335,6 +335,16 @@ class Model:
         targets = part_of(batch.y, self.card.output.name)
         return tuple(count_boxes(self.infer(batch.x, chunk=1), targets, self.card.objects))
 
+    def check_optimizer(self, optimizer: Optimizer) -> None:
+        """Raise `ConfigError` if the file's update rule lacks a constant that this optimizer needs."""
+        if isinstance(optimizer, RmsProp) and "floor2" not in self._input_names(
+            optimizers.training_signature(optimizer)
+        ):
+            raise ConfigError(
+                f"model {self.card.name} cannot train with RMSprop, because its file is from {self.card.builder}. "
+                "Build it again, or choose another optimizer"
+            )
+
     def _runner(self, signature: str) -> Any:
         if self._interpreter is None:
             raise LocalProtocolError(f"model {self.card.name} is closed")
@@ -358,11 +368,7 @@ class Model:
         name = optimizers.training_signature(optimizer)
         constants = optimizers.step_constants(optimizer, self.steps)
         names = self._input_names(name)
-        if isinstance(optimizer, RmsProp) and "floor2" not in names:
-            raise ConfigError(
-                f"model {self.card.name} cannot train with RMSprop, because its file is from {self.card.builder}. "
-                "Build it again, or choose another optimizer"
-            )
+        self.check_optimizer(optimizer)
         if IS_REHEARSED_INPUT in names and IS_REHEARSED_INPUT not in feeds:
             logits = np.zeros((self.card.batch, *self.card.output.rehearsed_shape), np.float32)
             feeds = feeds | {ORIGINAL_LOGITS_INPUT: logits, IS_REHEARSED_INPUT: np.zeros(self.card.batch, np.float32)}

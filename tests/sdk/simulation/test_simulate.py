@@ -9,10 +9,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing import pretrained
 from fleetfed_testing.simulated_digits import DIGITS, PARTS, X, Y, run
 
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.models import as_run
+from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.simulate import simulate
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
@@ -104,3 +106,17 @@ def test_automatically_lowered_minimum_cohort_prints_a_warning(capsys: pytest.Ca
 
 def test_the_default_holdout_is_that_of_a_device() -> None:
     assert inspect.signature(simulate).parameters["holdout"].default == DataConfig().holdout
+
+
+def test_rmsprop_is_rejected_before_the_first_round_if_the_file_cannot_run_it():
+    start = Run(model=pretrained.FILE, card=pretrained.CARD)
+    with pytest.raises(ConfigError, match=r"cannot train with RMSprop.*Build it again"):
+        simulate(start, [(pretrained.X, pretrained.Y)] * 2, 1, optimizer="rmsprop", progress=False)
+
+
+def test_numpy_integer_is_a_batch_size_but_a_bool_is_not():
+    data = [(np.ones((4, 8, 8, 1)), np.arange(4))] * 2
+    size: Any = np.int64(16)
+    assert simulate("digits", data, 1, batch_size=size, progress=False).card.batch == 16
+    with pytest.raises(ConfigError, match="`batch_size` must be an int"):
+        simulate("digits", data, 1, batch_size=True)

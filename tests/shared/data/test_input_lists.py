@@ -7,11 +7,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from fleetfed import partition
+from fleetfed import Run, partition
 from fleetfed.models import zoo
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load, read_targets
-from fleetfed.shared.errors import DataError
+from fleetfed.shared.errors import ConfigError, DataError
 
 DIGITS = zoo.load("digits", 1).card
 (IMAGE,) = DIGITS.inputs
@@ -63,3 +63,24 @@ def test_equal_lists_are_inputs_and_outputs_unless_they_are_long_or_a_function_r
 def test_list_of_the_wrong_length_is_rejected_with_the_names_of_the_inputs(card, length):
     with pytest.raises(DataError, match=f"list of length {length}, expected one array .*: {card.inputs[0].name}"):
         load(DataConfig(), card, arrays=([FIRST] * length, LABELS))
+
+
+@pytest.mark.parametrize(("arrays", "has_targets"), [(12, True), (2, True), (2, False)])
+def test_partition_without_a_model_rejects_a_list_that_may_be_inputs_or_examples(arrays, has_targets):
+    x, y = [np.zeros((30, 4))] * arrays, [np.arange(30)] * arrays
+    with pytest.raises(ConfigError, match=r"may be inputs or examples.*dictionary.*np\.stack"):
+        partition(x, y if has_targets else None, devices=2, by="iid")
+
+
+def test_partition_reads_a_list_as_its_shapes_or_the_model_require():
+    def first_x(x, y=None, **arguments):
+        return partition(x, y, devices=2, by="iid", **arguments)["d-01"][0]
+
+    assert first_x(list(FIRST[:12]), LABELS[:12]).shape == (6, 8, 8, 1)
+    assert first_x([FIRST, SECOND[:, 0]]).dtype.names == ("0", "1")
+    assert first_x([FIRST, SECOND], model=Run(model=b"", card=PAIR)).dtype.names == ("0", "1")
+
+
+def test_single_input_in_a_list_may_omit_its_channel_axis():
+    run = Run(model=zoo.load("digits", 1).data, card=DIGITS)
+    np.testing.assert_array_equal(run.predict([FIRST[..., 0]]), run.predict(FIRST))

@@ -106,6 +106,33 @@ def test_dataset_keeps_its_string_labels_and_sample_weights():
         np.testing.assert_array_equal(found, expected)
 
 
+@pytest.mark.parametrize("batch_size", [2, 8])
+def test_batch_with_as_many_examples_as_outputs_keeps_its_targets_and_weights(batch_size):
+    first, second = np.abs(NARROW.T)
+    x, y, weights = read(tf_dataset((WIDE, (first, second), (second, first)), batch_size))
+    np.testing.assert_array_equal(x, WIDE)
+    np.testing.assert_array_equal([y["0"], y["1"], weights["0"], weights["1"]], [first, second, second, first])
+
+
+def test_dataset_keeps_other_inputs_beside_one_named_x():
+    x, y, _ = read(tf_dataset(({"x": WIDE, "aux": NARROW}, LABELS)))
+    np.testing.assert_equal((x, y), ({"x": WIDE, "aux": NARROW}, LABELS))
+
+
+@pytest.mark.filterwarnings("ignore:data of d-0.*looks like raw units")
+def test_raw_parts_of_a_model_with_several_inputs_and_outputs_are_named_in_a_warning():
+    import keras
+
+    inputs = [keras.Input((3,), name="wide"), keras.Input((2,), name="narrow")]
+    joined = keras.layers.concatenate(inputs)
+    model = keras.Model(inputs, [keras.layers.Dense(1, name=name)(joined) for name in ("small", "large")])
+    model.compile("adam", ["mse", "mse"])
+    data = ([WIDE, 100 * NARROW], [WIDE[:, 0], 500 + WIDE[:, 1]])
+    for start in (model, fleetfed.build(model, batch_size=np.int64(8))):  # type: ignore[arg-type]
+        with pytest.warns(UserWarning, match="Its inputs 'narrow' and targets 'large' are far from 1"):
+            assert train(start, data, batch_size=np.int64(8)).card.batch == 8
+
+
 def test_finite_dataset_of_unknown_length_is_partitioned():
     devices = fleetfed.partition(generated(lambda: [(WIDE, LABELS)] * 2), devices=2, by="iid")
     assert [len(x) for x, _ in devices.values()] == [50, 50]
@@ -118,8 +145,9 @@ def test_finite_dataset_of_unknown_length_is_partitioned():
         (lambda: generated(lambda: [(WIDE, LABELS)]).repeat(), "is endless"),
         (lambda: py_dataset(WIDE, LABELS, length=None), "is endless. Let `num_batches`"),
         (lambda: tf_dataset((WIDE, LABELS)).unbatch(), "yields single examples"),
+        (lambda: tf_dataset((WIDE, WIDE)).unbatch(), r"single examples of shape \(3,\).*Call `batch"),
     ],
-    ids=["repeated", "repeated generator", "PyDataset", "no batches"],
+    ids=["repeated", "repeated generator", "PyDataset", "no batches", "no batches of vectors"],
 )
 def test_endless_or_unbatched_dataset_is_rejected(make, message):
     with pytest.raises(ConfigError, match=message):
