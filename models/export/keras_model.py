@@ -19,6 +19,7 @@ from fleetfed.shared.model.table import read_weights, split_weights
 _KERNEL_PART_NAME_PATTERN: Final = re.compile(r"(.+)\[(\d+):(\d+)\]")
 """A large kernel is stored in parts of whole rows. See `builder.layout`."""
 _MOVING_STATISTIC_NAMES: Final = ("moving_mean", "moving_variance")
+_WRAPPER_NAME: Final = "for_raw_values"
 
 
 def save_keras(source: str, data: bytes, card: ModelCard, out: Path) -> None:
@@ -42,9 +43,9 @@ def save_keras(source: str, data: bytes, card: ModelCard, out: Path) -> None:
 
 def for_raw_values(model: Any, card: ModelCard) -> Any:
     """Wrap a Keras model in the standardization that its file has. Return the model itself if there is none."""
-    first = card.inputs[0]
-    if not (first.std or card.output.std):
+    if not _standardizes(card):
         return model
+    first = card.inputs[0]
     import keras
     from keras import layers
 
@@ -56,20 +57,30 @@ def for_raw_values(model: Any, card: ModelCard) -> Any:
         last = layers.Cropping1D((first.shape[0] - 1, 0))(x)
         y = model(layers.Rescaling([1 / deviation for deviation in first.std])(layers.Subtract()([x, last])))
         last = layers.Flatten()(last) if len(card.output.shape) == 1 else last
-        return keras.Model(x, layers.Add()([layers.Rescaling(first.std)(y), last]))
+        return keras.Model(x, layers.Add()([layers.Rescaling(first.std)(y), last]), name=_WRAPPER_NAME)
     y = model(layers.Normalization(mean=first.mean, variance=np.square(first.std).tolist())(x) if first.std else x)
     if moments := output_moments(first, card.output):
         mean, std = moments
         y = layers.Rescaling(std.tolist(), mean.tolist())(y)
-    return keras.Model(x, y)
+    return keras.Model(x, y, name=_WRAPPER_NAME)
+
+
+def _standardizes(card: ModelCard) -> bool:
+    return bool(card.inputs[0].std or card.output.std)
 
 
 def load_weights(model: Any, data: bytes, card: ModelCard) -> None:
     """Set a Keras model's weights to a file's. Weights that the fleet did not train keep their values.
 
     Raises:
-        ConfigError: a weight of the file is not in the model, or has another shape there.
+        ConfigError: a weight of the file is not in the model, or has another shape there. Or the model is a result of
+            `for_raw_values`, and would be standardized twice.
     """
+    if model.name == _WRAPPER_NAME and _standardizes(card):
+        raise ConfigError(
+            "this Keras model is an earlier export, which already standardizes its values. Pass the model that the "
+            "run started from, or a new one with its layers"
+        )
     variables = dict(zip(_names(model), model.weights, strict=True))
     values = split_weights(read_weights(data, card.table), card.table)
     parts_by_name: dict[str, list[Any]] = {}

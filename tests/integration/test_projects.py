@@ -1,4 +1,4 @@
-"""The benchmark of public Keras projects is fair: its control takes FleetFed's steps."""
+"""Covers the fairness of the benchmark of public Keras projects: its control takes FleetFed's steps."""
 
 from __future__ import annotations
 

@@ -53,6 +53,8 @@ def test_standardized_model_and_its_keras_export_accept_raw_inputs(tmp_path, lay
     run.to_keras(model).save(tmp_path / "raw.keras")
     for found in (run.predict(X), keras.models.load_model(tmp_path / "raw.keras")(X)):
         np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-4)
+    with pytest.raises(ConfigError, match="already standardizes"):
+        run.to_keras(run.to_keras(model))
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The cooldown in a coordinator: which rounds it shortens, and what the guard makes of it."""
+"""Covers the cooldown in a coordinator: which rounds it shortens, and what the guard makes of it."""
 
 from __future__ import annotations
 
