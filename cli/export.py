@@ -128,8 +128,13 @@ def export(
     if source and out.suffix != ".keras":
         raise click.UsageError(f"with --keras, --out must end in .keras (got {out.name})")
     trained, encoded, facts = _read_local(file) if file else asyncio.run(_fetch(config, timeout, version, latest))
-    out.parent.mkdir(parents=True, exist_ok=True)
     card = ModelCard.decode(encoded)
+    if card.is_local_detector and not trainable:
+        raise CommandFailedError(
+            "the built-in detector has no model to export: its scores come from each device's own calibration. "
+            "Subscribe to the device's results instead (docs/how-to/sensors.md)."
+        )
+    out.parent.mkdir(parents=True, exist_ok=True)
     if into or (card.origin and not (int8 or source or trainable or after)):
         written = _write_into(into, trained, encoded, out, data)
     else:

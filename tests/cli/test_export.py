@@ -4,6 +4,7 @@ import json
 
 import numpy as np
 import pytest
+from fleetfed_testing import pumps
 from fleetfed_testing.local_fleet import running
 
 from fleetfed.cli.app import run
@@ -24,6 +25,12 @@ def directory(tmp_path, monkeypatch):
 
 def export(options):
     return run(["model", "export", "models/digits.tflite", "--out", *options.split()])
+
+
+def test_built_in_detector_is_not_exported_because_its_file_detects_nothing(tmp_path, capsys):
+    assert run(["model", "export", str(pumps.model().save(tmp_path)), "--out", str(tmp_path / "out.tflite")]) == 1
+    assert "has no model to export" in " ".join(capsys.readouterr().err.split())
+    assert not (tmp_path / "out.tflite").exists()
 
 
 def test_a_local_file_is_exported_with_its_card_and_measured(directory, capsys):

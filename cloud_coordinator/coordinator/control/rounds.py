@@ -178,12 +178,14 @@ class RoundCommands:
 
     def pause(self) -> Callable[[], RunSummary]:
         """Stop opening rounds."""
+        self._check_model_learns()
         if self.machine.run.desired_state is not DesiredState.ROUNDS:
             raise CommandError("not_running", "no rounds are running. Start them with `fleetfed round start`.")
         return lambda: self._apply(events.PauseRequested())
 
     async def resume(self) -> Callable[[], RunSummary]:
         """Continue paused rounds."""
+        self._check_model_learns()
         self._check_paused()
         await self._check_plan(self.machine.run.config.raised_to(self.policy()))
         # The rounds may have been resumed during the check.

@@ -56,7 +56,7 @@ async def test_detector_is_released_without_a_round_and_nothing_is_awaited(tmp_p
     world = World(tmp_path, no_model=True, start=False, autostart=autostart)
     world.config = replace(world.config, model=ModelConfig(file=pumps.model().save(tmp_path)))
     world.open()
-    for command in (Command.ROUND_START, Command.ROUND_EVALUATE):
+    for command in (Command.ROUND_START, Command.ROUND_EVALUATE, Command.ROUND_PAUSE, Command.ROUND_RESUME):
         refusal = await world.ask(command)
         assert (refusal.error, "add a classifier" in refusal.detail) == ("nothing_to_train", True)
     status = (await world.ask(Command.ROUND_STATUS)).result
