@@ -83,7 +83,7 @@ def accuracy(rounds: int, data: Any, **settings: Any) -> float:
 def test_scaffold_converges_despite_gradient_dissimilarity(dissimilarity: float) -> None:
     """Karimireddy et al. 2020, section 7.2: two devices, ten local steps; the mean of both has its minimum at 0."""
     devices = {"a": Quadratic(2, dissimilarity), "b": Quadratic(0, -dissimilarity)}
-    settings: dict[str, Any] = {"epochs": 10, "learning_rate": 0.05, "momentum": 0}
+    settings: dict[str, Any] = {"epochs": 10, "learning_rate": 0.05, "momentum": 0, "cooldown": 0}
     assert abs(minimum_found(devices, 25, **settings)) > 0.2 * dissimilarity
     assert abs(minimum_found(devices, 25, scaffold=True, **settings)) < 0.01
 

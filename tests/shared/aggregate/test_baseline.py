@@ -93,7 +93,8 @@ def test_a_simulation_shows_the_baseline_and_warns_until_the_model_beats_it(regr
     )
 
 
-@pytest.mark.filterwarnings("ignore:round 1")
+# The noise is not seeded, so the step may make the model worse.
+@pytest.mark.filterwarnings("ignore:round 1", "ignore:the last version is worse")
 def test_under_differential_privacy_only_the_validation_set_has_a_baseline(regression):
     privacy = {"mechanism": "coordinator", "noise_multiplier": 1.0, "epsilon": 100}
     (row,) = fleetfed.simulate(regression, DEVICES, 1, validation=DEVICES[0], privacy=privacy).history
