@@ -94,7 +94,7 @@ async def test_recorded_rounds_returns_coordinator_plans_and_contributors(world:
     await world.ask(Command.ROUND_ABORT)
     await world.close()
     found = recorded_rounds(world.config.state)
-    assert [(planned.signed.hash, planned.contributors) for planned in found] == [
+    assert [(planned.signed.hash, set(planned.contributors or ())) for planned in found] == [
         (hashes[0], {"a", "b", "c"}),
         (hashes[1], {"a", "c"}),
     ]
