@@ -20,11 +20,12 @@ async def test_devices_compare_each_candidate_with_the_release_in_one_masked_sum
         fleet.settings = replace(fleet.settings, rounds=rounds, tables={"autostart": False}, validation=None)
         await fleet.start()
         await fleet.held_by_all(1)
-        await fleet.begin(10, training={"optimizer": "adam", "learning_rate": 0.005, "epochs": 2})
+        # Devices report their plain accuracy in every round, so only that comparison can be checked from outside.
+        await fleet.begin(10, monitor="accuracy", training={"optimizer": "adam", "learning_rate": 0.005, "epochs": 2})
         await fleet.finished(10)
         latest, previous, *_ = (await fleet.ask(Command.RELEASE_LIST))["releases"]
     comparison = latest["comparison"]
-    assert comparison["held_out"]
+    assert (comparison["metric"], comparison["held_out"]) == ("accuracy", True)
     assert comparison["release_version"] == previous["version"]
     # The examples have not changed, so both scores repeat the held-out scores of their versions.
     assert comparison["candidate"] == pytest.approx(latest["score"], abs=1e-4)
