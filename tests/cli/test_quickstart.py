@@ -103,7 +103,9 @@ def test_a_fleet_resumes_in_its_privacy_mode(directory, privacy):
     for arguments in (("digits", "recordings", "--mode", privacy), ()):
         done = fleetfed(directory, "quickstart", *arguments, "--rounds", "1")
         assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[-1].split()[:4:3] == ["2", "2"], "round 2 has both devices"
+    rows = [line.split()[:4:3] for line in done.stdout.splitlines()]
+    assert ["2", "2"] in rows, "round 2 has both devices"
+    assert "Version 3 is released to applications" in done.stdout
 
 
 @pytest.mark.slow
