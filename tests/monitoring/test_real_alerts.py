@@ -77,7 +77,8 @@ async def test_healthy_fleet_fires_no_alerts(tmp_path: Path) -> None:
             assert {rule["name"] for rule in found} == {rule["alert"] for group in shipped for rule in group["rules"]}
             assert [rule for rule in found if rule["health"] != "ok" or rule.get("lastError")] == []
             selectors = {selector for rule in found for selector in _SELECTOR.findall(rule["query"])}
-            # This Prometheus scrapes no device.
+            # A site has a series only for its current state, and this Prometheus scrapes no device.
+            selectors = {"fleetfed_site_state" if "fleetfed_site_state{" in each else each for each in selectors}
             assert {each for each in selectors if not prometheus.shows(each)} == {'fleetfed_build_info{role="device"}'}
 
 
