@@ -45,7 +45,8 @@ def test_results_follow_releases_and_outlast_both_brokers(
     site: Site, local: Embedded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def release(version: int) -> None:
-        built = scaled(model("detector", PERIOD), 0.1 / version)
+        # Each version reproduces more of its input, so the device does not hold it back.
+        built = scaled(model("detector", PERIOD), 0.1 * version)
         site.gateway.publish_model(*manifest_of(built.data, built.card, version=version, sha256=digest(built.data)))
         wait_until(lambda: pump.latest("d-1").get("version") == version)
 

@@ -23,7 +23,14 @@ from fleetfed_testing.key_directory import NOW, device
 from fleetfed_testing.small_models import manifest_of
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
@@ -243,6 +250,8 @@ class TrustHistory(RuleBasedStateMachine):
             assert board.trust.verifier.policy == self.owners.policy
             assert board.trust.verifier.list_version == len(self.old_lists)
 
+    # Each theft adds several roots, and the trust metadata has room for only about fifty.
+    @precondition(lambda history: len(history.owners.roots) < 20)
     @rule(at_maximum=st.booleans(), ahead=st.integers(0, 1), restarts=st.booleans())
     def steal_and_replace_coordinator(self, at_maximum: bool, ahead: int, restarts: bool) -> None:
         """The thief signs the highest version, or one that the successor reaches. Sleeping devices miss the change."""
