@@ -12,7 +12,7 @@ import click
 
 from fleetfed.cli import exits, output
 from fleetfed.shared.errors import FleetFedError
-from fleetfed.shared.system import console
+from fleetfed.shared.system import console, suggestions
 from fleetfed.shared.system.logs import TextFormatter
 from fleetfed.shared.version import VERSION
 
@@ -54,6 +54,16 @@ _HELP_SECTIONS: Final = {
 }
 """Each command's module and description, so that `fleetfed --help` need not import the modules."""
 _COMMANDS: Final = {name: command for section in _HELP_SECTIONS.values() for name, command in section.items()}
+_MISPLACED_COMMANDS: Final = {
+    "status": "round status",
+    "start": "round start",
+    "pause": "round pause",
+    "resume": "round resume",
+    "watch": "round watch",
+    "devices": "fleet devices",
+    "export": "model export",
+}
+"""Subcommands that users are likely to type without their group."""
 
 
 class _LazyGroup(click.Group):
@@ -71,6 +81,18 @@ class _LazyGroup(click.Group):
         command = getattr(importlib.import_module(module, __package__), name)
         assert isinstance(command, click.Command)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        # Click makes suggestions in the other groups, but only among commands that are already imported.
+        typed = args[0]
+        if typed not in _COMMANDS and not ctx.resilient_parsing:
+            match = suggestions.closest(typed, [*_COMMANDS, *_MISPLACED_COMMANDS])
+            if match is not None:
+                command = _MISPLACED_COMMANDS.get(match, match)
+                ctx.fail(f"No such command {typed!r}. Did you mean 'fleetfed {command}'?")
+        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         del ctx

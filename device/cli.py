@@ -30,6 +30,7 @@ from fleetfed.shared.system.logs import (
     set_log_identity,
 )
 from fleetfed.shared.system.on_demand import DEFAULT_WAIT_FOR_SERVICES_SECONDS, WAIT_HELP
+from fleetfed.shared.system.suggestions import SuggestingParser
 
 if TYPE_CHECKING:
     from fleetfed.device.config import DeviceConfig
@@ -111,7 +112,7 @@ def _continue_in_sandbox(options: argparse.Namespace, arguments: Sequence[str]) 
 def make_parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
     raw = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(
+    parser = SuggestingParser(
         prog="fleetfed-device",
         description="Train the fleet's model on this device's data. The examples never leave the device.",
         epilog=_MAIN_HELP_EPILOG,

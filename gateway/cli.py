@@ -15,6 +15,7 @@ from fleetfed.shared.system import console, health
 from fleetfed.shared.system.files import reject_root
 from fleetfed.shared.system.logs import LOG_FORMATS, LOG_LEVELS, configure_logging
 from fleetfed.shared.system.on_demand import DEFAULT_WAIT_FOR_SERVICES_SECONDS, WAIT_HELP
+from fleetfed.shared.system.suggestions import SuggestingParser
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
@@ -79,7 +80,7 @@ def _run(arguments: argparse.Namespace) -> None:
 
 def make_parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
-    parser = argparse.ArgumentParser(
+    parser = SuggestingParser(
         prog=_PROGRAM_NAME,
         description="Aggregate the model updates of one site, and forward their sum toward the coordinator.",
         epilog=_HELP_EPILOG,

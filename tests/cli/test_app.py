@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import errno
 import json
+from collections.abc import Callable
 
 import click
 import pytest
@@ -12,7 +13,7 @@ from click.testing import CliRunner
 from fleetfed_testing.command_line import call, commands
 
 from fleetfed.cli import output
-from fleetfed.cli.app import cli, run
+from fleetfed.cli.app import _MISPLACED_COMMANDS, cli, run
 from fleetfed.cli.join.parser import make_parser as join_parser
 from fleetfed.device.cli import make_parser as device_parser
 from fleetfed.gateway.cli import make_parser as gateway_parser
@@ -152,9 +153,40 @@ def test_keyboard_interrupt_exits_with_code_130(capsys: pytest.CaptureFixture[st
     assert capsys.readouterr().err.strip() == "interrupted"
 
 
-def test_an_unknown_command_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["rounds"]) == 2
-    assert "No such command 'rounds'" in capsys.readouterr().err
+def test_an_unknown_command_like_no_other_is_a_usage_error_without_a_suggestion(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert run(["xyzzy"]) == 2
+    assert capsys.readouterr().err.endswith("No such command 'xyzzy'.\n")
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [("rounds", "round"), ("dashbord", "dashboard"), ("status", "round status"), ("stauts", "round status")],
+)
+def test_a_mistyped_command_gets_a_suggestion(typed: str, meant: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run([typed]) == 2
+    assert f"No such command '{typed}'. Did you mean 'fleetfed {meant}'?" in capsys.readouterr().err
+
+
+def test_commands_that_are_suggested_with_their_group_exist() -> None:
+    assert {tuple(command.split()) for command in _MISPLACED_COMMANDS.values()} <= set(LEAVES)
+
+
+def test_a_mistyped_subcommand_gets_a_suggestion_in_every_group(capsys: pytest.CaptureFixture[str]) -> None:
+    for *group, name in (path for path in ALL if len(path) > 1):
+        assert run([*group, f"{name}x"]) == 2
+        assert f"'{name}'" in capsys.readouterr().err.partition("Did you mean")[2], group
+
+
+@pytest.mark.parametrize("make_parser", [device_parser, gateway_parser])
+@pytest.mark.parametrize(("typed", "ending"), [("stats", "). Did you mean 'status'?\n"), ("xyzzy", ")\n")])
+def test_member_programs_suggest_only_a_similar_command(
+    make_parser: Callable[[], argparse.ArgumentParser], typed: str, ending: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        make_parser().parse_args([typed])
+    assert capsys.readouterr().err.endswith(ending)
 
 
 def test_help_groups_the_commands_and_shows_how_to_add_a_device() -> None:
