@@ -52,7 +52,7 @@ function versionRow(version, { score, isLatest, isBest }) {
     "tr",
     {},
     element("th", { scope: "row" }, version.version, tags),
-    element("td", {}, originOf(version), parent),
+    element("td", { class: "origin" }, originOf(version), parent),
     element("td", { class: "number" }, scoreText(score, 2), score?.heldOut ? element("span", {}, " held out") : null),
     element("td", { class: "number wide" }, version.contributors || "–"),
     element("td", { class: "number wide" }, version.patch_bytes ? size(version.patch_bytes) : "–"),

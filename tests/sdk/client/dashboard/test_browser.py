@@ -264,3 +264,23 @@ async def test_privacy_tile_follows_the_mode_and_names_the_threat_model(
     assert (Path(__file__).parents[4] / await tile.locator("code").inner_text()).is_file()
     assert not await is_too_wide(page)
     await page.close()
+
+
+@pytest.mark.parametrize("width", [1280, 1024, 768])
+async def test_version_buttons_are_not_cut_off_beside_long_rows(shown: Shown, tmp_path: Path, width: int) -> None:
+    trained = {"kept": True, "contributors": 1200, "patch_bytes": 123_456, "metrics": {"holdout_accuracy": 0.9}}
+    versions = (
+        *(reply(VersionRow, version=number, round=number - 1, parent=number - 1, **trained) for number in (121, 120)),
+        reply(VersionRow, version=1, kept=True, name="mobilenet_v2_1.0_224_quantized_for_line_3.tflite"),
+    )
+    active = reply(ReleaseRow, version=121, state="active", score=None, comparison=None, held_back={})
+    view = View(fleet="demo", operator="alice", versions=versions, releases=ReleaseList(releases=(active,), held=False))
+    copy = tmp_path / "copy.html"
+    copy.write_text(saved_copy(view, now=1))
+    page = await shown.browser.new_page(viewport={"width": width, "height": 800})
+    await page.goto(copy.as_uri())
+    # A saved copy has no buttons.
+    await page.evaluate("Object.assign(shown, { saved: false, read_only: false }); drawVersions()")
+    assert await page.get_by_role("button", name="Train from here").count() == 2
+    assert await page.locator("#versions .scroll").evaluate("box => box.scrollWidth - box.clientWidth") == 0
+    await page.close()
