@@ -10,6 +10,7 @@ from fleetfed_testing.replies import reply
 from fleetfed.sdk.client.dashboard.view import NO_RELEASES, View
 from fleetfed.sdk.local.ending import describe_release
 from fleetfed.shared.control.replies import RejectedCandidate, ReleaseRow, VersionRow
+from fleetfed.shared.wire.messages import Status
 
 LATEST_IS_5 = View(fleet="f", operator="o", versions=(reply(VersionRow, version=5, metrics={}),))
 
@@ -25,6 +26,12 @@ async def test_rejection_holdbacks_and_all_warnings_are_shown() -> None:
         "Warning: d-1 holds the release back: it scores 0.2",
         "Warning: a new kind of warning",
     ]
+
+
+async def test_a_pause_is_explained_in_one_sentence() -> None:
+    status = Status(state="paused", round=7, version=5, waiting_for="an operator: the model diverged")
+    lines = await describe_release(None, replace(LATEST_IS_5, status=status), {})  # type: ignore[arg-type]
+    assert lines[-1].endswith("Rounds are paused, and wait for an operator: the model diverged")
 
 
 async def test_reason_that_a_warning_gives_is_not_repeated() -> None:
