@@ -3,8 +3,7 @@
 #   docker build --target gateway -t fleetfed/gateway .
 #
 # To add Python packages to the device's or the coordinator's image: --build-arg PACKAGES="torch safetensors"
-# Nothing here needs BuildKit. For releases, pin the base image by digest:
-#   --build-arg BASE_IMAGE=debian:bookworm-slim@sha256:…
+# Nothing here needs BuildKit. Before a release, `make pin` adds the base image's digest to the next line.
 ARG BASE_IMAGE=debian:bookworm-slim
 
 FROM ${BASE_IMAGE} AS runtime

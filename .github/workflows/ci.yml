@@ -27,6 +27,18 @@ jobs:
           cache-dependency-path: uv.lock
       - run: make lint types docs check-lock
 
+  audit:
+    name: Workflows and known vulnerabilities
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make audit
+
   test:
     name: Python ${{ matrix.python }} on ${{ matrix.os }}
     runs-on: ${{ matrix.os }}

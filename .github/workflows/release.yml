@@ -13,8 +13,22 @@ env:
   TAG: ${{ github.ref_name }}
 
 jobs:
+  # Every other job depends on this one, so nothing is published while an action or the base image is unpinned.
+  audit:
+    name: Pins and known vulnerabilities
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make check-pins audit
+
   test:
     name: Tests and site
+    needs: audit
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
@@ -151,7 +165,7 @@ jobs:
         with:
           name: python
           path: dist
-      - uses: pypa/gh-action-pypi-publish@release/v1
+      - uses: pypa/gh-action-pypi-publish@v1.14.2
 
   site:
     name: Documentation site
