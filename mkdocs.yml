@@ -70,107 +70,55 @@ plugins:
             docstring_options:
               warnings: false
 
+# The pages directly below the first six tabs are the main path, in the order of a reader's progress.
+# Keep it short: a new guide is normally a recipe.
 nav:
-  - Home: index.md
-  - faq.md
-  - Tutorials:
-      - tutorials/sensors.md
-      - tutorials/simulate.md
+  - Start:
+      - Why FleetFed: index.md
       - tutorials/local-fleet.md
-      - tutorials/your-model.md
       - tutorials/deployed-model.md
-      - tutorials/wrist.md
-      - tutorials/raspberry-pi.md
-      - tutorials/from-flower.md
-  - How-to guides:
-      - Deploy:
-          - how-to/set-up.md
-          - how-to/packages.md
-          - how-to/one-machine.md
-          - how-to/ansible.md
-          - how-to/containers.md
-          - how-to/sites.md
-          - how-to/enrollment.md
-          - how-to/brokers.md
-          - how-to/rabbitmq.md
-          - how-to/networks.md
-          - how-to/timers.md
-          - how-to/workers.md
-      - Models:
-          - how-to/models.md
-          - how-to/tflite.md
-          - how-to/object-detectors.md
-          - how-to/convert.md
-          - how-to/pytorch.md
-          - how-to/pretrained.md
-          - how-to/forecasts.md
-          - how-to/trainers.md
-      - Data:
-          - how-to/data.md
-          - how-to/statistics.md
-      - Sensors:
-          - how-to/sensors.md
-          - how-to/backtest.md
-      - Rounds:
-          - how-to/rounds.md
-          - how-to/python.md
-          - how-to/participation.md
-          - how-to/robust-aggregation.md
-          - how-to/metrics.md
-          - how-to/compare.md
-          - how-to/tracking.md
-          - how-to/tasks.md
-          - how-to/mqtt.md
-          - how-to/functions.md
-      - Privacy:
-          - how-to/differential-privacy.md
-          - how-to/policy.md
-          - how-to/device-owner.md
-      - Applications:
-          - how-to/applications.md
-          - how-to/releases.md
-          - how-to/export.md
-      - Operate:
-          - how-to/dashboard.md
-          - how-to/monitoring.md
-          - how-to/drift.md
-          - how-to/costs.md
-          - how-to/members.md
-          - how-to/keys.md
-          - how-to/audit.md
-          - how-to/backup.md
-          - how-to/standby.md
-          - how-to/upgrade.md
-          - how-to/troubleshoot.md
-      - Runbooks: runbooks/README.md
-  - Concepts:
+      - tutorials/your-model.md
+  - Deploy:
+      - how-to/overview.md
+      - how-to/set-up.md
+      - how-to/one-machine.md
+      - how-to/ansible.md
+      - how-to/containers.md
+      - how-to/sites.md
+      - how-to/brokers.md
+      - how-to/networks.md
+  - Train:
+      - how-to/data.md
+      - how-to/models.md
+      - how-to/tflite.md
+      - how-to/object-detectors.md
+      - how-to/rounds.md
+      - how-to/releases.md
+      - how-to/applications.md
+      - tutorials/simulate.md
+  - Operate:
+      - how-to/monitoring.md
+      - how-to/members.md
+      - how-to/keys.md
+      - how-to/backup.md
+      - how-to/upgrade.md
+      - how-to/troubleshoot.md
+      - Runbooks:
+          - runbooks/README.md
+  - Understand:
       - concepts/architecture.md
-      - concepts/rounds.md
-      - concepts/stragglers.md
-      - concepts/compression.md
       - concepts/privacy.md
-      - concepts/trust.md
       - concepts/threat-model.md
-      - concepts/data-protection.md
-      - concepts/scaling.md
       - concepts/limitations.md
-  - Reference:
-      - reference/stability.md
-      - reference/api.md
-      - reference/cli.md
-      - reference/settings.md
-      - reference/metrics.md
-      - reference/control.md
-      - reference/trust.md
-      - reference/privacy.md
-      - reference/brokers.md
-      - reference/storage.md
-      - reference/protocol.md
-      - reference/wire.md
-      - reference/quantization.md
-      - reference/glossary.md
-  - Project:
       - Benchmarks: benchmarks.md
+      - More:
+          - faq.md
+          - concepts/rounds.md
+          - concepts/stragglers.md
+          - concepts/compression.md
+          - concepts/trust.md
+          - concepts/data-protection.md
+          - concepts/scaling.md
       - Decision records:
           - adr/0001-sign-a-header-not-a-message.md
           - adr/0002-every-tier-looks-the-same.md
@@ -188,6 +136,64 @@ nav:
           - adr/0014-paho-for-members-aiomqtt-for-operators.md
           - adr/0015-devices-get-deltas-of-signed-messages.md
           - adr/0016-ordinary-files-are-differentiated-directly.md
+  - Reference:
+      - reference/cli.md
+      - reference/settings.md
+      - reference/topics.md
+      - reference/api.md
+      - reference/metrics.md
+      - reference/wire.md
+      - More:
+          - reference/glossary.md
+          - reference/stability.md
+          - reference/protocol.md
+          - reference/control.md
+          - reference/quantization.md
+          - reference/privacy.md
+          - reference/trust.md
+          - reference/brokers.md
+          - reference/storage.md
+  - Recipes:
+      - Sensors:
+          - tutorials/sensors.md
+          - how-to/sensors.md
+          - how-to/backtest.md
+          - how-to/forecasts.md
+      - Other frameworks:
+          - how-to/pytorch.md
+          - how-to/pretrained.md
+          - how-to/convert.md
+          - how-to/trainers.md
+          - tutorials/from-flower.md
+      - Experiments:
+          - how-to/python.md
+          - how-to/compare.md
+          - how-to/statistics.md
+          - how-to/metrics.md
+          - how-to/tracking.md
+      - Rounds and models:
+          - how-to/mqtt.md
+          - how-to/participation.md
+          - how-to/robust-aggregation.md
+          - how-to/drift.md
+          - how-to/tasks.md
+          - how-to/export.md
+      - Privacy:
+          - how-to/differential-privacy.md
+          - tutorials/wrist.md
+          - how-to/policy.md
+          - how-to/device-owner.md
+      - Deployment:
+          - tutorials/raspberry-pi.md
+          - how-to/packages.md
+          - how-to/enrollment.md
+          - how-to/timers.md
+          - how-to/functions.md
+          - how-to/workers.md
+      - Operations:
+          - how-to/dashboard.md
+          - how-to/audit.md
+          - how-to/standby.md
 
 # The index of the runbooks links to each.
 not_in_nav: runbooks/*

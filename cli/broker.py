@@ -148,7 +148,7 @@ def render_(
 
     Without --config or --identity, only the access list is written. Use this for an existing Mosquitto broker.
 
-    For RabbitMQ, the command writes a definitions directory, as docs/how-to/rabbitmq.md explains. For AWS IoT Core, it
+    For RabbitMQ, the command writes a definitions directory, as docs/how-to/brokers.md explains. For AWS IoT Core, it
     writes one policy document per role.
     """
     if (keys is None) == (inventory is None):

@@ -76,32 +76,74 @@ def _enum_docs(module: object, enum: str) -> dict[str, str]:
     return found
 
 
-def topic_tables() -> str:
-    """Every member topic and broadcast."""
-    notes = _enum_docs(topics, "Verb")
-    members = [
-        (
-            f"`ff1/{{fleet}}/{{site}}/{'|'.join(rule.kinds)}/{{id}}/{rule.direction}/{verb}`",
-            str(rule.qos),
-            "yes" if rule.retain else "",
-            notes[verb.name],
-        )
-        for verb, rule in topics.VERB_RULES.items()
-    ]
-    notes = _enum_docs(topics, "Broadcast")
-    broadcasts = [(f"`ff1/{{fleet}}/{{site}}/b/{what}`", "1", "yes", notes[what.name]) for what in topics.Broadcast]
-    blob = ("`ff1/{fleet}/{site}/b/blob/{hash}/{index}`", "1", "yes", "One chunk of a content-addressed object.")
-    notes = _enum_docs(topics, "JsonTopic")
-    plain = [
-        (
-            f"`ff1/{{fleet}}/_/json/{{task}}/{what}`",
-            "1",
-            "yes" if what is topics.JsonTopic.STATUS else "",
-            notes[what.name],
-        )
-        for what in topics.JsonTopic
-    ]
-    return table(("Topic", "QoS", "Retained", "Contents"), [*members, *broadcasts, blob, *plain])
+class TopicRow(typing.NamedTuple):
+    """One topic, without the levels ``ff1/{fleet}/``."""
+
+    topic: str
+    publisher: str
+    payload: str
+    retained: bool
+    qos: int = 1
+
+
+def _topic_table(rows: list[TopicRow]) -> str:
+    return table(
+        ("Topic below `ff1/{fleet}/`", "Publisher", "Payload", "Retained", "QoS"),
+        [(f"`{row.topic}`", row.publisher, row.payload, "yes" if row.retained else "no", str(row.qos)) for row in rows],
+    )
+
+
+def _member_topics(kind: topics.MemberKind, *, node: str, site: str = "{site}") -> list[TopicRow]:
+    """The topics of one kind of member: first what it publishes, then what ``node`` sends to it."""
+    payloads = _enum_docs(topics, "Verb")
+    rows = []
+    for direction, publisher in ((topics.Direction.UP, kind.name.lower()), (topics.Direction.DOWN, node)):
+        for verb in topics.verbs(kind, direction):
+            rule = topics.VERB_RULES[verb]
+            topic = f"{site}/{kind}/{{id}}/{direction}/{verb}"
+            rows.append(TopicRow(topic, publisher, payloads[verb.name], rule.retain, rule.qos))
+    return rows
+
+
+def device_topics() -> str:
+    """The topics between a device and its gateway."""
+    return _topic_table(_member_topics(topics.MemberKind.DEVICE, node="gateway"))
+
+
+def gateway_topics() -> str:
+    """The topics between a gateway and its parent."""
+    return _topic_table(_member_topics(topics.MemberKind.GATEWAY, node="parent"))
+
+
+def operator_topics() -> str:
+    """The topics between an operator and the coordinator, including the JSON feed."""
+    rows = _member_topics(topics.MemberKind.OPERATOR, node="coordinator", site=topics.CLOUD_SITE)
+    payloads = _enum_docs(topics, "JsonTopic")
+    for what in topics.JsonTopic:
+        topic = f"{topics.CLOUD_SITE}/json/{{task}}/{what}"
+        rows.append(TopicRow(topic, "coordinator", payloads[what.name], retained=what is topics.JsonTopic.STATUS))
+    return _topic_table(rows)
+
+
+def broadcast_topics() -> str:
+    """The topics on which a node publishes to its whole site."""
+    any_node = "coordinator, gateway"
+    payloads = _enum_docs(topics, "Broadcast")
+    rows = []
+    for what in topics.Broadcast:
+        site = "{site}"
+        if what is topics.Broadcast.STATUS:
+            site = topics.CLOUD_SITE
+            publisher = "coordinator"
+        elif what in topics.UPSTREAM_BROADCASTS:
+            # A gateway reads these from its parent, which may be either kind of node.
+            publisher = any_node
+        else:
+            publisher = "gateway"
+        rows.append(TopicRow(f"{site}/b/{what}", publisher, payloads[what.name], retained=True))
+    chunk = "One chunk of a content-addressed object."
+    rows.append(TopicRow("{site}/b/blob/{hash}/{index}", any_node, chunk, retained=True))
+    return _topic_table(rows)
 
 
 def kind_table() -> str:
@@ -349,7 +391,10 @@ PARTS: dict[str, Callable[[], str]] = {
     "settings-broker-service": _settings_table(BrokerServiceConfig),
     "settings-operator": _settings_table(OperatorConfig),
     "settings-enroll": _settings_table(EnrollConfig),
-    "topics": topic_tables,
+    "topics-devices": device_topics,
+    "topics-gateways": gateway_topics,
+    "topics-broadcasts": broadcast_topics,
+    "topics-operators": operator_topics,
     "kinds": kind_table,
     "messages": message_tables,
     "reasons": reason_table,

@@ -19,6 +19,7 @@ from fleetfed.cli.app import cli
 from fleetfed.cli.join.parser import make_parser as join_parser
 from fleetfed.device.cli import make_parser as device_parser
 from fleetfed.gateway.cli import make_parser as gateway_parser
+from fleetfed.shared.wire.topics import CLOUD_SITE, VERB_RULES, Broadcast, Direction, JsonTopic, SiteTopics
 
 DOCUMENTS: Final = [
     ROOT / "README.md",
@@ -145,6 +146,25 @@ def test_the_benchmark_index_lists_every_script() -> None:
     modules = {path.relative_to(bench).as_posix() for path in bench.glob("*/[!_]*.py")}
     listed = re.findall(r"^\| \[\w+\]\((\S+)\)", (bench / "README.md").read_text(), re.MULTILINE)
     assert set(listed) == {module for module in modules if not module.startswith("support/")}
+
+
+def _documented_topics() -> list[tuple[str, bool]]:
+    """Return an example of each topic in the reference, and whether the page calls it retained."""
+    text = (ROOT / "docs" / "reference/topics.md").read_text()
+    names = {"site": CLOUD_SITE, "id": "member", "task": "default", "hash": "00" * 16, "index": 0}
+    rows = re.findall(r"^\| `(\S+)` \| [^|]+ \| [^|]+ \| (yes|no) \| [01] \|$", text, re.MULTILINE)
+    return [(f"ff1/acme/{topic.format(**names)}", retained == "yes") for topic, retained in rows]
+
+
+def test_the_topic_reference_lists_each_topic_once_with_its_retain_flag() -> None:
+    site = SiteTopics(fleet="acme", site=CLOUD_SITE)
+    expected = [(site.broadcast(each), True) for each in Broadcast]
+    expected += [(site.json("default", each), each is JsonTopic.STATUS) for each in JsonTopic]
+    expected.append((site.blob(bytes(16), 0), True))
+    for verb, rule in VERB_RULES.items():
+        topic_of = site.up if rule.direction is Direction.UP else site.down
+        expected += [(topic_of(kind, "member", verb), rule.retain) for kind in rule.kinds]
+    assert sorted(_documented_topics()) == sorted(expected)
 
 
 def test_generated_documentation_is_up_to_date() -> None:
