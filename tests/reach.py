@@ -61,12 +61,12 @@ REACH: Final = {
         "docs/how-to/*",
         "docs/tutorials/*",
     ),
-    "test-wheel": (*_ANY_TEST, "tests/packaging/*", "README.md", "LICENSE"),
+    "test-wheel": (*_ANY_TEST, "tests/packaging/*", "docs/tutorials/*", "README.md", "LICENSE"),
     "test-containers": (*_ANY_TEST, *_IMAGES, "docker-compose.yml", "deploy/images", "deploy/monitoring/*"),
     "test-kubernetes": (*_ANY_TEST, *_IMAGES, "tests/kubernetes/*", "deploy/kubernetes/*"),
     "test-ansible": (*_HOSTS, "docs/how-to/sites.md"),
     "test-packages": (*_HOSTS, "docs/how-to/packages.md"),
-    "test-acceptance": (*_HOSTS, "tests/acceptance/*", "docs/how-to/*", "docs/tutorials/*", "README.md"),
+    "test-acceptance": (*_HOSTS, "tests/acceptance/*", "docs/how-to/*", "docs/tutorials/*"),
     "test-converters": (*_ANY_TEST, "tests/converters/*", "docs/how-to/convert.md"),
 }
 """The paths that each suite imports, runs or reads. A ``*`` also matches slashes."""

@@ -1,4 +1,4 @@
-"""Covers README, `docs/how-to/set-up.md`, `rounds.md` and `members.md`: their commands work as written."""
+"""Covers `docs/how-to/set-up.md`, `rounds.md` and `members.md`: their commands work as written."""
 
 from __future__ import annotations
 
@@ -38,13 +38,6 @@ def found_fleet(reader: Reader, directory: Path, *, until: int | None = None) ->
     for step in SET_UP[:until]:
         reader.follow(step)
     return [Identity.load(each).certificate.id for each in sorted(directory.glob("board-*/device/identity"))]
-
-
-def test_readme_sets_up_one_machine_with_two_commands_of_the_sensor_tutorial() -> None:
-    first = "## From sensor topics to alarms, on one machine"
-    _model, _topics, _build, _copy, *commands = steps(ROOT / "README.md", first=first, last="## Simulate in Python")
-    assert len(commands) == 2
-    assert [each for each in steps(ROOT / "docs/tutorials/sensors.md") if each in commands] == commands
 
 
 @pytest.mark.slow

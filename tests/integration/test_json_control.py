@@ -15,6 +15,7 @@ from fleetfed_testing.asyncapi import documented
 from fleetfed_testing.documents import ROOT, steps
 from fleetfed_testing.engines import MosquittoBroker
 from fleetfed_testing.local_fleet import LocalFleet, running
+from fleetfed_testing.readme import README
 from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cli.app import run
@@ -43,6 +44,23 @@ async def test_the_commands_of_the_guide_control_rounds(tmp_path: Path) -> None:
         assert documented("status", status)["state"] == "idle"
         assert [documented("answer", each)["ok"] for each in answers] == [True] * 5, printed
         assert documented("event", (tmp_path / "event").read_text())["task"] == "default"
+
+
+async def test_mosquitto_pub_of_the_readme_starts_one_round(tmp_path: Path) -> None:
+    async with running(tmp_path, devices=1, plain=True, engine=MosquittoBroker(), rounds={"rounds": 0}) as fleet:
+        await fleet.disconnect()
+        script = "\n".join(
+            map(str, steps(README, first="### From any MQTT client", last="## Sensors, without a model"))
+        )
+        local = {"hub.example.org": "localhost", "8883": str(fleet.port), "acme": "demo", "~/.config/fleetfed": "."}
+        for shown, used in local.items():
+            script = script.replace(shown, used)
+        await shell(fleet, f'fleetfed() {{ {sys.executable} -m fleetfed.cli "$@"; }}\n{script}')
+
+        status = f"{sys.executable} -m fleetfed.cli round status --json"
+        printed = await shell(fleet, f"until {status} | grep -q committed; do sleep 0.2; done; {status}")
+        assert [row["outcome"] for row in json.loads(printed)["history"]] == ["committed"]
+        assert json.loads(printed)["rounds"] == 1
 
 
 @pytest.mark.parametrize("broker", ["mosquitto", "embedded"])

@@ -1,4 +1,4 @@
-"""Covers README's examples as a user gets them: from the wheel, without a clone and without the lock file."""
+"""Covers the first examples as a user gets them: from the wheel, without a clone and without the lock file."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from fleetfed_testing.readme import improve_deployed_model
 
 from tests.packaging.test_wheel import ROOT, build_wheel, run
 
 pytestmark = [pytest.mark.wheel, pytest.mark.timeout(3600)]
 
-README = (ROOT / "README.md").read_text()
+TUTORIALS = ROOT / "docs" / "tutorials"
 UV = Path(sys.executable).with_name("uv")
 
 
@@ -63,20 +64,23 @@ def environment(wheel: Path, request: pytest.FixtureRequest) -> Iterator[Environ
     shutil.rmtree(made.path)
 
 
-def test_the_demo_and_the_sensor_model_work_without_tensorflow(environment: Environment, tmp_path: Path) -> None:
+def test_the_demo_and_the_examples_without_keras_need_only_its_extra(environment: Environment, tmp_path: Path) -> None:
     environment.install("demo")
     printed = run(environment.fleetfed, "demo", "--devices=5", "--gateways=1", "--rounds=3", "--json", cwd=tmp_path)
     assert json.loads(printed)["final_accuracy"] > 0.8
 
-    (description,) = re.findall(r"```toml\n(# pumps.toml.*?)```", README, re.DOTALL)
+    before, after = improve_deployed_model(tmp_path, environment.path)
+    assert after > before + 100
+
+    description, *_ = re.findall(r"```toml\n(# pumps.toml.*?)```", (TUTORIALS / "sensors.md").read_text(), re.DOTALL)
     (tmp_path / "pumps.toml").write_text(description)
     run(environment.fleetfed, "init", "acme", "--model=pumps.toml", "--hub=box", "--dir=acme", cwd=tmp_path)
     assert (tmp_path / "coordinator.invitation").exists()
 
 
-def test_the_python_example_trains_and_saves_a_model(environment: Environment, tmp_path: Path) -> None:
+def test_the_python_tutorial_trains_and_saves_a_model(environment: Environment, tmp_path: Path) -> None:
     environment.install("notebook", "model")
-    (example,) = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+    example = "".join(re.findall(r"```python\n(.*?)```", (TUTORIALS / "simulate.md").read_text(), re.DOTALL))
     printed = run(environment.python, "-c", f"{example}print(run.history[-1]['accuracy'])", cwd=tmp_path)
     assert float(printed.split()[-1]) > 0.75
     assert (tmp_path / "digits.tflite").exists()
