@@ -37,7 +37,7 @@ from fleetfed.shared.wire.topics import Broadcast
 async def test_request_sends_the_command_and_returns_its_result(
     operator: OperatorConfig, coordinator: Scripted
 ) -> None:
-    async with ControlClient(operator) as client:
+    async with ControlClient(operator, timeout=PATIENCE) as client:
         result = await client.request(Command.ROUND_START, {"rounds": 3, "training": {"epochs": 2}})
     assert result == {"command": "round.start"}
     assert coordinator.heard[0][0] == Request(
@@ -56,14 +56,14 @@ async def test_out_of_order_responses_are_matched_to_their_requests(
 
     coordinator.script = backwards
     commands = [Command.MODEL_LIST, Command.FLEET_LIST, Command.ROUND_STATUS]
-    async with ControlClient(operator) as client:
+    async with ControlClient(operator, timeout=PATIENCE) as client:
         results = await asyncio.gather(*(client.request(command) for command in commands))
     assert [result["command"] for result in results] == [command.value for command in commands]
 
 
 async def test_rejected_error_carries_the_label_and_detail(operator: OperatorConfig, coordinator: Scripted) -> None:
     coordinator.script = lambda _, message: [coordinator.answer(message, error="no_model", detail="publish one first")]
-    async with ControlClient(operator) as client:
+    async with ControlClient(operator, timeout=PATIENCE) as client:
         with pytest.raises(RejectedError, match="publish one first") as caught:
             await client.request(Command.ROUND_START)
     assert caught.value.label == "no_model"
@@ -82,7 +82,7 @@ async def test_forged_or_corrupt_responses_are_counted_and_ignored(
         return [(topic, b"nonsense"), (topic, lie.encode()), (topic, flipped), (topic, good)]
 
     coordinator.script = forged
-    async with ControlClient(operator) as client:
+    async with ControlClient(operator, timeout=PATIENCE) as client:
         assert await client.request(Command.ROUND_STATUS) == {"real": True}
         assert client.rejected == {"truncated": 1, "wrong_role": 1, "body_mismatch": 1}
 
@@ -190,7 +190,7 @@ async def test_watching_sees_the_retained_status_and_each_change(
     first = Status(state="collecting", round=1, version=1, accepted=0, expected=2)
     second = replace(first, accepted=2)
     await coordinator.status(first)
-    async with ControlClient(operator) as client:
+    async with ControlClient(operator, timeout=PATIENCE) as client:
         statuses = client.watch()
         assert await anext(statuses) == first
         await coordinator.status(second)
@@ -252,7 +252,7 @@ async def test_watching_keeps_its_connection_while_commands_run(
 
 
 async def test_oversized_command_is_rejected_before_sending(operator: OperatorConfig, coordinator: Scripted) -> None:
-    async with ControlClient(operator) as client:
+    async with ControlClient(operator, timeout=PATIENCE) as client:
         with pytest.raises(ConfigError, match="but the limit is 65536"):
             await client.request(Command.MODEL_PUBLISH, {"data": os.urandom(70_000)})
     assert not coordinator.heard
@@ -264,7 +264,7 @@ async def test_sequence_numbers_increase_across_client_sessions(
     from fleetfed.shared.wire.envelope import parse_header
 
     for _ in range(3):
-        async with ControlClient(operator) as client:
+        async with ControlClient(operator, timeout=PATIENCE) as client:
             await client.request(Command.ROUND_STATUS)
     numbers = [parse_header(payload).fields.sequence for _, _, payload in coordinator.heard]
     assert numbers == sorted(set(numbers))

@@ -36,7 +36,7 @@ async def test_an_upload_is_published_by_the_hash_of_its_parts(operator: Operato
         return [coordinator.answer(message, result=reply_table(PublishedVersion, version=4) if published else {})]
 
     coordinator.script = accept
-    async with ControlClient(operator) as client:
+    async with ControlClient(operator, timeout=PATIENCE) as client:
         assert (await upload_model(client, FILES["model"], FILES["card"], timeout=PATIENCE)).version == 4
     *parts, publish = (request.arguments for request, _, _ in coordinator.heard)
     parts.sort(key=lambda part: part["offset"])
@@ -54,7 +54,7 @@ async def test_a_download_joins_its_parts(operator: OperatorConfig, coordinator:
         ]
 
     coordinator.script = serve
-    async with ControlClient(operator) as client:
+    async with ControlClient(operator, timeout=PATIENCE) as client:
         assert await download_version(client, 4) == FetchedModel(version=4, data=FILES["model"], card=FILES["card"])
     assert len(coordinator.heard) == 4
 

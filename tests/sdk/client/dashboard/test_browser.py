@@ -55,7 +55,7 @@ async def shown(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shown
     async with (
         chromium() as browser,
         running(tmp_path_factory.mktemp("shown") / "fleet", devices=3, cohort=2) as fleet,
-        ControlClient(fleet.fleet.operator(layout.WATCHER_ID, fleet.port)) as client,
+        ControlClient(fleet.fleet.operator(layout.WATCHER_ID, fleet.port), timeout=PATIENCE) as client,
         Dashboard(client) as dashboard,
     ):
         yield Shown(fleet, browser, dashboard.address)
@@ -69,7 +69,7 @@ async def test_the_browser_is_opened_without_the_token_on_its_command_line(
     opened: list[str] = []
     monkeypatch.setattr("webbrowser.open", opened.append)
     async with (
-        ControlClient(shown.fleet.fleet.operator(layout.WATCHER_ID, shown.fleet.port)) as client,
+        ControlClient(shown.fleet.fleet.operator(layout.WATCHER_ID, shown.fleet.port), timeout=PATIENCE) as client,
         Dashboard(client) as dashboard,
     ):
         await dashboard.open_in_browser()

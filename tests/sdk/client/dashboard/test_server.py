@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.local_fleet import running
-from fleetfed_testing.waiting import eventually
+from fleetfed_testing.waiting import PATIENCE, eventually
 from fleetfed_testing.world_client import WorldClient
 
 from fleetfed.sdk.client.control import ControlClient
@@ -60,7 +60,7 @@ async def test_viewing_and_commanding_the_fleet_require_the_token(tmp_path: Path
     # The coordinator answers all of this alone; starting devices and a gateway takes longer than the test.
     async with (
         running(tmp_path, devices=1, without=("g-north", "d-01")) as fleet,
-        ControlClient(fleet.fleet.operator(layout.WATCHER_ID, fleet.port)) as client,
+        ControlClient(fleet.fleet.operator(layout.WATCHER_ID, fleet.port), timeout=PATIENCE) as client,
         Dashboard(client) as dashboard,
     ):
         browser = Browser(dashboard.address)

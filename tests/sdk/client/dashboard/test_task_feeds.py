@@ -31,7 +31,7 @@ async def test_a_link_shows_another_task_and_buttons_act_on_it(tmp_path: Path, m
             await each.ask(Command.ROUND_START)
         monkeypatch.setattr(task_feeds, "_IDLE_TIMEOUT_SECONDS", 5.0)
         async with (
-            ControlClient(fleet.fleet.operator(layout.WATCHER_ID, fleet.port)) as client,
+            ControlClient(fleet.fleet.operator(layout.WATCHER_ID, fleet.port), timeout=PATIENCE) as client,
             Dashboard(client) as served,
         ):
             page = await browser.new_page()
@@ -64,7 +64,7 @@ async def test_a_failed_connection_to_another_task_is_reported_with_its_cause(
         closed_port = free_port()
         unreachable = replace(fleet.fleet.operator(layout.WATCHER_ID, closed_port), task="camera")
         async with (
-            ControlClient(fleet.fleet.operator(layout.WATCHER_ID, fleet.port)) as client,
+            ControlClient(fleet.fleet.operator(layout.WATCHER_ID, fleet.port), timeout=PATIENCE) as client,
             Dashboard(client) as served,
             aiohttp.ClientSession(headers={"X-Token": served.token}) as browser,
         ):
