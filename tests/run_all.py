@@ -36,9 +36,13 @@ CHECKS: Final = ("lint", "types", "docs")
 LANES: Final = (
     (*CHECKS, "test-fresh", "test-rest", "test-slow"),
     ("test-builder", "test-tflite-runtime", "test-arm", "test-executors", "test-torch", "test-wheel"),
-    ("test-containers", "test-kubernetes", "test-ansible", "test-packages", "test-acceptance", "test-converters"),
+    ("test-ansible", "test-containers", "test-kubernetes"),
+    ("test-acceptance", "test-packages", "test-converters"),
 )
-"""The lanes run side by side. Only one has suites that use every core: two of them would starve each other's tests."""
+"""The lanes run side by side. Only one has suites that use every core: two of them would starve each other's tests.
+
+The acceptance and package tests share a container network, so they must stay in one lane.
+"""
 
 
 @dataclass
