@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from fleetfed_testing.replies import reply
 
 from fleetfed.sdk.client.dashboard.view import NO_RELEASES, View
+from fleetfed.sdk.local import run
 from fleetfed.sdk.local.ending import describe_release
+from fleetfed.sdk.local.fleet import FleetProcesses
+from fleetfed.sdk.local.layout import FleetDirectory
+from fleetfed.sdk.local.topology import build_topology
 from fleetfed.shared.control.replies import RejectedCandidate, ReleaseRow, VersionRow
 from fleetfed.shared.wire.messages import Status
 
@@ -28,10 +33,13 @@ async def test_rejection_holdbacks_and_all_warnings_are_shown() -> None:
     ]
 
 
-async def test_a_pause_is_explained_in_one_sentence() -> None:
+async def test_pause_is_explained_in_the_same_sentence_during_and_after_a_run(tmp_path: Path) -> None:
+    sentence = "Rounds are paused, and wait for an operator: the model diverged"
     status = Status(state="paused", round=7, version=5, waiting_for="an operator: the model diverged")
+    fleet = FleetProcesses(FleetDirectory(tmp_path), build_topology(devices=1, gateways=1, tiers=1), broker="embedded")
+    assert run._problems(fleet, status, has_round=False) == [sentence]
     lines = await describe_release(None, replace(LATEST_IS_5, status=status), {})  # type: ignore[arg-type]
-    assert lines[-1].endswith("Rounds are paused, and wait for an operator: the model diverged")
+    assert lines[-1].endswith(sentence)
 
 
 async def test_reason_that_a_warning_gives_is_not_repeated() -> None:
