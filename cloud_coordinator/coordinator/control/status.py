@@ -9,6 +9,7 @@ from fleetfed.cloud_coordinator.coordinator.control import report
 from fleetfed.cloud_coordinator.coordinator.engine.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.members.sites import count_ready_gateways
 from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
 from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.round.archive import RoundArchive
@@ -56,7 +57,7 @@ class StatusReporter:
             deadline=status.deadline,
             next_round=status.next_round,
             evaluating=bool(run.measurement),
-            gateways_ready=len(ready.gateways),
+            gateways_ready=count_ready_gateways(self.publisher.sites.observe(now)),
             devices_ready=ready.devices,
             devices_needed=0 if status.nothing_to_train else self.machine.devices_needed,
             devices_not_ready=self.fleet.problems(),

@@ -240,6 +240,11 @@ def not_ready(sites: Iterable[Site]) -> dict[str, SiteState]:
     return {site.place.site: site.state for site in listed[: limits.MAX_LISTED_MISSING_MEMBERS]}
 
 
+def count_ready_gateways(sites: Iterable[Site]) -> int:
+    """Return the number of gateways, in all tiers, that can serve rounds now."""
+    return sum(site.state in (SiteState.READY, SiteState.NO_DEVICES) for site in sites)
+
+
 def away(sites: Iterable[Site]) -> frozenset[str]:
     """Return the sites from which no update can arrive, however long a round waits."""
     return frozenset(site.place.site for site in sites if not site.state.is_present)

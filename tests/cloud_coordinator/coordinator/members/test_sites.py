@@ -70,6 +70,12 @@ async def test_dead_site_is_down_and_the_site_behind_it_is_unreachable_until_it_
     assert await tree.states() == {}
 
 
+async def test_status_counts_the_ready_gateways_of_all_tiers(tree: SiteTree) -> None:
+    assert (await tree.world.ask("round.status")).result["gateways_ready"] == 5
+    await tree.announce("south", LOST)
+    assert (await tree.world.ask("round.status")).result["gateways_ready"] == 3
+
+
 async def test_dead_site_keeps_its_row_after_everything_above_it_restarts(tree: SiteTree) -> None:
     world = tree.world
     await tree.announce("ward", LOST)
