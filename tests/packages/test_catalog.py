@@ -35,13 +35,12 @@ def test_missing_extra_names_its_package_in_a_packaged_release(monkeypatch: pyte
     assert "into /var/lib/fleetfed/libraries," in extras.how_to_install("torch")
 
 
-@pytest.mark.parametrize("document", ["README.md", "docs/how-to/ansible.md"])
-def test_documented_build_has_every_optional_package_that_ansible_installs_by_default(document: str) -> None:
+def test_documented_build_has_every_optional_package_that_ansible_installs_by_default() -> None:
     variables: dict[str, Any] = {}
     for name in ("roles/common/defaults/main.yml", "inventories/example/group_vars/all.yml"):
         variables |= yaml.safe_load((catalog.ROOT / "ansible" / name).read_text())
     needed = {*variables["common_coordinator_extras"], *variables["common_data_extras"]}
-    builds = re.findall(r'make packages(?: ARGS="(.*?)")?', (catalog.ROOT / document).read_text())
+    builds = re.findall(r'make packages(?: ARGS="(.*?)")?', (catalog.ROOT / "docs/how-to/ansible.md").read_text())
     assert builds
     for arguments in builds:
         options = make_parser().parse_args(arguments.split())

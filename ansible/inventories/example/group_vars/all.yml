@@ -9,8 +9,8 @@ common_packages: "{{ lookup('ansible.builtin.env', 'PWD') }}/dist"
 coordinator_model: digits
 device_settings:
   data:
-    # A file that is already on the device. Use device_data to copy one.
-    path: /var/lib/sensor/windows.npz
+    # Replace this with a file or directory that is already on the device. Use device_data to copy a file.
+    path: /var/lib/camera/digits.npz
 
 # Fewer round trips, and patience with slow hosts.
 ansible_pipelining: true
