@@ -1,4 +1,4 @@
-"""Let Mosquitto read the broker's directory on systems that confine it with AppArmor, such as Ubuntu 26.04."""
+"""Let Mosquitto use the broker's directory and port on systems that confine it with AppArmor, such as Ubuntu 26.04."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ PROFILES_DIRECTORY: Final = Path("/etc/apparmor.d")
 _PROFILE_NAMES: Final = ("mosquitto", "usr.sbin.mosquitto")
 _MARKER_COMMENT: Final = "# FleetFed added the next line."
 _RELOAD_OPTIONS: Final = ("--replace", "--skip-read-cache", "--write-cache")
+_LOW_PORT_RULE: Final = "capability net_bind_service,"
 
 
 def rule_for(directory: Path) -> str:
@@ -28,20 +29,23 @@ def rule_for(directory: Path) -> str:
     return f"{escaped.decode()}/** r,"
 
 
-def advice(directory: Path) -> str:
-    """Return instructions for allowing a directory manually; empty if the machine has no profile for Mosquitto."""
+def advice(directory: Path, *, low_port: bool = False) -> str:
+    """Return instructions for doing what `allow` does manually; empty if the machine has no profile for Mosquitto."""
     profiles = _profiles()
     if not profiles:
         return ""
     profile = profiles[0]
+    line = " ".join(_rules(directory, low_port=low_port))
     return (
-        f"If AppArmor denies access, add the line `{rule_for(directory)}` to {_local_additions_path(profile)}, "
+        f"If AppArmor denies access, add the line `{line}` to {_local_additions_path(profile)}, "
         f"and run `sudo apparmor_parser --replace {profile}`"
     )
 
 
-def allow(directory: Path) -> None:
+def allow(directory: Path, *, low_port: bool = False) -> None:
     """Add the rule for a directory to each profile that lacks it, and reload that profile. This needs root.
+
+    With ``low_port``, also let Mosquitto use the capability to listen on such a port, if its process has it.
 
     Raises:
         ConfigError: A profile does not include a file of local additions, or cannot be reloaded.
@@ -51,8 +55,19 @@ def allow(directory: Path) -> None:
         additions = f"<local/{profile.name}>"
         if additions.encode() not in profile.read_bytes():
             raise ConfigError(f"{profile} lacks the line `include if exists {additions}`")
-        if _add_rule(_local_additions_path(profile).resolve(), rule_for(directory)):
+        path = _local_additions_path(profile).resolve()
+        has_changed = False
+        for rule in _rules(directory, low_port=low_port):
+            has_changed |= _add_rule(path, rule)
+        if has_changed:
             _reload(profile)
+
+
+def _rules(directory: Path, *, low_port: bool) -> list[str]:
+    rules = [rule_for(directory)]
+    if low_port:
+        rules.append(_LOW_PORT_RULE)
+    return rules
 
 
 def _profiles() -> list[Path]:

@@ -15,6 +15,7 @@ import click
 from fleetfed.cli import exits
 from fleetfed.cli.init import resume
 from fleetfed.cli.init.new_fleet import NewFleet
+from fleetfed.cli.init.ports import check_ports
 from fleetfed.cli.init.sudo import as_operator
 from fleetfed.cli.join import systemd
 from fleetfed.cli.join.install import check_device_settings
@@ -69,6 +70,9 @@ class LocalSetup:
         systemd.require_root()
         joined = _join_records()
         authority = next((record.anchor.authority for record in joined.values()), "")
+        if not joined:
+            # This runs as root, because the operator's account cannot listen on a low broker port.
+            check_ports(self.fleet)
         with as_operator():
             inputs = read_inputs(
                 self.fleet.model, self.fleet.validation, batch_size=self.fleet.batch_size, device_data=self.data

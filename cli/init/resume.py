@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import shutil
-import socket
 from pathlib import Path
 
 from fleetfed.cli.init.new_fleet import NewFleet, write_operator_file
@@ -30,7 +29,7 @@ def open_keys(fleet: NewFleet, inputs: dict[str, bytes], *, joined_authority: st
         joined_authority: The authority key, in hex, of the fleet that this machine has joined; empty for none.
 
     Raises:
-        ConfigError: The machine or the directory has another fleet, or the hub would be unreachable.
+        ConfigError: The machine or the directory has another fleet.
     """
     operator_file = fleet.operator_file()
     keys = operator_file.with_name("keys")
@@ -39,10 +38,7 @@ def open_keys(fleet: NewFleet, inputs: dict[str, bytes], *, joined_authority: st
             f"{keys} is below {layout.STATE_DIRECTORY}, which is for the services. Choose a different --dir"
         )
     keyring = Keyring.load(keys) if keys.exists() else None
-    if not joined_authority:
-        for option, port in fleet.hub_ports.items():
-            _check_port(fleet.hosts[0], port, option)
-    elif keyring is None or keyring.authority_key.hex() != joined_authority:
+    if joined_authority and (keyring is None or keyring.authority_key.hex() != joined_authority):
         raise ConfigError(
             f"this machine has joined a fleet whose keys are not in {keys}. To change its settings, use "
             "`fleetfed join`. To leave that fleet, see docs/how-to/set-up.md"
@@ -70,27 +66,6 @@ def _create(fleet: NewFleet, keys: Path, inputs: dict[str, bytes]) -> Keyring:
     partial.rename(keys)
     DISK.sync(keys.parent)
     return Keyring.load(keys)
-
-
-def _check_port(host: str, port: int, option: str) -> None:
-    """Check that the port is free and that ``host`` is this machine, before they go into certificates and settings."""
-    has_ipv6 = socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
-    try:
-        server = socket.create_server(("", port), family=family, dualstack_ipv6=has_ipv6)
-    except OSError as error:
-        raise ConfigError(f"the hub cannot use port {port}: {error.strerror}. Choose a different {option}") from error
-    with server:
-        server.settimeout(5)
-        try:
-            with socket.create_connection((host, port), timeout=5):
-                connection, _ = server.accept()
-                connection.close()
-        except OSError as error:
-            raise ConfigError(
-                f"{host} does not lead to this machine's port {port}: {error}. Pass this machine's name or address "
-                "with --hub, or add the name to /etc/hosts"
-            ) from error
 
 
 def _changed_options(fleet: NewFleet, keyring: Keyring, inputs: dict[str, bytes]) -> list[str]:

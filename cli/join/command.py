@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from fleetfed.cli import exits
-from fleetfed.cli.join import boot, first_boot, foreground, masks, startup, systemd, trial
+from fleetfed.cli.join import boot, first_boot, foreground, low_ports, masks, startup, systemd, trial
 from fleetfed.cli.join.install import Installation, check_date
 from fleetfed.cli.join.option_checks import check_host, check_options
 from fleetfed.cli.join.outcome import Check, Outcome
@@ -79,6 +79,8 @@ def _join(options: argparse.Namespace) -> int:
     if not is_operator:
         check_host(options, services, joined=_join_records(options))
     installations = _plan_installations(options, invitation, services)
+    if uses_systemd or (options.run and os.geteuid()):
+        _check_enrollment_port(installations)
     if uses_systemd:
         startup.prepare_host(options, installations, is_invited=invitation is not None)
     if invitation is not None and options.first_boot:
@@ -243,6 +245,13 @@ def _plan_installations(
             )
         )
     return installations
+
+
+def _check_enrollment_port(installations: list[Installation]) -> None:
+    for installation in installations:
+        if installation.service.name == "enroller" and "port" in installation.table:
+            remedy = "Choose a higher enroller.port, which `fleetfed invite hub --port` sets"
+            low_ports.check_enrollment_port(installation.table["port"], remedy=remedy)
 
 
 def _require_mosquitto(*, install: bool) -> None:

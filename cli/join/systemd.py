@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from fleetfed.cli.join import low_ports
 from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.persistence import is_in_memory, reboot_warning
@@ -200,7 +201,7 @@ def start(service: LocalService, settings: Table, *, restart: bool = False) -> b
         _link_releases(service.directory / settings["state"])
     if service.name == "broker":
         # This runs at every boot, because a distribution upgrade may have installed the AppArmor profile.
-        _allow_in_apparmor(service.directory)
+        _allow_in_apparmor(service.directory, low_port=low_ports.needs_capability(service, settings))
     # With this digest, the unit differs whenever the service must restart, even after a manual edit of its settings.
     state = json.dumps([repr(record), settings], sort_keys=True, default=str)
     digest = hashlib.sha256(state.encode()).hexdigest()[:16]
@@ -229,15 +230,16 @@ def _has_content(path: Path, data: bytes) -> bool:
     return path.exists() and path.read_bytes() == data
 
 
-def _allow_in_apparmor(directory: Path) -> None:
+def _allow_in_apparmor(directory: Path, *, low_port: bool) -> None:
     # Imported late, because the device's container image has `join` but not the broker's code.
     from fleetfed.broker import apparmor
 
     try:
-        apparmor.allow(directory)
+        apparmor.allow(directory, low_port=low_port)
     except (ConfigError, OSError) as error:
         # Only warn, because the kernel may not enforce the profile. If it does, the broker's check fails later.
-        message = f"warning: cannot update Mosquitto's AppArmor profile: {error}. {apparmor.advice(directory)}."
+        advice = apparmor.advice(directory, low_port=low_port)
+        message = f"warning: cannot update Mosquitto's AppArmor profile: {error}. {advice}."
         console.print_lines(message, file=sys.stderr)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from fleetfed.cli.join import mounts
+from fleetfed.cli.join import low_ports, mounts
 from fleetfed.cli.join.services import LocalService
 from fleetfed.cli.join.settings import Table
 from fleetfed.shared.errors import ConfigError
@@ -39,12 +39,9 @@ UMask=0077
 Environment=PYTHONUNBUFFERED=1 OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1
 TasksMax=128
 NoNewPrivileges=yes
-CapabilityBoundingSet=
-AmbientCapabilities=
 ProtectSystem=strict
 ProtectHome=tmpfs
 PrivateTmp=yes
-PrivateUsers=yes
 ProtectClock=yes
 ProtectHostname=yes
 ProtectKernelLogs=yes
@@ -75,6 +72,9 @@ _SERVICE_DIRECTIVES: Final = {
     # Other programs on the device take priority. If the OOM killer ends training, that costs only one round.
     "device": ("MemoryMax=768M", "CPUWeight=50", "OOMScoreAdjust=500", "OOMPolicy=continue"),
 }
+_NO_CAPABILITY_DIRECTIVES: Final = ("CapabilityBoundingSet=", "AmbientCapabilities=", "PrivateUsers=yes")
+_LOW_PORT_DIRECTIVES: Final = ("CapabilityBoundingSet=CAP_NET_BIND_SERVICE", "AmbientCapabilities=CAP_NET_BIND_SERVICE")
+"""These omit ``PrivateUsers``: a capability in a private user namespace does not count on the host's network."""
 _TPM_DIRECTIVES: Final = ("DevicePolicy=closed", "DeviceAllow=/dev/tpmrm0 rw", "SupplementaryGroups=tss")
 _SAFE_WORD_PATTERN: Final = re.compile(r"[\w./@+=,-]([\w./@+=, -]*[\w./@+=,-])?")
 """Matches text that a unit reads literally: no line break, quote, backslash, specifier, variable, colon or semicolon.
@@ -143,6 +143,10 @@ def render_unit(service: LocalService, settings: Table, *, tpm: bool = False) ->
         ConfigError: A path is unsafe, or the service's account could not read the software or the data.
     """
     directives = list(_SERVICE_DIRECTIVES[service.name])
+    if low_ports.needs_capability(service, settings):
+        directives.extend(_LOW_PORT_DIRECTIVES)
+    else:
+        directives.extend(_NO_CAPABILITY_DIRECTIVES)
     if tpm:
         directives.extend(_TPM_DIRECTIVES)
     else:

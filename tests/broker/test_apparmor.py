@@ -64,6 +64,16 @@ def test_rule_is_added_once_and_a_purge_leaves_only_the_owners_lines(machine: Ma
     assert machine.calls.read_text() == f"--replace --skip-read-cache --write-cache {machine.profile}\n" * 2
 
 
+def test_low_port_adds_the_capability_and_a_purge_removes_it(machine: Machine) -> None:
+    apparmor.allow(BROKER)
+    apparmor.allow(BROKER, low_port=True)
+    rules = [line for line in machine.local.read_text().splitlines() if not line.startswith("#")]
+    assert rules == [RULE, "capability net_bind_service,"]
+    assert len(machine.calls.read_text().splitlines()) == 2
+    machine.purge()
+    assert machine.local.read_text() == ""
+
+
 def test_rule_that_the_owner_wrote_is_neither_repeated_nor_purged(machine: Machine) -> None:
     machine.local.write_text(f"  {RULE}\n")
     apparmor.allow(BROKER)

@@ -11,7 +11,9 @@ import pytest
 from fleetfed_testing.brokers import free_port
 
 from fleetfed.cli.init.new_fleet import NewFleet
+from fleetfed.cli.init.ports import check_ports
 from fleetfed.cli.init.resume import open_keys
+from fleetfed.cli.join import low_ports
 from fleetfed.cli.server_options import read_inputs
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import layout
@@ -74,11 +76,24 @@ def test_repeated_attempt_names_the_option_that_cannot_take_effect(fleet: NewFle
 
 
 def test_unsuitable_machine_gets_no_keys(fleet: NewFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with socket.create_server(("127.0.0.1", fleet.broker[1])), pytest.raises(ConfigError, match="--broker-port"):
-        attempt(fleet)
     with pytest.raises(ConfigError, match="has joined a fleet"):
         attempt(fleet, joined="ab12")
     monkeypatch.setattr(layout, "STATE_DIRECTORY", tmp_path)
     with pytest.raises(ConfigError, match="is for the services"):
         attempt(fleet)
     assert not list(tmp_path.iterdir())
+
+
+def test_port_that_is_taken_is_rejected_with_its_option(fleet: NewFleet) -> None:
+    check_ports(fleet)
+    with socket.create_server(("127.0.0.1", fleet.broker[1])), pytest.raises(ConfigError, match="--broker-port"):
+        check_ports(fleet)
+
+
+def test_privileged_enrollment_port_is_rejected(
+    fleet: NewFleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "limit").write_text("1024\n")
+    monkeypatch.setattr(low_ports, "LIMIT_FILE", tmp_path / "limit")
+    with pytest.raises(ConfigError, match=r"cannot listen on port 443.*higher --port"):
+        check_ports(replace(fleet, port=443))
