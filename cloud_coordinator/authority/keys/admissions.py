@@ -108,14 +108,21 @@ def check_reported(keyring: Keyring, names: Sequence[str], reported: Sequence[Ad
         )
 
 
-def serials_of(keyring: Keyring, devices: Sequence[AdmittedDevice]) -> list[int]:
-    """Return every serial number that these verified devices have had, including those that the hub withholds."""
+def serials_of(keyring: Keyring, ids: Sequence[str], reported: Sequence[AdmittedDevice] = ()) -> dict[str, list[int]]:
+    """Return every known serial number of each device, including those that the hub withholds.
+
+    Args:
+        keyring: The key directory, which knows the serial numbers of moved devices.
+        ids: The devices.
+        reported: The hub's verified records of these devices, if it was asked.
+    """
     moves = read_moves(keyring.directory)
-    serials = {device.serial for device in devices}
-    for device in devices:
-        if device.id in moves:
-            serials.update((moves[device.id].device.serial, *moves[device.id].former))
-    return sorted(serials)
+    serials: dict[str, set[int]] = {device: set() for device in ids}
+    for device in reported:
+        serials[device.id].add(device.serial)
+    for moved in serials.keys() & moves.keys():
+        serials[moved].update((moves[moved].device.serial, *moves[moved].former))
+    return {device: sorted(numbers) for device, numbers in serials.items()}
 
 
 def move(
@@ -136,7 +143,7 @@ def move(
         active: As for `Keyring.revoke`.
 
     Raises:
-        ConfigError: The site has no gateway, or a device is revoked. Nothing has moved.
+        ConfigError: The site has no gateway, a device is revoked, or the revocation list is full. Nothing has moved.
     """
     site = _resolve_site(keyring, site)
     with lock_file(keyring.directory / ".moves.lock", wait=True):
@@ -155,9 +162,11 @@ def move(
                 former = tuple(sorted({*known_serials, current.serial}))
                 moves[current.id] = Move(device=_admit_at(keyring, current, site), former=former)
                 audit_details.append({"id": current.id, "previous": current.site, "site": site})
+        former_serials = [str(serial) for device_move in moves.values() for serial in device_move.former]
+        keyring.check_revoke(former_serials, now=now)
         keyring.audit("keys.move", audit_details, now=now)
         write_atomic(keyring.directory / MOVES_FILE, codec.encode(Moves(devices=moves)))
-        keyring.revoke([str(serial) for device_move in moves.values() for serial in device_move.former], now=now)
+        keyring.revoke(former_serials, now=now)
 
 
 def _admit_at(keyring: Keyring, device: AdmittedDevice, site: str) -> AdmittedDevice:

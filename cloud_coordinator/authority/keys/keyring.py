@@ -475,37 +475,30 @@ class Keyring:
             members = self.members
             authorities = Pki.open(self.directory / "tls")
             # A crash after the registry was written may have left the lists outdated.
-            self._update_revocation_lists(members, authorities, now=now, active=active)
-            numbers = {name: int(name) for name in names if name.isdecimal() and len(name) < 20}
-            enrolled = {
-                name: number
-                for name, number in numbers.items()
-                if 1 <= number // SERIALS_PER_INVITATION <= MAX_INVITATION_NUMBER
-            }
-            named: dict[str, list[IssuedIdentity]] = {name: [] for name in names}
-            for member in members:
-                for name in (member.id, str(member.serial)):
-                    if name in named:
-                        named[name].append(member)
-            serials_to_revoke: set[int] = set()
-            for name, matches in named.items():
-                if not matches and name in enrolled:
-                    serials_to_revoke.add(enrolled[name])
-                    continue
-                if not matches:
-                    raise ConfigError(f"{name} is not a known member or serial number; see `fleetfed keys list`")
-                serials_to_revoke.update(member.serial for member in matches if not member.revoked)
-            changed = tuple(
-                replace(member, revoked=now) if member.serial in serials_to_revoke else member for member in members
-            )
+            self._write_lists(members, authorities, self._next_list(members, now=now, active=active), now=now)
+            serials_to_revoke = _serials_named(members, names)
+            changed = _with_revoked(members, serials_to_revoke, now=now)
             if serials_to_revoke or devices:
-                self._write(changed)
-                enrolled_serials = [serial for serial in serials_to_revoke if serial >= SERIALS_PER_INVITATION]
-                self._update_revocation_lists(
-                    changed, authorities, now=now, active=active, extra_serials=enrolled_serials, extra_devices=devices
+                # Build the list first. A registry whose list does not fit would fail every later revocation.
+                body = self._next_list(
+                    changed, now=now, active=active, extra_serials=serials_to_revoke, extra_devices=devices
                 )
+                self._write(changed)
+                self._write_lists(changed, authorities, body, now=now)
             self._update_site_list(now)
         return tuple(member for member in changed if member.serial in serials_to_revoke)
+
+    def check_revoke(
+        self, names: Sequence[str], *, now: Milliseconds, active: Revocations | None = None, devices: Sequence[str] = ()
+    ) -> tuple[IssuedIdentity, ...]:
+        """Return the members that `revoke` would revoke, and write nothing. The arguments and errors are the same."""
+        members = self.members
+        serials = _serials_named(members, names)
+        Pki.open(self.directory / "tls")
+        changed = _with_revoked(members, serials, now=now)
+        self._next_list(changed, now=now, active=active, extra_serials=serials, extra_devices=devices)
+        self._authority.unlock()
+        return tuple(member for member in members if member.serial in serials)
 
     def revocations(self) -> bytes | None:
         """Return the current signed revocation list, as published; None if nothing was ever revoked."""
@@ -555,23 +548,30 @@ class Keyring:
                 "`fleetfed revoke` to sign the list again"
             ) from error
 
-    def _update_revocation_lists(
+    def _write_lists(
+        self, members: Sequence[IssuedIdentity], authorities: Pki, body: Revocations | None, *, now: Milliseconds
+    ) -> None:
+        """Update the TLS lists from the registry, and sign ``body`` if there is one."""
+        if any(member.revoked for member in members):
+            _revoke_tls_certificates(members, authorities, now=now)
+        if body is not None:
+            message = self._signer().sign(MessageKind.REVOCATIONS, body, now=now, extension=extension_of(body))
+            write_atomic(self.directory / "revocations.bin", message.encode())
+
+    def _next_list(
         self,
         members: Sequence[IssuedIdentity],
-        authorities: Pki,
         *,
         now: Milliseconds,
         active: Revocations | None,
-        extra_serials: Sequence[int] = (),
+        extra_serials: Iterable[int] = (),
         extra_devices: Sequence[str] = (),
-    ) -> None:
-        """Update the TLS lists and the signed list from the registry. The signed list is rewritten only on a change."""
+    ) -> Revocations | None:
+        """Return the list for this registry and these further entries; None if the signed list is up to date."""
         has_revoked = any(member.revoked for member in members)
-        if has_revoked:
-            _revoke_tls_certificates(members, authorities, now=now)
         known_lists = [revocations for revocations in (self._read_revocations(), active) if revocations is not None]
         # Earlier entries are kept: an enrolled device, an invitation, or a member that this registry has lost.
-        listed = set(extra_serials)
+        listed = {serial for serial in extra_serials if serial >= SERIALS_PER_INVITATION}
         listed_devices = set(extra_devices)
         for revocations in known_lists:
             listed.update(revocations.serials)
@@ -586,10 +586,10 @@ class Keyring:
         for_devices = tuple(serial for serial in serials if serial < SERIALS_PER_INVITATION and serial not in devices)
         latest = max(known_lists, key=lambda revocations: revocations.version, default=Revocations(version=1))
         if not has_revoked and not listed and not enrolled:
-            return
+            return None
         has_same_entries = (latest.serials, latest.for_devices, latest.devices) == (serials, for_devices, enrolled)
         if latest == self._read_revocations() and has_same_entries:
-            return
+            return None
         # Members ignore a list whose version they know, so the version must be above every published one.
         version = latest.version + 1 if known_lists else 1
         body = Revocations(version=version, serials=serials, for_devices=for_devices, devices=enrolled)
@@ -598,8 +598,7 @@ class Keyring:
                 f"the revocation list would have {len(serials) + len(enrolled)} entries, which do not fit into one "
                 "message. Revoke whole invitations with `fleetfed revoke --with-devices`"
             )
-        message = self._signer().sign(MessageKind.REVOCATIONS, body, now=now, extension=extension_of(body))
-        write_atomic(self.directory / "revocations.bin", message.encode())
+        return body
 
     def _signer(self) -> Signer:
         encoded = (self.directory / "authority.bin").read_bytes()
@@ -657,6 +656,34 @@ class Keyring:
     def _locked(self) -> AbstractContextManager[None]:
         """Lock the directory for one writer: two would assign the same serial numbers."""
         return lock_file(self.directory / ".lock", wait=True)
+
+
+def _serials_named(members: Sequence[IssuedIdentity], names: Sequence[str]) -> set[int]:
+    """Return the serial numbers that the ``names`` of `Keyring.revoke` stand for, except those of revoked members."""
+    numbers = {name: int(name) for name in names if name.isdecimal() and len(name) < 20}
+    enrolled = {
+        name: number
+        for name, number in numbers.items()
+        if 1 <= number // SERIALS_PER_INVITATION <= MAX_INVITATION_NUMBER
+    }
+    named: dict[str, list[IssuedIdentity]] = {name: [] for name in names}
+    for member in members:
+        for name in (member.id, str(member.serial)):
+            if name in named:
+                named[name].append(member)
+    serials: set[int] = set()
+    for name, matches in named.items():
+        if not matches and name in enrolled:
+            serials.add(enrolled[name])
+            continue
+        if not matches:
+            raise ConfigError(f"{name} is not a known member or serial number; see `fleetfed keys list`")
+        serials.update(member.serial for member in matches if not member.revoked)
+    return serials
+
+
+def _with_revoked(members: Sequence[IssuedIdentity], serials: set[int], *, now: Milliseconds) -> list[IssuedIdentity]:
+    return [replace(member, revoked=now) if member.serial in serials else member for member in members]
 
 
 def _revoke_tls_certificates(members: Sequence[IssuedIdentity], authorities: Pki, *, now: Milliseconds) -> None:

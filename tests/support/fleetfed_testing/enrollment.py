@@ -119,7 +119,8 @@ class EnrollmentHarness:
     def revoke(self, names: list[str], *, now: int = NOW) -> bytes:
         """Revoke devices as the authority, update the service, and return the signed list."""
         devices = [each.admitted for each in self.enroller.find(names)]
-        serials = [str(serial) for serial in admissions.serials_of(self.keyring, devices)]
+        by_device = admissions.serials_of(self.keyring, [device.id for device in devices], devices)
+        serials = [str(serial) for numbers in by_device.values() for serial in numbers]
         self.keyring.revoke(serials, now=now, devices=names)
         self.import_authority()
         return self.keyring.revocations() or b""

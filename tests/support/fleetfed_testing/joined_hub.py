@@ -47,6 +47,11 @@ class JoinedHub:
         return self.run(f"invite device {options}")["invitation"]
 
 
+def key_files() -> dict[Path, bytes]:
+    """Return the content of the key directory, without its lock files."""
+    return {path: path.read_bytes() for path in Path("keys").rglob("[!.]*") if path.is_file()}
+
+
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[JoinedHub]:
     """A hub that serves HTTPS. Commands give up on the absent coordinator at once."""

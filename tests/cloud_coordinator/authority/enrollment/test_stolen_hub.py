@@ -143,7 +143,7 @@ def test_hub_that_reports_a_devices_former_site_neither_saves_it_from_revocation
     first = admission.claimed_by(enrollment.enroll("d1", url=URL).certificate)
     enrollment.move(first.id, "south")
     second = enrollment.renew("d1", now=NOW).certificate
-    assert second.serial in admissions.serials_of(enrollment.keyring, [first])
+    assert second.serial in admissions.serials_of(enrollment.keyring, [first.id], [first])[first.id]
     admissions.move(enrollment.keyring, [first], "north", now=NOW)
     assert enrollment.keyring.verifier().is_revoked(second.serial)
 
