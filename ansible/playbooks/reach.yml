@@ -1,7 +1,7 @@
 ---
 # Imported by the other playbooks. Only hosts that answer get into a batch, so one that is off stops nobody.
-- name: Check Ansible's configuration
-  ansible.builtin.import_playbook: check_facts.yml
+- name: Check the configuration and the variables
+  ansible.builtin.import_playbook: check.yml
 
 - name: Find the hosts that answer
   hosts: hubs:coordinators:gateways:devices:monitoring

@@ -1,7 +1,7 @@
 ---
 # Run this once a year. It renews the trust metadata, and connects to no host by SSH.
-- name: Check Ansible's configuration
-  ansible.builtin.import_playbook: check_facts.yml
+- name: Check the configuration and the variables
+  ansible.builtin.import_playbook: check.yml
 
 - name: Renew the trust metadata
   hosts: hubs

@@ -18,8 +18,8 @@ from fleetfed.cli.init.new_fleet import NewFleet
 from fleetfed.cli.init.ports import check_ports
 from fleetfed.cli.init.sudo import as_operator
 from fleetfed.cli.join import systemd
-from fleetfed.cli.join.install import check_device_settings
 from fleetfed.cli.join.parser import INVITATION_VARIABLE
+from fleetfed.cli.join.prepare import check_settings
 from fleetfed.cli.join.services import SERVERS_AND_DEVICE, JoinRecord
 from fleetfed.cli.join.settings import parse_changes
 from fleetfed.cli.server_options import read_inputs
@@ -91,7 +91,7 @@ class LocalSetup:
         # A value that is not a table needs no check here: the servers' join rejects it before starting anything.
         if isinstance(declared, dict):
             changes = parse_changes((), data=self.data).get("device", {})
-            check_device_settings(systemd.local_service("device"), declared=declared, changes=changes)
+            check_settings(systemd.local_service("device"), declared=declared, changes=changes)
 
     def _join_servers(self, keyring: Keyring, inputs: dict[str, bytes], joined: dict[str, JoinRecord]) -> None:
         invitation = ""

@@ -16,10 +16,10 @@ from fleetfed.cli.join.option_checks import check_host, check_options
 from fleetfed.cli.join.outcome import Check, Outcome
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.parser import INVITATION_VARIABLE, make_parser
+from fleetfed.cli.join.prepare import prepare, require_mosquitto
 from fleetfed.cli.join.report import report
 from fleetfed.cli.join.services import SERVERS_AND_DEVICE, SERVICE_KINDS, JoinRecord, LocalService
-from fleetfed.cli.join.settings import parse_changes
-from fleetfed.shared import config
+from fleetfed.cli.join.settings import parse_changes, read_declared
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.operator_file import user_operator_file
 from fleetfed.shared.errors import ConfigError, FleetFedError, RemoteProtocolError
@@ -36,6 +36,8 @@ def main(arguments: Sequence[str]) -> int:
             if len(arguments) > 1:
                 raise ConfigError("--start and --boot take no other argument")
             return boot.start_services(is_boot=options.boot)
+        if options.prepare:
+            return _prepare(options)
         if options.check:
             return _check(options)
         return _join(options)
@@ -68,6 +70,13 @@ def _check(options: argparse.Namespace) -> int:
     return int(any(outcome.problem_of(Check.HEALTH) for outcome in outcomes.values()))
 
 
+def _prepare(options: argparse.Namespace) -> int:
+    if options.invitation or options.check or options.run or not options.only or "operator" in options.only:
+        raise ConfigError("--prepare needs --only with a server or the device, and no invitation, --check or --run")
+    prepare(options, [_service(options, name) for name in options.only], joined=_join_records(options))
+    return report(options, {}, "The settings are valid, and this machine can join.", changed=False)
+
+
 def _join(options: argparse.Namespace) -> int:
     invitation = _take_invitation(options)
     services = _services(options, invitation)
@@ -89,7 +98,7 @@ def _join(options: argparse.Namespace) -> int:
         return report(options, {}, "Each copy of this system joins at its next boot. Shut down, and copy the disk.")
     has_broker = any(service.name == "broker" for service in services)
     if has_broker and (uses_systemd or options.run):
-        _require_mosquitto(install=uses_systemd)
+        require_mosquitto(install=uses_systemd)
 
     if uses_systemd and invitation is None:
         code = startup.rejoin(options, installations)
@@ -225,11 +234,10 @@ def _services(options: argparse.Namespace, invitation: Invitation | None) -> lis
 def _plan_installations(
     options: argparse.Namespace, invitation: Invitation | None, services: list[LocalService]
 ) -> list[Installation]:
-    declared = config.read(options.settings) if options.settings else {}
+    declared = read_declared(options.settings)
     changes = parse_changes(options.set, data=options.data)
     names = [service.name for service in services]
-    unknown = [name for name, table in declared.items() if name not in SERVICE_KINDS or not isinstance(table, dict)]
-    unknown += sorted(changes.keys() - set(names))
+    unknown = sorted(changes.keys() - set(names))
     if unknown:
         raise ConfigError(f"there are settings for {unknown[0]!r}, but the services here are: {', '.join(names)}")
 
@@ -252,15 +260,6 @@ def _check_enrollment_port(installations: list[Installation]) -> None:
         if installation.service.name == "enroller" and "port" in installation.table:
             remedy = "Choose a higher enroller.port, which `fleetfed invite hub --port` sets"
             low_ports.check_enrollment_port(installation.table["port"], remedy=remedy)
-
-
-def _require_mosquitto(*, install: bool) -> None:
-    from fleetfed.broker.mosquitto import find_mosquitto, probe_version
-
-    if install and find_mosquitto() is None:
-        console.print_lines("Installing Mosquitto.", file=sys.stderr)
-        systemd.install_mosquitto()
-    probe_version()
 
 
 def _check_operator(operator: LocalService, seconds: float) -> Outcome:

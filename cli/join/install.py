@@ -15,7 +15,6 @@ from fleetfed.cli.join.anchor import Anchor, Offer
 from fleetfed.cli.join.owner import as_owner
 from fleetfed.cli.join.services import JoinRecord, LocalService
 from fleetfed.cli.join.settings import SettingsFile, Table
-from fleetfed.shared import config
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
@@ -277,14 +276,6 @@ def _check_fleet(invitation: Invitation, joined: Mapping[LocalService, JoinRecor
                 f"{invitation.fleet} (CA {invitation.ca.hex()[:8]}). To leave the first, stop its service and delete "
                 f"{service.directories_text}"
             )
-
-
-def check_device_settings(device: LocalService, *, declared: Table, changes: Table) -> None:
-    """Raise `ConfigError` if an `Installation` under systemd would reject these settings. It needs no invitation."""
-    table = tomllib.loads(_DEVICE_SETTINGS_TOML + _RELEASE_GROUP_TOML)
-    for overrides in (declared, changes):
-        table = config.merge(device.schema(), table, overrides, keep_entries=True)
-    device.validate(table)
 
 
 def check_date(invitation: Invitation) -> None:

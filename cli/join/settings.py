@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fleetfed.cli.join.owner import read_text
-from fleetfed.cli.join.services import LocalService
+from fleetfed.cli.join.services import SERVICE_KINDS, LocalService
 from fleetfed.shared import config, toml_text
 from fleetfed.shared.assignments import add_assignment, split_assignment
 from fleetfed.shared.errors import ConfigError
@@ -40,6 +40,19 @@ def parse_changes(assignments: Iterable[str], *, data: Path | None) -> Table:
             raise ConfigError("--set device.data: expected a table of settings")
         table["path"] = str(data.absolute())
     return changes
+
+
+def read_declared(path: Path | None) -> dict[str, Table]:
+    """Return the table of each service in the file of ``--settings``, if there is one.
+
+    Raises:
+        ConfigError: The file is unreadable, or has an entry that is not a service's table.
+    """
+    declared = config.read(path) if path else {}
+    for name, table in declared.items():
+        if name not in SERVICE_KINDS or not isinstance(table, dict):
+            raise ConfigError(f"{path} has settings for {name!r}. Expected a table for {', '.join(SERVICE_KINDS)}")
+    return declared
 
 
 class SettingsFile:

@@ -45,17 +45,8 @@ class Plant(Hosts):
         # Docker gives out the upper addresses, so that they do not collide with those of `ADDRESSES`.
         subnet = ("--subnet", "10.213.9.0/24", "--ip-range", "10.213.9.128/25", "--gateway", "10.213.9.1")
         run("docker", "network", "create", "--internal", *subnet, self.inside)
-        for host, address in ADDRESSES.items():
-            # This setting belongs to the host's own network namespace. It brings up ::1.
-            options = ["--ip", address, f"--network-alias={host}.test", "--sysctl=net.ipv6.conf.lo.disable_ipv6=0"]
-            if address.startswith("10.213.8."):
-                options += ["--network", self.outside, f"--add-host={HUB_NAME}:{ADDRESSES[HUB]}"]
-            else:
-                options += ["--network", self.inside]
-            if host == SOUTH:
-                self.boot(host, "docker", "--cap-add=NET_ADMIN", *options)
-            else:
-                self.boot(host, "debian", *options)
+        for host in ADDRESSES:
+            self._boot_bare(host)
         for host in ADDRESSES:
             self.wait(host, "systemctl is-active ssh")
         self._start_engine()
@@ -67,6 +58,12 @@ class Plant(Hosts):
         """Remove containers and networks."""
         run("docker", "rm", "-f", "-v", *(f"{self.name}-{host}" for host in ADDRESSES), check=False)
         run("docker", "network", "rm", self.outside, self.inside, check=False)
+
+    def reimage(self, host: str) -> None:
+        """Give a host a new, bare system."""
+        run("docker", "rm", "-f", "-v", f"{self.name}-{host}")
+        self._boot_bare(host)
+        self.wait(host, "systemctl is-active ssh")
 
     def serve_inside(self, host: str) -> None:
         """Follow the guide: the host forwards the hub's port, and the inner network resolves the hub's name to it."""
@@ -96,6 +93,20 @@ class Plant(Hosts):
     def write_inventory(self, groups: Any) -> None:
         """Replace the groups."""
         (self.directory / "hosts.json").write_text(json.dumps(groups, indent=1))
+
+    def _boot_bare(self, host: str) -> None:
+        address = ADDRESSES[host]
+        options = ["--ip", address, f"--network-alias={host}.test"]
+        # These belong to the host's own network namespace. They bring up ::1, and reserve low ports as a machine does.
+        options += ["--sysctl=net.ipv6.conf.lo.disable_ipv6=0", "--sysctl=net.ipv4.ip_unprivileged_port_start=1024"]
+        if address.startswith("10.213.8."):
+            options += ["--network", self.outside, f"--add-host={HUB_NAME}:{ADDRESSES[HUB]}"]
+        else:
+            options += ["--network", self.inside]
+        if host == SOUTH:
+            self.boot(host, "docker", "--cap-add=NET_ADMIN", *options)
+        else:
+            self.boot(host, "debian", *options)
 
     def _start_engine(self) -> None:
         self.shell(SOUTH, "mkdir -p /etc/docker; cat > /etc/docker/daemon.json", stdin=json.dumps(_ENGINE))

@@ -1,4 +1,4 @@
-"""Covers the filters that compare the inventory with the fleet."""
+"""Covers the filters that compare the inventory's servers with the fleet."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ MEMBERS = [
     {"id": "g-north", "role": "gateway", "site": "north", "upstream": "south", "revoked": 1},
     {"id": "g-north-2", "role": "gateway", "site": "north", "upstream": "_", "revoked": 0},
     {"id": "g-south", "role": "gateway", "site": "south", "upstream": "north", "revoked": 0},
-    {"id": "d-1", "role": "device", "site": "north", "owner": "acme", "revoked": 0},
-    {"id": "d-2", "role": "device", "site": "north", "owner": "acme", "revoked": 1},
+    {"id": "b-south", "role": "broker", "site": "_", "upstream": "_", "revoked": 0},
 ]
 SOUTH = {"site": "south", "upstream": "north", "broker": "south.test", "replace": False}
 NORTH = {"site": "north", "upstream": "", "broker": "", "replace": False}
@@ -25,50 +24,20 @@ NETWORK = {"hub": "https://[fd00::1]:8443", "brokers": {"_": {"host": "fd00::1",
 HUB = {"address": "FD00:0::1", "port": "8443", "broker": "", "broker_port": 8883}
 
 
-def device(hosts: tuple[str, ...] = ("one",), **wanted: str) -> Any:
-    return filters["device_difference"]({"id": "d-1", "site": "", "owner": ""} | wanted, MEMBERS, hosts, ["east"])
-
-
 def gateway(wanted: dict[str, Any], *others: str, address: tuple[str, int] = ("south.test", 8883)) -> Any:
     hosts = [{"gateway_site": wanted["site"], "gateway_upstream": wanted["upstream"]}]
     hosts += [{"gateway_site": site} for site in others]
-    return filters["gateway_difference"](wanted, MEMBERS, {"south": {"host": address[0], "port": address[1]}}, hosts)
-
-
-@pytest.mark.parametrize("wanted", [{}, {"site": "north", "owner": "acme"}, {"id": "d-new", "site": "south"}])
-def test_device_that_matches_or_is_new_has_no_difference(wanted: dict[str, Any]) -> None:
-    assert device(**wanted) == {"change": "", "problem": ""}
-
-
-def test_device_at_another_site_moves() -> None:
-    assert device(site="south") == {"change": "d-1 moves from north to south.", "problem": ""}
-
-
-@pytest.mark.parametrize(
-    ("wanted", "remedy"),
-    [
-        ({"id": "d-2"}, "set a new device_id"),
-        ({"owner": "other"}, "Restore device_owner"),
-        ({"hosts": ("one", "two")}, "Give each host its own device_id"),
-    ],
-)
-def test_device_with_a_problem_does_not_move(wanted: dict[str, Any], remedy: str) -> None:
-    difference = device(site="south", **wanted)
-    assert remedy in difference["problem"]
-    assert not difference["change"]
-
-
-def test_given_id_collides_with_the_default_id_of_another_host() -> None:
-    hostvars = {"Pi.local": {}, "thief": {"device_id": "d-pi-local"}, "d-7": {}}
-    assert filters["hosts_by_device_id"](list(hostvars), hostvars) == {
-        "d-pi-local": ["Pi.local", "thief"],
-        "d-7": ["d-7"],
+    brokers = {
+        "_": {"host": "hub.test", "port": 8883},
+        "south": {"host": address[0], "port": address[1], "id": "b-south"},
     }
+    return filters["gateway_difference"](wanted, MEMBERS, brokers, hosts)
 
 
 def test_gateway_is_compared_with_the_identity_that_is_not_revoked() -> None:
-    assert gateway(NORTH) == {"id": "g-north-2", "change": "", "problem": ""}
-    assert gateway(NORTH | {"site": "east"}) == {"id": "", "change": "", "problem": ""}
+    assert gateway(NORTH) == {"id": "g-north-2", "identities": ["g-north-2"], "change": "", "problem": ""}
+    assert gateway(NORTH | {"site": "east"}) == {"id": "", "identities": [], "change": "", "problem": ""}
+    assert gateway(SOUTH)["identities"] == ["g-south", "b-south"]
 
 
 @pytest.mark.parametrize("text", ["South.test", "a:1", "10.0.0.1:8883", "FD00:0::1", "[fd00::1]", "[fd00:0::1]:8884"])
@@ -95,6 +64,8 @@ def test_other_address_or_parent_is_a_change(wanted: dict[str, Any], change: str
         (SOUTH | {"broker": "", "upstream": ""}, "cannot return to the hub's"),
         (SOUTH | {"upstream": "east"}, "east, which has no gateway"),
         (NORTH | {"upstream": "south"}, "loop: north, south, north"),
+        (NORTH | {"broker": "south.test"}, "is the address of the broker of south"),
+        (NORTH | {"site": "east", "broker": "hub.test:8883"}, "is the address of the hub's broker"),
     ],
 )
 def test_gateway_with_a_problem_is_not_replaced(wanted: dict[str, Any], problem: str) -> None:
@@ -117,6 +88,23 @@ def test_changed_address_of_the_hub_is_a_problem(change: dict[str, Any]) -> None
     assert "replace_hub" in filters["hub_problem"](HUB | change, NETWORK)
 
 
-def test_device_moves_only_to_a_site_that_has_a_gateway_or_gets_one() -> None:
-    assert device(site="east")["change"] == "d-1 moves from north to east."
-    assert "The site sooth has no gateway" in device(site="sooth")["problem"]
+@pytest.mark.parametrize(
+    ("found", "wanted", "problem"),
+    [
+        ({}, {}, ""),
+        ({"listeners": ["fleetfed-broker"]}, {}, ""),
+        ({}, {"port": 443}, ""),
+        ({"first_unprivileged_port": 0}, {"port": 443, "may_be_low": False}, ""),
+        ({}, {"port": "443", "may_be_low": False}, "Port 443 is reserved for root"),
+        ({"addresses": []}, {}, "cannot resolve south.test"),
+        ({"listeners": ["fleetfed-broker", "www-data"]}, {}, "www-data listens on port 8883"),
+    ],
+)
+def test_address_must_resolve_and_have_a_usable_port(
+    found: dict[str, Any], wanted: dict[str, Any], problem: str
+) -> None:
+    usual = {"addresses": ["10.0.0.1"], "listeners": [], "first_unprivileged_port": 1024}
+    address = {"host": "south.test", "port": 8883, "variable": "v", "user": "fleetfed-broker", "may_be_low": True}
+    result = filters["address_problem"](usual | found, address | wanted)
+    assert problem in result
+    assert bool(result) == bool(problem)

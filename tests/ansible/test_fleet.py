@@ -108,6 +108,32 @@ def test_second_run_and_check_mode_change_nothing(bed: Bed) -> None:
     assert not bed.play("site", "--check", "--limit", HUB).succeeded().changed
 
 
+def test_unchanged_device_costs_at_most_twelve_ssh_calls(bed: Bed) -> None:
+    output = bed.play("site", "-vvv", "--limit", FIRST).succeeded().output
+    calls = output.count(f"<{ADDRESSES[FIRST]}> SSH: EXEC ")
+    print(f"An unchanged device with data, a password and an application costs {calls} SSH calls.")
+    assert 0 < calls <= 12
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "echo >> /var/lib/fleetfed/inputs/device/d-1.npz",
+        "chmod 644 /var/lib/fleetfed/config/device.broker.password",
+        "chown nobody /var/lib/fleetfed/inputs/device",
+        "rm /etc/systemd/system/fleetfed-device-reload.service",
+    ],
+    ids=["content", "mode", "owner", "missing"],
+)
+def test_file_that_was_changed_on_the_host_is_restored(bed: Bed, damage: str) -> None:
+    files = "/var/lib/fleetfed/inputs /var/lib/fleetfed/config/*.password /etc/systemd/system/fleetfed-device-*"
+    describe = f"find {files} -printf '%p %u %m %s\\n'"
+    before = bed.shell(FIRST, describe)
+    bed.shell(FIRST, damage)
+    assert bed.play("site", "--limit", FIRST).succeeded().changed
+    assert bed.shell(FIRST, describe) == before
+
+
 def test_copy_of_a_joined_disk_gets_its_own_identity_on_request(bed: Bed) -> None:
     bed.power("start", SECOND)
     bed.clone(FIRST, SECOND, "/var/cache/fleetfed /var/lib/fleetfed")
@@ -153,6 +179,16 @@ def test_prometheus_scrapes_every_service_and_loads_the_alert_rules(bed: Bed) ->
     bed.wait(CLOUD, f"promtool query instant http://localhost:9090 '{query}' | grep '=>'")
     rules = "import urllib.request as u; print(u.urlopen('http://localhost:9090/api/v1/rules').read())"
     assert '"name":"Fleetfed' in bed.shell(CLOUD, "python3", stdin=rules)
+
+
+def test_prometheus_configuration_that_someone_has_changed_is_kept(bed: Bed) -> None:
+    file = "/etc/prometheus/prometheus.yml"
+    bed.shell(CLOUD, f"cp {file} /root/ours; echo '  - job_name: cameras' >> {file}")
+    play = bed.play("site", "--limit", CLOUD, monitoring_retention="1d")
+    assert play.returncode
+    assert f"Someone else wrote or changed {file}" in play.output
+    assert not play.changed
+    bed.shell(CLOUD, f"grep cameras {file}; cp /root/ours {file}")
 
 
 # --- Changes ----------------------------------------------------------------------------------------------------------
@@ -213,6 +249,8 @@ def test_upgrade_passes_a_device_that_is_off_and_can_be_undone(bed: Bed) -> None
 
 def test_revoke_removes_a_device_and_fails_for_an_unknown_name(bed: Bed) -> None:
     assert bed.play("revoke", revoke="d-99").returncode
+    assert "d-hub" in bed.play("revoke", "--check", revoke="d-hub").succeeded().output
+    assert "d-hub" in members(bed)
     bed.play("revoke", revoke="d-hub").succeeded()
     assert_trains(bed, 2)
 

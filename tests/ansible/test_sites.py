@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing import containers
 from fleetfed_testing.containers import require_engine, wait_for
 from fleetfed_testing.programs import require
 
@@ -81,7 +82,7 @@ def members(plant: Plant) -> dict[str, str]:
     return {row["id"]: row["site"] for row in rows if row["role"] in ("device", "gateway") and not row["revoked"]}
 
 
-def edit(plant: Plant, group: str, host: str, **variables: str) -> None:
+def edit(plant: Plant, group: str, host: str, **variables: Any) -> None:
     groups = plant.read_inventory()
     groups[group]["hosts"][host] |= variables
     plant.write_inventory(groups)
@@ -199,6 +200,81 @@ def test_changed_device_site_is_shown_by_check_mode_and_applied_by_a_run(plant: 
     train(plant, 3)
 
 
+@pytest.mark.parametrize(
+    ("host", "variables", "problem"),
+    [
+        (SOUTH, {"gateway_broker": "sooth.invalid"}, "cannot resolve sooth.invalid"),
+        (SOUTH, {"gateway_broker": "south.test:443"}, "Port 443 is reserved for root"),
+        (SPARE, {"gateway_broker": f"{SPARE}.test:22"}, "A process of the user root listens on port 22"),
+        (SPARE, {"gateway_broker": f"{SPARE}.test:8884", "gateway_settings": {"stat": "x"}}, "cannot join"),
+        (SOUTH, {"gateway_upsteam": "north"}, "Did you mean gateway_upstream?"),
+    ],
+    ids=["name", "low port", "busy port", "setting", "variable"],
+)
+def test_slip_in_a_gateways_variables_fails_and_revokes_nothing(
+    plant: Plant, host: str, variables: dict[str, Any], problem: str
+) -> None:
+    before = members(plant), processes(plant)
+    groups = plant.read_inventory()
+    edit(plant, "gateways", host, **variables)
+    play = plant.play("site", "--limit", host)
+    plant.write_inventory(groups)
+    assert play.returncode
+    assert problem in play.output
+    assert (members(plant), processes(plant)) == before
+    wait_for_sites(plant, north=("ready", "", 3), south=("ready", "north", 2))
+
+
+def test_broker_from_the_package_moves_to_port_443_and_alone_gets_the_capability(plant: Plant) -> None:
+    edit(plant, "gateways", SPARE, gateway_broker=f"{SPARE}.test:443")
+    shown = "".join(plant.play("site", "--check", "--limit", SPARE).succeeded().changed)
+    assert "The run revokes g-north-2 and b-north-2." in shown
+    plant.play("site", "--limit", SPARE).succeeded()
+    wait_for_sites(plant, north=("ready", "", 3), south=("ready", "north", 2))
+    capabilities = "systemctl show -p AmbientCapabilities fleetfed-broker fleetfed-gateway"
+    assert plant.shell(SPARE, capabilities).split() == [
+        "AmbientCapabilities=cap_net_bind_service",
+        "AmbientCapabilities=",
+    ]
+
+
+def test_reimaged_device_returns_with_one_run_and_needs_no_edit_of_the_inventory(plant: Plant) -> None:
+    plant.reimage(S1)
+    refused = plant.play("site", "--limit", S1)
+    assert refused.returncode
+    assert f"-e replace_device={S1}" in refused.output
+    shown = "".join(plant.play("site", "--check", "--limit", S1, replace_device=S1).succeeded().changed)
+    assert "The run revokes d-s1." in shown
+    assert "d-s1" in members(plant)
+
+    assert "privacy budget counts as spent" in plant.play("site", "--limit", S1, replace_device=S1).succeeded().output
+    assert members(plant).keys() & {"d-s1", "d-s1--2"} == {"d-s1--2"}
+    assert [row["spent"] > 0 for row in plant.fleetfed("members")["members"] if row["id"] == "d-s1--2"] == [True]
+    assert not plant.play("site", "--limit", S1).succeeded().changed
+    wait_for_sites(plant, north=("ready", "", 3), south=("ready", "north", 2))
+    assert plant.fleetfed("fleet", "show", S1)["id"] == "d-s1--2"
+    train(plant, 1)
+
+
+def test_broken_image_stops_the_run_with_its_error_until_the_old_one_is_restored(plant: Plant) -> None:
+    line = "raise SystemExit('broken on purpose')"
+    breaking = f'for file in $(find /opt/fleetfed -path "*/gateway/__main__.py"); do echo "{line}" > $file; done'
+    image = containers.image("gateway")
+    plant.shell(SOUTH, f"docker run -i --name=draft --network=none -u 0 --entrypoint=sh {image}", stdin=breaking)
+    restore = "-c 'USER 10001:10001' -c 'ENTRYPOINT [\"fleetfed\"]' -c " + f"'CMD {json.dumps(containers.JOIN)}'"
+    plant.shell(SOUTH, f"docker commit {restore} draft broken; docker rm -v draft")
+
+    edit(plant, "gateways", SOUTH, gateway_image="broken")
+    play = plant.play("site", "--limit", f"{SOUTH},{S1}", common_start_seconds=20)
+    edit(plant, "gateways", SOUTH, gateway_image=image)
+    assert play.returncode
+    assert "broken on purpose" in play.output
+    assert "Join the devices" not in play.output
+    plant.play("site", "--limit", SOUTH).succeeded()
+    plant.shell(SOUTH, "docker rmi broken")
+    wait_for_sites(plant, north=("ready", "", 3), south=("ready", "north", 2))
+
+
 # --- Other changes to the inventory -----------------------------------------------------------------------------------
 
 
@@ -248,8 +324,28 @@ def test_changed_address_and_parent_are_shown_by_check_mode_and_applied_by_a_run
     wait_for_sites(plant, north=("ready", "", 3), south=("ready", "", 2))
 
 
+def test_container_keeps_its_keys_through_a_prune_and_names_the_remedy_for_a_lost_volume(plant: Plant) -> None:
+    plant.shell(SOUTH, "systemctl stop fleetfed-gateway-container; docker volume prune --force")
+    plant.shell(SOUTH, "docker volume inspect fleetfed-gateway")
+    plant.shell(SOUTH, "docker rm fleetfed-gateway; docker volume rm fleetfed-gateway")
+    play = plant.play("site", "--limit", SOUTH)
+    assert play.returncode
+    assert f"-e replace_gateway={SOUTH}" in play.output
+    plant.play("site", "--limit", SOUTH, replace_gateway=SOUTH).succeeded()
+
+
+def test_decommission_refuses_a_site_with_members_unless_it_is_told_to(plant: Plant) -> None:
+    before = members(plant)
+    play = plant.play("decommission", decommission=SOUTH)
+    assert play.returncode
+    assert "would lose their gateway: d-s1--2, d-s2." in play.output
+    shown = plant.play("decommission", "--check", decommission=SOUTH, decommission_with_members=True).succeeded()
+    assert "The run revokes g-south-3, b-south-3," in shown.output
+    assert members(plant) == before
+
+
 def test_decommission_removes_the_container_its_keys_and_the_sites_row(plant: Plant) -> None:
-    plant.play("decommission", decommission=SOUTH).succeeded()
+    plant.play("decommission", decommission=SOUTH, decommission_with_members=True).succeeded()
     left = "docker ps --all; docker volume ls; ls -R /etc/systemd; ls /var/lib; systemctl list-units --all"
     assert not re.findall(".*fleetfed.*", plant.shell(SOUTH, left))
     wait_for_sites(plant, north=("ready", "", 3))

@@ -255,3 +255,11 @@ def test_site_keeps_its_parent_if_it_is_invited_again_after_a_revocation(hub: Jo
     hub.run("invite gateway --site south --out again")
     (latest,) = (member for member in Keyring.load(Path("keys")).members if member.id == "g-south-2")
     assert latest.upstream == "main"
+
+
+def test_members_lists_the_device_ids_that_the_authority_has_invited_or_revoked(hub: JoinedHub) -> None:
+    hub.run(f"join {hub.invite('--id d-1')} --dir one")
+    hub.invite("--id d-2")
+    hub.invite()
+    hub.run("revoke --unlisted d-3", 1)
+    assert hub.run("members")["device_ids"] == {"revoked": ["d-3"], "invited": ["d-1", "d-2"], "unused": ["d-2"]}

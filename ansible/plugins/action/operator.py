@@ -25,6 +25,10 @@ class ActionModule(ActionBase):
         if program is None:
             raise AnsibleActionFail("The control node lacks `fleetfed`. Install the extra `coordinator` with Ansible.")
         directory = Path(self._templar.template(task_vars["operator_directory"])).expanduser()
+        if not directory.is_dir():
+            raise AnsibleActionFail(
+                f"{directory} has no fleet. Run the playbook site with the hub first, or correct operator_directory."
+            )
         done = subprocess.run(
             [program, *map(str, self._task.args["argv"]), "--json"],
             cwd=directory,

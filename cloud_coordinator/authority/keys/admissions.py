@@ -13,6 +13,7 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
 from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtocolError, StorageError, TooOldError
 from fleetfed.shared.system.files import lock_file, write_atomic
@@ -27,6 +28,7 @@ from fleetfed.shared.wire.messages import Revocations
 from fleetfed.shared.wire.topics import check_id
 
 MOVES_FILE: Final = "moves.bin"
+_INVITE_EVENT: Final = "keys.invite"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,8 +90,24 @@ def invite(
     grant = Grant(number=admission.new_number(), key=key, site=site, owner=owner, device=device)
     grant = admission.sign_grant(grant, keyring.fleet, keyring.signing_key)
     about = {"invitation": admission.label_of(grant.number), "site": site, "owner": owner, "id": device}
-    keyring.audit("keys.invite", [about], now=now)
+    keyring.audit(_INVITE_EVENT, [about], now=now)
     return secret, grant
+
+
+def invited_ids(keyring: Keyring) -> dict[str, set[str]]:
+    """Return each device ID that an invitation has named, with the labels of those invitations.
+
+    The source is the authority's audit log, so a hub can neither hide nor invent an ID.
+
+    Raises:
+        ConfigError: The log cannot be read.
+    """
+    report = read_log(keyring.directory / LOG_FILE_NAME, entry_filter=lambda entry: entry.what == _INVITE_EVENT)
+    labels: dict[str, set[str]] = {}
+    for entry in report.entries:
+        if device := entry.about.get("id"):
+            labels.setdefault(str(device), set()).add(str(entry.about["invitation"]))
+    return labels
 
 
 def check_reported(keyring: Keyring, names: Sequence[str], reported: Sequence[AdmittedDevice]) -> None:

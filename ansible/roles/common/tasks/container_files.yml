@@ -14,6 +14,24 @@
     fail_msg: gateway_image needs Docker on {{ inventory_hostname }}. Install it, for example with `apt install docker.io`, and start it.
     quiet: true
 
+# The record is outside the volume, so it outlives the keys.
+- name: Look for the volume with the keys
+  ansible.builtin.shell:
+    cmd: directory=$(docker volume inspect --format '{{ "{{.Mountpoint}}" }}' fleetfed-gateway) && ls -A "$directory"
+  register: common_volume
+  changed_when: false
+  failed_when: false
+  check_mode: false
+
+- name: Check that the container has its keys
+  ansible.builtin.assert:
+    that: common_volume.stdout != ''
+    fail_msg: >-
+      {{ inventory_hostname }} has lost the volume fleetfed-gateway, which had the keys of {{ common_record.id }}.
+      To give it a new identity, pass -e replace_gateway={{ inventory_hostname }}
+    quiet: true
+  when: not common_is_new
+
 - name: Pull the image, unless the host has it
   ansible.builtin.shell:
     cmd: docker image inspect {{ common_image | quote }} >/dev/null 2>&1 || docker pull --quiet {{ common_image | quote }}

@@ -36,9 +36,26 @@
       deadline=$(($(date +%s) + {{ common_start_seconds | int }}))
       until status=$(timeout 60 docker exec fleetfed-gateway fleetfed join --check --dir /var/lib/fleetfed 2>&1); do
           if [ "$(date +%s)" -gt "$deadline" ]; then
-              printf '%s\nSee `journalctl -u fleetfed-gateway-container`.\n' "$status" >&2
+              echo "$status"
+              journalctl --quiet --output=cat --lines=30 _SYSTEMD_UNIT=fleetfed-gateway-container.service
               exit 1
           fi
           sleep 2
       done
+  register: common_waited
   changed_when: false
+  failed_when: false
+
+- name: Check that it is connected
+  ansible.builtin.assert:
+    that: common_waited.rc == 0
+    fail_msg: >-
+      The container of {{ common_image }} is not connected after {{ common_start_seconds }} s. If you have changed gateway_image,
+      restore it, and run the playbook again. The container's last output is: {{ common_waited.stdout }}
+    quiet: true
+
+- name: Record the image that works
+  ansible.builtin.copy:
+    content: "{{ common_image_id.stdout }}"
+    dest: /var/lib/fleetfed/container/image
+    mode: "0600"

@@ -5,6 +5,7 @@
       set -e
       unit=/etc/systemd/system/fleetfed-gateway-container.service
       [ ! -e $unit ] || systemctl disable --now fleetfed-gateway-container
+      docker rm --force fleetfed-gateway
       docker volume rm --force fleetfed-gateway
       rm -rf $unit /var/lib/fleetfed/container
       rmdir --ignore-fail-on-non-empty /var/lib/fleetfed

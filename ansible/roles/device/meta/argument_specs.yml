@@ -5,7 +5,7 @@ argument_specs:
     options:
       device_id:
         type: str
-        description: Its ID; by default C(d-) and the host's name, with hyphens for dots. Set it to keep the identity of a renamed host.
+        description: Its first ID; by default C(d-) and the host's name, with hyphens for dots. Set it to keep the identity of a renamed host.
       device_site:
         type: str
         description: Its site; by default the only one. The playbook C(site) moves the device after a change.

@@ -6,12 +6,20 @@
     append: true
   loop: "{{ device_readers }}"
 
-- name: Write the units that notify an application of releases
-  ansible.builtin.template:
-    src: "{{ item }}.j2"
-    dest: /etc/systemd/system/fleetfed-device-{{ item }}
-    mode: "0644"
-  loop: "{{ ['reload.service', 'reload.path'] if device_application else [] }}"
+- name: Compare the units that notify an application of releases
+  fleetfed.fleet.compare_files:
+    files: "{{ device_watcher_files | fleetfed.fleet.expected_texts }}"
+  register: device_compared
+  when: device_application != ''
+
+- name: Write them
+  ansible.builtin.copy:
+    content: "{{ item.content }}"
+    dest: "{{ item.path }}"
+    mode: "{{ item.mode }}"
+  loop: "{{ device_watcher_files if device_application and not device_compared.is_intact | default(false) else [] }}"
+  loop_control:
+    label: "{{ item.path }}"
   register: device_watcher
 
 - name: Watch for releases

@@ -22,7 +22,7 @@
   ansible.builtin.assert:
     that: device_arrived.rc | default(1) == 0
     fail_msg: >-
-      {{ device_id }} is not at the site {{ device_site }} after {{ common_start_seconds }} s. Check that {{ inventory_hostname }} can reach
+      {{ device_difference.id }} is not at the site {{ device_site }} after {{ common_start_seconds }} s. Check that {{ inventory_hostname }} can reach
       the hub, and run the playbook fleetfed.fleet.site again.
     quiet: true
 

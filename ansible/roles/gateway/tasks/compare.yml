@@ -31,7 +31,8 @@
       - ok: "{{ not gateway_other.stat.exists }}"
         problem: >-
           Its gateway runs {{ 'from the package' if gateway_image else 'in a container' }}. Restore gateway_image, or
-          decommission the host, which also removes its device or hub, and pass -e replace_gateway={{ inventory_hostname }}.
+          decommission the host with -e decommission_with_members=true, which also removes its device or hub. Then pass
+          -e replace_gateway={{ inventory_hostname }}.
       - ok: "{{ not (gateway_broker and gateway_on_hub) }}"
         problem: It runs the hub's broker, so it cannot run the site's too. Remove gateway_broker, or use another host.
       - ok: "{{ not (gateway_image and gateway_unit) }}"

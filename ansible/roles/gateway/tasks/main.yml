@@ -17,6 +17,8 @@
     common_site: "{{ gateway_site }}"
     common_current_id: "{{ gateway_difference.id }}"
     common_change: "{{ gateway_difference.change }}"
+    common_revoked: "{{ gateway_difference.identities }}"
+    common_addresses: "{{ [gateway_own_address] if gateway_broker else [] }}"
     # A revoked host must not get new keys by deleting its old ones.
     common_is_first: "{{ (operator_home ~ '/keys/identities/g-' ~ gateway_site) is not exists }}"
     common_settings: >-

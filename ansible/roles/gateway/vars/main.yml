@@ -12,6 +12,12 @@ gateway_own_broker:
     broker: "{{ operator_connection | dict2items | selectattr('key', 'search', '_prefix') | items2dict }}"
     upstream:
       broker: "{{ operator_connection }}"
+gateway_own_address:
+  host: "{{ (gateway_broker | fleetfed.fleet.split_address)[0] }}"
+  port: "{{ gateway_broker_settings.port | default((gateway_broker | fleetfed.fleet.split_address)[1]) }}"
+  variable: gateway_broker
+  user: "{{ '10001' if gateway_image else 'fleetfed-broker' }}"
+  may_be_low: "{{ not gateway_image }}"
 gateway_base:
   gateway:
     monitoring: "{{ {'listen': gateway_metrics} if gateway_metrics else {} }}"

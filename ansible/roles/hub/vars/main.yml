@@ -2,6 +2,17 @@
 hub_arguments: >-
   {{ ['--hub'] | product([hub_address] + hub_other_names) | flatten
      + ['--port', hub_port, '--broker-port', hub_broker_port, '--existing-broker', hub_existing_broker] }}
+hub_own_addresses:
+  - host: "{{ hub_address }}"
+    port: "{{ hub_settings.port | default(hub_port) }}"
+    variable: hub_address or hub_port
+    user: fleetfed-enroller
+    may_be_low: false
+  - host: "{{ hub_address }}"
+    port: "{{ hub_broker_settings.port | default(hub_broker_port) }}"
+    variable: hub_broker_port
+    user: fleetfed-broker
+    may_be_low: true
 hub_operator:
   identity: keys/identities/operator
   hub: https://{{ hub_address | fleetfed.fleet.with_port(hub_port) }}

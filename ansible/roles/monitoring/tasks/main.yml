@@ -1,4 +1,7 @@
 ---
+- name: Check that the role overwrites nobody's configuration
+  ansible.builtin.import_tasks: foreign.yml
+
 - name: Install the node exporter
   ansible.builtin.apt:
     name: prometheus-node-exporter
@@ -8,9 +11,7 @@
 
 - name: Set the listen address
   ansible.builtin.copy:
-    content: |
-      # Written by Ansible.
-      ARGS="--web.listen-address={{ monitoring_node_listen }}"
+    content: "{{ monitoring_node_arguments | fleetfed.fleet.with_checksum }}"
     dest: /etc/default/prometheus-node-exporter
     owner: root
     group: root
@@ -44,8 +45,8 @@
       notify: Restart Prometheus
 
     - name: Write the configuration
-      ansible.builtin.template:
-        src: prometheus.yml.j2
+      ansible.builtin.copy:
+        content: "{{ lookup('ansible.builtin.template', 'prometheus.yml.j2') | fleetfed.fleet.with_checksum }}"
         dest: /etc/prometheus/prometheus.yml
         owner: root
         group: root
@@ -55,9 +56,7 @@
 
     - name: Set the listen address and retention time
       ansible.builtin.copy:
-        content: |
-          # Written by Ansible.
-          ARGS="--web.listen-address={{ monitoring_listen }} --storage.tsdb.retention.time={{ monitoring_retention }}"
+        content: "{{ monitoring_arguments | fleetfed.fleet.with_checksum }}"
         dest: /etc/default/prometheus
         owner: root
         group: root

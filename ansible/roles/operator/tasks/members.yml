@@ -1,5 +1,9 @@
 ---
-# Sets operator_members for all hosts of the play. Before the first run, --check has no fleet to ask.
+# Sets operator_listing and operator_members for all hosts of the play. Before the first run, --check has no fleet to ask.
+- name: Check the variables, unless a playbook of the collection has done so
+  ansible.builtin.import_tasks: variables.yml
+  when: operator_misspelled is undefined or operator_misspelled | length > 0
+
 - name: List the members # noqa: run-once[task]
   fleetfed.fleet.operator:
     argv: [members]

@@ -7,4 +7,5 @@ operator_device_id: "{{ inventory_hostname | fleetfed.fleet.device_id }}"
 operator_has_fleet: "{{ (operator_home ~ '/operator.toml') is file }}"
 operator_network: "{{ lookup('ansible.builtin.file', operator_home ~ '/keys/network.toml') | fleetfed.fleet.from_toml if operator_has_fleet else {} }}"
 # After members.yml.
-operator_members: "{{ operator_listed.json.members if operator_has_fleet else [] }}"
+operator_listing: "{{ operator_listed.json if operator_has_fleet else {'members': [], 'device_ids': {'revoked': [], 'invited': [], 'unused': []}} }}"
+operator_members: "{{ operator_listing.members }}"

@@ -1,11 +1,12 @@
 ---
-# Imported first by the other playbooks. By default, Ansible lets a host's facts override the inventory's variables.
-# A compromised host could then choose which identity a run replaces, and which of the control node's files it gets.
-- name: Check Ansible's configuration
+# Imported first by the other playbooks.
+- name: Check the configuration and the variables
   hosts: all
   gather_facts: false
   any_errors_fatal: true
   tasks:
+    # By default, Ansible lets a host's facts override the inventory's variables. A compromised host could then choose
+    # which identity a run replaces, and which of the control node's files it gets.
     - name: Check that no host can override the inventory # noqa: run-once[task]
       ansible.builtin.assert:
         that: not lookup('ansible.builtin.config', 'INJECT_FACTS_AS_VARS')
@@ -14,3 +15,8 @@
           Run `export ANSIBLE_INJECT_FACT_VARS=false`, or set inject_facts_as_vars = false in ansible.cfg.
         quiet: true
       run_once: true
+
+    - name: Check the variables
+      ansible.builtin.import_role:
+        name: fleetfed.fleet.operator
+        tasks_from: variables
