@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
@@ -28,8 +28,8 @@ from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError, DataProblem, StorageError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import MessageKind
-from fleetfed.shared.wire.messages import ShortSite, Status
-from fleetfed.shared.wire.topics import Broadcast
+from fleetfed.shared.wire.messages import MissingAnswer, ShortSite, Status
+from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast
 
 _STATUS_HISTORY_ROUNDS: Final = 12
 """This is small, because every subscriber receives these rounds again whenever the status changes."""
@@ -96,8 +96,7 @@ class StatusPublisher:
             deadline=machine.round.expires if machine.round is not None else 0,
             history=tuple(map(published_row, tuple(self.history)[-_STATUS_HISTORY_ROUNDS:])),
             waiting_for=self._waiting_for()[:2000],
-            # Pass round 0 once the round has closed, because device counts may still name the members that it awaited.
-            missing=self.fleet.missing(number if machine.state is State.COLLECTING else 0, machine.waits_until()),
+            missing=self._missing(),
             next_round=machine.next_round,
             made=machine.versions_made,
             rounds=machine.run.config.rounds,
@@ -107,6 +106,19 @@ class StatusPublisher:
             sites_not_ready=not_ready(self.sites.observe(self.context.clock())),
             nothing_to_train=self.versions.has_nothing_to_train,
         )
+
+    def _missing(self) -> tuple[MissingAnswer, ...]:
+        """Return some of the members that have not answered, each with its own site."""
+        machine = self.machine
+        # Pass round 0 once the round has closed, because device counts may still name the members that it awaited.
+        number = machine.last_round if machine.state is State.COLLECTING else 0
+        missing = self.fleet.missing(number, machine.waits_until())
+        if not missing:
+            return ()
+        # A parent names a child gateway with the parent's site, which would send operators to the wrong place.
+        places = (site.place for site in self.sites.observe(self.context.clock()))
+        child_sites = {place.gateway: place.site for place in places if place.parent != CLOUD_SITE}
+        return tuple(replace(answer, site=child_sites.get(answer.member, answer.site)) for answer in missing)
 
     def _waiting_for(self) -> str:
         reasons = [self.problem() or describe_wait(self.machine, self.fleet)]

@@ -259,3 +259,16 @@ async def test_aborted_round_names_the_site_that_went_down_instead_of_the_deadli
     await world.pass_time(60 * MINUTE_MS)
     first = (await world.ask("round.list")).result["rounds"][-1]
     assert first["remedy"].startswith("site ward went down during the round")
+
+
+async def test_status_shows_awaited_members_of_nested_sites_with_their_own_sites(tree: SiteTree) -> None:
+    world = tree.world
+    assert not (await world.ask("round.start", rounds=1)).error
+    awaited = {"south": ["south-1", "g-ward"], "north": ["north-1", "g-east", "g-south"]}
+    for site, members in awaited.items():
+        count = tree.members[site].device_count(
+            site, model_version=1, round=1, answered=0, expected=1, awaited=members, until=world.clock.now + MINUTE_MS
+        )
+        await tree.report(site, count)
+    text = (await world.ask("round.status")).result["awaited"]
+    assert text.startswith("g-east (east), g-ward (ward), g-west, north-1 (north), south-1 (south), at most")
