@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import replace
 from heapq import nsmallest
 from typing import Final
@@ -16,7 +16,7 @@ from fleetfed.shared.trust.admission import DEVICE_ID_PREFIX
 from fleetfed.shared.trust.device_names import looks_like_id, safe_name
 from fleetfed.shared.wire.hub import ListNames
 
-_HUB_TIMEOUT_SECONDS: Final = 5.0
+HUB_TIMEOUT_SECONDS: Final = 5.0
 _MAX_LISTED_CANDIDATES: Final = 20
 
 
@@ -24,7 +24,7 @@ def ask_names(config: OperatorConfig) -> dict[str, str]:
     """Return the devices' names by ID, or {} without a hub or the permission to read them. Raises like `Hub.ask`."""
     if not config.hub:
         return {}
-    hub = Hub(config, timeout=_HUB_TIMEOUT_SECONDS)
+    hub = Hub(config, timeout=HUB_TIMEOUT_SECONDS)
     if not controls_fleet(hub.identity.certificate):
         return {}
     # Keep only device IDs, so that a compromised hub cannot make a name resolve to a server or an operator.
@@ -32,22 +32,31 @@ def ask_names(config: OperatorConfig) -> dict[str, str]:
     return {device: safe_name(name) for device, name in listed.items() if device.startswith(DEVICE_ID_PREFIX)}
 
 
-def resolve(text: str, names: Mapping[str, str]) -> str:
+def devices_named(text: str, names: Mapping[str, str]) -> list[str]:
+    """Return the IDs of the devices with this name, ignoring case."""
+    return sorted(device for device, name in names.items() if name.lower() == text.lower())
+
+
+def resolve(text: str, names: Mapping[str, str], current: Container[str] = ()) -> str:
     """Return the ID of the device with this name, ignoring case. Return an ID or an unknown name unchanged.
+
+    ``current`` has the IDs of the devices that are not revoked. A name means a revoked device only if none of these
+    has it.
 
     Raises:
         ConfigError: Several devices have this name.
     """
     if looks_like_id(text):
         return text
-    candidates = sorted(device for device, name in names.items() if name.lower() == text.lower())
+    named = devices_named(text, names)
+    candidates = [device for device in named if device in current] or named
     if len(candidates) > 1:
         listed = ", ".join(candidates[:_MAX_LISTED_CANDIDATES])
         if len(candidates) > _MAX_LISTED_CANDIDATES:
             listed += " and others"
         raise ConfigError(
             f"{len(candidates)} devices are named {text}: {listed}. Nothing was changed. Compare them with "
-            "`fleetfed members`, and specify an ID. A revoked device keeps its name until `fleetfed fleet withdraw`"
+            "`fleetfed members`, and specify an ID"
         )
     return candidates[0] if candidates else text
 

@@ -10,7 +10,15 @@ from dataclasses import replace
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import RejectedError
-from fleetfed.shared.control.replies import CostPage, DevicePage, GatewayPage, MetricReport, RoundRow, VersionRow
+from fleetfed.shared.control.replies import (
+    CostPage,
+    DevicePage,
+    GatewayPage,
+    MetricReport,
+    ReportedIdPage,
+    RoundRow,
+    VersionRow,
+)
 
 
 async def ask_rounds(client: ControlClient, *, limit: int, below: int | None = None) -> list[RoundRow]:
@@ -45,6 +53,17 @@ async def ask_devices(client: ControlClient, query: commands.ListDevices) -> Dev
         page = await client.ask(replace(query, limit=query.limit - len(merged.devices), after=merged.next))
         merged = replace(page, devices=merged.devices + page.devices)
     return merged
+
+
+async def ask_reported_ids(client: ControlClient, *, site: str = "") -> ReportedIdPage:
+    """Return the IDs of all devices that gateways list, or those of one site, as one page."""
+    page = await client.ask(commands.ListReportedIds(site=site))
+    sites = dict(page.sites)
+    while page.next:
+        page = await client.ask(commands.ListReportedIds(site=site, after=page.next))
+        for name, devices in page.sites.items():
+            sites[name] = sites.get(name, ()) + devices
+    return replace(page, sites=sites)
 
 
 async def ask_gateways(client: ControlClient, *, with_status: bool = False) -> GatewayPage:

@@ -384,6 +384,15 @@ class ListDevices(Query[replies.DevicePage]):
 
 
 @dataclass(frozen=True, kw_only=True)
+class ListReportedIds(Query[replies.ReportedIdPage]):
+    """Return the IDs in the gateways' lists, or those of one site. ``after`` is the ``next`` of the previous page."""
+
+    command = Command.FLEET_REPORTED
+    site: Text = ""
+    after: Text = ""
+
+
+@dataclass(frozen=True, kw_only=True)
 class ShowMember(Query[replies.GatewayDetails | replies.DeviceDetails]):
     """Return one device or site. ``id`` may name a site or its gateway."""
 

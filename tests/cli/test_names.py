@@ -174,3 +174,16 @@ def test_round_watch_shows_the_name_alone_and_the_id_while_the_hub_is_down(
     assert "waiting for till-17, at most" in with_hub
     assert f"waiting for {device}, at most" in without_hub
     assert "names of devices are not available" in printed.err
+
+
+@pytest.mark.long
+def test_a_name_means_the_replacement_of_a_revoked_device(hub: JoinedHub) -> None:
+    old = join(hub, "a", "--hardware till-17")["id"]
+    hub.run("revoke till-17", 1)
+    assert to_ids(["till-17"], OPERATOR) == (old,)
+    new = join(hub, "b", "--hardware till-17")["id"]
+    assert to_ids(["till-17"], OPERATOR) == (new,)
+    hub.run("invite gateway --site south")
+    assert hub.run("move till-17 --site south", 1)["moved"] == [new]
+    assert to_ids(["till-17"], OPERATOR) == (new,)
+    assert hub.run("revoke till-17", 1)["revoked"] == [new]

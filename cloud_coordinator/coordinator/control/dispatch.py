@@ -71,6 +71,8 @@ class Dispatcher:
                 return self.fleet.gateways(command)
             case commands.ListDevices():
                 return await self.fleet.devices(command)
+            case commands.ListReportedIds():
+                return await self.fleet.reported_ids(command)
             case commands.ShowMember():
                 return self.fleet.member(command)
             case commands.ListAudit():

@@ -9,6 +9,7 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.control import report
 from fleetfed.cloud_coordinator.coordinator.control.devices import list_devices, member_notes, too_old_note
+from fleetfed.cloud_coordinator.coordinator.control.reported import list_reported_ids
 from fleetfed.cloud_coordinator.coordinator.engine.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
@@ -25,6 +26,7 @@ from fleetfed.shared.control.replies import (
     GatewayPage,
     GatewayRow,
     QuarantineRow,
+    ReportedIdPage,
 )
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.wire.devices import DeviceList
@@ -99,6 +101,16 @@ class FleetCommands:
             site_gateways={site.place.site: site.place.gateway for site in sites},
         )
         return replace(page, sites_not_ready=not_ready(site for site in sites if query.site in ("", site.place.site)))
+
+    async def reported_ids(self, query: commands.ListReportedIds) -> ReportedIdPage:
+        """Return a page of the IDs in the gateways' lists."""
+        lists = dict(self.fleet.lists)
+        sites = self.sites.observe(self.clock())
+        truncated_lists = {gateway for gateway, device_list in lists.items() if device_list.truncated}
+        top_tier = {site.place.site for site in sites if site.place.gateway in truncated_lists}
+        truncated_sites = tuple(site.place.site for site in sites if site.lineage[0] in top_tier)
+        page = await asyncio.to_thread(list_reported_ids, lists.values(), query)
+        return replace(page, truncated_sites=truncated_sites)
 
     def _offline_gateways(self, sites: Sequence[Site]) -> set[str]:
         present = (MemberState.READY, MemberState.SLEEPING)

@@ -46,6 +46,7 @@ ALLOWED: dict[str, tuple[set[str], dict[str, Any]]] = {
     "fleet.list": (READERS, {}),
     "fleet.show": (READERS, {"id": "a"}),
     "fleet.devices": (READERS, {}),
+    "fleet.reported": (READERS, {}),
     "fleet.quarantine": (SITE, {"id": "a"}),
     "fleet.unquarantine": (SITE, {"id": "a"}),
     "fleet.withdraw": (FLEET, {"id": "a"}),
