@@ -9,8 +9,9 @@ ARG BASE_IMAGE=debian:bookworm-slim
 FROM ${BASE_IMAGE} AS runtime
 # The root file system may be read-only. The image already contains the bytecode.
 ENV PATH=/opt/fleetfed/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
+# The health check ignores the uplink, because some platforms restart an unhealthy container.
 # Each health check starts Python, which takes seconds on a slow or busy CPU.
-HEALTHCHECK --interval=30s --timeout=30s --start-period=60s CMD ["fleetfed", "join", "--check", "--dir", "/var/lib/fleetfed"]
+HEALTHCHECK --interval=30s --timeout=30s --start-period=60s CMD ["fleetfed", "join", "--alive", "--dir", "/var/lib/fleetfed"]
 ENTRYPOINT ["fleetfed"]
 # The first start needs FLEETFED_INVITATION: an invitation, or the path of one.
 CMD ["join", "--run", "--dir", "/var/lib/fleetfed"]

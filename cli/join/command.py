@@ -11,6 +11,7 @@ from pathlib import Path
 
 from fleetfed.cli import exits
 from fleetfed.cli.join import boot, first_boot, foreground, low_ports, masks, startup, systemd, trial
+from fleetfed.cli.join.access import require_access
 from fleetfed.cli.join.install import Installation, check_date
 from fleetfed.cli.join.option_checks import check_host, check_options
 from fleetfed.cli.join.outcome import Check, Outcome
@@ -36,9 +37,11 @@ def main(arguments: Sequence[str]) -> int:
             if len(arguments) > 1:
                 raise ConfigError("--start and --boot take no other argument")
             return boot.start_services(is_boot=options.boot)
+        if options.dir is not None:
+            require_access(options.dir, write=False)
         if options.prepare:
             return _prepare(options)
-        if options.check:
+        if options.check or options.alive:
             return _check(options)
         return _join(options)
     except BrokenPipeError:
@@ -51,11 +54,16 @@ def main(arguments: Sequence[str]) -> int:
 
 def _check(options: argparse.Namespace) -> int:
     if options.upgrade_from or options.soak:
-        raise ConfigError("--check cannot be combined with --upgrade-from or --soak")
+        raise ConfigError("--check and --alive cannot be combined with --upgrade-from or --soak")
+    if options.check and options.alive:
+        raise ConfigError("--check cannot be combined with --alive. It already includes that test")
     if options.dir is None and os.geteuid() and os.path.isdir(layout.CONFIG_DIRECTORY):
         raise ConfigError("only root can read the records of this machine's services. Use sudo")
     outcomes = {}
     for service in _services(options, None):
+        if options.alive:
+            outcomes[service] = Outcome({Check.PROCESS: service.liveness_problem()})
+            continue
         problem = service.problem()
         note = "" if problem else service.not_ready_reason()
         checks: dict[str, str] = {Check.HEALTH: problem}
@@ -67,12 +75,13 @@ def _check(options: argparse.Namespace) -> int:
         checks[Check.PERSISTENCE] = service.persistence_problem()
         outcomes[service] = Outcome(checks, note=note)
     report(options, outcomes, changed=False)
-    return int(any(outcome.problem_of(Check.HEALTH) for outcome in outcomes.values()))
+    return int(any(outcome.problem_of(Check.PROCESS, Check.HEALTH) for outcome in outcomes.values()))
 
 
 def _prepare(options: argparse.Namespace) -> int:
-    if options.invitation or options.check or options.run or not options.only or "operator" in options.only:
-        raise ConfigError("--prepare needs --only with a server or the device, and no invitation, --check or --run")
+    has_other_job = options.invitation or options.check or options.alive or options.run
+    if has_other_job or not options.only or "operator" in options.only:
+        raise ConfigError("--prepare needs --only with a server or the device, and no invitation or other action")
     prepare(options, [_service(options, name) for name in options.only], joined=_join_records(options))
     return report(options, {}, "The settings are valid, and this machine can join.", changed=False)
 
@@ -81,6 +90,9 @@ def _join(options: argparse.Namespace) -> int:
     invitation = _take_invitation(options)
     services = _services(options, invitation)
     check_options(options, invitation, services)
+    if options.dir is not None:
+        for service in services:
+            require_access(service.directory, write=True)
     is_operator = services[0].name == "operator"
     uses_systemd = options.dir is None and not is_operator
     if uses_systemd:

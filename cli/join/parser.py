@@ -50,6 +50,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--only", action="append", choices=SERVICE_KINDS, metavar="SERVICE", help="limit to this service; repeatable")
     add("--check", action="store_true", help="change nothing, and exit with 0 only if the services are healthy")
     add("--prepare", action="store_true", help="with --only: check the settings and this machine before an invitation")
+    add("--alive", action="store_true", help="as --check, but the services need only run, even without a connection")
     add("--timeout", type=float, default=120.0, metavar="SECONDS", help="time to wait for a connection (default: 120)")
     add("--soak", type=float, default=0.0, metavar="SECONDS", help="then check the services again after this time")
     add(

@@ -23,7 +23,8 @@ def report(options: argparse.Namespace, outcomes: ServiceOutcomes, note: str = "
         record = service.record()
         name = record.id if record else ""
         title = name if name == service.name else f"{service.name} {name}"
-        lines.append(f"{title}: {_describe(service, outcome)}")
+        is_only_running = options.alive and not outcome.failure
+        lines.append(f"{title}: {'running' if is_only_running else _describe(service, outcome)}")
         if outcome.warning:
             warnings.append(f"warning: {title}: {outcome.warning}")
         row: dict[str, object] = {"service": service.name, "id": name, "directory": str(service.directory)}

@@ -36,8 +36,13 @@ def find_problem(status: Mapping[str, Any], *, now: Milliseconds, max_age_second
         now: unix milliseconds.
         max_age_seconds: an older status is stale.
     """
+    staleness = find_staleness(status, now=now, max_age_seconds=max_age_seconds)
+    return staleness or str(status.get("not_ready_reason", "")) or find_dead_process(status)
+
+
+def find_staleness(status: Mapping[str, Any], *, now: Milliseconds, max_age_seconds: float) -> str:
+    """Return a message if the service has stopped touching its status file. The arguments are as for `find_problem`."""
     updated = status.get("updated")
-    not_ready_reason = status.get("not_ready_reason", "")
     if not isinstance(updated, int):
         return "the status file has no timestamp"
     age = (now - updated) / 1000
@@ -47,7 +52,7 @@ def find_problem(status: Mapping[str, Any], *, now: Milliseconds, max_age_second
             f"the status is {age:.0f} s old, but the limit is {max_age_seconds:.0f} s: "
             "the service is not running or is stuck"
         )
-    return str(not_ready_reason) or find_dead_process(status)
+    return ""
 
 
 def pid_namespace() -> str:

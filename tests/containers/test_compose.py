@@ -38,6 +38,7 @@ def test_compose_up_trains_a_model_and_serves_the_dashboard_only_with_its_token(
 @pytest.mark.parametrize("service", SERVICES[1:])
 def test_every_member_becomes_healthy_without_a_restart(fleet: ComposeFleet, service: str) -> None:
     fleet.until(f"{service} to be healthy", lambda: fleet.health(service) == "healthy")
+    fleet.until(f"{service} to be ready", lambda: fleet.is_ready(service))
     assert fleet.inspect(service)["RestartCount"] == 0
 
 
@@ -52,7 +53,7 @@ def test_a_device_outside_compose_trains_and_shares_its_model_until_it_is_revoke
     fleet.until("the model", lambda: run(*application, "grep", "-q", "TFL3", "/m/model.tflite", check=False) == "")
     fleet.operator("revoke", fleet.member("visitor"))
     fleet.wait_for_round(3)
-    fleet.until("the health check to fail", lambda: fleet.health("visitor") == "unhealthy")
+    fleet.until("the readiness check to fail", lambda: not fleet.is_ready("visitor"))
     remove(name)
 
 

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600), pytest.mark.usefixt
 
 
 def test_rounds_are_masked_and_a_weaker_round_is_rejected(fleet: ComposeFleet) -> None:
-    fleet.until("the coordinator", lambda: fleet.health("coordinator") == "healthy")
+    fleet.until("the coordinator", lambda: fleet.is_ready("coordinator"))
     fleet.pause()
     status = fleet.round()
     assert (status["settings"]["aggregation"]["mode"], status["settings"]["aggregation"]["minimum_cohort"]) == (

@@ -26,7 +26,7 @@ def _frequent_status(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "HEARTBEAT_SECONDS", 0.05)
 
 
-def write_status(state: Path, **status: str) -> None:
+def write_status(state: Path, **status: object) -> None:
     state.mkdir(exist_ok=True)
     (state / "status.json").write_text(json.dumps({"updated": 1, **status}))
 
@@ -84,3 +84,26 @@ def test_flipped_bit_in_a_tls_revocation_list_is_detected(hub: JoinedHub) -> Non
         path.write_bytes(damaged)
         with pytest.raises(ConfigError, match="fleetfed keys publish"):
             read_tls_files(path.parent)
+
+
+def test_service_without_an_uplink_is_alive_until_its_status_is_stale(
+    hub: JoinedHub, capsys: pytest.CaptureFixture[str]
+) -> None:
+    state = Path("hub/gateway/state")
+    alive = "join --alive --dir hub --only gateway"
+    assert "not reported its status" in hub.run(alive, code=1)["services"][0]["problem"]
+    write_status(state, not_ready_reason="not connected to the upstream broker")
+    hub.run("join --check --dir hub --only gateway", code=1)
+    assert main(alive.split()[1:]) == 0
+    assert capsys.readouterr().out == "gateway g-main: running\n"
+    os.utime(state / "status.json", (1, 1))
+    assert "not running or is stuck" in hub.run(alive, code=1)["services"][0]["problem"]
+
+
+def test_device_is_not_alive_once_its_process_has_ended(hub: JoinedHub) -> None:
+    hub.run(f"join {hub.invite()} --dir d")
+    state = Path("d/device/state")
+    write_status(state, pid=os.getpid(), pid_namespace=health.pid_namespace(), not_ready_reason="not connected")
+    hub.run("join --alive --dir d")
+    write_status(state, pid=2**31 - 1, pid_namespace=health.pid_namespace(), not_ready_reason="not connected")
+    assert "has ended" in hub.run("join --alive --dir d", code=1)["services"][0]["problem"]

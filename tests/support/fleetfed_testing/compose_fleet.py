@@ -173,6 +173,11 @@ class ComposeFleet:
     def health(self, service: str) -> str:
         return str(self.inspect(service)["State"].get("Health", {}).get("Status", "none"))
 
+    def is_ready(self, service: str) -> bool:
+        """Whether `fleetfed join --check` passes in a container. The health check only tests that it is alive."""
+        script = f"fleetfed join --check --dir {HOME} >/dev/null 2>&1 && echo passed"
+        return self.inside(service, "sh", "-c", script, check=False).strip() == "passed"
+
     def awaited(self) -> dict[int, set[str]]:
         """Return the sites that each round waited for when it opened."""
         rows = self.query("select number, hex(awaited) from rounds")
