@@ -70,10 +70,12 @@ class CatchUpOnce(Runtime):
         coordinator = self.coordinator
         source = self._source() if self._version else None
         tasks = await super().start()
+        if source:
+            # Check the model first, because skipped rounds are charged to the privacy account for good.
+            coordinator.versions.check_card(publishable_card(source.encoded_card).ref, source.card.name)
         if self._last_round and self._last_round > coordinator.machine.last_round:
             self.catch_up.report.append(await coordinator.adoption.skip_rounds(self._last_round))
         if self._version and source:
-            coordinator.versions.check_card(publishable_card(source.encoded_card).ref, source.card.name)
             version = self._version
             latest = coordinator.versions.latest
             if self._model is None and latest is not None and coordinator.context.verifier.policy.largest_step:

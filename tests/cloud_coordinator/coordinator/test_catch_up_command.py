@@ -40,6 +40,16 @@ async def test_catch_up_adopts_the_given_model_version_and_round(config: Coordin
     assert (machine.last_round, machine.state) == (12, State.PAUSED)
 
 
+async def test_a_model_that_the_policy_forbids_skips_no_round(config: CoordinatorConfig, tmp_path: Path) -> None:
+    await CatchUpOnce(config, overrides={"": CatchUpOverrides(7, 12, write_model(tmp_path / "fleet"))}, wait=0).run()
+    other = write_model(tmp_path / "other", width=8)
+    once = CatchUpOnce(config, overrides={"": CatchUpOverrides(9, 20, other)}, wait=0)
+    with pytest.raises(ExceptionGroup) as raised:
+        await once.run()
+    assert raised.group_contains(ConfigError, match="does not allow the architecture")
+    assert once.coordinator.machine.last_round == 12
+
+
 def test_a_version_without_any_model_is_rejected(config: CoordinatorConfig) -> None:
     with pytest.raises(ConfigError, match="--model"):
         run_coordinator(config, lambda: CatchUpOnce(config, overrides={"": CatchUpOverrides(7)}, wait=0))
