@@ -146,6 +146,7 @@ nav:
       - More:
           - reference/glossary.md
           - reference/stability.md
+          - reference/irreversible.md
           - reference/protocol.md
           - reference/control.md
           - reference/quantization.md

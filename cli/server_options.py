@@ -28,7 +28,9 @@ _PORT_RANGE: Final = click.IntRange(1, 65535)
 
 def host_name(text: str) -> str:
     """Return a host name or an IP address; raise `click.BadParameter` for anything else."""
-    if re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*", text, re.ASCII):
+    # No top-level domain is a number, so such a text is an IP address, or a mistyped one.
+    ends_in_number = text.rpartition(".")[2].isdecimal()
+    if re.fullmatch(r"[\w-]{1,63}(\.[\w-]{1,63})*", text, re.ASCII) and not ends_in_number:
         return text
     try:
         return str(ipaddress.ip_address(text))

@@ -96,6 +96,27 @@ def test_fleet_trains_after_its_devices_move_and_its_servers_are_replaced(tmp_pa
 
 @pytest.mark.slow
 @pytest.mark.needs("mosquitto")
+def test_fleet_trains_after_its_coordinator_is_replaced_without_the_targets_keys(tmp_path: Path) -> None:
+    with Reader(tmp_path) as reader:
+        found_fleet(reader, tmp_path, until=5)
+        shutil.move(next(tmp_path.rglob("trust/offline")), tmp_path / "holders")
+        for line in ("revoke coordinator", "invite coordinator --model digits --out second"):
+            with pytest.raises(AssertionError, match="Not active yet"):
+                type_line(reader, f"fleetfed {line}")
+        type_line(reader, "fleetfed keys sign --key holders/targets-1.key --key holders/targets-2.key")
+        reader.stop("cloud")
+        type_line(reader, "fleetfed join second --dir cloud")
+        type_line(reader, "fleetfed keys publish --out cloud/coordinator/identity/trust/bundle.bin")
+        type_line(reader, "fleetfed join --dir cloud --run")
+        type_line(reader, f"fleetfed round status --timeout {PATIENCE}")
+        type_line(reader, "fleetfed keys publish")
+        type_line(reader, "fleetfed round start --rounds 1")
+        type_line(reader, "fleetfed round watch --until-idle")
+        assert json.loads(type_line(reader, "fleetfed round status --json"))["history"][-1]["contributors"] == 5
+
+
+@pytest.mark.slow
+@pytest.mark.needs("mosquitto")
 @pytest.mark.timeout(1800)
 def test_devices_follow_a_gateway_that_is_replaced_under_a_new_address(tmp_path: Path) -> None:
     def replace_north(machine: str) -> None:

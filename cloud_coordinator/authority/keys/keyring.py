@@ -26,7 +26,7 @@ from __future__ import annotations
 import json
 import os
 import tomllib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -356,6 +356,10 @@ class Keyring:
                 progress(member)
             self._update_site_list(now)
         return issued
+
+    def check_issue(self, requests: Sequence[NewMember], *, replacing: Collection[str] = ()) -> None:
+        """Raise `ConfigError` if `issue` would reject the requests after the ids in ``replacing`` were revoked."""
+        self._check_available(requests, [member for member in self.members if member.id not in replacing])
 
     def extend(self, names: Sequence[str], *, now: Milliseconds, days: int | None = None) -> tuple[IssuedIdentity, ...]:
         """Reissue certificates, even expired ones, with a later expiry. Ids, keys and serial numbers stay the same.

@@ -352,10 +352,32 @@ class Owners:
             self._activate()
         return missing
 
+    def try_signing_targets(self) -> tuple[list[SigningKey], list[MissingSignatures]]:
+        """Find out whether the keys in the directory could activate new targets, and write nothing.
+
+        Returns:
+            the keys, so that `sign` need not ask for their passphrases again, and the signatures that would be missing.
+
+        Raises:
+            ConfigError: a key cannot be unlocked, and the other keys do not meet the threshold.
+        """
+        keys = list(_keys_in(self.directory).values())
+        unlock_errors: list[ConfigError] = []
+        root = self.staged(Root)
+        if root is not None:
+            unlock_errors += _sign_with_role_keys(root, (self.root.signed, root.signed), Root.type, keys)
+        unsigned = Metadata(self.targets.signed)
+        unlock_errors += _sign_with_role_keys(unsigned, ((root or self.root).signed,), Targets.type, keys)
+        missing = self._missing(root, unsigned)
+        if missing and unlock_errors:
+            raise unlock_errors[0]
+        return keys, missing
+
     def missing(self) -> list[MissingSignatures]:
         """Return the signatures that staged metadata still needs."""
-        root = self.staged(Root)
-        targets = self.staged(Targets)
+        return self._missing(self.staged(Root), self.staged(Targets))
+
+    def _missing(self, root: Metadata[Root] | None, targets: Metadata[Targets] | None) -> list[MissingSignatures]:
         shortfalls: list[MissingSignatures | None] = []
         if root is not None:
             shortfalls += [

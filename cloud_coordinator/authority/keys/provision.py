@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -90,13 +90,16 @@ def make_trust(
     return owners
 
 
-def update_trust(keyring: Keyring, members: Iterable[IssuedIdentity], *, now: Milliseconds) -> list[MissingSignatures]:
+def update_trust(
+    keyring: Keyring, members: Iterable[IssuedIdentity], *, now: Milliseconds, keys: Sequence[SigningKey] = ()
+) -> list[MissingSignatures]:
     """Update the listed services after members were issued or revoked, and provision the new members.
 
     Args:
         keyring: key directory of the fleet.
         members: the new members.
         now: unix milliseconds.
+        keys: as for `Owners.sign`.
 
     Returns:
         the signatures that are still needed before the trust metadata lists the current online services.
@@ -107,7 +110,7 @@ def update_trust(keyring: Keyring, members: Iterable[IssuedIdentity], *, now: Mi
     to_provision = list(members)
     if not owners.lists_services(online):
         owners.stage_targets(now=now, online=online)
-        missing = owners.sign()
+        missing = owners.sign(keys)
         if not missing:
             # All other members receive the change from the coordinator.
             to_provision += [
