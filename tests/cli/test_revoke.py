@@ -1,4 +1,4 @@
-"""`fleetfed revoke` checks before it revokes, and `--check` changes nothing, with a real enrollment service."""
+"""Covers `fleetfed revoke`: it checks first, and `--check` changes nothing. The enrollment service is real."""
 
 from __future__ import annotations
 
