@@ -76,9 +76,17 @@ groups:
         expr: fleetfed_release_rolled_back == 1
         labels: {severity: ticket, failure: divergence}
         annotations:
-          summary: A release was rolled back
-          description: Applications are back on the previous release. `fleetfed release list` shows why.
+          summary: A canary release was rolled back
+          description: Its devices are back on the active release. `fleetfed release list` shows why.
           runbook_url: docs/runbooks/release-rolled-back.md
+      - alert: FleetfedReleaseHeldBack
+        expr: fleetfed_release_held_back == 1
+        for: 15m
+        labels: {severity: ticket, failure: divergence}
+        annotations:
+          summary: Many devices hold the active release back
+          description: They keep their last release, and nothing is rolled back. `fleetfed release list` shows why.
+          runbook_url: docs/runbooks/release-held-back.md
       - alert: FleetfedDrift
         expr: fleetfed_data_drifted == 1
         labels: {severity: ticket, failure: divergence}

@@ -42,8 +42,10 @@ async def test_a_hold_is_shown_until_it_is_lifted(shell: Shell) -> None:
     assert "paused" not in await shell("release hold --off")
 
 
-async def test_a_canary_release_for_one_site_is_promoted_to_all(shell: Shell) -> None:
+async def test_a_canary_release_for_one_site_is_promoted_to_all(shell: Shell, world: World) -> None:
     assert "site north" in await shell("release promote 1 --site north")
+    recipient = DeviceSummary(id="d-1", site="north", state=MemberState.READY, release=1)
+    world.coordinator.fleet.update_devices("north", DeviceList(devices=(recipient,)))
     latest = json.loads(await shell("release promote --json"))["releases"][0]
     assert (latest["version"], latest["fraction"], latest["sites"]) == (1, 1, [])
 

@@ -53,7 +53,7 @@ CIRCUMSTANCES = re.compile(
             "fewer updates than minimum_cohort|masks need \\d+ available devices|no metrics for site 'north'",
             "in use by another process|[Aa]ddress already in use|the check would disconnect it|there is no fleet yet",
             "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
-            r"there is no version \d+|no canary release|selects no connected device|no earlier release",
+            r"there is no version \d+|no canary release|canary release is untested|no earlier release",
             "no version is released yet|the previous release .* is untrained|was not imported from",
             "has no `?hub|has no enrollment service",
             "no trust metadata is staged|no revocation list|node-red has no permission",

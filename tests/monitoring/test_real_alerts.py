@@ -184,13 +184,13 @@ async def test_aborted_rounds_and_divergence_fire_alerts(tmp_path: Path) -> None
             await fleet.until(lambda status: status.state == "finished")
 
 
-async def test_release_that_devices_hold_back_fires_the_rollback_alert(tmp_path: Path) -> None:
+async def test_releases_that_devices_hold_back_fire_their_alerts(tmp_path: Path) -> None:
     # A rollback needs an earlier release that is usable.
     trained = await asyncio.to_thread(run, 3, epochs=5, optimizer="adam", learning_rate=0.003)
     shape: dict[str, Any] = {"devices": 4, "plain": True, "policy": {"same_work": False}, "trainer": "misbehaving"}
     async with prepared(tmp_path / "fleet", metrics=True, **shape) as fleet:
         digits(fleet)
-        fleet.settings.tables["release"] = {"seconds": 5.0}
+        fleet.settings.tables["release"] = {"seconds": 10.0}
         await fleet.start()
         async with monitored(fleet) as prometheus:
             published = await fleet.publish(trained.save(tmp_path / "trained.tflite"))
@@ -199,8 +199,12 @@ async def test_release_that_devices_hold_back_fires_the_rollback_alert(tmp_path:
             await fleet.used_by_all(published["version"])
             # The first model knows nothing, and the devices see that.
             await fleet.publish(fleet.model)
-            await fleet.ask(Command.RELEASE_PROMOTE, version=(await fleet.ask(Command.ROUND_STATUS))["version"])
+            untrained = (await fleet.ask(Command.ROUND_STATUS))["version"]
+            await fleet.ask(Command.RELEASE_PROMOTE, version=untrained, percent=99)
             await prometheus.until(firing={"FleetfedReleaseRolledBack": [{}]})
+            await fleet.used_by_all(published["version"])
+            await fleet.ask(Command.RELEASE_PROMOTE, version=untrained)
+            await prometheus.until(firing={"FleetfedReleaseHeldBack": [{}]}, quiet=("FleetfedReleaseRolledBack",))
             await fleet.used_by_all(published["version"])
 
 

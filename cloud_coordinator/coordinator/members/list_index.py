@@ -5,13 +5,26 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from fleetfed.shared.clock import Milliseconds
-from fleetfed.shared.wire.devices import DeviceList
+from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import MemberState
 
 T = TypeVar("T")
+
+
+class ReleaseReport(NamedTuple):
+    """What a device reports on its release. The fields are those of `DeviceSummary`."""
+
+    state: MemberState
+    release: int
+    held_back: str
+
+    @classmethod
+    def of(cls, device: DeviceSummary) -> ReleaseReport:
+        """Return a device's report."""
+        return cls(device.state, device.release, device.held_back)
 
 
 class ListIndex:
@@ -20,6 +33,7 @@ class ListIndex:
     Attributes:
         problems: The number of devices that are not ready, by reason.
         clock_offsets: The devices' clock offsets in milliseconds, sorted.
+        release_reports: The number of devices with each report on a release.
     """
 
     def __init__(self, device_list: DeviceList) -> None:
@@ -27,6 +41,7 @@ class ListIndex:
         self._results: dict[str, tuple[object, Any]] = {}
         self.problems = Counter(device.problem for device in device_list.devices if device.problem)
         self.clock_offsets = sorted(device.clock_offset for device in device_list.devices)
+        self.release_reports = Counter(map(ReleaseReport.of, device_list.devices))
         away = [device for device in device_list.devices if device.state is not MemberState.READY]
         self._departures = sorted(device.since for device in away)
         self._expected_returns = sorted(device.since + device.absence for device in away)

@@ -8,8 +8,8 @@ from functools import partial
 from heapq import nsmallest
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.members.list_index import ListIndex
-from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseRecord, Verdict
+from fleetfed.cloud_coordinator.coordinator.members.list_index import ListIndex, ReleaseReport
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseRecord, Verdict
 from fleetfed.shared.control.replies import Rollout
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import Release
@@ -31,12 +31,24 @@ def verdict_of(record: ReleaseRecord, indexes: Iterable[ListIndex]) -> Verdict:
         return Verdict.of(record.release, [device_list])
 
     devices = 0
+    received = 0
     held_back = Counter[str]()
     for index in indexes:
         part = index.cached(f"{record.stage} verdict", count, depends_on=record.release)
         devices += part.devices
+        received += part.received
         held_back.update(part.held_back)
-    return Verdict(devices, held_back)
+    return Verdict(devices, received, held_back)
+
+
+def active_verdict(log: ReleaseLog, indexes: Iterable[ListIndex]) -> Verdict:
+    """Return the devices' reports on the active release, without visiting a device; empty if there is no release."""
+    if log.active is None:
+        return Verdict()
+    reports = Counter[ReleaseReport]()
+    for index in indexes:
+        reports.update(index.release_reports)
+    return Verdict.of_reports(log.active.release.version, reports)
 
 
 def rollout_of(record: ReleaseRecord, named: Sequence[Release], indexes: Iterable[ListIndex]) -> Rollout:

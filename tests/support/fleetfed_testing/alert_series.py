@@ -37,6 +37,7 @@ HEALTHY: Final[Series] = _CLOUD | {
     cloud("fleetfed_problem"): "0x200",
     cloud("fleetfed_model_diverged"): "0x200",
     cloud("fleetfed_release_rolled_back"): "0x200",
+    cloud("fleetfed_release_held_back"): "0x200",
     cloud("fleetfed_data_drifted"): "0x200",
     cloud("fleetfed_consecutive_aborts"): "0x200",
     cloud("fleetfed_participation_ratio"): "0.95x200",
@@ -78,6 +79,7 @@ FIRING: Final[dict[str, Series]] = {
     "FleetfedStale": {cloud("fleetfed_site_model_lag_versions", 'site="north"'): "5x200"},
     "FleetfedModelDiverged": {cloud("fleetfed_model_diverged"): "1x200", cloud("fleetfed_problem"): "1x200"},
     "FleetfedReleaseRolledBack": {cloud("fleetfed_release_rolled_back"): "1x200"},
+    "FleetfedReleaseHeldBack": {cloud("fleetfed_release_held_back"): "1x200"},
     "FleetfedDrift": {cloud("fleetfed_data_drifted"): "1x200"},
     "FleetfedValidationLossRising": {cloud("fleetfed_model_loss", 'data="validation"'): "0.4x60 0.9x139"},
     "FleetfedFailedUpdates": {

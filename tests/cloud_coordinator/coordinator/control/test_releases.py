@@ -24,6 +24,9 @@ async def test_operator_can_promote_roll_back_and_hold_releases(tmp_path: Path) 
     await world.restart()
     assert (await world.ask(Command.RELEASE_PROMOTE)).error == "empty_canary"
     await world.join(north)
+    assert "none of its devices has reported receiving it" in (await world.ask(Command.RELEASE_PROMOTE)).detail
+    assert named(world) == [3, 4]
+    await world.hear("north", Verb.DEVICES, north.listed(now=world.clock.now, release=3))
     await world.ask(Command.RELEASE_PROMOTE)
     assert named(world) == [3]
     result = (await world.ask(Command.RELEASE_ROLLBACK, reason="doors jam")).result
