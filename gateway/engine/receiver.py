@@ -263,12 +263,22 @@ class GatewayReceiver:
             case Verb.TELEMETRY:
                 self._on_telemetry(member, payload)
             case Verb.DEVICE_COUNT if payload:
-                device_count, _ = self._server.device_count(topic, payload)
-                self._on_event(ev.DeviceCountArrived(member=member, device_count=device_count))
+                self._on_device_count(topic, payload)
             case Verb.DEVICES if payload:
-                self._on_event(ev.DeviceListArrived(member=member, devices=self._server.device_list(topic, payload)))
+                devices, certificate = self._server.device_list(topic, payload)
+                self._on_event(ev.DeviceListArrived(member=member, devices=devices, serial=certificate.serial))
             case Verb.NEED:
                 self._relay.republish(self._server.need(topic, payload))
+
+    def _on_device_count(self, topic: MemberTopic, payload: bytes) -> None:
+        try:
+            device_count, certificate = self._server.device_count(topic, payload)
+        except RemoteProtocolError as error:
+            # At every start, the broker redelivers a revoked child's retained messages.
+            if error.reason is RejectReason.REVOKED:
+                self._on_event(ev.RevokedCountArrived(member=topic.member))
+            raise
+        self._on_event(ev.DeviceCountArrived(member=topic.member, device_count=device_count, serial=certificate.serial))
 
     def _check_member_limits(self, topic: MemberTopic, payload: bytes) -> None:
         """Reject a message beyond the member's limits, and answer it if the member waits for a receipt."""

@@ -7,10 +7,12 @@ sites within minutes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
+from itertools import accumulate, chain
 from typing import Final
 
+from fleetfed.gateway.members.list_shares import limit_rows
 from fleetfed.gateway.members.site import PRESENT_STATES, Members
 from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -49,14 +51,19 @@ class DeviceListing:
     Args:
         site: the site that the gateway serves.
         members: the site's members.
+
+    Attributes:
+        child_starts: the index at which each child's rows begin in the list that was built last.
     """
 
     def __init__(self, site: str, members: Members) -> None:
+        self.child_starts: tuple[int, ...] = ()
         self._site = site
         self._members = members
         self._last_rounds: dict[str, LastRound] = {}
         self._answered_at: dict[str, Milliseconds] = {}
         self._below: dict[str, DeviceList] = {}
+        self._serials: dict[str, int] = {}
         self._due: Milliseconds | None = None
         self._budget_used_until = 0
         self._last_clock_ms = 0
@@ -88,8 +95,8 @@ class DeviceListing:
             self._last_rounds[device] = LastRound(plan.round, plan.model_version, outcome, reason[:64])
         self.schedule(now)
 
-    def take(self, gateway: str, devices: DeviceList, now: Milliseconds) -> None:
-        """Record the verified device list of a downstream gateway.
+    def take(self, gateway: str, devices: DeviceList, now: Milliseconds, *, serial: int = 0) -> None:
+        """Record the verified device list of a downstream gateway, and its certificate's serial.
 
         Raises:
             RemoteProtocolError: `OVERLOADED` if the total exceeds a site's device limit.
@@ -98,7 +105,15 @@ class DeviceListing:
         if other_count + len(devices.devices) > limits.MAX_COHORT_DEVICES:
             raise RemoteProtocolError(RejectReason.OVERLOADED, f"the device list is full ({other_count} devices)")
         self._below[gateway] = devices
+        self._serials[gateway] = serial
         self.schedule(now)
+
+    def revoke(self, serials: Container[int], now: Milliseconds) -> None:
+        """Drop the lists whose certificates are on a new revocation list."""
+        for gateway in [name for name, serial in self._serials.items() if serial in serials]:
+            del self._below[gateway]
+            del self._serials[gateway]
+            self.schedule(now)
 
     def next_deadline(self) -> Milliseconds | None:
         """Return when to call `build`, in unix milliseconds; None while nothing has changed."""
@@ -107,7 +122,7 @@ class DeviceListing:
     def build(self, now: Milliseconds) -> DeviceList:
         """Return the list as it is now, and wait for the next change."""
         self._due = None
-        devices = self._local_summaries()
+        parts = [tuple(self._local_summaries())]
         # Devices of gateways that left the site, or were revoked, are left out.
         below = {
             name: device_list
@@ -115,25 +130,20 @@ class DeviceListing:
             if self._members.state(MemberKind.GATEWAY, name) is not None
         }
         for name, device_list in below.items():
-            away = self._members.state(MemberKind.GATEWAY, name) not in PRESENT_STATES
-            devices += (
-                (replace(device, state=MemberState.LOST) for device in device_list.devices)
-                if away
-                else device_list.devices
-            )
-        has_too_many = len(devices) > limits.MAX_DEVICES_LISTED_UPSTREAM
-        if has_too_many:
-            # Devices with a problem come first, since operators look for those.
-            devices.sort(
-                key=lambda device: device.state is MemberState.READY and device.outcome is DeviceOutcome.ACCEPTED
-            )
-            del devices[limits.MAX_DEVICES_LISTED_UPSTREAM :]
+            if self._members.state(MemberKind.GATEWAY, name) in PRESENT_STATES:
+                parts.append(device_list.devices)
+            else:
+                parts.append(tuple(replace(device, state=MemberState.LOST) for device in device_list.devices))
+        has_too_many = sum(map(len, parts)) > limits.MAX_DEVICES_LISTED_UPSTREAM
+        parts = limit_rows(parts, limits.MAX_DEVICES_LISTED_UPSTREAM)
+        self.child_starts = tuple(accumulate(map(len, parts[:-1])))
+        devices = tuple(chain.from_iterable(parts))
         self._budget_used_until = (
             max(now, self._budget_used_until)
             + 1000 * (_LIST_OVERHEAD_BYTES + _BYTES_PER_DEVICE * len(devices)) // BUDGET_BYTES_PER_SECOND
         )
         truncated = has_too_many or any(device_list.truncated for device_list in below.values())
-        return DeviceList(at=now, devices=tuple(devices), truncated=truncated)
+        return DeviceList(at=now, devices=devices, truncated=truncated)
 
     def _local_summaries(self) -> list[DeviceSummary]:
         members = dict(self._members.devices())

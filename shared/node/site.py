@@ -82,13 +82,13 @@ class SiteServer:
         self._check_order(topic, header.fields)
         return header.fields
 
-    def device_list(self, topic: MemberTopic, payload: bytes) -> DeviceList:
-        """Return a gateway's device list."""
-        devices, header, _ = self._verifier.open(
+    def device_list(self, topic: MemberTopic, payload: bytes) -> tuple[DeviceList, Certificate]:
+        """Return a gateway's device list and its certificate."""
+        devices, header, certificate = self._verifier.open(
             payload, DeviceList, kind=MessageKind.DEVICES, now=self._clock(), sender=topic.member
         )
         self._check_order(topic, header.fields)
-        return devices
+        return devices, certificate
 
     def need(self, topic: MemberTopic, payload: bytes) -> Need:
         """Return a request for missing chunks. Each chunk counts against the member's rate limit."""

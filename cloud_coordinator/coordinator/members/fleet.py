@@ -70,6 +70,7 @@ class KnownFleet:
         self.report_changes = 0
         self._identity_conflicts: dict[str, IdentityConflict] = {}
         self._serials: dict[str, int] = {}
+        self._list_serials: dict[str, int] = {}
         self._expelled: set[str] = set()
         self._heard: set[str] = set()
         self._unconfirmed: set[str] = set()
@@ -128,7 +129,7 @@ class KnownFleet:
         """Record a gateway's verified device count and its certificate's serial; return whether anything changed."""
         self.report_changes += 1
         self._expelled.discard(gateway)
-        if self.device_counts.get(gateway) == device_count:
+        if self.device_counts.get(gateway) == device_count and self._serials[gateway] == serial:
             return False
         if gateway not in self.device_counts and len(self.device_counts) >= MAX_TRACKED_GATEWAYS:
             return False
@@ -136,8 +137,8 @@ class KnownFleet:
         self._serials[gateway] = serial
         return True
 
-    def update_devices(self, gateway: str, devices: DeviceList) -> None:
-        """Record a gateway's verified device list.
+    def update_devices(self, gateway: str, devices: DeviceList, *, serial: int = 0) -> None:
+        """Record a gateway's verified device list and its certificate's serial.
 
         Raises:
             RemoteProtocolError: `OVERLOADED`: the fleet would have more than `MAX_TRACKED_DEVICES` devices.
@@ -148,6 +149,7 @@ class KnownFleet:
             raise RemoteProtocolError(RejectReason.OVERLOADED, detail)
         self.lists[gateway] = devices
         self.indexes[gateway] = ListIndex(devices)
+        self._list_serials[gateway] = serial
 
     def update_owners(self, gateway: str, owners: dict[str, str]) -> None:
         """Record the owner of each device in a gateway's proposal."""
@@ -159,7 +161,16 @@ class KnownFleet:
         """Remove the gateways whose certificates are revoked; return whether anything changed."""
         revoked = [gateway for gateway, serial in self._serials.items() if serial in serials]
         expelled = [self.expel(gateway) for gateway in revoked]
-        return any(expelled)
+        # A gateway may have sent a list without a device count, or its successor only a count.
+        revoked_lists = [gateway for gateway, serial in self._list_serials.items() if serial in serials]
+        for gateway in revoked_lists:
+            self._drop_list(gateway)
+        return any(expelled) or bool(revoked_lists)
+
+    def _drop_list(self, gateway: str) -> None:
+        self.lists.pop(gateway, None)
+        self.indexes.pop(gateway, None)
+        self._list_serials.pop(gateway, None)
 
     def expel(self, gateway: str) -> bool:
         """Remove a gateway whose certificate was revoked; return whether anything changed.
@@ -168,8 +179,7 @@ class KnownFleet:
         """
         self.report_changes += 1
         self._serials.pop(gateway, None)
-        self.lists.pop(gateway, None)
-        self.indexes.pop(gateway, None)
+        self._drop_list(gateway)
         was_known = self.device_counts.pop(gateway, None) is not None or gateway in self.presences
         if gateway in self._expelled:
             return False

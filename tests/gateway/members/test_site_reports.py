@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from fleetfed.gateway.members.site import Members
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.messages import DeviceCount, MemberState, Presence, SiteReport
@@ -48,3 +50,12 @@ def test_child_with_too_many_reports_does_not_displace_its_siblings_sites() -> N
 def test_report_whose_path_would_be_too_long_is_not_forwarded() -> None:
     count = parent_of(child=claiming(SiteReport(path=("x",) * limits.MAX_NESTED_TIERS, state=MemberState.READY)))
     assert [report.path for report in count.sites] == [("child",)]
+
+
+@pytest.mark.parametrize(("letter", "length"), [("\N{GRINNING FACE}", 48), ("x", 1)], ids=["long", "tiny"])
+def test_child_within_its_share_keeps_all_reports_whatever_a_sibling_sends(letter: str, length: int) -> None:
+    false = SiteReport(path=(letter * length,) * min(length, 6), state=MemberState.LOST, software=letter * length)
+    halls = parent_of(**{f"hall-{number}": leaf(1) for number in range(100)})
+    count = parent_of(flood=claiming(*[false] * limits.MAX_REPORTED_SITES), honest=halls)
+    assert sum(report.path[0] == "honest" for report in count.sites) == 101
+    assert sum(len(codec.encode(report)) for report in count.sites) <= limits.MAX_SITE_REPORT_BYTES

@@ -141,3 +141,20 @@ def test_problem_counts_use_only_current_device_lists() -> None:
         fleet.update_devices(gateway, DeviceList(devices=(device,)))
     fleet.expel("g-3")
     assert fleet.problems() == {"hot": 2}
+
+
+def test_device_list_is_dropped_with_its_certificate_even_without_a_device_count() -> None:
+    fleet = KnownFleet()
+    fleet.update_devices("g", DeviceList(), serial=7)
+    assert not fleet.revoke({8})
+    assert fleet.revoke({7})
+    assert (fleet.lists, fleet.indexes) == ({}, {})
+
+
+def test_successor_that_sends_the_same_count_is_known_by_its_own_certificate() -> None:
+    fleet = KnownFleet()
+    count = DeviceCount(site="north", level=0, devices=1, ready=1, sleeping=0, lost=0)
+    fleet.update_device_count("g", count, serial=7)
+    fleet.update_device_count("g", count, serial=8)
+    assert not fleet.revoke({7})
+    assert fleet.revoke({8})
