@@ -33,7 +33,7 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.keystore import tpm
 from fleetfed.shared.mqtt.assignment import assign_broker
 from fleetfed.shared.mqtt.network import ProxyConfig
-from fleetfed.shared.mqtt.tls import NO_CHECK_TIME_FLAG, allow_unset_clock
+from fleetfed.shared.mqtt.tls import NO_CHECK_TIME_FLAG, TlsFiles, allow_unset_clock, client_context
 from fleetfed.shared.node.hub_client import TIMEOUT_SECONDS, HubClient, hub_address
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import admission, certificates, x509
@@ -322,15 +322,14 @@ def _checked_certificate(answer: EnrollAnswer, signer: bytes, own_key: bytes) ->
 
 
 def _check_tls(directory: Path, certificate: bytes) -> None:
-    """Load a TLS certificate before it replaces the current one. With an unusable one, the device could not start."""
+    """Load a TLS certificate as the device's next start would, before it replaces the current one."""
     tls = directory / TLS_DIRECTORY
     staged = tls / "cert.pem.new"
     staged.write_bytes(certificate)
     try:
-        context = ssl.create_default_context(cafile=tls / "ca.pem")
-        context.load_cert_chain(staged, tls / "key.pem", password=lambda: b"")
+        client_context(TlsFiles(ca=tls / "ca.pem", cert=staged, key=tls / "key.pem"))
         x509.read(staged)
-    except (OSError, ValueError) as error:
+    except (ConfigError, OSError, ValueError) as error:
         raise RemoteProtocolError(
             RejectReason.BAD_CERTIFICATE, f"the TLS certificate cannot be loaded: {error}"
         ) from error

@@ -4,26 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any
 
+import hypothesis
 import pytest
 from fleetfed_testing.enrollment import NOW, EnrollmentHarness, invitation_key, sealed, serving
+from hypothesis import strategies as st
 
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import create_state
 from fleetfed.cloud_coordinator.authority.keys import admissions
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
+from fleetfed.device import config as device_config
 from fleetfed.device.enrollment import enroll
 from fleetfed.shared.clock import DAY_MS
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.mqtt.assignment import assign_broker
+from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.node.hub_client import HubClient
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import admission, certificates
-from fleetfed.shared.trust.certificates import Certificate
+from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.trust.enrollment import ANSWER_SEAL, Seal
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.invitation import parse_invitation
 from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire.enrollment import PARTICIPATIONS_MARKING_BUDGET_SPENT, Purpose
 from fleetfed.shared.wire.hub import ImportAuthority
 
@@ -64,6 +71,7 @@ def files_of(enrollment: EnrollmentHarness) -> dict[str, bytes]:
         pytest.param({}, {"tls_certificate": b"garbage"}, id="TLS certificate"),
         pytest.param({}, {"broker_host": "\U0001f600", "broker_port": 1}, id="host that is not TOML"),
         pytest.param({}, {"broker_host": "a..b", "broker_port": 1}, id="host that is not a name"),
+        pytest.param({}, {"broker_host": "a:..", "broker_port": 1}, id="host that is not an IPv6 address"),
     ],
 )
 def test_harmful_renewal_is_rejected_and_changes_no_file_of_the_device(
@@ -74,6 +82,45 @@ def test_harmful_renewal_is_rejected_and_changes_no_file_of_the_device(
     with pytest.raises(RemoteProtocolError):
         renew_at_thief(enrollment, replace(honest, **{"not_after": honest.not_after + 1, **fields}), **changes)
     assert files_of(enrollment) == before
+
+
+def test_device_starts_and_renews_again_after_any_answer_of_a_thief(enrollment: EnrollmentHarness) -> None:
+    honest = enrollment.enroll("d1", url=URL).certificate
+    directory = enrollment.path / "d1"
+    settings = enrollment.path / "device.toml"
+    settings.write_text('identity = "d1"\nstate = "state"\n')
+    assign_broker(directory, "hub.example", 8883)
+    tls = TlsFiles(directory / "tls/ca.pem", directory / "tls/cert.pem", directory / "tls/key.pem")
+    pem = tls.cert.read_bytes()
+    spliced = st.builds(
+        lambda at, text: pem[:at] + text + pem[at + len(text) :], st.integers(0, len(pem)), st.binary(max_size=2)
+    )
+    optional: dict[str, st.SearchStrategy[Any]] = {
+        "tls_certificate": spliced,
+        "tls_authorities": st.binary(min_size=1),
+        "root": st.binary(),
+        "bundle": st.binary(),
+        "revocations": st.binary(),
+        "broker_host": st.text("a1:.%") | st.text(),
+        "broker_port": st.integers(0, 65535),
+    }
+
+    @hypothesis.settings(max_examples=40, deadline=None)
+    @hypothesis.given(st.integers(0, 2**48), st.integers(1, 2**47), st.fixed_dictionaries({}, optional=optional))
+    def check(begins: int, lifetime_ms: int, changes: dict[str, Any]) -> None:
+        with suppress(RemoteProtocolError):
+            renew_at_thief(enrollment, replace(honest, not_before=begins, not_after=begins + lifetime_ms), **changes)
+        device_config.load(settings)
+        client_context(tls)
+        identity = Identity.load(directory, role=Role.DEVICE)
+        TrustStore(enrollment.path / "trust.bin", identity, identity.verifier())
+        # The clock of a device is never earlier than its certificate.
+        enroll.renewal_request(directory, now=max(NOW, identity.certificate.not_before))
+        answer = enrollment.enroller.answer((directory / enroll.PENDING_REQUEST_FILE).read_bytes(), now=NOW)
+        repaired = enroll.accept_answer(directory, answer).certificate
+        assert repaired.not_before <= NOW < repaired.not_after
+
+    check()
 
 
 def test_renewal_cannot_use_up_a_devices_privacy_budget(enrollment: EnrollmentHarness) -> None:
