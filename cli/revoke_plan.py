@@ -17,7 +17,7 @@ from fleetfed.sdk.client.trust_exchange import fetch_list
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.errors import NoAnswerError
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.trust.admission import DEVICE_ID_PREFIX, granted_id, number_of
+from fleetfed.shared.trust.admission import DEVICE_ID_PREFIX, number_of
 from fleetfed.shared.trust.certificates import SERIALS_PER_INVITATION, Role
 from fleetfed.shared.wire.admission import AdmittedDevice
 from fleetfed.shared.wire.limits import MAX_ID_CHARACTERS
@@ -97,13 +97,10 @@ def plan_revocation(
         return RevocationPlan(names=names, operator=operator, hub=hub, device_serials={}, canceled=canceled)
 
     devices: Sequence[AdmittedDevice] = ()
-    by_id = enrolled
     if hub and not unlisted:
         devices = _find_at_hub(hub, keyring, enrolled)
-        # Also revoke by ID if an invitation chose the ID: several invitations can name it, and the hub may report only
-        # one of them. Any other ID has exactly one admission.
-        by_id = [device.id for device in devices if granted_id(device)]
-    for name in by_id:
+    # Devices are also revoked by ID. Several invitations can name one, and the hub may report only one of them.
+    for name in enrolled:
         if not _DEVICE_ID_PATTERN.fullmatch(name):
             raise ConfigError(f"{name} is neither a member of the key directory nor the ID of an enrolled device")
     device_serials = admissions.serials_of(keyring, enrolled, devices)
@@ -112,14 +109,14 @@ def plan_revocation(
     # The trust metadata is updated after the list is signed, so it must be readable now.
     owners_of(keyring).lists_services(online_services_of(keyring))
     active = fetch_list(operator) if operator else None
-    members = keyring.check_revoke(entries, now=unix_ms(), active=active, devices=by_id)
+    members = keyring.check_revoke(entries, now=unix_ms(), active=active, devices=enrolled)
     return RevocationPlan(
         names=names,
         operator=operator,
         hub=hub,
         active=active,
         entries=entries,
-        by_id=by_id,
+        by_id=enrolled,
         members=members,
         device_serials=device_serials,
         canceled=canceled,

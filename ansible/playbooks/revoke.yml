@@ -4,7 +4,7 @@
   ansible.builtin.import_playbook: check.yml
 
 - name: Revoke members
-  hosts: all
+  hosts: hubs:coordinators:gateways:devices
   gather_facts: false
   roles: [fleetfed.fleet.operator]
   tasks:

@@ -64,8 +64,6 @@ def test_other_address_or_parent_is_a_change(wanted: dict[str, Any], change: str
         (SOUTH | {"broker": "", "upstream": ""}, "cannot return to the hub's"),
         (SOUTH | {"upstream": "east"}, "east, which has no gateway"),
         (NORTH | {"upstream": "south"}, "loop: north, south, north"),
-        (NORTH | {"broker": "south.test"}, "is the address of the broker of south"),
-        (NORTH | {"site": "east", "broker": "hub.test:8883"}, "is the address of the hub's broker"),
     ],
 )
 def test_gateway_with_a_problem_is_not_replaced(wanted: dict[str, Any], problem: str) -> None:
@@ -96,6 +94,8 @@ def test_changed_address_of_the_hub_is_a_problem(change: dict[str, Any]) -> None
         ({}, {"port": 443}, ""),
         ({"first_unprivileged_port": 0}, {"port": 443, "may_be_low": False}, ""),
         ({}, {"port": "443", "may_be_low": False}, "Port 443 is reserved for root"),
+        ({"is_local": False}, {"must_be_local": False}, ""),
+        ({"is_local": False}, {}, "leads to 10.0.0.1, which is not an address of this host"),
         ({"addresses": []}, {}, "cannot resolve south.test"),
         ({"listeners": ["fleetfed-broker", "www-data"]}, {}, "www-data listens on port 8883"),
     ],
@@ -103,8 +103,9 @@ def test_changed_address_of_the_hub_is_a_problem(change: dict[str, Any]) -> None
 def test_address_must_resolve_and_have_a_usable_port(
     found: dict[str, Any], wanted: dict[str, Any], problem: str
 ) -> None:
-    usual = {"addresses": ["10.0.0.1"], "listeners": [], "first_unprivileged_port": 1024}
-    address = {"host": "south.test", "port": 8883, "variable": "v", "user": "fleetfed-broker", "may_be_low": True}
+    usual = {"addresses": ["10.0.0.1"], "is_local": True, "listeners": [], "first_unprivileged_port": 1024}
+    address = {"host": "south.test", "port": 8883, "variable": "v", "user": "fleetfed-broker"}
+    address |= {"may_be_low": True, "must_be_local": True}
     result = filters["address_problem"](usual | found, address | wanted)
     assert problem in result
     assert bool(result) == bool(problem)

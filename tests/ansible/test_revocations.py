@@ -44,6 +44,7 @@ def test_decommission_revokes_a_replaced_devices_current_id_although_the_hub_doe
     assert revoked(hub) == {"d-pi"}
     node.play("decommission", decommission="pi")
     assert revoked(hub) == {"d-pi", "d-pi--2"}
+    assert "The run revokes no identity" in node.play("decommission", "--check", decommission="pi").output
 
 
 @pytest.mark.parametrize(

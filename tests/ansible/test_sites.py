@@ -204,12 +204,13 @@ def test_changed_device_site_is_shown_by_check_mode_and_applied_by_a_run(plant: 
     ("host", "variables", "problem"),
     [
         (SOUTH, {"gateway_broker": "sooth.invalid"}, "cannot resolve sooth.invalid"),
+        (SPARE, {"gateway_broker": ADDRESSES[CLOUD]}, "not an address of this host"),
         (SOUTH, {"gateway_broker": "south.test:443"}, "Port 443 is reserved for root"),
         (SPARE, {"gateway_broker": f"{SPARE}.test:22"}, "A process of the user root listens on port 22"),
         (SPARE, {"gateway_broker": f"{SPARE}.test:8884", "gateway_settings": {"stat": "x"}}, "cannot join"),
         (SOUTH, {"gateway_upsteam": "north"}, "Did you mean gateway_upstream?"),
     ],
-    ids=["name", "low port", "busy port", "setting", "variable"],
+    ids=["name", "address", "low port", "busy port", "setting", "variable"],
 )
 def test_slip_in_a_gateways_variables_fails_and_revokes_nothing(
     plant: Plant, host: str, variables: dict[str, Any], problem: str

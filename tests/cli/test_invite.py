@@ -263,3 +263,9 @@ def test_members_lists_the_device_ids_that_the_authority_has_invited_or_revoked(
     hub.invite()
     hub.run("revoke --unlisted d-3", 1)
     assert hub.run("members")["device_ids"] == {"revoked": ["d-3"], "invited": ["d-1", "d-2"], "unused": ["d-2"]}
+
+
+def test_revoked_device_is_listed_by_id_even_if_its_key_gave_it_that_id(hub: JoinedHub) -> None:
+    (device,) = hub.run(f"join {hub.invite()} --dir one")["services"]
+    hub.run(f"revoke {device['id']}", 1)
+    assert hub.run("members")["device_ids"]["revoked"] == [device["id"]]

@@ -72,7 +72,8 @@ def _replacement_id(first_id: str, number: int) -> str:
 def device_identity(first_id: str, listing: Table, hosts: Sequence[str]) -> dict[str, Any]:
     """Return a host's current ``id``, and whether it ``is_listed`` by the hub and ``was_issued``.
 
-    If the ID may be another host's, ``problem`` says so. ``hosts`` are those that the inventory gives ``first_id``.
+    ``is_revoked`` is true if the host's device is revoked, and has no successor. If the ID may be another host's,
+    ``problem`` says so. ``hosts`` are those that the inventory gives ``first_id``.
     """
     return _identity(first_id, _Devices(listing), hosts)
 
@@ -87,7 +88,13 @@ def _identity(first_id: str, devices: _Devices, hosts: Sequence[str]) -> dict[st
             f"The ID {first_id} ends with -- and a number, which is reserved for replaced devices. Set device_id to "
             "the host's first ID, which has no such ending."
         )
-    return {"id": name, "is_listed": name in devices.rows, "was_issued": devices.was_issued(name), "problem": problem}
+    return {
+        "id": name,
+        "is_listed": name in devices.rows,
+        "was_issued": devices.was_issued(name),
+        "is_revoked": name != first_id and not devices.was_issued(name),
+        "problem": problem,
+    }
 
 
 def device_difference(wanted: Table, listing: Table, hosts: Sequence[str], new_sites: Sequence[str]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The filter that finds misspelled variables. Ansible ignores them, so a default would apply without a word.
+"""The filter that finds misspelled variables. Ansible ignores them, so a default would silently apply.
 
 Inventories are shared with other playbooks, so an unknown name is an error only if it is a likely slip for one of ours.
 """

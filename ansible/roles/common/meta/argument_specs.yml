@@ -31,6 +31,9 @@ argument_specs:
       common_one_host:
         type: bool
         description: Allow the coordinator on the hub or a gateway. Whoever controls that host can read individual updates.
+      common_behind_nat:
+        type: bool
+        description: Allow a gateway or the hub to change to an address that the host does not have, because a router forwards it.
       common_start_seconds:
         type: int
         default: 180

@@ -19,4 +19,4 @@
     msg: >-
       Warning: {{ common_address.host }} is {{ common_inspected.addresses | join(', ') }}, which {{ inventory_hostname }} does not have.
       Members reach it only if a router forwards the port.
-  when: not common_inspected.is_local
+  when: not common_inspected.is_local and not common_behind_nat | bool

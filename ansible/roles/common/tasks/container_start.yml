@@ -51,7 +51,7 @@
     that: common_waited.rc == 0
     fail_msg: >-
       The container of {{ common_image }} is not connected after {{ common_start_seconds }} s. If you have changed gateway_image,
-      restore it, and run the playbook again. The container's last output is: {{ common_waited.stdout }}
+      restore it, and run the playbook again with --limit {{ inventory_hostname }}. The container's last output is: {{ common_waited.stdout }}
     quiet: true
 
 - name: Record the image that works

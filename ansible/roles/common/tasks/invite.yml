@@ -25,16 +25,15 @@
   failed_when: false
   # The environment may contain a proxy's password.
   no_log: true
-  when: common_is_replacement
 
 - name: Check that the host can join
   ansible.builtin.assert:
     that: common_prepared.rc | default(1) == 0
     fail_msg: >-
-      {{ inventory_hostname }} cannot join, so no identity has been replaced.
+      {{ inventory_hostname }} cannot join, so it has not been invited, and no identity has been revoked.
       {{ common_prepared.stdout | default('') }}{{ common_prepared.stderr | default('') }}
     quiet: true
-  when: common_is_replacement and not ansible_check_mode
+  when: not ansible_check_mode
 
 # The host may have taken its keys without saying so, and a replacement must never install stolen keys again.
 - name: Delete an earlier invitation

@@ -12,7 +12,7 @@
   register: device_compared
   when: device_application != ''
 
-- name: Write them
+- name: Write those units
   ansible.builtin.copy:
     content: "{{ item.content }}"
     dest: "{{ item.path }}"

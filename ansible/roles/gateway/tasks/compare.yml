@@ -25,9 +25,12 @@
 
 - name: Check that the inventory can be applied
   vars:
+    gateway_unreached_sites: "{{ groups.gateways | intersect(groups.fleetfed_unreached | default([])) | map('extract', hostvars, 'gateway_site') }}"
     gateway_checks:
       - ok: "{{ gateway_difference.problem == '' }}"
         problem: "{{ gateway_difference.problem }}"
+      - ok: "{{ not gateway_difference.change or gateway_upstream not in gateway_unreached_sites }}"
+        problem: The host of its parent {{ gateway_upstream }} did not answer. Run the playbook again once it does.
       - ok: "{{ not gateway_other.stat.exists }}"
         problem: >-
           Its gateway runs {{ 'from the package' if gateway_image else 'in a container' }}. Restore gateway_image, or

@@ -18,6 +18,10 @@ gateway_own_address:
   variable: gateway_broker
   user: "{{ '10001' if gateway_image else 'fleetfed-broker' }}"
   may_be_low: "{{ not gateway_image }}"
+  # A mistyped IP address resolves too.
+  must_be_local: "{{ gateway_has_new_host and not common_behind_nat | bool }}"
+gateway_has_new_host: >-
+  {{ gateway_difference.id != '' and (gateway_broker | fleetfed.fleet.split_address)[0] != operator_network.brokers[gateway_site].host | default('') }}
 gateway_base:
   gateway:
     monitoring: "{{ {'listen': gateway_metrics} if gateway_metrics else {} }}"

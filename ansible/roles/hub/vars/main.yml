@@ -8,11 +8,13 @@ hub_own_addresses:
     variable: hub_address or hub_port
     user: fleetfed-enroller
     may_be_low: false
+    must_be_local: "{{ operator_has_fleet and hub_address | lower != operator_network.hub | urlsplit('hostname') and not common_behind_nat | bool }}"
   - host: "{{ hub_address }}"
     port: "{{ hub_broker_settings.port | default(hub_broker_port) }}"
     variable: hub_broker_port
     user: fleetfed-broker
     may_be_low: true
+    must_be_local: false
 hub_operator:
   identity: keys/identities/operator
   hub: https://{{ hub_address | fleetfed.fleet.with_port(hub_port) }}

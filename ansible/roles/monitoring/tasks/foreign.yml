@@ -18,7 +18,7 @@
   changed_when: false
   check_mode: false
 
-- name: Check that there is none
+- name: Stop at such a file
   ansible.builtin.assert:
     that: monitoring_foreign.stdout == ''
     fail_msg: >-

@@ -34,6 +34,15 @@
 - name: Leave the site's identities to the host that has taken it over
   when: operator_site_ids | length > 0 and operator_other_hosts | length > 0
   block:
+    # Another host's word must not cancel a revocation that the operator has asked for.
+    - name: Check that the site's gateway is not meant
+      ansible.builtin.assert:
+        that: not decommission_with_members | default(false) | bool
+        fail_msg: >-
+          {{ operator_other_hosts | join(' and ') }} also has the gateway_site {{ gateway_site }}. If it has taken the site over, omit
+          decommission_with_members. To revoke {{ operator_site_ids[0] }}, remove that host from the group gateways.
+        quiet: true
+
     - name: Ask the site's other hosts for their gateway
       ansible.builtin.shell:
         cmd: cat /var/lib/fleetfed/config/gateway/joined.json /var/lib/fleetfed/container/joined.json 2>/dev/null || true
@@ -55,7 +64,7 @@
           If {{ inventory_hostname }} is the site's only gateway, remove the other host from the group gateways.
         quiet: true
 
-    - name: Keep them
+    - name: Keep the site's identities
       ansible.builtin.set_fact:
         operator_site_ids: []
 
