@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from fleetfed.cli.join import systemd
@@ -31,7 +31,7 @@ _INVITED_PLACEHOLDERS: Final[dict[str, Table]] = {
 """Valid values for the settings that each service's invitation will bring."""
 
 
-def prepare(options: argparse.Namespace, services: Sequence[LocalService], *, joined: Iterable[LocalService]) -> None:
+def prepare(options: argparse.Namespace, services: list[LocalService], *, joined: Iterable[LocalService]) -> None:
     """Check the settings and this machine, and install Mosquitto for a broker. No running service is affected.
 
     Args:

@@ -137,6 +137,6 @@ def test_given_id_collides_with_the_default_id_of_another_host() -> None:
 def test_sites_devices_include_those_that_only_the_hub_or_only_the_inventory_has() -> None:
     rows = row("d-by-hand"), row("d-gone", revoked=1), row("d-elsewhere", "south")
     members = listing(*rows, revoked=["d-gone"], invited=["d-hidden", "d-gone", "d-no-site"])
-    hostvars = {host: {"device_site": "north"} for host in ("hidden", "gone", "planned")} | {"no-site": {}}
-    hostvars["elsewhere"] = {}
+    hostvars = {host: {"device_site": "north"} for host in ("hidden", "gone", "planned")}
+    hostvars |= {"no-site": {}, "elsewhere": {}}
     assert filters["devices_at"]("north", members, list(hostvars), hostvars) == ["d-by-hand", "d-hidden", "d-no-site"]

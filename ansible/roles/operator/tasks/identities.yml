@@ -74,7 +74,7 @@
     operator_children: >-
       {{ operator_members | selectattr('role', 'eq', 'gateway') | rejectattr('revoked') | selectattr('upstream', 'eq', gateway_site)
          | map(attribute='id') }}
-    operator_dependents: "{{ operator_children + operator_devices | reject('eq', operator_device.id | default('')) }}"
+    operator_dependents: "{{ [operator_children, operator_devices] | flatten | reject('eq', operator_device.id | default('')) }}"
   ansible.builtin.assert:
     that: operator_dependents | length == 0
     fail_msg: >-
