@@ -300,8 +300,10 @@ def test_renamed_host_keeps_its_identity_once_the_inventory_gives_its_id(plant: 
         (SOUTH, {"gateway_site": "east"}, "Restore gateway_site"),
         (SPARE, {"gateway_image": "other"}, "Restore gateway_image"),
         (HUB, {"hub_port": 9443}, "Restore it, or pass -e replace_hub"),
+        (HUB, {"hub_address": ADDRESSES[CLOUD], "replace_hub": HUB}, "not an address of this host"),
+        (HUB, {"hub_address": ADDRESSES[HUB], "replace_hub": HUB}, f"{HUB_NAME} to hub_other_names"),
     ],
-    ids=["site", "image", "hub"],
+    ids=["site", "image", "hub port", "hub address", "hub name"],
 )
 def test_difference_that_cannot_be_applied_fails_and_changes_nothing(
     plant: Plant, host: str, variables: dict[str, Any], remedy: str

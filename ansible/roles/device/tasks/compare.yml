@@ -23,6 +23,13 @@
     device_difference: >-
       {{ device_wanted | fleetfed.fleet.device_difference(operator_listing, device_hosts[device_id] | default([]), device_declared_sites) }}
 
+- name: Check the count of spent rounds
+  ansible.builtin.assert:
+    that: device_spent is match('([0-9]+|all)$')
+    fail_msg: replace_device_spent is {{ device_spent }}. Expected a number of DP rounds.
+    quiet: true
+  when: replace_device_spent is defined
+
 - name: Stop at a difference that cannot be applied
   ansible.builtin.fail:
     msg: "{{ device_difference.problem }}"

@@ -25,6 +25,17 @@
     quiet: true
   when: operator_has_fleet and inventory_hostname not in replace_hub | default('') | split(',')
 
+- name: Check that a new hub keeps the name that the members call
+  vars:
+    hub_former: "{{ operator_network.hub | urlsplit('hostname') }}"
+  ansible.builtin.assert:
+    that: hub_former in ([hub_address] + hub_other_names) | map('fleetfed.fleet.split_address') | map('first') | map('lower')
+    fail_msg: >-
+      The members call the hub as {{ hub_former }}, and would reject a certificate without that name. Correct hub_address, or add
+      {{ hub_former }} to hub_other_names.
+    quiet: true
+  when: operator_has_fleet and inventory_hostname in replace_hub | default('') | split(',')
+
 - name: Create the operator's directory
   ansible.builtin.file:
     path: "{{ operator_home }}"

@@ -24,7 +24,9 @@
     common_service: enroller
     common_invite: "{{ ['hub'] + hub_arguments }}"
     common_file: hub
-    common_note: The former hub stays valid. If it may be stolen, revoke its enroller and its broker, which `fleetfed members` lists.
+    common_note: >-
+      Members keep calling the former name and ports. The former hub is not revoked: if it may be stolen, revoke its enroller and its
+      broker, which `fleetfed members` lists.
     common_settings: >-
       {{ {'enroller': hub_enroller | combine(hub_settings, recursive=true)} | combine({} if hub_existing_broker else {'broker': hub_broker_settings}) }}
     common_unit: "{{ hub_unit }}"
