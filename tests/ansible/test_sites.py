@@ -30,8 +30,9 @@ MACHINE_SETTINGS = ("kernel/core_pattern", "kernel/pid_max", "fs/file-max", "fs/
 
 
 def machine_state() -> list[str]:
-    """Return this machine's mounts, except those of containers, and some settings of its kernel."""
-    mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if not re.search("docker|netns", line)]
+    """Return this machine's mounts, except those of containers and other suites, and some settings of its kernel."""
+    lines = Path("/proc/mounts").read_text().splitlines()
+    mounts = [line for line in lines if not re.search("docker|netns|mmdebstrap", line)]
     return mounts + [Path("/proc/sys", name).read_text() for name in MACHINE_SETTINGS]
 
 
@@ -259,7 +260,7 @@ def test_reimaged_device_returns_with_one_run_and_needs_no_edit_of_the_inventory
 
 def test_broken_image_stops_the_run_with_its_error_until_the_old_one_is_restored(plant: Plant) -> None:
     line = "raise SystemExit('broken on purpose')"
-    breaking = f'for file in $(find /opt/fleetfed -path "*/gateway/__main__.py"); do echo "{line}" > $file; done'
+    breaking = f'cd /opt/fleetfed/lib/*/*/fleetfed/gateway && rm -r __pycache__ && echo "{line}" > __main__.py'
     image = containers.image("gateway")
     plant.shell(SOUTH, f"docker run -i --name=draft --network=none -u 0 --entrypoint=sh {image}", stdin=breaking)
     restore = "-c 'USER 10001:10001' -c 'ENTRYPOINT [\"fleetfed\"]' -c " + f"'CMD {json.dumps(containers.JOIN)}'"
