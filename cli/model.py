@@ -60,7 +60,8 @@ _import_options = combined(
     click.option(
         "--examples",
         type=click.Path(path_type=Path, exists=True),
-        help="For a .tflite: about 64 inputs like its original training data. They restore batch normalization.",
+        help="For a .tflite: about 64 inputs like its original training data. For pictures, they restore batch "
+        "normalization.",
     ),
     click.option(
         "--rehearse",

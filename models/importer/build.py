@@ -38,7 +38,7 @@ from fleetfed.shared.model.detections import decode
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.wire.messages import Optimizer
 
-IMPORTER_VERSION: Final = 5
+IMPORTER_VERSION: Final = 6
 """Increase it whenever the importer would produce a different file from the same original."""
 _FINE_TUNING_LEARNING_RATE: Final = 1e-4
 _FROM_SCRATCH_LEARNING_RATE: Final = 1e-3
@@ -95,8 +95,13 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     new_tensors = range(len(original.tensors), len(network.tensors))
     gains = dict.fromkeys(new_tensors, _NEW_HEAD_WEIGHT_MULTIPLIER if is_fine_tuned else 1.0)
     normalizations = {}
-    if options.examples is not None:
+    if options.examples is not None and normalization.takes_only_pictures(inputs):
         normalizations = normalization.restore(network, layers[:-1], by_input(x, inputs))
+    if options.examples is not None and not normalizations and not options.rehearse:
+        notes_on_examples.append(
+            "The examples only verify the import. Batch normalization is restored only in the convolutions of a "
+            "picture model."
+        )
     trainable = Trainable(network, inputs, output_specs, layers, normalizations=normalizations, gains=gains)
 
     program = replace(trainable.program(), rehearses=options.rehearse)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,9 +16,35 @@ from fleetfed.models.importer.layers import Layer
 from fleetfed.models.importer.network import Network, Node
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.card import TensorKind
+from fleetfed.shared.model.card import Input, TensorKind
+from fleetfed.shared.model.pixels import picture_shape
 from fleetfed.shared.model.runtime import make_interpreter
 from fleetfed.shared.model.write_back import BATCH_NORM_EPSILON, BIAS_ROLE, KERNEL_ROLE
+
+_MIN_PICTURE_SIDE_PIXELS: Final = 8
+_MAX_PICTURE_ASPECT_RATIO: Final = 4
+
+
+def takes_only_pictures(inputs: Sequence[Input]) -> bool:
+    """Return whether restoring the normalization is safe for a model with these inputs.
+
+    The first rounds replace the restored statistics by the fleet's. That adapts a model to other cameras. But sensor
+    models often never had the layer, and the statistics of a few machines or wearers make them worse for all others.
+    """
+    return all(map(_is_picture, inputs))
+
+
+def _is_picture(model_input: Input) -> bool:
+    picture = picture_shape(model_input.shape)
+    if picture is None:
+        return False
+    # Two-dimensional convolutions also read sensor windows, as narrow strips such as (128, 3, 1).
+    short_side, long_side = sorted((picture.height, picture.width))
+    if short_side < _MIN_PICTURE_SIDE_PIXELS or long_side > _MAX_PICTURE_ASPECT_RATIO * short_side:
+        return False
+    has_pixel_range = model_input.pixels is not None and model_input.pixels.is_known
+    is_square_with_channels = len(model_input.shape) == 3 and short_side == long_side
+    return has_pixel_range or is_square_with_channels or picture.channels > 1
 
 
 def can_normalize(network: Network, layer: Layer) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from fleetfed.models.importer.interface import OutputSpec, last_operator
 from fleetfed.models.importer.layers import Layer
 from fleetfed.models.importer.network import Network
-from fleetfed.models.importer.normalization import can_normalize
+from fleetfed.models.importer.normalization import can_normalize, takes_only_pictures
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE
@@ -21,9 +21,10 @@ def notes_on_training(network: Network, layers: Sequence[Layer], card: ModelCard
         f"{card.optimizer.learning_rate:g}, each filter relative to its length. The file has lost dropout and "
         "regularizers; set weight_decay if the model overfits."
     )
+    is_restorable = takes_only_pictures(card.inputs) and any(can_normalize(network, layer) for layer in layers[:-1])
     if card.statistics:
         yield f"Batch normalization is restored in {_format_layer_count(len(card.statistics) // 2)}, from the examples."
-    elif not card.objects and any(can_normalize(network, layer) for layer in layers[:-1]):
+    elif is_restorable and not card.objects:
         yield (
             "If the model had batch normalization, the converter has folded it into the weights. About 64 inputs like "
             "its original training data restore it (--examples), and it then adapts better."

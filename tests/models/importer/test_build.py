@@ -4,15 +4,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 from fleetfed_testing.deployed import DIGITS_INT8, add_input, dense, digits, imported, perceptron, run_as_application
-from fleetfed_testing.small_graphs import append, graph_of, numbers
+from fleetfed_testing.small_graphs import Writer, append, graph_of, numbers
 
 import fleetfed
 from fleetfed.models.export.graph import Operator, encode
+from fleetfed.models.importer.normalization import takes_only_pictures
 from fleetfed.models.importer.rules import OPERATOR_RULES
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import Task
+from fleetfed.shared.model.card import Input, Task
 from fleetfed.shared.model.interpreter import Adam, Model
+from fleetfed.shared.model.pixels import UNIT_PIXEL_RANGE, UNKNOWN_PIXEL_RANGE
 
 ORIGINAL = DIGITS_INT8.read_bytes()
 
@@ -34,6 +36,44 @@ def test_examples_restore_a_normalization_that_changes_no_answer() -> None:
     assert (len(folded.card.statistics), len(restored.card.statistics)) == (0, 4)
     expected = Model(folded.data, folded.card).infer(x)
     assert Model(restored.data, restored.card).infer(x) == pytest.approx(expected, abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("shape", "pixels", "is_picture"),
+    [
+        ((32, 32, 3), UNKNOWN_PIXEL_RANGE, True),
+        ((3, 120, 160), UNKNOWN_PIXEL_RANGE, True),
+        ((28, 28, 1), UNKNOWN_PIXEL_RANGE, True),
+        ((48, 64), UNIT_PIXEL_RANGE, True),
+        ((100, 6), None, False),
+        ((32, 32), UNKNOWN_PIXEL_RANGE, False),
+        ((128, 3, 1), UNIT_PIXEL_RANGE, False),
+        ((1, 128, 3), UNKNOWN_PIXEL_RANGE, False),
+        ((100, 9, 1), UNIT_PIXEL_RANGE, False),
+        ((49, 40, 1), UNKNOWN_PIXEL_RANGE, False),
+    ],
+)
+def test_sensor_windows_and_spectrograms_are_not_pictures(shape, pixels, is_picture) -> None:
+    assert takes_only_pictures([Input(name="x", shape=shape, pixels=pixels)]) == is_picture
+
+
+def sensor_classifier() -> bytes:
+    """Return a one-dimensional convolution over 32 readings of three channels, and a dense layer."""
+    write = Writer(1, 1, 32, 3)
+    strides = {"strideW": 1, "strideH": 1, "padding": 0}
+    features = write("CONV_2D", 0, numbers(4, 1, 3, 3), numbers(4), shape=(1, 1, 32, 4), options="Conv2D", **strides)
+    flat = write("RESHAPE", features, np.array([1, 128], np.int32), shape=(1, 128))
+    write("SOFTMAX", dense(write.graph, flat, 3), shape=(1, 3), options="Softmax", beta=1.0)
+    return encode(write.graph.model)
+
+
+def test_examples_give_a_sensor_model_no_normalization_but_are_rehearsed() -> None:
+    graph, x = sensor_classifier(), numbers(64, 1, 32, 3)
+    plain, rehearsing = imported(graph, examples=x), imported(graph, examples=x, rehearse=True)
+    assert not plain.card.statistics + rehearsing.card.statistics
+    assert "The examples only verify the import" in " ".join(plain.notes)
+    assert "converter has folded" not in " ".join(imported(graph).notes)
+    assert rehearsing.card.rehearsal is not None
 
 
 def test_examples_in_a_smaller_unit_get_a_note() -> None:
