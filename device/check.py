@@ -160,7 +160,7 @@ def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file
     try:
         yield f"data       {trainer.prepare(card)}"
     except DataError as error:
-        if not config.data.listens or error.problem is not DataProblem.MISSING:
+        if not config.data.listens or error.problem not in (DataProblem.MISSING, DataProblem.TOO_FEW):
             raise
         yield f"data       {error}"
         return

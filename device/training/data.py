@@ -105,6 +105,7 @@ class TrainingData:
             self._features.reset()
             try:
                 examples = drop_outliers(dataset.load(config, card, arrays=self._arrays), card)
+                _check_can_hold_out(examples, config)
             except ConfigError as error:
                 # The problem is kept, so that a bad file is not read again and again. It is kept as text, because the
                 # traceback would keep the arrays in memory.
@@ -192,6 +193,16 @@ class TrainingData:
         if training.columns:
             lines.append(f"columns    {first_names(training.columns)}")
         return "\n".join([*lines, *(f"note       {note}" for note in self._notes)])
+
+
+def _check_can_hold_out(examples: Dataset, config: DataConfig) -> None:
+    """Reject a single example. A device that holds none out would hide the scores of its whole secure sum."""
+    if config.holdout and len(examples) == 1:
+        raise DataError(
+            DataProblem.TOO_FEW,
+            "the data has a single example, but needs two: one to train on, and one to hold out for comparing "
+            "releases. Add another example",
+        )
 
 
 def _describe_labels(data: Dataset, card: ModelCard | None, name: str) -> list[str]:

@@ -436,15 +436,15 @@ def split(dataset: Dataset, *, holdout: float, seed: int) -> tuple[Dataset, Data
         seed: the seed of the split.
 
     Returns:
-        Training and held-out data. The training data is never empty. The held-out data is empty only if its share is
-        below half an example, or if there is a single example.
+        Training and held-out data. The training data is never empty. The held-out data is empty only if ``holdout`` is
+        0, or if there is a single example.
     """
     is_held_out = np.zeros(len(dataset), dtype=np.bool_)
     if holdout:
         draws = fingerprints.draw(dataset.fingerprints(), seed)
         is_held_out = draws < np.uint32(holdout * 2**32)
-        if round(holdout * len(dataset)):
-            is_held_out[draws.argmin()] = True
+        # In a secure round, one device without a held-out example hides the scores of its whole sum.
+        is_held_out[draws.argmin()] = True
         if is_held_out.all():
             is_held_out[draws.argmax()] = False
     return dataset.take(np.flatnonzero(~is_held_out)), dataset.take(np.flatnonzero(is_held_out))

@@ -129,7 +129,8 @@ class StatusPublisher:
     def _may_lack_labels(self) -> bool:
         """Return whether devices may lack labels for a time series classifier. They do not report the exact cause."""
         latest = self.versions.latest
-        if latest is None or self.fleet.problems().keys().isdisjoint((DataProblem.MISSING, DataProblem.UNFIT)):
+        signs = DataProblem.MISSING, DataProblem.TOO_FEW, DataProblem.UNFIT
+        if latest is None or self.fleet.problems().keys().isdisjoint(signs):
             return False
         try:
             card = self.versions.card(latest)

@@ -15,7 +15,7 @@ from fleetfed_testing.small_models import with_output
 from fleetfed.device.training.data import TrainingData
 from fleetfed.models import zoo
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.errors import ConfigError, DataProblem
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.card import Input, Task
 
 CARD = zoo.load_card("digits")
@@ -122,3 +122,14 @@ def test_describe_covers_regression_targets_and_multiple_inputs(tmp_path: Path) 
         "values     image: 1 to 1",
         "values     place: 2 to 2; the model expects 0 to 9",
     ]
+
+
+def test_two_examples_are_split_and_a_single_one_is_too_few_unless_nothing_is_held_out() -> None:
+    x, y = np.arange(8, dtype=np.float32).reshape(2, 4), np.array([0, 1])
+    for seed in range(10):
+        parts = TrainingData(DataConfig(holdout=0.1, seed=seed), arrays=(x, y)).read(None)
+        assert list(map(len, parts)) == [1, 1]
+    with pytest.raises(DataError, match="single example, but needs two") as caught:
+        TrainingData(DataConfig(), arrays=(x[:1], y[:1])).read(None)
+    assert caught.value.problem is DataProblem.TOO_FEW
+    assert list(map(len, TrainingData(DataConfig(holdout=0), arrays=(x[:1], y[:1])).read(None))) == [1, 0]

@@ -131,7 +131,7 @@ def test_holdout_split_is_a_deterministic_partition_for_a_seed(labels: list[int]
     assert len(training) >= 1
     np.testing.assert_array_equal(training.x, again[0].x)
     np.testing.assert_array_equal(held.x, again[1].x)
-    assert len(held) or len(y) == 1 or holdout * len(y) <= 0.5
+    assert len(held) or len(y) == 1 or holdout == 0
 
 
 LARGE = 24_000, 256
