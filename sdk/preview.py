@@ -210,7 +210,7 @@ def _preview_sound(model: Model | OrdinaryModel, parts: Iterator[Dataset], devic
     score = f"the model finds {sum(hits):,} of {len(hits):,} labels in your clips"
     warnings = _warn_of_forgetting(card, counts)
     if len(hits) >= _MIN_EXAMPLES_TO_JUDGE and np.mean(hits) < _LOW_RECALL_THRESHOLD:
-        warnings.append(f"{score}. {likely_causes(card)}")
+        warnings.append(f"{score}. {likely_causes(card, float(np.mean(hits)))}")
     return Preview([f"Before training, {score}."], warnings)
 
 
@@ -249,12 +249,13 @@ def _preview_accuracy(card: ModelCard, labels: Array, answers: Array) -> Preview
     accuracy = float(np.mean(labels == answers))
     chance = 1 / card.classes
     score = f"{accuracy:.1%} on {len(labels):,} of your examples, where guessing gives {chance:.1%}"
+    causes = likely_causes(card, accuracy)
     stop_reason = ""
     if len(labels) >= _MIN_EXAMPLES_TO_JUDGE and is_near_chance(accuracy, chance):
-        stop_reason = f"model {card.name} is trained, but scores near chance: {score}. {likely_causes(card)}"
+        stop_reason = f"model {card.name} is trained, but scores near chance: {score}. {causes}"
     elif len(labels) >= _MIN_EXAMPLES_TO_JUDGE and _ignores_input(labels, answers):
         shuffled = f"{accuracy:.1%} of its answers are right, and about as many would be in a shuffled order"
-        stop_reason = f"model {card.name} is trained, but scores near chance: {shuffled}. {likely_causes(card)}"
+        stop_reason = f"model {card.name} is trained, but scores near chance: {shuffled}. {causes}"
     lines = [f"Before training, the model scores {score}."]
     return Preview(lines, _warn_of_swaps(card, labels, answers), accuracy=accuracy, stop_reason=stop_reason)
 

@@ -42,6 +42,17 @@ def test_trained_head_near_chance_stops_a_simulation_unless_that_is_allowed(came
     assert fleetfed.simulate(wrong, cameras, 1, allow_low_score=True).history
 
 
+def test_stop_names_labeled_mistakes_only_if_the_model_is_wrong_on_nearly_all_examples() -> None:
+    original, (x, y) = model(), digit_pictures(600, 900, shift=1)
+    is_right = original.predict(x).argmax(axis=1) == y
+    with pytest.raises(ConfigError, match=r"near chance.*only its mistakes were labeled"):
+        fleetfed.simulate(original, [(x[~is_right], y[~is_right])] * 2, 1)
+    mixed = ~is_right | (is_right.cumsum() <= 25)
+    with pytest.raises(ConfigError, match="near chance") as caught:
+        fleetfed.simulate(original, [(x[mixed], y[mixed])] * 2, 1)
+    assert "mistakes were labeled" not in str(caught.value)
+
+
 def test_constant_answer_is_near_chance_even_if_half_of_the_data_has_that_class() -> None:
     dark, (x, y) = model(input_range=(0, 0.001)), digit_pictures(0, 200)
     answer = dark.predict(x[:1]).argmax()
