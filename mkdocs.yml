@@ -88,6 +88,7 @@ nav:
       - how-to/brokers.md
       - how-to/networks.md
   - Train:
+      - how-to/labels.md
       - how-to/data.md
       - how-to/models.md
       - how-to/tflite.md

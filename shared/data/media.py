@@ -52,6 +52,8 @@ def is_media(path: Path) -> bool:
 def listing(directory: Path) -> Iterator[Entry]:
     """Yield the relative path, size and modification time of each file that is not hidden, in a fixed order.
 
+    Applications rely on this to keep unlabeled inputs in ``.inbox/``; see docs/how-to/labels.md.
+
     Raises:
         OSError: A directory cannot be read.
     """

@@ -23,6 +23,7 @@ def test_example_improves_the_deployed_file_as_much_as_the_readme_says(tmp_path:
     # Processors round differently, and on a busy machine some rounds have partial work.
     assert before == pytest.approx(quoted_before, abs=4)
     assert after == pytest.approx(quoted_after, abs=20)
+    assert after >= 295
 
 
 @pytest.mark.parametrize("document", ["README.md", "docs/images/overview.svg"])

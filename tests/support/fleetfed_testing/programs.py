@@ -27,6 +27,7 @@ PACKAGES: Final = {
     "microsocks": "microsocks",
     "mosquitto": "mosquitto",
     "mosquitto_rr": "mosquitto-clients",
+    "node": "nodejs",
     "prometheus": "prometheus",
     "promtool": "prometheus",
     "rabbitmq-server": "rabbitmq-server",
