@@ -32,6 +32,7 @@ from fleetfed.models.builder import cache
 from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import gc_disabled, keras_settings, quiet, require_tensorflow
 from fleetfed.models.builder.metrics import read_metrics
+from fleetfed.shared.model.arrival import with_arrival
 from fleetfed.shared.model.card import (
     FileFields,
     ModelCard,
@@ -162,7 +163,8 @@ def build(
         )
         values = [np.asarray(variable) for variable in model.weights]
     flat = np.concatenate([piece_values(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
-    built = replace(assemble(data, card, flat, frozen), notes=notes)
+    built = assemble(data, card, flat, frozen)
+    built = replace(built, card=with_arrival(built.data, built.card), notes=notes)
     for model_input in card.inputs:
         if model_input.pixel_rule == UNKNOWN_PIXEL_RANGE and len(model_input.shape) == 3:
             on_progress(f"Note: {describe_pixels(model_input, 'the model is trained and has no rescaling layer')}")

@@ -11,6 +11,7 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.model.arrival import with_arrival
 from fleetfed.shared.model.card import ModelCard, Output, Task, TensorKind, file_fields
 from fleetfed.shared.model.table import FLOAT32, TensorSlot, WeightTable
 from fleetfed.shared.system import extras
@@ -92,6 +93,7 @@ def build_from_tensors(
             signatures=(),
             **file_fields(data, slots),
         )
+        card = with_arrival(data, card)
         card.check_readable()
         return data, ModelCard.decode(card.encode())
     except RemoteProtocolError as error:

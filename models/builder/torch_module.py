@@ -17,6 +17,7 @@ from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.tokens import IGNORED_LABEL, MASK_INPUT_NAME, repeats_tokens, token_input
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.arrival import with_arrival
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.model.table import FLOAT32, INT32
 from fleetfed.shared.model.torch_graph import custom_loss, forward, seeded
@@ -86,6 +87,8 @@ def build_from_module(
     card = replace(
         card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch_size, clips=True, local_base=base_hash
     )
+    # Decide again, because only this card has the shape of the output.
+    card = with_arrival(file, card)
     card.check_readable()
     return file, ModelCard.decode(card.encode())
 

@@ -17,7 +17,13 @@ from fleetfed.models.importer import growth, head, normalization, verify
 from fleetfed.models.importer.description import Description
 from fleetfed.models.importer.examples import by_input, random_examples, read_examples
 from fleetfed.models.importer.interface import OutputSpec, describe_outputs
-from fleetfed.models.importer.layers import find_layers, has_clearly_trained_head, looks_untrained, without_front_end
+from fleetfed.models.importer.layers import (
+    find_layers,
+    has_clearly_trained_head,
+    has_new_head,
+    looks_untrained,
+    without_front_end,
+)
 from fleetfed.models.importer.network import Network, read_network
 from fleetfed.models.importer.notes import note_on_forgetting, notes_on_interface, notes_on_training
 from fleetfed.models.importer.objects.branches import choose_layers
@@ -36,6 +42,7 @@ from fleetfed.shared.model.card import ModelCard, Output, Task
 from fleetfed.shared.model.compiled import OptimizerSettings
 from fleetfed.shared.model.detections import decode
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire.messages import Optimizer
 
 IMPORTER_VERSION: Final = 6
@@ -118,6 +125,7 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         slope = verify.verify_gradient(model, batch)
     if options.frozen != "float32":
         built = assemble(file, card, program.initial_weights(), options.frozen, batch)
+    built = replace(built, card=replace(built.card, arrived_trained=_arrived_trained(built, original, options)))
     built = built.with_notes(
         *notes_on_training(network, layers, card),
         *filter(None, [trainable.caching]),
@@ -138,6 +146,16 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         built = built.with_notes(note_on_forgetting(card))
     built.card.check_readable()
     return built
+
+
+def _arrived_trained(built: BuiltModel, original: Network, options: ImportOptions) -> bool:
+    """Return whether the output layer was trained before FleetFed first got the model."""
+    if options.classes:
+        return False
+    # The file is an export, so FleetFed may have trained it.
+    if options.card is not None:
+        return options.card.arrived_trained
+    return not (has_new_head(original) or is_untrained(built.data, built.card))
 
 
 def _check_trainable(network: Network, options: ImportOptions) -> None:
@@ -178,7 +196,7 @@ def _build_object_detector(data: bytes, full_network: Network, family: Family, o
     if objects.trains_hidden_layers:
         optimizer = replace(optimizer, learning_rate=_DETECTOR_HIDDEN_LAYERS_LEARNING_RATE)
     file, card = _write(replace(program, rehearses=options.rehearse), data, options, optimizer)
-    card = replace(card, is_pretrained=True)
+    card = replace(card, arrived_trained=True, is_pretrained=True)
     built = assemble(file, card, program.initial_weights(), "float32")
     # The decoded candidates are not a tensor of the file, so they get the next unused tensor index.
     output_spec = OutputSpec(output=output, tensor=len(network.tensors), scores=family.logits)

@@ -161,6 +161,13 @@ def has_clearly_trained_head(network: Network) -> bool:
     )
 
 
+def has_new_head(network: Network) -> bool:
+    """Return whether the last layer has uniform random weights, and a bias that is zero or that a converter dropped."""
+    head = find_layers(network)[-1:]
+    biases = [network.values(layer.weights.get(BIAS_ROLE, ABSENT_TENSOR)) for layer in head]
+    return looks_untrained(network, head) and not any(bias is not None and bias.any() for bias in biases)
+
+
 def _peak_to_rms_ratios(network: Network, layers: Sequence[Layer]) -> list[float]:
     peaks = []
     for layer in layers:

@@ -41,7 +41,7 @@ def is_untrained(file: bytes, card: ModelCard) -> bool:
         return _has_uniform_filters(tensors)
     for name, values in tensors.items():
         is_kernel = values.ndim > 1 and (name.endswith("weight") or _UNNAMED_ARRAY_PATTERN.fullmatch(name))
-        if is_kernel and len(values) in widths and _has_pytorch_range(values):
+        if is_kernel and len(values) in widths and has_pytorch_range(values):
             return True
     return False
 
@@ -76,7 +76,7 @@ def _has_constant_biases(tensors: dict[str, NDArray[np.float32]], output_widths:
     return len(constant) == len(biases) or any(values.size in output_widths for values in constant)
 
 
-def _has_pytorch_range(kernel: NDArray[np.float32]) -> bool:
+def has_pytorch_range(kernel: NDArray[np.float32]) -> bool:
     """Return whether a kernel just fills the range that PyTorch draws it from. Training moves some values beyond it."""
     bound = 1 / math.sqrt(kernel[0].size)
     return 0.8 * bound < float(np.abs(kernel).max()) <= float(np.float32(bound))
