@@ -101,7 +101,7 @@ def test_describe_summarizes_the_data_and_warns_once_about_skipped_lines(
 
 
 def test_describe_warns_when_column_order_cannot_be_checked(tmp_path: Path) -> None:
-    (tmp_path / "d.csv").write_text("light,warmth,label\n0.1,0.2,1\n")
+    (tmp_path / "d.csv").write_text("light,warmth,label\n0.1,0.2,1\n0.3,0.4,0\n")
     for columns, told in (((), True), (("warmth", "light"), False)):
         card = replace(CARD, inputs=(Input(shape=(2,), columns=columns),))
         assert ("--columns" in TrainingData(DataConfig(path=tmp_path / "d.csv")).describe(card)) is told
