@@ -125,6 +125,8 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
             for index, (step, purpose) in enumerate(next_steps)
         ),
     ]
+    if report.original:
+        lines += ["", *report.original.lines()]
     if report.rejected:
         counts = ", ".join(f"{reason} {count}" for reason, count in sorted(report.rejected.items()))
         lines.insert(3, f"Rejected messages: {counts}.")

@@ -329,8 +329,9 @@ def check(
     """Check whether a model can be built, and list what devices do differently.
 
     SOURCE is a Keras model, a .tflite file or a description, as in `fleetfed model build`. The check takes seconds.
-    With --data, it also shows what the model sees of that data, and a trained classifier's score. That requires
-    building a Keras picture model. The exit code is 2 if the model cannot be built, or scores near chance.
+    With --data, it also shows what the model sees of that data, and a trained model's score for each output. That
+    requires building a Keras model. The exit code is 2 if the model cannot be built, or a classifier scores near
+    chance.
 
     For an object detector, it draws labels and detections into a new file in the current directory.
     """
@@ -340,7 +341,12 @@ def check(
     preview = _preview(findings, built, data)
     if as_json:
         preview.check(allow_low_score=allow_low_score)
-        preview_fields = {"preview": preview.lines, "warnings": preview.warnings, "accuracy": preview.accuracy}
+        preview_fields: dict[str, Any] = {
+            "preview": preview.lines,
+            "warnings": preview.warnings,
+            "accuracy": preview.accuracy,
+        }
+        preview_fields["scores"] = [score.to_json() for score in preview.scores]
         output.print_json({"problems": findings.problems, "notes": findings.notes, **findings.facts, **preview_fields})
     elif findings.problems:
         click.echo(f"{source} cannot be built:")
@@ -387,9 +393,11 @@ def _diagnose_keras(
     if findings.problems:
         return findings, None
     findings = replace(findings, inputs=describe_input(findings.inputs, build_options.get("input_range"), "", ()))
-    if has_data and any(model_input.pixel_rule for model_input in findings.inputs):
-        return findings, builder.build_from_source(source, y=y, **build_options)
-    return findings, None
+    if not has_data:
+        return findings, None
+    built = builder.build_from_source(source, y=y, **build_options)
+    takes_pictures = any(model_input.pixel_rule for model_input in findings.inputs)
+    return findings, built if takes_pictures or built.card.arrived_trained else None
 
 
 def _preview(findings: Findings, built: BuiltModel | None, data: Path | None) -> Preview:

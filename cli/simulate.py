@@ -94,6 +94,7 @@ def simulate(
     from fleetfed.sdk.data import datasets
     from fleetfed.sdk.prepare import prepare_files
     from fleetfed.sdk.run import Run
+    from fleetfed.sdk.simulation import ending
     from fleetfed.sdk.simulation import simulate as simulation
 
     plugins.search_in(Path())
@@ -124,7 +125,7 @@ def simulate(
     } | settings
     path = Path(data)
     device_data = dict(zip(datasets.device_files(path), parts, strict=True)) if datasets.is_per_device(path) else parts
-    with warnings.catch_warnings():
+    with warnings.catch_warnings(), ending.postponed():
         # `prepare_files` has given this warning, and it knew the model before the build.
         warnings.filterwarnings("ignore", standardize.WARNING_PREFIX)
         run = simulation.simulate(start, device_data, **arguments)
@@ -132,6 +133,8 @@ def simulate(
 
 
 def _finish(run: Run, out: Path | None, *, compare: bool, as_json: bool) -> None:
+    from fleetfed.sdk.simulation import ending
+
     facts: dict[str, Any] = {"sha256": run.sha256}
     # The model is saved first, because the comparison takes long and can fail.
     if out is not None:
@@ -139,8 +142,11 @@ def _finish(run: Run, out: Path | None, *, compare: bool, as_json: bool) -> None
     if as_json:
         if compare:
             facts["comparison"] = run.compare(progress=False).to_json()
+        if original := ending.compare_run(run):
+            facts["original"] = original.to_json()
         output.print_json(facts | {"history": run.history})
         return
     output.pairs(facts)
     if compare:
         click.echo(str(run.compare()))
+    ending.print_ending(run)

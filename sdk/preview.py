@@ -15,6 +15,8 @@ from fleetfed.models.assembly.pictures import describe_pixels, describe_resizing
 from fleetfed.sdk.box_drawing import Sample
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.sources import DataSource
+from fleetfed.sdk.missing_classes import ClassCounts, list_classes, warn_of_missing_classes
+from fleetfed.sdk.output_scores import OutputScore, open_for_applications, score_outputs
 from fleetfed.sdk.pixel_trial import PixelTrial
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
@@ -29,9 +31,8 @@ from fleetfed.shared.model.detections import detect, labeled
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.scores import answers_of
-from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.system.console import printable
-from fleetfed.shared.wire.metric import describe_detection_scores
+from fleetfed.shared.wire.metric import Metric, Score, describe_detection_scores
 
 _MAX_SCORED_EXAMPLES: Final = 400
 _MAX_DETECTOR_PICTURES: Final = 24
@@ -53,6 +54,7 @@ class Preview:
         lines: the pixel range, the resizing, the classes and the first score, as sentences.
         warnings: how training on this data could damage the model.
         accuracy: the accuracy of a trained head, from 0 to 1; None for other models.
+        scores: the scores that ``lines`` report, for each output tensor.
         stop_reason: why training should not start, or an empty string.
         notes: what was skipped or looked suspicious when the data was read. Devices report the same notes.
         samples: a few pictures of an object detector, with their labels and detections.
@@ -61,6 +63,7 @@ class Preview:
     lines: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     accuracy: float | None = None
+    scores: list[OutputScore] = field(default_factory=list)
     stop_reason: str = ""
     notes: list[str] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
@@ -88,14 +91,16 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
     notes: list[str] = []
     parts = _read(sources, card, notes)
     if card.objects:
-        return replace(_preview_objects(_open(file, card), card.objects, parts, list(sources)), notes=notes)
+        return replace(
+            _preview_objects(open_for_applications(file, card), card.objects, parts, list(sources)), notes=notes
+        )
     if tags_sound(card):
-        return replace(_preview_sound(_open(file, card), parts, len(sources)), notes=notes)
+        return replace(_preview_sound(open_for_applications(file, card), parts, len(sources)), notes=notes)
     if not is_trained:
         lines = list(_describe_pictures(card, next(parts)))
         return Preview(lines + _describe_classes(card) if lines else [], notes=notes)
 
-    model = _open(file, card)
+    model = open_for_applications(file, card)
     trial = PixelTrial(model)
     rng = np.random.default_rng(0)
     lines = []
@@ -113,17 +118,23 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
             labels.append(part_of(y, card.output.name)[0])
             answers.append(answers_of(card.output, part_of(model.infer(x), card.output.name))[0])
     present = [number for number in range(card.classes) if counts[number]]
-    lines.append(f"The data has {len(present):,} of {card.classes:,} classes: {_list_classes(card, present)}.")
+    lines.append(f"The data has {len(present):,} of {card.classes:,} classes: {list_classes(card.output, present)}.")
     scored = _preview_accuracy(card, np.array(labels), np.array(answers)) if labels else Preview()
-    warnings = scored.warnings + _warn_of_forgetting(card, counts)
+    warnings = scored.warnings + warn_of_missing_classes(card, card.output, counts)
     return _with_trial(replace(scored, lines=lines + scored.lines, warnings=warnings, notes=notes), trial, card)
 
 
 def of_path(file: bytes, card: ModelCard, path: Path) -> Preview:
-    """Run `preview` on one device's data, or on a directory with the data of each device."""
+    """Run `preview` on one device's data, or on a directory with the data of each device.
+
+    Any other kind of model that arrived trained is scored too. That score never stops anything.
+    """
     card = datasets.name_columns(file, card, str(path), None)
     sources = {name: DataSource(DataConfig(path=device_path)) for name, device_path in datasets.paths_of(path).items()}
     result = preview(file, card, sources)
+    is_scored = card.objects or tags_sound(card) or has_trained_head(file, card)
+    if card.arrived_trained and not is_scored:
+        result = _with_output_scores(result, file, card, sources)
     return replace(
         result, warnings=result.warnings + list(map(printable, result.notes[:_MAX_LISTED_CLASSES_OR_WARNINGS]))
     )
@@ -138,8 +149,33 @@ def without_data(inputs: Sequence[Input], card: ModelCard | None) -> Preview:
     return Preview(lines + (_describe_classes(card) if card else []))
 
 
-def _open(file: bytes, card: ModelCard) -> Model | OrdinaryModel:
-    return OrdinaryModel(write_back(file, card).data, card) if card.runs_written_back else Model(file, card)
+def _with_output_scores(result: Preview, file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> Preview:
+    """Add each output's score. Only the user can judge it, because a true shift looks like a wrong unit."""
+    rng = np.random.default_rng(0)
+    per_device = math.ceil(_MAX_SCORED_EXAMPLES / len(sources))
+    counts = ClassCounts(card)
+    notes: list[str] = []
+    sizes = []
+
+    def samples() -> Iterator[Dataset]:
+        for data in _read(sources, card, notes):
+            counts.add(data)
+            sample = data.take(rng.permutation(len(data))[:per_device])
+            sizes.append(len(sample))
+            yield sample
+
+    try:
+        scores = score_outputs(open_for_applications(file, card), samples())
+    except ConfigError as error:
+        return replace(result, warnings=[*result.warnings, f"the model was not scored: {error}"])
+    lines = [
+        f"Before training, the {entry.title(card)} is {entry.score} on {sum(sizes):,} of your examples."
+        for entry in scores
+    ]
+    if any(entry.score.metric is Metric.ERROR for entry in scores):
+        lines.append("That is the mean absolute error. If your application's is lower, check the data's units.")
+    warnings = result.warnings + counts.warnings()
+    return replace(result, lines=result.lines + lines, warnings=warnings, scores=scores, notes=notes)
 
 
 def _preview_objects(
@@ -173,15 +209,17 @@ def _preview_objects(
         for label, count in counts.most_common(_MAX_LISTED_CLASSES_OR_WARNINGS)
     )
     lines.append(f"Labeled boxes: {', '.join(listed) or 'none'}.")
-    if scores := describe_detection_scores(measure_matches(pictures, objects).values):
+    values = measure_matches(pictures, objects).values
+    if scores := describe_detection_scores(values):
         lines.append(f"Before training, on {len(pictures):,} of your pictures: {scores}. So few are only a hint.")
-    warnings = [
-        f"the trained class {printable(objects.name_of(label))} has no label, so the model would unlearn it. Label "
-        "pictures that show it, or check --train-class and the class numbers in the labels"
-        for label in objects.trained
-        if not counts[label]
-    ]
-    return _with_trial(Preview(lines, warnings[:_MAX_LISTED_CLASSES_OR_WARNINGS], samples=samples), trial, model.card)
+    card = model.card
+    warnings = warn_of_missing_classes(card, card.output, counts)
+    f1 = _main_score(card, Metric.F1, values[Metric.F1])
+    return _with_trial(Preview(lines, warnings, scores=[f1], samples=samples), trial, card)
+
+
+def _main_score(card: ModelCard, metric: Metric, value: float) -> OutputScore:
+    return OutputScore(card.output.name, Score(metric, value))
 
 
 def _with_trial(result: Preview, trial: PixelTrial, card: ModelCard) -> Preview:
@@ -208,14 +246,15 @@ def _preview_sound(model: Model | OrdinaryModel, parts: Iterator[Dataset], devic
             x, y = data.batch(index[None])
             hits += answers_of(card.output, model.infer(x))[y > 0].astype(bool).tolist()
     score = f"the model finds {sum(hits):,} of {len(hits):,} labels in your clips"
-    warnings = _warn_of_forgetting(card, counts)
+    warnings = warn_of_missing_classes(card, card.output, counts)
     if len(hits) >= _MIN_EXAMPLES_TO_JUDGE and np.mean(hits) < _LOW_RECALL_THRESHOLD:
         warnings.append(f"{score}. {likely_causes(card, float(np.mean(hits)))}")
-    return Preview([f"Before training, {score}."], warnings)
+    scores = [_main_score(card, Metric.RECALL, float(np.mean(hits)))] if hits else []
+    return Preview([f"Before training, {score}."], warnings, scores=scores)
 
 
 def _describe_classes(card: ModelCard) -> list[str]:
-    return [f"Classes: {_list_classes(card, range(card.classes))}."] if card.class_names else []
+    return [f"Classes: {list_classes(card.output, range(card.classes))}."] if card.class_names else []
 
 
 def _read(sources: Mapping[str, DataSource], card: ModelCard, notes: list[str]) -> Iterator[Dataset]:
@@ -236,15 +275,6 @@ def _describe_pictures(card: ModelCard, data: Dataset) -> Iterator[str]:
             yield describe_pixels(model_input)
 
 
-def _list_classes(card: ModelCard, numbers: Sequence[int]) -> str:
-    shown = []
-    for number in numbers[:_MAX_LISTED_CLASSES_OR_WARNINGS]:
-        name = printable(card.class_names[number].partition(", ")[0]) if card.class_names else ""
-        shown.append(f"{name} = {number}" if name else str(number))
-    more = len(numbers) - len(shown)
-    return ", ".join(shown) + (f" and {more:,} more" if more else "")
-
-
 def _preview_accuracy(card: ModelCard, labels: Array, answers: Array) -> Preview:
     accuracy = float(np.mean(labels == answers))
     chance = 1 / card.classes
@@ -257,7 +287,9 @@ def _preview_accuracy(card: ModelCard, labels: Array, answers: Array) -> Preview
         shuffled = f"{accuracy:.1%} of its answers are right, and about as many would be in a shuffled order"
         stop_reason = f"model {card.name} is trained, but scores near chance: {shuffled}. {causes}"
     lines = [f"Before training, the model scores {score}."]
-    return Preview(lines, _warn_of_swaps(card, labels, answers), accuracy=accuracy, stop_reason=stop_reason)
+    scores = [_main_score(card, Metric.ACCURACY, accuracy)]
+    warnings = _warn_of_swaps(card, labels, answers)
+    return Preview(lines, warnings, accuracy=accuracy, scores=scores, stop_reason=stop_reason)
 
 
 def _ignores_input(labels: Array, answers: Array) -> bool:
@@ -280,17 +312,5 @@ def _warn_of_swaps(card: ModelCard, labels: Array, answers: Array) -> list[str]:
     swapped = [label for label, answer in usual_answer.items() if usual_answer.get(answer) == label]
     if not swapped:
         return []
-    return [
-        f"the model mostly mistakes some classes for each other ({_list_classes(card, swapped)}). Check their order"
-    ]
-
-
-def _warn_of_forgetting(card: ModelCard, counts: Counter[int]) -> list[str]:
-    missing = [number for number in range(card.classes) if not counts[number]]
-    if not missing or card.rehearsal is not None:
-        return []
-    remedy = "Add examples of them"
-    if card.is_imported:
-        remedy += ", or build the model with --examples and --rehearse"
-    lacking = f"the data lacks {len(missing):,} of the model's classes ({_list_classes(card, missing)})"
-    return [f"{lacking}. Training can ruin them, and the fleet's scores will not show that. {remedy}"]
+    listed = list_classes(card.output, swapped)
+    return [f"the model mostly mistakes some classes for each other ({listed}). Check their order"]

@@ -14,6 +14,7 @@ from fleetfed.shared.wire.metric import Metric, Score
 
 if TYPE_CHECKING:
     from fleetfed.sdk.comparison.result import Comparison
+    from fleetfed.sdk.original import OriginalComparison
 
 _FLOAT32_BYTES: Final = 4
 
@@ -127,6 +128,7 @@ class Report:
         release: the release that applications get, if any. It may be older than the last version.
         release_notes: what applications have and why, with the status's warnings.
         comparison: the run and its baselines. The file has it only with ``--compare``.
+        original: the original's scores beside the release's. The file has it only if the model arrived trained.
     """
 
     metric: Metric
@@ -167,6 +169,7 @@ class Report:
     release: ReleaseRow | None = None
     release_notes: Sequence[str] = ()
     comparison: Comparison | None = None
+    original: OriginalComparison | None = None
 
     @property
     def identical(self) -> bool:
@@ -177,9 +180,14 @@ class Report:
         """Return the content of the file as plain values."""
         table = {name.replace("score", self.metric): value for name, value in asdict(self).items()}
         del table["comparison"]
+        del table["original"]
         if self.baseline_score is None:
             del table[self.metric.of_baseline]
-        return table | ({"comparison": self.comparison.to_json()} if self.comparison else {})
+        if self.comparison:
+            table["comparison"] = self.comparison.to_json()
+        if self.original:
+            table["original"] = self.original.to_json()
+        return table
 
 
 def overhead_by_round(rounds: Sequence[RoundSummary], training_intervals: Iterable[tuple[int, int]]) -> list[float]:

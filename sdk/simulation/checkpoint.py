@@ -121,6 +121,7 @@ class Checkpoint:
             model=stored["model"],
             card=ModelCard.decode(stored["card"]),
             module=start.module,
+            first_model=start.first_model,
             experiment=start.experiment,
             history=list(stored["history"]),
             state=ServerState.decode(stored["state"]),

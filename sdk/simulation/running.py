@@ -48,6 +48,8 @@ def run_simulation(simulation: Simulation) -> Run:
     recorded = recorded_rounds(Path(arguments.replay)) if arguments.replay else []
     experiment = _experiment_of(simulation, recorded)
     run = replace(start, experiment=experiment)
+    if start.card.arrived_trained and not start.history:
+        run = replace(run, first_model=start.model)
     checkpoint = _checkpoint_of(simulation)
     if checkpoint is not None:
         run, finished = checkpoint.load(run)

@@ -106,9 +106,13 @@ def score_examples(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArr
     `compare_outputs`. The main output must not have the task `Task.CUSTOM` or `Task.NONE`.
     See `ModelCard.has_error_in_percent` for an error's unit.
     """
-    output, predicted, target, mask = next(
-        comparison for comparison in compare_outputs(card, outputs, x, y) if comparison.output is card.output
-    )
+    comparisons = compare_outputs(card, outputs, x, y)
+    return score_output(card, next(comparison for comparison in comparisons if comparison.output is card.output))
+
+
+def score_output(card: ModelCard, comparison: OutputComparison) -> NDArray[np.float64]:
+    """Return what `score_examples` returns, for any one output."""
+    output, predicted, target, mask = comparison
     match output.task:
         case Task.CLASSIFICATION:
             scores = answers_of(output, predicted) == target
@@ -118,7 +122,7 @@ def score_examples(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArr
             scores = np.abs(predicted - target)
     if card.series and card.has_error_in_percent:
         scores = 100 * scores / np.ptp([channel.range for channel in card.series.channels], axis=1)
-    mask = mask.reshape(len(x), -1)
+    mask = mask.reshape(len(predicted), -1)
     steps = scores.reshape(*mask.shape, -1).mean(axis=2, dtype=np.float64)
     means: NDArray[np.float64] = (steps * mask).sum(axis=1) / np.maximum(mask.sum(axis=1), 1)
     return means

@@ -10,8 +10,10 @@ import base64
 import dataclasses
 import functools
 import hashlib
+import html
 import json
 import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -102,6 +104,12 @@ def _replace_non_finite(value: Any) -> Any:
             return value
 
 
-def saved_copy(view: View, *, now: Milliseconds) -> str:
-    """Return a snapshot of the dashboard with the fleet's data embedded, as one portable file."""
-    return render(to_json(content(view, now=now) | {"saved": now}))
+def saved_copy(view: View, *, now: Milliseconds, result: Sequence[str] = ()) -> str:
+    """Return a snapshot of the dashboard as one portable file. It ends with the lines of ``result``, if any."""
+    copy = render(to_json(content(view, now=now) | {"saved": now}))
+    if not result:
+        return copy
+    heading = '<div class="heading"><h2 id="result-title">Result</h2></div>'
+    paragraphs = "".join(f"<p>{html.escape(line.strip(), quote=False)}</p>" for line in result)
+    section = f'<section id="result" class="card" aria-labelledby="result-title">{heading}{paragraphs}</section>'
+    return copy.replace("</main>", f"{section}\n</main>", 1)

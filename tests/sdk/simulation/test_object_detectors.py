@@ -1,5 +1,6 @@
 """Covers the scores of an object detector in a simulation, and the memory that they take."""
 
+import re
 import tracemalloc
 from unittest import mock
 
@@ -35,7 +36,10 @@ def test_validation_set_gives_the_scores_of_the_trained_classes(family: str, cap
         {name: run.history[-1][name] for name in ("loss", "f1", "ap50", "precision", "recall")}
     )
     assert scores["ap50"] > 0.8
-    assert f"ap50 {scores['ap50']:.4f}" in capsys.readouterr().out
+    printed = capsys.readouterr().out
+    assert f"ap50 {scores['ap50']:.4f}" in printed
+    before, after = re.findall(r"f1: original (\S+), result (\S+)", printed.splitlines()[-1])[0]
+    assert float(before) < float(after) == pytest.approx(scores["f1"], abs=0.05)
     assert list(run.class_metrics()) == list(run.metrics.class_names) == ["red", "blue"]
     assert ", f1 " in repr(run)
 

@@ -1,0 +1,195 @@
+"""Score the model that the user brought and the result of training, on the same examples.
+
+Both files are scored here, after the run. The history's scores would not do: they may come from different devices or
+metrics, old ones are deleted, and none is that of the file that applications run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from fleetfed.device.training.data import TrainingData
+from fleetfed.sdk.comparison.experiment import InitialModel
+from fleetfed.sdk.data.sources import DataSource
+from fleetfed.sdk.missing_classes import ClassCounts
+from fleetfed.sdk.output_scores import OutputScore, open_for_applications, score_outputs
+from fleetfed.shared.aggregate.outliers import drop_outliers
+from fleetfed.shared.data import dataset
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.table import read_weights
+from fleetfed.shared.model.write_back import hash_weights, original_of
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunData:
+    """The data of a run.
+
+    Attributes:
+        devices: Each device's data, by its id.
+        validation: The validation set, if any.
+        is_private: Whether the run has differential privacy, whose accounting covers no scores of the devices' data.
+    """
+
+    devices: Mapping[str, DataSource]
+    validation: DataSource | None
+    is_private: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ScorePair:
+    """One metric of one output, for the original and for the result. ``title`` names both for the user."""
+
+    title: str
+    original: OutputScore
+    result: OutputScore
+
+    def __str__(self) -> str:
+        before = self.original.score
+        after = self.result.score
+        is_worse = after.value > before.value if before.metric.lower_is_better else after.value < before.value
+        return f"{self.title}: original {before}, result {after}{' (worse)' if is_worse else ''}"
+
+    def to_json(self) -> dict[str, Any]:
+        """Return plain values."""
+        table = self.original.to_json()
+        original = table.pop("value")
+        return table | {"original": original, "result": self.result.to_json()["value"]}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OriginalComparison:
+    """The original's scores beside the result's.
+
+    Attributes:
+        original, result, examples: What was scored, and on what, in words.
+        scores: The scores. They are empty if there is a ``problem``.
+        problem: Why the two cannot be scored on the same examples, or an empty string.
+        warnings: The warnings about classes that the devices' data lacks.
+    """
+
+    original: str = ""
+    result: str = ""
+    examples: str = ""
+    scores: list[ScorePair] = field(default_factory=list)
+    problem: str = ""
+    warnings: list[str] = field(default_factory=list)
+
+    def lines(self) -> list[str]:
+        """Return the lines that end a run."""
+        if self.problem:
+            lines = [f"The result is not compared with the original: {self.problem}."]
+        else:
+            lines = [f"The original ({self.original}) and the result ({self.result}), on {self.examples}:"]
+            lines += (f"  {pair}" for pair in self.scores)
+        return [*lines, *(f"Warning: {warning}" for warning in self.warnings)]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return plain values."""
+        return {
+            "original": self.original,
+            "result": self.result,
+            "examples": self.examples,
+            "scores": [pair.to_json() for pair in self.scores],
+            "problem": self.problem,
+            "warnings": self.warnings,
+        }
+
+
+def compare_with_original(
+    first: InitialModel | None, result: InitialModel, result_name: str, data: RunData
+) -> OriginalComparison:
+    """Score the original and the result. A failure becomes the ``problem``, so that a finished run is never lost.
+
+    Args:
+        first: The model that the first round started from; None if it is no longer known.
+        result: The trained model.
+        result_name: What the result is, such as "the last version".
+        data: The run's data.
+    """
+    if not result.card.signatures and result.module is None:
+        return OriginalComparison(problem="the model has only weights, so only its trainer can score it")
+    comparison = OriginalComparison(result=result_name)
+    try:
+        held_out, warnings = _read_devices(data.devices, result.card)
+        comparison = replace(comparison, warnings=warnings)
+        parts, examples = _choose_examples(data, held_out, result.card)
+        original, original_name = _open_original(first, result)
+        before = score_outputs(original, parts)
+        after = score_outputs(open_for_applications(result.file, result.card, result.module), parts)
+        pairs = [ScorePair(old.title(result.card), old, new) for old, new in zip(before, after, strict=True)]
+    # The runtimes raise bare ValueError or RuntimeError.
+    except (ConfigError, OSError, ValueError, RuntimeError) as error:
+        return replace(comparison, problem=str(error).rstrip("."))
+    if not pairs:
+        return replace(comparison, problem="the file cannot compute a score for any of its outputs")
+    return replace(comparison, original=original_name, examples=examples, scores=pairs)
+
+
+def _read_devices(devices: Mapping[str, DataSource], card: ModelCard) -> tuple[list[Dataset], list[str]]:
+    """Return the held-out examples of each device that has any, and the warnings about the devices' data."""
+    counts = ClassCounts(card)
+    held_out = []
+    unread = []
+    for name, source in devices.items():
+        parts = _read_device(source, card)
+        if parts is None:
+            unread.append(name)
+            continue
+        training, holdout = parts
+        counts.add(training)
+        counts.add(holdout)
+        if len(holdout):
+            held_out.append(holdout)
+    if len(unread) == len(devices):
+        return [], []
+    warnings = counts.warnings()
+    if unread:
+        warnings.append(f"the data of {len(unread):,} of the devices, such as {unread[0]}, cannot be read here")
+    return held_out, warnings
+
+
+def _read_device(source: DataSource, card: ModelCard) -> tuple[Dataset, Dataset] | None:
+    if not source.is_readable:
+        return None
+    # The run has already reported any notes and errors about the data.
+    try:
+        return TrainingData(source.config, arrays=source.arrays, on_note=lambda _: None).read(card)
+    except ConfigError:
+        return None
+
+
+def _choose_examples(data: RunData, held_out: list[Dataset], card: ModelCard) -> tuple[list[Dataset], str]:
+    """Return examples that no device has trained on, and their description."""
+    if source := data.validation:
+        validation = drop_outliers(dataset.load(source.config, card, arrays=source.arrays), card)
+        return [validation], f"the same {len(validation):,} examples of the validation set"
+    if data.is_private:
+        raise ConfigError("differential privacy does not cover scores on the devices' data. Add a validation set")
+    if not held_out:
+        raise ConfigError("no held-out examples can be read here. Add a validation set, or set `holdout` above 0")
+    devices = f"{len(held_out):,} device{'s' * (len(held_out) > 1)}"
+    return held_out, f"the same {sum(map(len, held_out)):,} held-out examples of {devices}"
+
+
+def _open_original(first: InitialModel | None, result: InitialModel) -> tuple[Model | OrdinaryModel, str]:
+    """Return the original, and what it is. Every version of an imported model carries the file that it came from."""
+    carrier = first or result
+    card = carrier.card
+    if (card.inputs, card.outputs) != (result.card.inputs, result.card.outputs):
+        raise ConfigError("a model with other inputs or outputs has replaced it")
+    if card.runs_written_back:
+        return OrdinaryModel(original_of(carrier.file, card), card), "the imported file"
+    if first is None or _differs_from_import(first):
+        raise ConfigError("this run continues a later version, and does not have the original's weights")
+    return first.open(), "the model that you passed for round 1"
+
+
+def _differs_from_import(model: InitialModel) -> bool:
+    origin = model.card.origin
+    return origin is not None and hash_weights(read_weights(model.file, model.card.table)) != origin.first_weights

@@ -1,0 +1,41 @@
+"""End a simulation with the original's score beside the result's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from fleetfed.sdk.comparison.experiment import InitialModel
+from fleetfed.sdk.original import OriginalComparison, RunData, compare_with_original
+from fleetfed.sdk.run import Run
+
+_is_postponed: ContextVar[bool] = ContextVar("is_postponed", default=False)
+
+
+def compare_run(run: Run) -> OriginalComparison | None:
+    """Compare a run that `simulate` returned with its original; None if the model did not arrive trained."""
+    if not run.card.arrived_trained:
+        return None
+    experiment = run.experiment
+    assert experiment is not None
+    is_private = experiment.config.privacy is not None
+    data = RunData(devices=experiment.devices, validation=experiment.validation, is_private=is_private)
+    first = InitialModel(run.first_model, run.card, run.module) if run.first_model else None
+    return compare_with_original(first, InitialModel(run.model, run.card, run.module), "the last version", data)
+
+
+def print_ending(run: Run) -> None:
+    """Print the result of `compare_run`, unless that is `postponed`."""
+    if not _is_postponed.get() and (comparison := compare_run(run)):
+        print("\n".join(comparison.lines()), flush=True)
+
+
+@contextmanager
+def postponed() -> Iterator[None]:
+    """Keep `simulate` from printing its ending, for a caller that has more to print before it."""
+    token = _is_postponed.set(True)
+    try:
+        yield
+    finally:
+        _is_postponed.reset(token)
