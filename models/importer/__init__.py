@@ -3,6 +3,7 @@
 `build` runs these stages, in a child process that `isolation` starts:
 
 1. `network` reads the file. `support` cuts it at the chosen outputs, and reports what cannot be trained.
+   `loops` counts the steps of its recurrent layers, and `unrolling` makes a copy without loops for the next stages.
 2. `original` runs it, which resolves every shape. `head` replaces the last layer if the user wants other classes.
 3. `interface` picks each output's task, `layers` finds the weights, and `normalization` restores batch normalization.
 4. `trainable` builds the program to train. Its forward pass (`replay`) applies one of the `rules` per operator.

@@ -36,6 +36,7 @@ from fleetfed.models.importer.original import Original, with_resolved_shapes
 from fleetfed.models.importer.rehearsal import attach_examples
 from fleetfed.models.importer.support import choose_outputs, find_problems
 from fleetfed.models.importer.trainable import Trainable
+from fleetfed.models.importer.unrolling import unroll
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Output, Task
@@ -79,6 +80,8 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     if options.add_classes:
         data, options, notes_on_labels = _with_added_classes(data, original, options)
         original = choose_outputs(read_network(data), options.outputs)
+    unrolled = unroll(data, original)
+    original = unrolled.network
     is_trained = not looks_untrained(original, find_layers(original))
     description = Description(data, original, options)
     inputs = description.inputs(is_trained=is_trained)
@@ -89,7 +92,10 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     else:
         examples, notes_on_examples = read_examples(options.examples, inputs)
         x, _ = examples.batch(np.arange(len(examples)))
-    original, runs = _run(data, original, by_input(x[:_VERIFIED_EXAMPLES], inputs))
+    verified_examples = by_input(x[:_VERIFIED_EXAMPLES], inputs)
+    original, runs = _run(unrolled.data, original, verified_examples)
+    if unrolled.loops:
+        verify.verify_unrolled(data, original, verified_examples, runs)
 
     network = original
     if options.classes:
@@ -139,9 +145,10 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     elif card.scales_on_device:
         built = built.with_notes(f"Devices standardize its input. {RELEASES_TRAINABLE_NOTE}")
     else:
-        built = attach_original(built, data, original, layers, [output_spec.tensor for output_spec in output_specs])
+        outputs = [output_spec.tensor for output_spec in output_specs]
+        built = attach_original(built, data, original, layers, outputs, loops=unrolled.loops)
     if options.rehearse and examples is not None:
-        built = attach_examples(built, examples, data, original)
+        built = attach_examples(built, examples, unrolled.data, original)
     elif is_trained and not options.classes:
         built = built.with_notes(note_on_forgetting(card))
     built.card.check_readable()

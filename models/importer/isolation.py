@@ -22,9 +22,10 @@ from fleetfed.shared.errors import FleetFedError
 
 _log = logging.getLogger(__name__)
 
-_BASE_CPU_LIMIT_SECONDS: Final = 30
+_BASE_CPU_LIMIT_SECONDS: Final = 60
+"""A small file can have long loops. The largest that `loops` accepts take about 25 s."""
 _CPU_LIMIT_SECONDS_PER_MODEL_MB: Final = 30
-"""The CPU time limit is the base plus this per MB, at batch size 16. On a laptop, real models need under a tenth."""
+"""The CPU time limit is the base plus this per MB, at batch size 16. On a laptop, most models need under a tenth."""
 _MAX_LOGGED_STDERR_LINES: Final = 20
 _MIN_MEMORY_LIMIT_BYTES: Final = 4 << 30
 

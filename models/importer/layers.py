@@ -93,7 +93,11 @@ def find_layers(network: Network) -> list[Layer]:
             is_private = len(readers[tensor]) == sum(user.input(position) == tensor for user in nodes)
             if network.is_constant(tensor) and stored.is_real and stored.is_unshared and is_private:
                 weights[role] = tensor
-        if "right" in weights:
+        # The converter cannot fuse an LSTM's bias, which is added to the sum of two products.
+        is_recurrent_product = (
+            nodes[0].kind == "FULLY_CONNECTED" and len(nodes) > 1 and nodes[0].input(2) == ABSENT_TENSOR
+        )
+        if "right" in weights or (is_recurrent_product and KERNEL_ROLE in weights):
             bias, *others = {_added_bias(network, user, readers) for user in nodes}
             if not others and bias not in used_biases and len(readers[bias]) == len(nodes):
                 weights[BIAS_ROLE] = bias
@@ -121,7 +125,8 @@ def without_front_end(network: Network, layers: Sequence[Layer]) -> list[Layer]:
 def _added_bias(network: Network, product: Node, readers: dict[int, list[Node]]) -> int:
     """Return the float vector added to a matrix product (ONNX's form of a bias), or `ABSENT_TENSOR`."""
     tensor = product.outputs[0]
-    vector = network.tensors[product.input(1)].shape[-1:]
+    matrix = network.tensors[product.input(1)].shape
+    vector = matrix[:1] if product.kind == "FULLY_CONNECTED" else matrix[-1:]
     # Look through two additions, because a recurrent layer adds another product before the bias.
     for _ in range(2):
         if [reader.kind for reader in readers[tensor]] != ["ADD"]:
@@ -138,6 +143,14 @@ def _added_bias(network: Network, product: Node, readers: dict[int, list[Node]])
                 return number
         tensor = addition.outputs[0]
     return ABSENT_TENSOR
+
+
+def find_layers_without_bias(network: Network, layers: Sequence[Layer]) -> list[Layer]:
+    """Return the layers with a kernel and no bias that learns. A recurrent layer's two products need only one bias."""
+    biased = {layer.nodes[0].outputs[0] for layer in layers if BIAS_ROLE in layer.weights}
+    sums = [node for node in network.nodes if node.kind == "ADD" and not biased.isdisjoint(node.inputs)]
+    biased.update(tensor for node in sums for tensor in node.inputs)
+    return [layer for layer in layers if KERNEL_ROLE in layer.weights and layer.nodes[0].outputs[0] not in biased]
 
 
 def gain_of(network: Network, layer: Layer, role: str) -> NDArray[np.float32]:

@@ -19,6 +19,7 @@ from fleetfed.shared.model.flatbuffer import address_of
 from fleetfed.shared.model.stored import Grid, StoredTensor, make_grid
 
 LSTM: Final = "UNIDIRECTIONAL_SEQUENCE_LSTM"
+WHILE: Final = "WHILE"
 ABSENT_TENSOR: Final = -1
 """The tensor index of an omitted optional input."""
 
@@ -30,6 +31,8 @@ _DTYPE_BY_TENSOR_TYPE: Final = {
 _UNSUPPORTED_DTYPE: Final = np.dtype(object)
 _MAX_TENSORS_AND_OPERATORS: Final = 200_000
 """Without a limit, the parser could follow millions of references to the same few bytes."""
+_CORRUPTION_ERRORS: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, struct.error)
+"""The schema's accessors check nothing, so a corrupt file fails with any of these."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +53,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Network:
-    """The main subgraph of a file. Nodes, inputs and outputs refer to tensors by index."""
+    """A subgraph of a file, usually the main one. Nodes, inputs and outputs refer to tensors by index."""
 
     tensors: Sequence[StoredTensor]
     nodes: Sequence[Node]
@@ -126,9 +129,29 @@ def read_network(data: bytes | bytearray) -> Network:
     """
     try:
         return _read(parse_original(data))
-    # The schema's accessors check nothing, so a corrupt file fails with any of these.
-    except (ValueError, TypeError, LookupError, AttributeError, OverflowError, struct.error) as error:
-        raise ConfigError(f"it is not a valid .tflite file ({error}). Copy or convert the model again") from error
+    except _CORRUPTION_ERRORS as error:
+        raise _invalid_file(error) from error
+
+
+def read_subgraph(model: Any, index: int) -> Network:
+    """Return a loop's condition or body from a parsed file. Its inputs and outputs are named by their positions.
+
+    Raises:
+        ConfigError: the subgraph is corrupt.
+    """
+    body = model.subgraphs[index]
+    try:
+        tensors = [_stored(model, number, tensor) for number, tensor in enumerate(body.tensors)]
+        nodes = [_node(model, number, operator, len(tensors)) for number, operator in enumerate(body.operators or ())]
+        inputs = {str(position): number for position, number in enumerate(_listed_tensors(body.inputs, tensors))}
+        outputs = {str(position): number for position, number in enumerate(_listed_tensors(body.outputs, tensors))}
+    except _CORRUPTION_ERRORS as error:
+        raise _invalid_file(error) from error
+    return Network(tensors=tensors, nodes=nodes, inputs=inputs, outputs=outputs)
+
+
+def _invalid_file(error: Exception) -> ConfigError:
+    return ConfigError(f"it is not a valid .tflite file ({error}). Copy or convert the model again")
 
 
 def _read(model: Any) -> Network:
@@ -218,15 +241,20 @@ def _node(model: Any, number: int, operator: Any, tensor_count: int) -> Node:
 
 def _name_tensors(numbers: Any, tensor_maps: Sequence[Any] | None, tensors: Sequence[StoredTensor]) -> dict[str, int]:
     """Return inputs or outputs by their names in the signature, or else by the names of their tensors."""
-    listed = _integers(numbers)
-    if not listed or min(listed) < 0 or max(listed) >= len(tensors):
-        raise ValueError("an input or an output is missing")
+    listed = _listed_tensors(numbers, tensors)
     named = {_text(tensor_map.name): int(tensor_map.tensorIndex) for tensor_map in tensor_maps or ()}
     # Prefer the signature: an export may list extra outputs, only to keep tflite-runtime from overwriting them.
     if named and set(named.values()) <= set(listed):
         return named
     named = {tensors[number].name.removeprefix("serving_default_").removesuffix(":0"): number for number in listed}
     return named if len(named) == len(listed) else {f"tensor_{number}": number for number in listed}
+
+
+def _listed_tensors(numbers: Any, tensors: Sequence[StoredTensor]) -> tuple[int, ...]:
+    listed = _integers(numbers)
+    if not listed or min(listed) < 0 or max(listed) >= len(tensors):
+        raise ValueError("an input or an output is missing")
+    return listed
 
 
 def _integers(vector: Any) -> tuple[int, ...]:

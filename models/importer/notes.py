@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from fleetfed.models.importer.interface import OutputSpec, last_operator
-from fleetfed.models.importer.layers import Layer
+from fleetfed.models.importer.layers import Layer, find_layers_without_bias
 from fleetfed.models.importer.network import Network
 from fleetfed.models.importer.normalization import can_normalize, takes_only_pictures
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE
 
 
 def notes_on_training(network: Network, layers: Sequence[Layer], card: ModelCard) -> Iterator[str]:
@@ -29,7 +28,7 @@ def notes_on_training(network: Network, layers: Sequence[Layer], card: ModelCard
             "If the model had batch normalization, the converter has folded it into the weights. About 64 inputs like "
             "its original training data restore it (--examples), and it then adapts better."
         )
-    without_bias = [layer for layer in layers if KERNEL_ROLE in layer.weights and BIAS_ROLE not in layer.weights]
+    without_bias = find_layers_without_bias(network, layers)
     if without_bias:
         yield (
             f"No bias learns in {_format_layer_count(len(without_bias))}, such as {without_bias[0].name}. "

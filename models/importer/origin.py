@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.importer.layers import Layer
+from fleetfed.models.importer.loops import Loop
 from fleetfed.models.importer.network import ABSENT_TENSOR, Network, parse_original
 from fleetfed.shared.model.attachments import Origin, OriginLayer
 from fleetfed.shared.model.flatbuffer import address_of
@@ -23,22 +24,30 @@ RELEASES_TRAINABLE_NOTE: Final = (
 
 
 def attach_original(
-    built: BuiltModel, data: bytes, network: Network, layers: Sequence[Layer], outputs: Sequence[int], **decoding: Any
+    built: BuiltModel,
+    data: bytes,
+    network: Network,
+    layers: Sequence[Layer],
+    outputs: Sequence[int],
+    *,
+    loops: Sequence[Loop] = (),
+    **decoding: Any,
 ) -> BuiltModel:
     """Attach the original file, if weights can be written back to it. Add notes on which file applications get.
 
     Args:
         built: the trainable model, with its initial weights.
         data: the original file.
-        network: the imported part of the original. Its constants must be views of ``data``.
+        network: the imported part of the original, with its loops unrolled.
         layers: the layers that learn.
         outputs: the value for `Origin.outputs`.
+        loops: the loops that were unrolled.
         decoding: ``box_scales`` for an object detector.
 
     Raises:
         ConfigError: the original's tensors overlap.
     """
-    if _shares_weights(data, network, layers):
+    if _shares_weights(data, layers, loops):
         return built.with_notes(f"Another subgraph of the file uses the trained weights too. {RELEASES_TRAINABLE_NOTE}")
     built, span = built.attach(data)
     origin = Origin(
@@ -82,9 +91,17 @@ def origin_layer_of(network: Network, layer: Layer) -> OriginLayer:
     )
 
 
-def _shares_weights(data: bytes, network: Network, layers: Sequence[Layer]) -> bool:
+def _shares_weights(data: bytes, layers: Sequence[Layer], loops: Sequence[Loop]) -> bool:
+    """Return whether a subgraph that was not imported has the bytes of a trained weight."""
     model = parse_original(data)
-    others = [model.buffers[tensor.buffer].data for graph in model.subgraphs[1:] for tensor in graph.tensors or ()]
-    trained = [network.tensors[number].raw for layer in layers for number in layer.weights.values()]
+    imported = {0, *(loop.subgraph for loop in loops)}
+    contents = []
+    others = []
+    for index, graph in enumerate(model.subgraphs):
+        graph_contents = [model.buffers[tensor.buffer].data for tensor in graph.tensors or ()]
+        contents += graph_contents
+        if index not in imported:
+            others += graph_contents
+    trained = [contents[number] for layer in layers for number in layer.weights.values()]
     addresses = {address_of(array) for array in others if array is not None}
     return any(address_of(array) in addresses for array in trained if array is not None)

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from fleetfed.models.assembly.flatfile import needed_operators
-from fleetfed.models.export.graph import encode
+from fleetfed.models.assembly.flatfile import kind_of, needed_operators
+from fleetfed.models.export.graph import Operator, encode_aligned
 from fleetfed.models.importer.network import Network, parse_original
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
@@ -104,14 +104,21 @@ def _truncate_model(data: bytes, inputs: list[int], outputs: list[int]) -> bytes
     body.operators = needed_operators(
         [candidate for candidate in body.operators if candidate.outputs is not None], outputs
     )
-    codes: dict[int, int] = {}
+    subgraphs = {0: 0}
     for operator in body.operators:
-        operator.opcodeIndex = codes.setdefault(operator.opcodeIndex, len(codes))
+        if kind_of(model, operator) == Operator.WHILE:
+            loop = operator.builtinOptions
+            loop.condSubgraphIndex = subgraphs.setdefault(loop.condSubgraphIndex, len(subgraphs))
+            loop.bodySubgraphIndex = subgraphs.setdefault(loop.bodySubgraphIndex, len(subgraphs))
+    model.subgraphs = [model.subgraphs[old] for old in subgraphs]
+    codes: dict[int, int] = {}
+    for subgraph in model.subgraphs:
+        for operator in subgraph.operators or ():
+            operator.opcodeIndex = codes.setdefault(operator.opcodeIndex, len(codes))
     model.operatorCodes = [model.operatorCodes[old] for old in codes]
-    model.subgraphs = [body]
     model.signatureDefs = None
     model.metadata = None
-    return encode(model)
+    return encode_aligned(model)
 
 
 def _runtime_error(error: Exception) -> ConfigError:

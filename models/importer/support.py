@@ -6,16 +6,16 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from fleetfed.models.assembly.problems import Problem
-from fleetfed.models.importer.network import ABSENT_TENSOR, LSTM, Network, Node
+from fleetfed.models.importer.network import ABSENT_TENSOR, LSTM, WHILE, Network, Node
 from fleetfed.models.importer.objects.others import name_object_detector
 from fleetfed.models.importer.rules import OPERATOR_RULES
 from fleetfed.models.importer.rules.spectra import COMPLEX_CAPABLE_OPERATORS
 from fleetfed.shared.errors import ConfigError
 
 _STATEFUL_OPERATORS: Final = frozenset({"READ_VARIABLE", "SVDF", "RNN", "LSTM", "CIRCULAR_BUFFER"})
-_CONTROL_FLOW_OPERATORS: Final = frozenset({"WHILE", "IF"})
 _RANDOM_OPERATORS: Final = frozenset({"RANDOM_UNIFORM", "RANDOM_STANDARD_NORMAL", "MULTINOMIAL"})
 _EDGE_TPU_OPERATOR: Final = "edgetpu-custom-op"
+_FLEX_LIST_PREFIX: Final = "FlexTensorList"
 _MAX_LISTED_OPERATORS_OR_TENSORS: Final = 8
 
 
@@ -46,7 +46,7 @@ def choose_outputs(network: Network, requested: Sequence[str]) -> Network:
 def find_problems(network: Network, *, has_decoder: bool = False) -> list[Problem]:
     """Return what prevents training a network, with one problem for each kind of operator.
 
-    ``has_decoder`` is true for an object detector of a known family.
+    ``has_decoder`` is true for an object detector of a known family. `loops` checks what is inside a loop.
     """
     if any(node.kind == _EDGE_TPU_OPERATOR for node in network.nodes):
         remedy = "import the file from before edgetpu_compiler, and compile each release again"
@@ -58,9 +58,11 @@ def find_problems(network: Network, *, has_decoder: bool = False) -> list[Proble
         )
         return [Problem(f"it is an object detector ({kind}) whose boxes FleetFed cannot decode", remedy)]
     problems = list(_interface_problems(network))
+    if has_decoder and any(node.kind == WHILE for node in network.nodes):
+        problems.append(Problem("it is an object detector with a loop", "convert the model without the loop"))
     first_of_kind: dict[str, Node] = {}
     for node in _unsupported(network):
-        first_of_kind.setdefault(node.kind, node)
+        first_of_kind.setdefault(_FLEX_LIST_PREFIX if _is_flex_list(node) else node.kind, node)
     for node in list(first_of_kind.values())[:_MAX_LISTED_OPERATORS_OR_TENSORS]:
         problems.append(_operator_problem(network, node))
     return problems
@@ -69,12 +71,19 @@ def find_problems(network: Network, *, has_decoder: bool = False) -> list[Proble
 def _unsupported(network: Network) -> Iterator[Node]:
     varying = network.with_dependents(network.inputs.values())
     for node in network.nodes:
-        if node.is_custom or node.kind in _CONTROL_FLOW_OPERATORS | _RANDOM_OPERATORS or _is_streaming(network, node):
+        if node.kind == WHILE and not node.is_custom:
+            continue
+        if node.is_custom or node.kind in {"IF", *_RANDOM_OPERATORS} or _is_streaming(network, node):
             yield node
             continue
         # Other operators need a rule only if they depend on the input. Otherwise they are precomputed as constants.
         if node.outputs[0] in varying and (node.kind not in OPERATOR_RULES or _unsupported_tensors(network, node)):
             yield node
+
+
+def _is_flex_list(node: Node) -> bool:
+    """Return whether an operator is one of TensorFlow's list operations, which only the Flex delegate runs."""
+    return node.is_custom and node.kind.startswith(_FLEX_LIST_PREFIX)
 
 
 def _is_streaming(network: Network, node: Node) -> bool:
@@ -95,9 +104,11 @@ def _operator_problem(network: Network, node: Node) -> Problem:
     if _is_streaming(network, node):
         remedy = "convert the non-streaming form of the model, which takes a whole window in one call"
         return Problem(f"{location} keeps a streaming state between calls", remedy)
-    if node.kind in _CONTROL_FLOW_OPERATORS:
-        remedy = "convert recurrent layers with unroll=True, or build from the Keras model"
-        return Problem(f"{location} is a loop or a branch", remedy)
+    if node.kind == "IF":
+        return Problem(f"{location} is a branch", "convert the model without it, or build from the Keras model")
+    if _is_flex_list(node):
+        remedy = "convert the model with batch_size=1 and without SELECT_TF_OPS, or build from the Keras model"
+        return Problem(f"{location} is a Flex operator of a recurrent layer", remedy)
     if node.kind in OPERATOR_RULES and not node.is_custom:
         description = (
             f"{location} has the tensor {_unsupported_tensors(network, node)[0]!r}, whose type is not supported"

@@ -13,6 +13,7 @@ from fleetfed.models.autodiff.graph import File, Graph
 from fleetfed.models.autodiff.tensor import FINITE_INFINITY, Tensor
 from fleetfed.models.importer.interface import OutputSpec
 from fleetfed.models.importer.network import Network, Node
+from fleetfed.models.importer.original import Original
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
@@ -22,6 +23,7 @@ from fleetfed.shared.model.runtime import make_interpreter
 
 _FLOAT_RELATIVE_TOLERANCE: Final = 2e-3
 """Rounding in float32 explains an error up to this size. A correct file usually stays below 1e-5."""
+_UNROLLED_RELATIVE_TOLERANCE: Final = 1e-4
 _QUANTIZED_RELATIVE_TOLERANCE: Final = 0.05
 _MAX_RMS_ERROR_QUANTIZATION_STEPS: Final = 1.5
 _GRADIENT_CHECK_RELATIVE_TOLERANCE: Final = 0.1
@@ -55,6 +57,34 @@ def verify_scores(
     if not (math.isfinite(error) and any(tensor.grid for tensor in original.tensors)):
         raise ConfigError(f"its scores differ from the original's by {error:.1e} (relative). {_REPORT_BUG_MESSAGE}")
     return f"the scores differ from the original's by {error:.1%}, which its quantization explains"
+
+
+def verify_unrolled(
+    data: bytes, network: Network, examples: Sequence[Sequence[Array]], runs: Sequence[Mapping[int, Array]]
+) -> None:
+    """Compare a file that has loops with its unrolled copy, against which `verify_scores` then checks the model.
+
+    Args:
+        data: the file with the loops. `find_loops` must have accepted them, so that they end.
+        network: the unrolled network.
+        examples: each has one array per input.
+        runs: the values of the unrolled network's tensors, for each example.
+
+    Raises:
+        ConfigError: an output differs.
+    """
+    original = Original(data, network, set(network.outputs.values()))
+    for example, run in zip(examples, runs, strict=True):
+        for tensor, expected in original.run(example).items():
+            # Both files use the same kernels, so even quantized results agree.
+            is_same = run[tensor].shape == expected.shape and np.allclose(
+                run[tensor], expected, rtol=_UNROLLED_RELATIVE_TOLERANCE, atol=1e-6, equal_nan=True
+            )
+            if not is_same:
+                raise ConfigError(
+                    "its loops give other answers when they are unrolled for training. Convert recurrent layers with "
+                    "unroll=True, or build from the Keras model"
+                )
 
 
 def _score_error(

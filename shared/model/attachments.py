@@ -45,7 +45,8 @@ class OriginLayer:
 
     Attributes:
         name: the prefix of the layer's weight names in the card.
-        weights: maps each weight's role, such as ``kernel``, to its tensor index in the original file.
+        weights: maps each weight's role, such as ``kernel``, to its tensor index in the original file. The indices
+            continue from one subgraph to the next, because a recurrent layer's weights are in the body of its loop.
         is_depthwise: whether the kernel's last axis indexes its filters, instead of the first.
         keeps_scales: whether the layer's quantization scales must not change, because other operators depend on them.
         filters: the indices of the trained filters; empty if all are trained. The card's weights hold only these.

@@ -26,6 +26,8 @@ _BUFFER_OFFSET_FIELD: Final = 1
 _BUFFER_SIZE_FIELD: Final = 2
 _WEIGHT_TYPES: Final = {0: "<f4", 1: "<f2", 2: "<i4", 3: "u1", 4: "<i8", 7: "<i2", 9: "i1"}
 _MAX_AXES: Final = 8
+_MAX_SEARCHED_SUBGRAPHS: Final = 1024
+"""Without a limit, a hostile file could list millions of empty subgraphs, to be searched for each weight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,13 +104,17 @@ def make_grid(scale: NDArray[np.float32], zero: NDArray[np.int64], axis: int, sh
 
 
 def read_weight(file: bytearray, number: int) -> StoredTensor:
-    """Return a constant of the main subgraph. Its values and scales are writable views of the file.
+    """Return a constant. Its values and scales are writable views of the file.
+
+    Args:
+        file: an ordinary .tflite.
+        number: the tensor's index, which continues from the main subgraph through the later ones.
 
     Raises:
         ValueError: the file is corrupt, or the tensor is not a constant of real numbers.
     """
     model = Table.root(file, b"TFL3")
-    tensor = model.entry(_MODEL_SUBGRAPHS_FIELD, 0).entry(_SUBGRAPH_TENSORS_FIELD, number)
+    tensor = _find_tensor(model, number)
     content = _content(model.entry(_MODEL_BUFFERS_FIELD, tensor.integer(_TENSOR_BUFFER_FIELD, "<u4")))
     dtype = _WEIGHT_TYPES.get(tensor.integer(_TENSOR_TYPE_FIELD, "i1"))
     shape = tensor.vector(_TENSOR_SHAPE_FIELD, "<i4")
@@ -125,6 +131,17 @@ def read_weight(file: bytearray, number: int) -> StoredTensor:
     if not stored.is_real:
         raise ValueError(f"tensor {number} holds indices, not weights")
     return stored
+
+
+def _find_tensor(model: Table, number: int) -> Table:
+    first = 0
+    for index in range(min(len(model.vector(_MODEL_SUBGRAPHS_FIELD, "<u4")), _MAX_SEARCHED_SUBGRAPHS)):
+        subgraph = model.entry(_MODEL_SUBGRAPHS_FIELD, index)
+        count = len(subgraph.vector(_SUBGRAPH_TENSORS_FIELD, "<u4"))
+        if number < first + count:
+            return subgraph.entry(_SUBGRAPH_TENSORS_FIELD, number - first)
+        first += count
+    raise ValueError(f"it has no tensor {number}")
 
 
 def _content(buffer: Table) -> NDArray[Any]:

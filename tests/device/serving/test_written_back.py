@@ -70,6 +70,19 @@ def test_version_that_is_bad_only_after_the_write_back_is_held_back(device, buil
     assert released(device) == ORIGINAL
 
 
+def test_file_with_a_loop_is_released_in_its_own_form(tmp_path) -> None:
+    original = deployed.loop_model("lstm")
+    built = imported(original)
+    device = ReleaseHarness(tmp_path)
+    device.offer(1, built.data, built.card)
+    assert released(device) == original
+    second = changed(built, lambda weights: weights * np.float32(1.1))
+    device.offer(2, second, built.card)
+    x = numbers(4, 6, 2)
+    assert len(released(device)) == len(original)
+    assert run_as_application(released(device), x) == pytest.approx(Model(second, built.card).infer(x), abs=1e-5)
+
+
 def test_failed_write_back_keeps_the_release_and_names_the_cause(device, built) -> None:
     state = device.offer(2, changed(built, lambda weights: -weights - 1), built.card)
     assert (state.version, state.held_back) == (1, HeldBack.NOT_WRITTEN_BACK)

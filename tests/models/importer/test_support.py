@@ -18,7 +18,7 @@ def test_custom_operator_is_reported_with_a_tensor_before_it_that_trains() -> No
     ("kind", "message"),
     [
         (Operator.REDUCE_PROD, r"operator 1 \(REDUCE_PROD, output '4'\) is not supported: train the model up to"),
-        (Operator.WHILE, "is a loop or a branch: convert recurrent layers with unroll=True"),
+        (Operator.IF, "is a branch: convert the model without it"),
         (Operator.SVDF, "keeps a streaming state between calls: convert the non-streaming form"),
     ],
 )

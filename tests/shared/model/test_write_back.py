@@ -186,7 +186,7 @@ def test_card_covers_the_original_and_rejects_one_among_the_weights() -> None:
             ModelCard.decode(moved.encode())
 
 
-@pytest.mark.parametrize(("kernel", "problem"), [(0, "is not a weight"), (9999, "entry 9,999"), (1, "overlap")])
+@pytest.mark.parametrize(("kernel", "problem"), [(0, "is not a weight"), (9999, "no tensor 9999"), (1, "overlap")])
 def test_card_that_names_an_activation_no_tensor_or_another_layers_kernel_is_rejected(kernel, problem) -> None:
     built = imported(perceptron(4, 4, 4))
     assert built.card.origin is not None

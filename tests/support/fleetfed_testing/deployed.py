@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+import zstandard
 from ai_edge_litert import schema_py_generated as schema
 
 from fleetfed.models.builder import BuiltModel
@@ -18,6 +19,12 @@ from fleetfed_testing.small_graphs import append, graph_of, numbers
 
 DIGITS_INT8: Final = Path(__file__).parents[3] / "examples" / "deployed" / "digits_int8.tflite"
 """A CNN with folded batch normalization for scikit-learn's digits, from 0 to 1. It has seen the first 600."""
+
+
+def loop_model(name: str) -> bytes:
+    """Return a file with recurrent layers from `tests/vectors/make_loop_models.py`. Its input has the shape (6, 2)."""
+    path = Path(__file__).parents[2] / "vectors" / "loops" / f"{name}.tflite.zst"
+    return zstandard.decompress(path.read_bytes())
 
 
 def imported(file: bytes | Graph, **options: Any) -> BuiltModel:
