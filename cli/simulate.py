@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ from fleetfed.cli.model_files import (
 )
 from fleetfed.cli.training_options import training_options
 from fleetfed.shared.system import extras, plugins
+from fleetfed.shared.system.files import write_atomic
 
 if TYPE_CHECKING:
     from fleetfed.sdk.run import Run
@@ -45,7 +47,11 @@ if TYPE_CHECKING:
     show_default=True,
     help="Random seed. The same seed produces the same model.",
 )
-@click.option("--out", type=click.Path(path_type=Path, dir_okay=False), help="Output file for the trained model.")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Output file for the trained model. An ordinary .tflite keeps its form.",
+)
 @click.option(
     "--checkpoint",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -85,6 +91,9 @@ def simulate(
     the validation set, except for logs and anomaly detectors. Choose the server optimizer with --set server=NAME.
 
     If the data's scale is far from 1, standardization is added to an untrained Keras model. --out saves it too.
+
+    For an ordinary .tflite file, --out writes that file with the trained weights, so applications need no change. To
+    get the trainable file and its card instead, run `fleetfed model build` first, and pass its result as MODEL.
     """
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")
@@ -99,8 +108,8 @@ def simulate(
 
     plugins.search_in(Path())
     reject_partitioning(data)
-    if out is not None and out.exists() and tflite_source.is_ordinary(model) and out.samefile(model):
-        raise click.UsageError(f"--out would overwrite {model}, the file that is imported. Choose another name")
+    if out is not None and tflite_source.is_ordinary(model):
+        _protect_original(Path(model), out)
     reject_if_built(model, loss, objective)
     partitioning = datasets.PartitionConfig(
         devices=devices, scheme=partition, alpha=alpha, per_device=per_device, seed=seed
@@ -108,8 +117,9 @@ def simulate(
     hints = {"loss": loss, "objective": objective, "batch_size": batch_size, **described}
     built, examples = prepare_files(model, data, partitioning, reading, say, settings=settings, **hints)
     start = Run(model=built.data, card=built.card)
-    if out is not None and out.suffix != start.card.suffix:
-        raise click.UsageError(f"--out must end in {start.card.suffix}")
+    writes_back = start.card.origin is not None and tflite_source.is_original_of(Path(model), start.model)
+    if out is not None:
+        _check_out(out, Path(model), start, writes_back=writes_back)
     if source_kind(model) is SourceKind.KERAS and (start.card.inputs[0].std or start.card.output.std):
         say(f"Note: {model} does not standardize its data. Pass the file from --out to `fleetfed init --model`")
     for note in examples.notes:
@@ -129,15 +139,44 @@ def simulate(
         # `prepare_files` has given this warning, and it knew the model before the build.
         warnings.filterwarnings("ignore", standardize.WARNING_PREFIX)
         run = simulation.simulate(start, device_data, **arguments)
-    _finish(run, out, compare=compare, as_json=as_json)
+    _finish(run, out, writes_back=writes_back, compare=compare, as_json=as_json)
 
 
-def _finish(run: Run, out: Path | None, *, compare: bool, as_json: bool) -> None:
+def _protect_original(model: Path, out: Path) -> None:
+    if out.exists() and out.samefile(model):
+        raise click.UsageError(f"--out would overwrite {model}, the file that is imported. Choose another name")
+
+
+def _check_out(out: Path, model: Path, start: Run, *, writes_back: bool) -> None:
+    """Raise `click.UsageError` before the training if its result could not be saved under this name."""
+    from fleetfed.models import tflite_source
+
+    if out.suffix != start.card.suffix and not (writes_back and tflite_source.is_tflite(out)):
+        raise click.UsageError(f"--out must end in {start.card.suffix}")
+    if not writes_back:
+        return
+    _protect_original(model, out)
+    card = out.with_suffix(".card")
+    if card.exists():
+        raise click.UsageError(f"{card} exists, and would be taken for the card of {out}. Choose another --out")
+
+
+def _write_back(run: Run, out: Path) -> dict[str, str]:
+    """Write the imported file with the trained weights; return the facts to print."""
+    data = run.to_tflite()
+    out.parent.mkdir(parents=True, exist_ok=True)
+    write_atomic(out, data)
+    return {"sha256": hashlib.sha256(data).hexdigest(), "file": str(out), "form": "the original, with trained weights"}
+
+
+def _finish(run: Run, out: Path | None, *, writes_back: bool, compare: bool, as_json: bool) -> None:
     from fleetfed.sdk.simulation import ending
 
     facts: dict[str, Any] = {"sha256": run.sha256}
     # The model is saved first, because the comparison takes long and can fail.
-    if out is not None:
+    if out is not None and writes_back:
+        facts |= _write_back(run, out)
+    elif out is not None:
         facts["file"] = str(run.save(out))
     if as_json:
         if compare:

@@ -35,7 +35,7 @@ def source_kind(source: str | Path) -> SourceKind:
         return SourceKind.DESCRIPTION
     if tflite_source.is_ordinary(name):
         return SourceKind.ORDINARY_TFLITE
-    if Path(name).suffix in (".tflite", ".safetensors"):
+    if tflite_source.is_tflite(name) or Path(name).suffix == ".safetensors":
         return SourceKind.FILE_WITH_CARD
     # The builder explains how to convert a SavedModel.
     if keras_source.is_keras_model(name) or Path(name, "saved_model.pb").is_file():

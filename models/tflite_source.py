@@ -28,17 +28,19 @@ IMPORT_OPTIONS: Final = (
     "outputs",
 )
 """The options of a build that apply only to a .tflite file."""
+_SUFFIXES: Final = (".tflite", ".lite")
+"""Edge Impulse's downloads end in .lite."""
 
 
 def is_tflite(source: str | Path) -> bool:
-    """Return whether a model's name refers to a .tflite file."""
-    return Path(source).suffix == ".tflite"
+    """Return whether a model's name refers to a .tflite file, which may also end in .lite."""
+    return Path(source).suffix in _SUFFIXES
 
 
 def is_ordinary(source: str | Path) -> bool:
     """Return whether a model's name refers to an existing .tflite file without a card."""
     path = Path(source)
-    return is_tflite(path) and path.is_file() and not path.with_suffix(".card").exists()
+    return is_tflite(path) and path.is_file() and not _has_card(path)
 
 
 def is_original_of(path: Path, trainable: bytes) -> bool:
@@ -122,9 +124,16 @@ def read_card(path: Path) -> ModelCard | None:
     """Return the card next to a model file, if there is one. Raise `ConfigError` if it is corrupt."""
     card = path.with_suffix(".card")
     try:
-        return ModelCard.decode(read(card)) if card.exists() else None
+        return ModelCard.decode(read(card)) if _has_card(path) else None
     except RemoteProtocolError as error:
         raise ConfigError(f"{card}: {error}. Build the model again") from error
+
+
+def _has_card(path: Path) -> bool:
+    # A build of NAME.lite writes NAME.tflite and NAME.card, and that card does not describe NAME.lite.
+    if path.suffix == ".lite" and path.with_suffix(".tflite").exists():
+        return False
+    return path.with_suffix(".card").exists()
 
 
 def is_given(value: Any) -> bool:

@@ -1,3 +1,4 @@
+import hashlib
 import re
 import shutil
 from pathlib import Path
@@ -5,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from fleetfed_testing.command_line import call, run_module
-from fleetfed_testing.deployed import DIGITS_INT8, digits, perceptron, with_custom_operator
+from fleetfed_testing.deployed import DIGITS_INT8, digits, perceptron, run_as_application, with_custom_operator
 from fleetfed_testing.documents import ROOT, Reader, steps
 from fleetfed_testing.local_fleet import running
 from fleetfed_testing.pumps import describe
@@ -72,6 +73,50 @@ def test_simulate_never_overwrites_the_original(capsys) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("name", "out"), [("deployed.tflite", "new/trained.tflite"), ("impulse.lite", "trained.lite")])
+def test_simulate_writes_an_ordinary_file_in_its_own_form(capsys, name: str, out: str) -> None:
+    x, y = digits(600, 900)
+    np.savez("data.npz", x=x, y=y)
+    original = DIGITS_INT8.read_bytes()
+    Path(name).write_bytes(original)
+    code, said = call(capsys, "simulate", name, "data.npz", "--rounds", 1, "--devices", 2, "--out", out)
+    trained = Path(out).read_bytes()
+    assert (code, said["sha256"]) == (0, hashlib.sha256(trained).hexdigest())
+    assert len(trained) == len(original)
+    assert trained != original
+    assert np.mean(run_as_application(trained, x).argmax(1) == y) > 0.85
+    assert not Path(out).with_suffix(".card").exists()
+
+
+@pytest.mark.long
+def test_simulate_writes_a_trainable_file_if_it_is_given_one() -> None:
+    x, y = digits(600, 900)
+    np.savez("data.npz", x=x, y=y)
+    assert run(["model", "build", "deployed.tflite", "--out", "models"]) == 0
+    assert run(["simulate", "models/deployed.tflite", "data.npz", "--rounds=1", "--devices=2", "--out=t.tflite"]) == 0
+    ModelCard.decode(Path("t.card").read_bytes()).check_file(Path("t.tflite").read_bytes())
+    assert run(["model", "export", "t.tflite", "--into", "deployed.tflite", "--out", "new.tflite"]) == 0
+
+
+@pytest.mark.long
+def test_simulate_writes_no_ordinary_file_next_to_an_old_card(capsys) -> None:
+    x, y = digits(600, 700)
+    np.savez("data.npz", x=x, y=y)
+    Path("t.card").write_bytes(b"old")
+    assert run(["simulate", "deployed.tflite", "data.npz", "--rounds=1", "--devices=2", "--out=t.tflite"]) == 2
+    assert "t.card exists" in capsys.readouterr().err
+    assert not Path("t.tflite").exists()
+
+
+@pytest.mark.long
+def test_lite_file_can_still_be_imported_after_a_build_next_to_it() -> None:
+    shutil.copy(DIGITS_INT8, "impulse.lite")
+    assert run(["model", "build", "impulse.lite", "--out", "."]) == 0
+    assert Path("impulse.card").exists()
+    assert run(["model", "build", "impulse.lite", "--last-layers", "1", "--out", "models"]) == 0
+
+
+@pytest.mark.long
 def test_saving_a_run_never_overwrites_the_original() -> None:
     imported = fleetfed.build("deployed.tflite")
     with pytest.raises(ConfigError, match="would overwrite deployed"):
@@ -117,7 +162,6 @@ def test_simulate_and_init_import_an_ordinary_file(capsys) -> None:
     np.savez("data.npz", x=x, y=y)
     assert run(["simulate", "deployed.tflite", "data.npz", "--rounds", "1", "--devices", "2", "--out", "t.tflite"]) == 0
     assert "Note: Verified" in capsys.readouterr().err
-    assert run(["model", "export", "t.tflite", "--into", "deployed.tflite", "--out", "new.tflite"]) == 0
     assert run(["init", "acme", "--hub", "localhost", "--model", "deployed.tflite"]) == 0
     assert "Note: Verified" in capsys.readouterr().err
 
