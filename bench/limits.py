@@ -49,6 +49,7 @@ BENCHMARKS: Final = (
     Benchmark("capacity.scale", "--devices 10000 --mode masked --rounds 1 --site-brokers"),
     Benchmark("capacity.load", "--devices 200 --mode secure"),
     Benchmark("learning.control", "non_iid regression --modes secure"),
+    Benchmark("learning.forgetting"),
     Benchmark(
         "learning.imported",
         "{data}/mlperf-tiny {data}/cifar10-sample.npz --parts build step",
