@@ -23,9 +23,9 @@ from fleetfed.shared.model.runtime import make_interpreter
 
 ORIGINAL: Final = Path(__file__).parents[2] / "examples/deployed/digits_int8.tflite"
 ROUNDS: Final = 30
-_REHEARSED: Final = slice(0, 64)
-_ON_DEVICES: Final = np.arange(600, 1400)
-_TESTED: Final = slice(1400, None)
+_REHEARSED_PICTURES: Final = slice(0, 64)
+_DEVICE_PICTURES: Final = np.arange(600, 1400)
+_TEST_PICTURES: Final = slice(1400, None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,19 +75,20 @@ def measure(row: Row, seed: int) -> tuple[float, float]:
     rng = np.random.default_rng(seed)
     data = []
     for device in range(row.devices):
-        seen = _ON_DEVICES[device :: row.devices]
+        seen = _DEVICE_PICTURES[device :: row.devices]
         if row.source == "mistakes":
             seen = seen[original_answers[seen] != truth[seen]]
         chosen = rng.permutation(seen)[: row.labels]
         data.append((pictures[chosen], labels[chosen]))
 
-    model = fleetfed.build(ORIGINAL, examples=unshifted[_REHEARSED], rehearse=row.rehearses)
+    model = fleetfed.build(ORIGINAL, examples=unshifted[_REHEARSED_PICTURES], rehearse=row.rehearses)
     mode = "secure" if row.devices > 1 else "plain"
     run = fleetfed.simulate(
         model, data, ROUNDS, mode=mode, epochs=row.epochs, seed=seed, allow_low_score=True, progress=False
     )
-    trained_answers = answers(run.to_tflite(), pictures[_TESTED])
-    return np.mean(original_answers[_TESTED] == truth[_TESTED]), np.mean(trained_answers == truth[_TESTED])
+    trained_answers = answers(run.to_tflite(), pictures[_TEST_PICTURES])
+    expected = truth[_TEST_PICTURES]
+    return np.mean(original_answers[_TEST_PICTURES] == expected), np.mean(trained_answers == expected)
 
 
 def main() -> None:
