@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 @click.option(
     "--out",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Output file for the trained model. An ordinary .tflite keeps its form.",
+    help="Output file for the trained model. An ordinary .tflite keeps its form, unless its import says otherwise.",
 )
 @click.option(
     "--checkpoint",

@@ -6,7 +6,7 @@ metrics, old ones are deleted, and none is that of the file that applications ru
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -14,7 +14,7 @@ from fleetfed.device.training.data import TrainingData
 from fleetfed.sdk.comparison.experiment import InitialModel
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.missing_classes import ClassCounts
-from fleetfed.sdk.output_scores import OutputScore, open_for_applications, score_outputs
+from fleetfed.sdk.output_scores import OutputScore, open_for_applications, score_outputs, warn_of_labeled_mistakes
 from fleetfed.shared.aggregate.outliers import drop_outliers
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.dataset import Dataset
@@ -52,8 +52,8 @@ class ScorePair:
     def __str__(self) -> str:
         before = self.original.score
         after = self.result.score
-        is_worse = after.value > before.value if before.metric.lower_is_better else after.value < before.value
-        return f"{self.title}: original {before}, result {after}{' (worse)' if is_worse else ''}"
+        is_as_good = after.value <= before.value if before.metric.lower_is_better else after.value >= before.value
+        return f"{self.title}: original {before}, result {after}{'' if is_as_good else ' (worse)'}"
 
     def to_json(self) -> dict[str, Any]:
         """Return plain values."""
@@ -70,7 +70,7 @@ class OriginalComparison:
         original, result, examples: What was scored, and on what, in words.
         scores: The scores. They are empty if there is a ``problem``.
         problem: Why the two cannot be scored on the same examples, or an empty string.
-        warnings: The warnings about classes that the devices' data lacks.
+        warnings: Why the scores may mislead, such as classes that the devices' training data lacks.
     """
 
     original: str = ""
@@ -116,25 +116,25 @@ def compare_with_original(
         return OriginalComparison(problem="the model has only weights, so only its trainer can score it")
     comparison = OriginalComparison(result=result_name)
     try:
-        held_out, warnings = _read_devices(data.devices, result.card)
+        held_out_sizes, warnings = _count_examples(data.devices, result.card)
         comparison = replace(comparison, warnings=warnings)
-        parts, examples = _choose_examples(data, held_out, result.card)
+        read_parts, examples = _choose_examples(data, held_out_sizes, result.card)
         original, original_name = _open_original(first, result)
-        before = score_outputs(original, parts)
-        after = score_outputs(open_for_applications(result.file, result.card, result.module), parts)
+        before = score_outputs(original, read_parts())
+        after = score_outputs(open_for_applications(result.file, result.card, result.module), read_parts())
         pairs = [ScorePair(old.title(result.card), old, new) for old, new in zip(before, after, strict=True)]
-    # The runtimes raise bare ValueError or RuntimeError.
-    except (ConfigError, OSError, ValueError, RuntimeError) as error:
-        return replace(comparison, problem=str(error).rstrip("."))
+    except Exception as error:  # noqa: BLE001 - a user's PyTorch module can raise anything
+        return replace(comparison, problem=str(error).rstrip(".") or type(error).__name__)
     if not pairs:
         return replace(comparison, problem="the file cannot compute a score for any of its outputs")
-    return replace(comparison, original=original_name, examples=examples, scores=pairs)
+    warnings += warn_of_labeled_mistakes(before)
+    return replace(comparison, original=original_name, examples=examples, scores=pairs, warnings=warnings)
 
 
-def _read_devices(devices: Mapping[str, DataSource], card: ModelCard) -> tuple[list[Dataset], list[str]]:
-    """Return the held-out examples of each device that has any, and the warnings about the devices' data."""
+def _count_examples(devices: Mapping[str, DataSource], card: ModelCard) -> tuple[dict[str, int], list[str]]:
+    """Return the number of held-out examples of each device that has any, and the warnings about the devices' data."""
     counts = ClassCounts(card)
-    held_out = []
+    held_out_sizes = {}
     unread = []
     for name, source in devices.items():
         parts = _read_device(source, card)
@@ -143,15 +143,14 @@ def _read_devices(devices: Mapping[str, DataSource], card: ModelCard) -> tuple[l
             continue
         training, holdout = parts
         counts.add(training)
-        counts.add(holdout)
         if len(holdout):
-            held_out.append(holdout)
+            held_out_sizes[name] = len(holdout)
     if len(unread) == len(devices):
-        return [], []
+        return {}, []
     warnings = counts.warnings()
     if unread:
         warnings.append(f"the data of {len(unread):,} of the devices, such as {unread[0]}, cannot be read here")
-    return held_out, warnings
+    return held_out_sizes, warnings
 
 
 def _read_device(source: DataSource, card: ModelCard) -> tuple[Dataset, Dataset] | None:
@@ -164,27 +163,36 @@ def _read_device(source: DataSource, card: ModelCard) -> tuple[Dataset, Dataset]
         return None
 
 
-def _choose_examples(data: RunData, held_out: list[Dataset], card: ModelCard) -> tuple[list[Dataset], str]:
-    """Return examples that no device has trained on, and their description."""
+def _choose_examples(
+    data: RunData, held_out_sizes: Mapping[str, int], card: ModelCard
+) -> tuple[Callable[[], Iterable[Dataset]], str]:
+    """Return a function that reads examples that no device has trained on, and their description."""
     if source := data.validation:
         validation = drop_outliers(dataset.load(source.config, card, arrays=source.arrays), card)
-        return [validation], f"the same {len(validation):,} examples of the validation set"
+        return lambda: [validation], f"the same {len(validation):,} examples of the validation set"
     if data.is_private:
         raise ConfigError("differential privacy does not cover scores on the devices' data. Add a validation set")
-    if not held_out:
+    if not held_out_sizes:
         raise ConfigError("no held-out examples can be read here. Add a validation set, or set `holdout` above 0")
-    devices = f"{len(held_out):,} device{'s' * (len(held_out) > 1)}"
-    return held_out, f"the same {sum(map(len, held_out)):,} held-out examples of {devices}"
+
+    # Held-out examples are a view of all their device's data, so only one device's are kept at a time.
+    def read_held_out() -> Iterator[Dataset]:
+        for name in held_out_sizes:
+            source = data.devices[name]
+            yield TrainingData(source.config, arrays=source.arrays, on_note=lambda _: None).read(card)[1]
+
+    devices = f"{len(held_out_sizes):,} device{'s' * (len(held_out_sizes) > 1)}"
+    return read_held_out, f"the same {sum(held_out_sizes.values()):,} held-out examples of {devices}"
 
 
 def _open_original(first: InitialModel | None, result: InitialModel) -> tuple[Model | OrdinaryModel, str]:
     """Return the original, and what it is. Every version of an imported model carries the file that it came from."""
-    carrier = first or result
-    card = carrier.card
+    source_model = first or result
+    card = source_model.card
     if (card.inputs, card.outputs) != (result.card.inputs, result.card.outputs):
         raise ConfigError("a model with other inputs or outputs has replaced it")
     if card.runs_written_back:
-        return OrdinaryModel(original_of(carrier.file, card), card), "the imported file"
+        return OrdinaryModel(original_of(source_model.file, card), card), "the imported file"
     if first is None or _differs_from_import(first):
         raise ConfigError("this run continues a later version, and does not have the original's weights")
     return first.open(), "the model that you passed for round 1"

@@ -11,8 +11,9 @@ from typing import Any
 import numpy as np
 
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.chance import MAX_SCORE_ON_MISTAKES, ONLY_MISTAKES_ADVICE
 from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
@@ -63,8 +64,8 @@ def open_for_applications(file: bytes, card: ModelCard, module: Any = None) -> M
 def score_outputs(model: Model | OrdinaryModel, parts: Iterable[Dataset]) -> list[OutputScore]:
     """Return the scores of each output that has a target, over all examples of ``parts``.
 
-    Classes get their accuracy, numbers their mean absolute error, and boxes their F1. Several labels also get their
-    recall, because their accuracy is near 1 even if the model finds nothing. A custom loss is scored too.
+    Classes get their accuracy, numbers their mean absolute error, and boxes their F1. Accuracy hides a rare class, so
+    single labels also get their balanced accuracy, and several labels their recall. A custom loss is scored too.
 
     Raises:
         ConfigError: The examples do not fit the model.
@@ -74,15 +75,34 @@ def score_outputs(model: Model | OrdinaryModel, parts: Iterable[Dataset]) -> lis
     if card.objects:
         return [_score_boxes(model, batches)]
     values: defaultdict[tuple[str, Metric], list[float]] = defaultdict(list)
+    labels: defaultdict[str, list[int]] = defaultdict(list)
     for x, y, w in batches:
         for output, metric, batch_values in _score_batch(model, x, y, w):
             values[output, metric] += batch_values.tolist()
+        for described in card.outputs:
+            if described.task is Task.CLASSIFICATION and not described.target_shape:
+                labels[described.name] += part_of(y, described.name).tolist()
     scores = []
     for (output, metric), all_values in values.items():
         if all_values:
             in_percent = metric is Metric.ERROR and card.has_error_in_percent
             scores.append(OutputScore(output, Score(metric, float(np.mean(all_values)), in_percent=in_percent)))
+        if metric is Metric.ACCURACY and output in labels:
+            scores.append(OutputScore(output, _balanced_accuracy(np.array(all_values), np.array(labels[output]))))
     return scores
+
+
+def _balanced_accuracy(is_right: Array, labels: Array) -> Score:
+    recalls = [is_right[labels == label].mean() for label in np.unique(labels)]
+    return Score(Metric.BALANCED_ACCURACY, float(np.mean(recalls)))
+
+
+def warn_of_labeled_mistakes(original_scores: Iterable[OutputScore]) -> list[str]:
+    """Return a warning if the original is wrong on nearly all examples. Any result would then look like a gain."""
+    accuracies = [entry.score.value for entry in original_scores if entry.score.metric is Metric.ACCURACY]
+    if min(accuracies, default=1.0) > MAX_SCORE_ON_MISTAKES:
+        return []
+    return [f"the original is wrong on nearly all examples. {ONLY_MISTAKES_ADVICE}"]
 
 
 def _batches(parts: Iterable[Dataset], size: int) -> Iterator[_Batch]:

@@ -16,7 +16,7 @@ from fleetfed.sdk.box_drawing import Sample
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.missing_classes import ClassCounts, list_classes, warn_of_missing_classes
-from fleetfed.sdk.output_scores import OutputScore, open_for_applications, score_outputs
+from fleetfed.sdk.output_scores import OutputScore, open_for_applications, score_outputs, warn_of_labeled_mistakes
 from fleetfed.sdk.pixel_trial import PixelTrial
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
@@ -166,7 +166,8 @@ def _with_output_scores(result: Preview, file: bytes, card: ModelCard, sources: 
 
     try:
         scores = score_outputs(open_for_applications(file, card), samples())
-    except ConfigError as error:
+    # The runtimes raise bare ValueError or RuntimeError.
+    except (ConfigError, ValueError, RuntimeError) as error:
         return replace(result, warnings=[*result.warnings, f"the model was not scored: {error}"])
     lines = [
         f"Before training, the {entry.title(card)} is {entry.score} on {sum(sizes):,} of your examples."
@@ -174,7 +175,7 @@ def _with_output_scores(result: Preview, file: bytes, card: ModelCard, sources: 
     ]
     if any(entry.score.metric is Metric.ERROR for entry in scores):
         lines.append("That is the mean absolute error. If your application's is lower, check the data's units.")
-    warnings = result.warnings + counts.warnings()
+    warnings = result.warnings + counts.warnings() + warn_of_labeled_mistakes(scores)
     return replace(result, lines=result.lines + lines, warnings=warnings, scores=scores, notes=notes)
 
 

@@ -201,7 +201,7 @@ def _check_can_hold_out(examples: Dataset, config: DataConfig) -> None:
         raise DataError(
             DataProblem.TOO_FEW,
             "the data has a single example, but needs two: one to train on, and one to hold out for comparing "
-            "releases. Add another example",
+            "releases. Add another example, or set holdout to 0",
         )
 
 

@@ -1,4 +1,4 @@
-"""Read the `WHILE` loops of a file, and refuse those that cannot be unrolled. This module runs nothing.
+"""Read the `WHILE` loops of a file, and reject those that cannot be unrolled. This module runs nothing.
 
 Keras 3 writes each recurrent layer as a loop whose condition compares counters with constants. The steps are counted
 here, from the file's constants alone, so that the runtime never gets a loop that might not end.
@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.models.importer.network import LSTM, WHILE, Network, Node, read_subgraph
+from fleetfed.models.importer.network import LSTM, WHILE, Network, Node, parse_original, read_subgraph
 from fleetfed.models.importer.rules import OPERATOR_RULES
 from fleetfed.shared.errors import ConfigError
 
@@ -83,6 +83,17 @@ def find_loops(model: Any, network: Network) -> list[Loop]:
         _check_size(value_count, MAX_UNROLLED_VALUES, "values")
         loops.append(Loop(node=node, subgraph=node.options["bodySubgraphIndex"], steps=steps, sequences=sequences))
     return loops
+
+
+def may_run_forever(data: bytes) -> bool:
+    """Return whether a whole file, also apart from its chosen outputs, has a loop or a branch of unknown length."""
+    model = parse_original(data)
+    try:
+        network = read_subgraph(model, 0)
+        find_loops(model, network)
+    except ConfigError:
+        return True
+    return any(node.kind == "IF" for node in network.nodes)
 
 
 def _read_part(model: Any, node: Node, option: str, subject: str) -> Network:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.importer.layers import Layer
-from fleetfed.models.importer.loops import Loop
+from fleetfed.models.importer.loops import Loop, may_run_forever
 from fleetfed.models.importer.network import ABSENT_TENSOR, Network, parse_original
 from fleetfed.shared.model.attachments import Origin, OriginLayer
 from fleetfed.shared.model.flatbuffer import address_of
@@ -64,6 +64,12 @@ def attach_original(
     if any(tensor.grid is not None and tensor.raw is None for tensor in network.tensors):
         notes[0] += " For an Edge TPU, each release must be compiled again."
     written = write_back(built.data, card)
+    if may_run_forever(data):
+        notes.append(
+            "The rest of the file has a loop or a branch that may never end. So release checks and CurrentModel run "
+            "the trainable file instead."
+        )
+        return replace(built, card=replace(card, origin=replace(origin, is_runnable=False))).with_notes(*notes)
     try:
         OrdinaryModel(written.data, card).infer(random_examples(card, 1))
     except (ValueError, RuntimeError) as error:

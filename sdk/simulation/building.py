@@ -11,8 +11,10 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privacy_off
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, SelectionConfig
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
+from fleetfed.device.training.data import TrainingData
 from fleetfed.sdk import flower, pytorch
 from fleetfed.sdk.callbacks import CallbackList
+from fleetfed.sdk.caller import warn
 from fleetfed.sdk.cohort import cohort_for
 from fleetfed.sdk.data.sources import Data, DataSource, by_device
 from fleetfed.sdk.prepare import prepare_run
@@ -22,7 +24,8 @@ from fleetfed.sdk.simulation.arguments import Arguments
 from fleetfed.sdk.simulation.worker import SITE_LABEL, SimulatedDevice, TrainerFactory
 from fleetfed.shared.config import build, merge
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.files import build_policy
 from fleetfed.shared.trust.policy import Policy
 
@@ -80,10 +83,7 @@ def build_simulation(arguments: Arguments) -> Simulation:
     devices = _build_devices(data_by_device, arguments.device_labels or {}, defaults)
 
     strategy, server_table = _strategy_or_optimizer(arguments.server)
-    table = _with_defaults(user_rounds, list(site_sizes(devices).values()), combines=arguments.combine is not None)
-    tables = as_toml({"rounds": table, "optimizer": server_table, "clips": arguments.clips, "patch": arguments.patch})
-    placeholders = {"identity": ".", "state": ".", "broker": {"host": "none"}}
-    config = build(CoordinatorConfig, placeholders | tables, where="simulate")
+    tables, config = _build_config(arguments, user_rounds, server_table, devices)
     policy = _build_policy(config.rounds, arguments.policy or {})
 
     sources = [device.data for device in devices]
@@ -100,6 +100,11 @@ def build_simulation(arguments: Arguments) -> Simulation:
         may_standardize=not arguments.replay and trainer is None,
         progress=arguments.progress,
     )
+    ready = devices if trainer else _ready_devices(devices, start.card)
+    if 0 < len(ready) < len(devices):
+        devices = ready
+        tables, config = _build_config(arguments, user_rounds, server_table, devices)
+        policy = _build_policy(config.rounds, arguments.policy or {})
     validation = None
     if arguments.validation_set is not None:
         validation = DataSource.of(arguments.validation_set, defaults, name="validation")
@@ -115,6 +120,38 @@ def build_simulation(arguments: Arguments) -> Simulation:
         callbacks=callbacks,
         start=start,
     )
+
+
+def _build_config(
+    arguments: Arguments, user_rounds: dict[str, Any], server_table: Mapping[str, Any], devices: list[SimulatedDevice]
+) -> tuple[dict[str, Any], CoordinatorConfig]:
+    """Return the coordinator's settings, as tables and as an object. Some defaults depend on the sites' sizes."""
+    table = _with_defaults(user_rounds, list(site_sizes(devices).values()), combines=arguments.combine is not None)
+    tables = as_toml({"rounds": table, "optimizer": server_table, "clips": arguments.clips, "patch": arguments.patch})
+    placeholders = {"identity": ".", "state": ".", "broker": {"host": "none"}}
+    return tables, build(CoordinatorConfig, placeholders | tables, where="simulate")
+
+
+def _ready_devices(devices: list[SimulatedDevice], card: ModelCard) -> list[SimulatedDevice]:
+    """Leave out the devices with a single example, which a real fleet would not ask either, and warn of them."""
+    too_small = {device.id for device in devices if _has_too_few_examples(device.data, card)}
+    if too_small:
+        warn(
+            f"{len(too_small):,} of the devices, such as {min(too_small)}, cannot take part, because each has a single "
+            "example. A device needs two, unless `holdout` is 0"
+        )
+    return [device for device in devices if device.id not in too_small]
+
+
+def _has_too_few_examples(source: DataSource, card: ModelCard) -> bool:
+    if not source.is_readable or not source.config.holdout:
+        return False
+    try:
+        TrainingData(source.config, arrays=source.arrays, on_note=lambda _: None).read(card)
+    except DataError as error:
+        # The first round reports any other problem.
+        return error.problem is DataProblem.TOO_FEW
+    return False
 
 
 def site_sizes(devices: Sequence[SimulatedDevice]) -> Counter[str | None]:

@@ -12,8 +12,12 @@ _MIN_AUDIO_INPUT_SAMPLES: Final = 4000
 """Half a second of telephone audio."""
 _MIN_ACCURACY_MARGIN: Final = 0.03
 """With many classes, a few lucky answers are already several times the chance level."""
-_MAX_SCORE_ON_MISTAKES: Final = 0.1
+MAX_SCORE_ON_MISTAKES: Final = 0.1
 """It is not 0, because the application may have run an older release, or resized its pictures differently."""
+ONLY_MISTAKES_ADVICE: Final = (
+    "A likely cause is that only its mistakes were labeled. Training on those alone makes a model worse, so label "
+    "random inputs too. See docs/how-to/labels.md"
+)
 
 
 def has_trained_head(file: bytes, card: ModelCard) -> bool:
@@ -31,13 +35,9 @@ def tags_sound(card: ModelCard) -> bool:
 
 def likely_causes(card: ModelCard, score: float) -> str:
     """Return why a trained model may have a low accuracy or recall, from 0 to 1, on the user's data."""
-    if score > _MAX_SCORE_ON_MISTAKES:
+    if score > MAX_SCORE_ON_MISTAKES:
         return _causes_in_the_input(card)
-    return (
-        f"{_causes_in_the_input(card)}. As it is wrong on nearly all examples, it is also likely that only its "
-        "mistakes were labeled. Training on those alone makes a model worse, so label random inputs too. See "
-        "docs/how-to/labels.md"
-    )
+    return f"{_causes_in_the_input(card)}. The model is wrong on nearly all examples. {ONLY_MISTAKES_ADVICE}"
 
 
 def _causes_in_the_input(card: ModelCard) -> str:

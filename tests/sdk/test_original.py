@@ -45,7 +45,7 @@ def accuracy(file: bytes, x, y) -> float:
 
 
 def scores(run: Run) -> tuple[float, float]:
-    (pair,) = compare_run(run).to_json()["scores"]
+    pair = compare_run(run).to_json()["scores"][0]
     return pair["original"], pair["result"]
 
 
@@ -53,7 +53,7 @@ def test_simulation_ends_with_the_scores_of_both_files_that_applications_run(ori
     run = fleetfed.simulate(original, DEVICES, 2, epochs=4, validation=VALIDATION)
     before = accuracy(DIGITS_INT8.read_bytes(), *VALIDATION)
     after = accuracy(run.to_tflite(), *VALIDATION)
-    title, line = capsys.readouterr().out.splitlines()[-2:]
+    title, line, _ = capsys.readouterr().out.splitlines()[-3:]
     assert after > before
     assert "the same 100 examples of the validation set" in title
     assert line == f"  accuracy: original {before:.4f}, result {after:.4f}"
@@ -78,7 +78,7 @@ def test_continued_and_resumed_runs_keep_their_original(kind, request, tmp_path,
     assert scores(fleetfed.simulate(first.best, DEVICES, 1, validation=VALIDATION))[0] == before
     for _ in ("resumed", "already finished"):
         fleetfed.simulate(start, DEVICES, 2, **settings)
-        assert f"original {before:.4f}" in capsys.readouterr().out.splitlines()[-1]
+        assert f"original {before:.4f}" in capsys.readouterr().out.splitlines()[-2]
 
 
 def test_saved_version_of_an_imported_model_is_not_taken_for_the_original(original, tmp_path) -> None:
@@ -112,8 +112,8 @@ def test_command_ends_with_the_scores_once_and_repeats_the_missing_classes(origi
     words = ["simulate", str(original.save(tmp_path / "m.tflite")), str(tmp_path / "data.npz"), "--devices=2"]
     assert app.run([*words, "--rounds=1"]) == 0
     printed = capsys.readouterr().out
-    line, warning = printed.splitlines()[-2:]
-    assert printed.count("accuracy: original") == 1
+    line, _, warning = printed.splitlines()[-3:]
+    assert printed.count(" accuracy: original") == 1
     assert warning.startswith("Warning: the data lacks 2 of the model's classes (8, 9)")
     _, said = call(capsys, *words, "--rounds=1")
     assert f"original {said['original']['scores'][0]['original']:.4f}" in line
@@ -165,9 +165,9 @@ def test_quickstart_and_its_report_end_with_the_original_also_after_resuming(tmp
     versions = []
     for words in ([str(DIGITS_INT8), "data", "--no-pooling", "--epochs=4"], []):
         assert app.run(["quickstart", *words, "--rounds=2"]) == 0
-        title, line, warning = capfd.readouterr().out.splitlines()[-3:]
+        title, line, _, warning = capfd.readouterr().out.splitlines()[-4:]
         report = json.loads((tmp_path / "fleet/report.json").read_text())
-        (pair,) = report["original"]["scores"]
+        pair = report["original"]["scores"][0]
         assert re.search(rf"version {report['release']['version']}, which is released.*held-out examples of 2", title)
         assert f"original {pair['original']:.4f}, result {pair['result']:.4f}" in line
         assert "lacks 1 of the model's classes" in warning
@@ -176,3 +176,25 @@ def test_quickstart_and_its_report_end_with_the_original_also_after_resuming(tmp
         versions.append(report["release"]["version"])
     assert originals[0] == originals[1]
     assert versions[0] < versions[1]
+
+
+def test_balanced_accuracy_is_the_mean_recall_of_the_classes(original) -> None:
+    x, y = VALIDATION
+    is_right = run_as_application(DIGITS_INT8.read_bytes(), x).argmax(axis=1) == y
+    expected = np.mean([is_right[y == digit].mean() for digit in np.unique(y)])
+    _, pair = compare_run(fleetfed.simulate(original, DEVICES, 1, validation=VALIDATION)).to_json()["scores"]
+    assert (pair["metric"], pair["original"]) == ("balanced_accuracy", pytest.approx(expected))
+
+
+def test_ending_warns_if_the_original_is_wrong_on_nearly_all_examples(original) -> None:
+    x, y = VALIDATION
+    is_wrong = run_as_application(DIGITS_INT8.read_bytes(), x).argmax(axis=1) != y
+    run = fleetfed.simulate(original, DEVICES, 1, validation=(x[is_wrong], y[is_wrong]))
+    assert "only its mistakes were labeled" in compare_run(run).lines()[-1]
+
+
+def test_simulation_leaves_out_a_device_with_a_single_example_and_names_it(original) -> None:
+    x, y = VALIDATION
+    with pytest.warns(UserWarning, match="such as tiny, cannot take part"):
+        run = fleetfed.simulate(original, {"a": (x, y), "b": (x, y), "tiny": (x[:1], y[:1])}, 1)
+    assert run.history[0]["contributors"] == 2

@@ -12,6 +12,7 @@ from fleetfed_testing.small_graphs import numbers
 import fleetfed
 from fleetfed.cli.app import run
 from fleetfed.models.export.graph import Graph, Operator, encode, parse
+from fleetfed.models.importer.loops import may_run_forever
 from fleetfed.models.importer.original import predict
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model
@@ -200,3 +201,10 @@ def test_loop_that_collects_its_items_in_another_order_is_rejected() -> None:
     join.inputs = join.inputs[::-1].copy()
     with pytest.raises(ConfigError, match="give other answers when they are unrolled"):
         imported(encode(main.model))
+
+
+def test_whole_file_may_run_forever_only_if_its_loops_steps_cannot_be_counted() -> None:
+    main, condition, body = parts_of("lstm")
+    assert not may_run_forever(encode(main.model))
+    never_ends(main, condition, body)
+    assert may_run_forever(encode(main.model))
