@@ -89,6 +89,7 @@ def quickstart(
     )
     next_steps = (
         (resume_command, "resume training and keep the fleet running"),
+        (f"--config {directory / 'operator.toml'}", "add this to commands for that running fleet, such as a promotion"),
         ("docs/tutorials/your-model.md", "export the model, publish a new one, add real devices"),
     )
     return local_fleet.train(

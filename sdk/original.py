@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Final
 
 from fleetfed.device.training.data import TrainingData
 from fleetfed.sdk.comparison.experiment import InitialModel
@@ -24,6 +24,13 @@ from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.model.write_back import hash_weights, original_of
+
+_UNITS_ADVICE: Final = (
+    "If the original scores better in your application than below, check the data's units. Training on another unit "
+    "makes the file worse, although these scores rise."
+)
+_FEW_EXAMPLES: Final = 100
+"""With fewer, the standard error of an accuracy can exceed five points."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +92,10 @@ class OriginalComparison:
         if self.problem:
             lines = [f"The result is not compared with the original: {self.problem}."]
         else:
-            lines = [f"The original ({self.original}) and the result ({self.result}), on {self.examples}:"]
+            lines = [
+                _UNITS_ADVICE,
+                f"The original ({self.original}) and the result ({self.result}), on {self.examples}:",
+            ]
             lines += (f"  {pair}" for pair in self.scores)
         return [*lines, *(f"Warning: {warning}" for warning in self.warnings)]
 
@@ -169,7 +179,7 @@ def _choose_examples(
     """Return a function that reads examples that no device has trained on, and their description."""
     if source := data.validation:
         validation = drop_outliers(dataset.load(source.config, card, arrays=source.arrays), card)
-        return lambda: [validation], f"the same {len(validation):,} examples of the validation set"
+        return lambda: [validation], _describe_examples(len(validation), "examples of the validation set")
     if data.is_private:
         raise ConfigError("differential privacy does not cover scores on the devices' data. Add a validation set")
     if not held_out_sizes:
@@ -182,7 +192,12 @@ def _choose_examples(
             yield TrainingData(source.config, arrays=source.arrays, on_note=lambda _: None).read(card)[1]
 
     devices = f"{len(held_out_sizes):,} device{'s' * (len(held_out_sizes) > 1)}"
-    return read_held_out, f"the same {sum(held_out_sizes.values()):,} held-out examples of {devices}"
+    return read_held_out, _describe_examples(sum(held_out_sizes.values()), f"held-out examples of {devices}")
+
+
+def _describe_examples(count: int, kind: str) -> str:
+    caveat = ", which are too few to trust a small difference" if count < _FEW_EXAMPLES else ""
+    return f"the same {count:,} {kind}{caveat}"
 
 
 def _open_original(first: InitialModel | None, result: InitialModel) -> tuple[Model | OrdinaryModel, str]:

@@ -15,7 +15,7 @@ _MIN_ACCURACY_MARGIN: Final = 0.03
 MAX_SCORE_ON_MISTAKES: Final = 0.1
 """It is not 0, because the application may have run an older release, or resized its pictures differently."""
 ONLY_MISTAKES_ADVICE: Final = (
-    "A likely cause is that only its mistakes were labeled. Training on those alone makes a model worse, so label "
+    "Perhaps only its mistakes were labeled. Training on those alone makes a model worse, so label "
     "random inputs too. See docs/how-to/labels.md"
 )
 
@@ -37,7 +37,7 @@ def likely_causes(card: ModelCard, score: float) -> str:
     """Return why a trained model may have a low accuracy or recall, from 0 to 1, on the user's data."""
     if score > MAX_SCORE_ON_MISTAKES:
         return _causes_in_the_input(card)
-    return f"{_causes_in_the_input(card)}. The model is wrong on nearly all examples. {ONLY_MISTAKES_ADVICE}"
+    return f"The model is wrong on nearly all examples. {ONLY_MISTAKES_ADVICE}. {_causes_in_the_input(card)}"
 
 
 def _causes_in_the_input(card: ModelCard) -> str:

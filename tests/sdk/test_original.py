@@ -198,3 +198,15 @@ def test_simulation_leaves_out_a_device_with_a_single_example_and_names_it(origi
     with pytest.warns(UserWarning, match="such as tiny, cannot take part"):
         run = fleetfed.simulate(original, {"a": (x, y), "b": (x, y), "tiny": (x[:1], y[:1])}, 1)
     assert run.history[0]["contributors"] == 2
+
+
+def test_quickstart_names_a_device_with_a_single_example_before_it_starts(
+    tmp_path, capsys, monkeypatch, original
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "data").mkdir()
+    x, y = VALIDATION
+    for name, count in (("attic", 20), ("bath", 1), ("cellar", 20)):
+        np.savez(tmp_path / "data" / name, x=x[:count], y=y[:count])
+    code, said = call(capsys, "quickstart", original.save(tmp_path / "m.tflite"), "data")
+    assert (code, "bath.npz gives a device a single example" in said["detail"]) == (2, True)
