@@ -123,7 +123,10 @@ def build_simulation(arguments: Arguments) -> Simulation:
 
 
 def _build_config(
-    arguments: Arguments, user_rounds: dict[str, Any], server_table: Mapping[str, Any], devices: list[SimulatedDevice]
+    arguments: Arguments,
+    user_rounds: dict[str, Any],
+    server_table: Mapping[str, Any] | None,
+    devices: list[SimulatedDevice],
 ) -> tuple[dict[str, Any], CoordinatorConfig]:
     """Return the coordinator's settings, as tables and as an object. Some defaults depend on the sites' sizes."""
     table = _with_defaults(user_rounds, list(site_sizes(devices).values()), combines=arguments.combine is not None)

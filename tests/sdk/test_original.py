@@ -15,7 +15,7 @@ from fleetfed.sdk.client.dashboard import page
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.sdk.comparison.experiment import InitialModel
 from fleetfed.sdk.data.sources import DataSource
-from fleetfed.sdk.original import RunData, compare_with_original
+from fleetfed.sdk.original import OriginalComparison, RunData, compare_with_original
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.ending import compare_run
 from fleetfed.shared.data import dataset
@@ -44,8 +44,14 @@ def accuracy(file: bytes, x, y) -> float:
     return float(np.mean(run_as_application(file, x).argmax(axis=1) == y))
 
 
+def compared(run: Run) -> OriginalComparison:
+    comparison = compare_run(run)
+    assert comparison is not None
+    return comparison
+
+
 def scores(run: Run) -> tuple[float, float]:
-    pair = compare_run(run).to_json()["scores"][0]
+    pair = compared(run).to_json()["scores"][0]
     return pair["original"], pair["result"]
 
 
@@ -89,7 +95,7 @@ def test_saved_version_of_an_imported_model_is_not_taken_for_the_original(origin
 
 def test_run_that_lost_its_original_says_so(without_file) -> None:
     later = replace(fleetfed.simulate(without_file, DEVICES, 1), first_model=b"")
-    (line,) = compare_run(fleetfed.simulate(later, DEVICES, 1)).lines()
+    (line,) = compared(fleetfed.simulate(later, DEVICES, 1)).lines()
     assert "not compared with the original: this run continues a later version" in line
 
 
@@ -135,7 +141,7 @@ def test_each_output_is_scored_on_its_own_before_and_after_training(tmp_path, ca
     assert {score["output"]: score["value"] for score in said["scores"]} == pytest.approx(offsets, rel=1e-3)
     assert sum("Before training, the error of output" in line for line in said["preview"]) == 2
 
-    pairs = compare_run(fleetfed.simulate(model, [(x, y)] * 2, 1)).to_json()["scores"]
+    pairs = compared(fleetfed.simulate(model, [(x, y)] * 2, 1)).to_json()["scores"]
     assert {pair["output"]: pair["original"] for pair in pairs} == pytest.approx(offsets, rel=1e-3)
 
 
@@ -182,7 +188,7 @@ def test_balanced_accuracy_is_the_mean_recall_of_the_classes(original) -> None:
     x, y = VALIDATION
     is_right = run_as_application(DIGITS_INT8.read_bytes(), x).argmax(axis=1) == y
     expected = np.mean([is_right[y == digit].mean() for digit in np.unique(y)])
-    _, pair = compare_run(fleetfed.simulate(original, DEVICES, 1, validation=VALIDATION)).to_json()["scores"]
+    _, pair = compared(fleetfed.simulate(original, DEVICES, 1, validation=VALIDATION)).to_json()["scores"]
     assert (pair["metric"], pair["original"]) == ("balanced_accuracy", pytest.approx(expected))
 
 
@@ -190,7 +196,7 @@ def test_ending_warns_if_the_original_is_wrong_on_nearly_all_examples(original) 
     x, y = VALIDATION
     is_wrong = run_as_application(DIGITS_INT8.read_bytes(), x).argmax(axis=1) != y
     run = fleetfed.simulate(original, DEVICES, 1, validation=(x[is_wrong], y[is_wrong]))
-    assert "only its mistakes were labeled" in compare_run(run).lines()[-1]
+    assert "only its mistakes were labeled" in compared(run).lines()[-1]
 
 
 def test_simulation_leaves_out_a_device_with_a_single_example_and_names_it(original) -> None:
