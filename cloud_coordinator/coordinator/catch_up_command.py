@@ -67,9 +67,19 @@ class CatchUpOnce(Runtime):
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
         """Apply the operator's values, and return the coroutines to run, including one that ends the run."""
-        coordinator = self.coordinator
         source = self._source() if self._version else None
         tasks = await super().start()
+        try:
+            await self._apply_overrides(source)
+        except BaseException:
+            # Otherwise Python would warn that each of them was never awaited.
+            for task in tasks:
+                task.close()
+            raise
+        return tasks if self.coordinator.context.task else [*tasks, self._stop_when_done()]
+
+    async def _apply_overrides(self, source: SourceModel | None) -> None:
+        coordinator = self.coordinator
         if source:
             # Check the model first, because skipped rounds are charged to the privacy account for good.
             coordinator.versions.check_card(publishable_card(source.encoded_card).ref, source.card.name)
@@ -84,7 +94,6 @@ class CatchUpOnce(Runtime):
                 version += min(max(version - latest.version - 1, 0), MAX_COUNTED_VERSION_STEPS)
             await coordinator.adoption.pause()
             self.catch_up.report.append(await coordinator.adoption.adopt(source, version=version))
-        return tasks if coordinator.context.task else [*tasks, self._stop_when_done()]
 
     def _source(self) -> SourceModel:
         latest = self.coordinator.versions.latest
