@@ -42,7 +42,7 @@ def test_decommission_revokes_a_replaced_devices_current_id_although_the_hub_doe
     node = control_node(devices={"pi": {}, "pi-2": {}})
     assert "The run revokes d-pi--2," in node.play("decommission", "--check", decommission="pi").output
     assert revoked(hub) == {"d-pi"}
-    assert "Its identities are revoked, but FleetFed" in node.play("decommission", decommission="pi").output
+    assert "The list was not delivered" in node.play("decommission", decommission="pi").output
     assert revoked(hub) == {"d-pi", "d-pi--2"}
     assert "The run revokes no identity" in node.play("decommission", "--check", decommission="pi").output
 
