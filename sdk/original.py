@@ -166,11 +166,16 @@ def _count_examples(devices: Mapping[str, DataSource], card: ModelCard) -> tuple
 def _read_device(source: DataSource, card: ModelCard) -> tuple[Dataset, Dataset] | None:
     if not source.is_readable:
         return None
-    # The run has already reported any notes and errors about the data.
+    # The run has already reported any errors in the data.
     try:
-        return TrainingData(source.config, arrays=source.arrays, on_note=lambda _: None).read(card)
+        return _split(source, card)
     except ConfigError:
         return None
+
+
+def _split(source: DataSource, card: ModelCard) -> tuple[Dataset, Dataset]:
+    """Return a device's training and held-out examples, without repeating the notes that the run has shown."""
+    return TrainingData(source.config, arrays=source.arrays, on_note=lambda _: None).read(card)
 
 
 def _choose_examples(
@@ -188,8 +193,8 @@ def _choose_examples(
     # Held-out examples are a view of all their device's data, so only one device's are kept at a time.
     def read_held_out() -> Iterator[Dataset]:
         for name in held_out_sizes:
-            source = data.devices[name]
-            yield TrainingData(source.config, arrays=source.arrays, on_note=lambda _: None).read(card)[1]
+            _, held_out = _split(data.devices[name], card)
+            yield held_out
 
     devices = f"{len(held_out_sizes):,} device{'s' * (len(held_out_sizes) > 1)}"
     return read_held_out, _describe_examples(sum(held_out_sizes.values()), f"held-out examples of {devices}")
