@@ -4,8 +4,16 @@ The same inputs give the same bytes in every process, so a crash during a step c
 all randomness comes from a key. Floating point is elementwise float64 in a fixed order. Under differential privacy the
 noise is added first, and no other code here sees the sum without it.
 
-``mean -> damping or noise limit -> server optimizer -> cooldown -> patch (with error feedback) -> file``. The next
-version is *defined* as the base with the patch applied, which is what every device will hold.
+`take_step` runs these stages in order:
+
+1. Form the weighted mean of the updates.
+2. Damp it, if its sketch is too noisy.
+3. Apply the server optimizer. In a DP round, limit the noise.
+4. Scale the step by the cooldown.
+5. Make the patch, with error feedback, and the file.
+6. Choose the clips of the next round.
+
+The next version is *defined* as the base with the patch applied, which is what every device will hold.
 """
 
 from __future__ import annotations
@@ -137,10 +145,54 @@ class ExactSums(SumReader):
 
 
 _EXACT_SUMS: Final = ExactSums()
+_LIMITS_IN_ORDER: Final = (
+    Limit.LARGEST_STEP,
+    Limit.LARGEST_DP_STEP,
+    Limit.NOISE_STEP,
+    Limit.DAMPED,
+    Limit.PATCH,
+    Limit.CLIPS,
+    Limit.TOTAL_WEIGHT,
+)
 _RESCALED_TO_MAX_STEP_RATIO: Final = 0.95
 _ASSUMED_FIRST_STEP_NOISE_DECAY: Final = 0.25
 """The noise decay that is assumed when damping a model's first step, before any is measured. Classifiers are exempt,
 because their training removes far less of a sketch's noise."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class StepBase:
+    """The version that a round started from.
+
+    Attributes:
+        file: The model file.
+        card: The model card.
+        state: The server's state.
+        clips: The clips of the round's plan, with their state.
+    """
+
+    file: bytes
+    card: ModelCard
+    state: ServerState
+    clips: ClipState
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class StepSettings:
+    """The settings of one step.
+
+    Attributes:
+        config: The settings of the server optimizer, the clips and patches.
+        strategy: A server optimizer that overrides the configured one.
+        max_step: The policy's ``largest_step``, or 0 for no bound. A larger step is scaled down to it.
+        step_factor: The cooldown's factor (`RoundConfig.step_factor`). It scales the step that the round would take
+            otherwise. The optimizer's state and the next clips are computed from the full update.
+    """
+
+    config: CoordinatorConfig
+    strategy: Strategy | None = None
+    max_step: float = 0.0
+    step_factor: float = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -190,132 +242,187 @@ def take_step(
     total: PartialSum,
     *,
     plan: Plan,
-    base: bytes,
-    card: ModelCard,
-    state: ServerState,
-    clips: ClipState,
-    config: CoordinatorConfig,
+    base: StepBase,
+    settings: StepSettings,
     robust: MeanRule | None = None,
     sums: SumReader = _EXACT_SUMS,
-    strategy: Strategy | None = None,
-    max_step: float = 0.0,
-    step_factor: float = 1.0,
 ) -> Step:
-    """Make the next version.
+    """Make the next version, by the stages that the module's docstring lists.
 
     Args:
         total: The sum over all committed contributors, at least one.
         plan: The plan of the round.
-        base: The model file that the round started from.
-        card: The model card of ``base``.
-        state: The server state of the base version.
-        clips: The clips of the plan, with their state.
-        config: The settings of the server optimizer, the clips and patches.
+        base: The version that the round started from.
+        settings: The settings of this step.
         robust: The robust aggregation rule over the gateways' sums, or None for the weighted mean.
         sums: Reads the total, and adds the noise in a DP round.
-        strategy: A server optimizer that overrides the configured one.
-        max_step: The policy's ``largest_step``, or 0 for no bound. A larger step is scaled down to it.
-        step_factor: The cooldown's factor (`RoundConfig.step_factor`). It scales the step that the round would take
-            otherwise. The optimizer's state and the next clips are computed from the full update.
 
     Raises:
         StepError: The sum is impossible, or the optimizer produces a non-finite value.
         StorageError: The stored state is corrupt.
     """
-    scheme = scheme_for(plan, card)
-    # The patch budget excludes the analytics words, so that metrics and comparisons do not change the model.
-    words = scheme.ring.layout.n_words - scheme.ring.meta.words + replace(scheme.ring.meta, analytics=None).words
-    budget = body_size(words) if plan.train.coordinates < plan.train.dimension else 0
+    stages = _Stages(plan, base, settings)
     try:
-        usable = sums.read(total, plan)
-        meta = usable.meta
-        mean = robust.mean(scheme.grid) if robust else mean_delta(usable.values, scheme.grid, weight=meta.weight)
-        vector = scheme.lift(mean)
-        damped = False
-        # Under differential privacy, devices report nothing, and the noise determines the grid and the sketch.
-        adapts = plan.privacy is None
-        if adapts and (slots := plan.train.sketch):
-            decay = find_sparse(clips.undone, usable.values, slots, card)
-            # The measurement follows the last patch's rounding error, which a cooldown makes too small to detect.
-            if state.residual is not None and step_factor == 1:
-                decay = measure_decay(decay, vector, state.residual, slots, card)
-            clips = replace(clips, undone=decay)
-            if not clips.measured and card.metric is not Metric.ACCURACY:
-                decay = replace(decay, assumed=_ASSUMED_FIRST_STEP_NOISE_DECAY)
-            factor = damping(slots, card, decay)
-            vector = _scaled(vector, factor, card)
-            damped = clips.measured and factor < 1
-        name, optimizer = _make_optimizer(config.optimizer, plan.train.dimension, strategy)
-        # A changed optimizer starts without state, because the moments belong to the old one.
-        if state.name == name:
-            optimizer.restore(state.optimizer)
-        is_noise_limited = False
-        if plan.privacy is None:
-            step = _optimizer_step(vector, optimizer, card)
-        else:
-            cohort = Cohort(size=meta.count, sites=usable.sites, fraction=plan.eligibility.fraction)
-            tolerance = NoiseTolerance.of(base, card, clips)
-            step, is_noise_limited = _private_step(
-                vector,
-                optimizer,
-                card,
-                clip=clip_of(plan.train),
-                largest_clip=tolerance.largest_clip(plan.privacy, cohort),
-            )
-            least_noise = tolerance.least_noise_after(plan.privacy, cohort)
-            clips = replace(clips, least_noise=least_noise, noisy_steps=clips.noisy_steps + 1)
-        moments = optimizer.state()
-        step = _scaled(step, step_factor, card)
-        max_step *= step_factor
-        patch = partial(
-            make_patch,
-            bits=config.patch.bits,
-            budget=budget,
-            sketches=scheme.sketches,
-            kinds=card.kinds,
-            frozen=not plan.train.training.live_statistics,
-        )
-        patched = patch(base, step, card.table, residual=state.residual)
-        scale = 1.0
-        # The bound applies to the patched file, so rounding may need another pass.
-        while (change_rms := step_rms(base, patched.file, card.table, card.statistics)) > max_step > 0:
-            scale *= _RESCALED_TO_MAX_STEP_RATIO * max_step / change_rms
-            patched = patch(base, _scaled(step, scale, card), card.table)
-        if not math.isfinite(change_rms):
-            raise ValueError("the new weights would not be finite. Lower the learning rate.")
-        if adapts:
-            weights = read_weights(patched.file, card.table)
-            clips = next_clips(
-                clips,
-                meta,
-                votes=usable.votes,
-                mean=mean,
-                weights=weights,
-                train=plan.train,
-                card=card,
-                config=config.clips,
-            )
+        summed = sums.read(total, plan)
+        mean = stages.weighted_mean(summed, robust)
+        update = stages.damp(mean, summed)
+        step, state = stages.apply_optimizer(update, summed)
+        cooled = stages.cool_down(step)
+        patched, change_rms = stages.make_patch(cooled)
+        clips = stages.next_clips(mean, summed, patched.file)
     except StorageError:
         raise
     except (ValueError, FleetFedError) as error:
         raise StepError(f"the round's sum cannot be applied: {error}") from error
-    limits = {
-        Limit.LARGEST_STEP: scale < 1 and plan.privacy is None,
-        Limit.LARGEST_DP_STEP: scale < 1 and plan.privacy is not None,
-        Limit.NOISE_STEP: is_noise_limited,
-        Limit.DAMPED: damped,
-        Limit.PATCH: not config.patch.bits and len(patched.patch) > budget > 0,
-        Limit.CLIPS: adapts and clips.at_ceiling,
-        Limit.TOTAL_WEIGHT: adapts and bool(usable.votes) and has_suspect_weight(clips, meta),
-    }
     return Step(
         patched=patched,
-        state=ServerState(name=name, optimizer=moments, residual=patched.residual),
+        state=replace(state, residual=patched.residual),
         clips=clips,
-        meta=meta,
-        moved=change_rms / step_factor,
-        limits=tuple(limit for limit, applies in limits.items() if applies),
+        meta=summed.meta,
+        moved=change_rms / settings.step_factor,
+        limits=tuple(limit for limit in _LIMITS_IN_ORDER if limit in stages.limits),
     )
+
+
+class _Stages:
+    """The stages of one step. Each vector is float64, and has the shape (parameters,) unless it is a sketch.
+
+    Attributes:
+        limits: The limits that the stages have applied so far.
+    """
+
+    def __init__(self, plan: Plan, base: StepBase, settings: StepSettings) -> None:
+        self.limits = set[Limit]()
+        self._plan = plan
+        self._base = base
+        self._card = base.card
+        self._settings = settings
+        self._scheme = scheme_for(plan, base.card)
+        # Some stages record their measurements in the clips' state, for later rounds.
+        self._clips = base.clips
+
+    def weighted_mean(self, summed: UsableSum, robust: MeanRule | None) -> Vector:
+        """Return FedAvg's mean: the sum of the weighted updates, divided by the total weight. It may be a sketch."""
+        if robust:
+            return robust.mean(self._scheme.grid)
+        return mean_delta(summed.values, self._scheme.grid, weight=summed.meta.weight)
+
+    def damp(self, mean: Vector, summed: UsableSum) -> Vector:
+        """Expand the mean to full size, and shrink it if the noise of its sketch would outweigh its progress."""
+        update = self._scheme.lift(mean)
+        slots = self._plan.train.sketch
+        # Under differential privacy, devices report nothing, and the noise determines the sketch.
+        if self._plan.privacy is not None or not slots:
+            return update
+        card = self._card
+        residual = self._base.state.residual
+        decay = find_sparse(self._clips.undone, summed.values, slots, card)
+        # The measurement follows the last patch's rounding error, which a cooldown makes too small to detect.
+        if residual is not None and self._settings.step_factor == 1:
+            decay = measure_decay(decay, update, residual, slots, card)
+        self._clips = replace(self._clips, undone=decay)
+        if not self._clips.measured and card.metric is not Metric.ACCURACY:
+            decay = replace(decay, assumed=_ASSUMED_FIRST_STEP_NOISE_DECAY)
+        factor = damping(slots, card, decay)
+        if self._clips.measured and factor < 1:
+            self.limits.add(Limit.DAMPED)
+        return _scaled(update, factor, card)
+
+    def apply_optimizer(self, update: Vector, summed: UsableSum) -> tuple[Vector, ServerState]:
+        """Return the server optimizer's step and its new state. With plain FedAvg, the step is the update."""
+        settings = self._settings
+        name, optimizer = _make_optimizer(settings.config.optimizer, len(update), settings.strategy)
+        # A changed optimizer starts without state, because the moments belong to the old one.
+        if self._base.state.name == name:
+            optimizer.restore(self._base.state.optimizer)
+        if self._plan.privacy is None:
+            step = _optimizer_step(update, optimizer, self._card)
+        else:
+            step = self._private_step(update, optimizer, summed)
+        return step, ServerState(name=name, optimizer=optimizer.state())
+
+    def _private_step(self, update: Vector, optimizer: ServerOptimizer | CustomOptimizer, summed: UsableSum) -> Vector:
+        """Return a step with no more noise than FedAvg has at the largest clip that the model tolerates."""
+        plan = self._plan
+        card = self._card
+        assert plan.privacy is not None
+        cohort = Cohort(size=summed.meta.count, sites=summed.sites, fraction=plan.eligibility.fraction)
+        tolerance = NoiseTolerance.of(self._base.file, card, self._clips)
+        clip = clip_of(plan.train)
+        largest_clip = tolerance.largest_clip(plan.privacy, cohort)
+        # The update is scaled first, or the optimizer's moments would carry its noise into later rounds.
+        update_scale = scale_to_fit(clip, largest_clip)
+        update = _scaled(update, update_scale, card)
+        # A custom optimizer may change its argument.
+        step = _optimizer_step(update.copy(), optimizer, card)
+        step_scale = scale_to_fit(clip * update_scale * optimizer_gain(update, step, card), largest_clip)
+        if min(update_scale, step_scale) < 1:
+            self.limits.add(Limit.NOISE_STEP)
+        least_noise = tolerance.least_noise_after(plan.privacy, cohort)
+        self._clips = replace(self._clips, least_noise=least_noise, noisy_steps=self._clips.noisy_steps + 1)
+        return _scaled(step, step_scale, card)
+
+    def cool_down(self, step: Vector) -> Vector:
+        """Scale the step by the cooldown's factor."""
+        return _scaled(step, self._settings.step_factor, self._card)
+
+    def make_patch(self, step: Vector) -> tuple[PatchResult, float]:
+        """Return the patch for a step, within the policy's ``largest_step``, and the rms of the weights' change."""
+        base = self._base
+        card = self._card
+        bits = self._settings.config.patch.bits
+        budget = self._patch_budget()
+        max_rms = self._settings.max_step * self._settings.step_factor
+        patch = partial(
+            make_patch,
+            bits=bits,
+            budget=budget,
+            sketches=self._scheme.sketches,
+            kinds=card.kinds,
+            frozen=not self._plan.train.training.live_statistics,
+        )
+        patched = patch(base.file, step, card.table, residual=base.state.residual)
+        scale = 1.0
+        # The bound applies to the patched file, so rounding may need another pass.
+        while (change_rms := step_rms(base.file, patched.file, card.table, card.statistics)) > max_rms > 0:
+            scale *= _RESCALED_TO_MAX_STEP_RATIO * max_rms / change_rms
+            patched = patch(base.file, _scaled(step, scale, card), card.table)
+        if not math.isfinite(change_rms):
+            raise ValueError("the new weights would not be finite. Lower the learning rate.")
+        if scale < 1:
+            self.limits.add(Limit.LARGEST_STEP if self._plan.privacy is None else Limit.LARGEST_DP_STEP)
+        if not bits and len(patched.patch) > budget > 0:
+            self.limits.add(Limit.PATCH)
+        return patched, change_rms
+
+    def _patch_budget(self) -> int:
+        """Return the size of a sketched update in bytes, which a patch must not exceed, or 0 without a sketch."""
+        train = self._plan.train
+        if train.coordinates >= train.dimension:
+            return 0
+        ring = self._scheme.ring
+        # The budget excludes the analytics words, so that metrics and comparisons do not change the model.
+        return body_size(ring.layout.n_words - ring.meta.words + replace(ring.meta, analytics=None).words)
+
+    def next_clips(self, mean: Vector, summed: UsableSum, file: bytes) -> ClipState:
+        """Return the clips of the next plan. Under differential privacy, the noise determines them instead."""
+        if self._plan.privacy is not None:
+            return self._clips
+        clips = next_clips(
+            self._clips,
+            summed.meta,
+            votes=summed.votes,
+            mean=mean,
+            weights=read_weights(file, self._card.table),
+            train=self._plan.train,
+            card=self._card,
+            config=self._settings.config.clips,
+        )
+        if clips.at_ceiling:
+            self.limits.add(Limit.CLIPS)
+        if summed.votes and has_suspect_weight(clips, summed.meta):
+            self.limits.add(Limit.TOTAL_WEIGHT)
+        return clips
 
 
 def _scaled(vector: Vector, factor: float, card: ModelCard) -> Vector:
@@ -333,19 +440,6 @@ def _make_optimizer(
     if config.factory:
         return config.factory, StoredOptimizer.load(config.factory)
     return config.name.value, ServerOptimizer(config, dimension)
-
-
-def _private_step(
-    mean: Vector, optimizer: ServerOptimizer | CustomOptimizer, card: ModelCard, *, clip: float, largest_clip: float
-) -> tuple[Vector, bool]:
-    """Return a step with no more noise than FedAvg has at ``largest_clip``, and whether it was scaled down."""
-    # The mean is scaled first, or the optimizer's moments would carry its noise into later rounds.
-    mean_scale = scale_to_fit(clip, largest_clip)
-    mean = _scaled(mean, mean_scale, card)
-    # A custom optimizer may change its argument.
-    step = _optimizer_step(mean.copy(), optimizer, card)
-    step_scale = scale_to_fit(clip * mean_scale * optimizer_gain(mean, step, card), largest_clip)
-    return _scaled(step, step_scale, card), min(mean_scale, step_scale) < 1
 
 
 def _optimizer_step(vector: Vector, optimizer: ServerOptimizer | CustomOptimizer, card: ModelCard) -> Vector:

@@ -25,7 +25,15 @@ from fleetfed.cloud_coordinator.coordinator.config import (
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.clips import first_clips
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
-from fleetfed.cloud_coordinator.coordinator.training.step import ServerState, Step, StepError, ring_of, take_step
+from fleetfed.cloud_coordinator.coordinator.training.step import (
+    ServerState,
+    Step,
+    StepBase,
+    StepError,
+    StepSettings,
+    ring_of,
+    take_step,
+)
 from fleetfed.shared.aggregate.accumulator import Accumulator
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.model.card import ModelCard, TensorKind
@@ -88,13 +96,8 @@ def step(
     return take_step(
         total.report(),
         plan=plan,
-        base=FILE,
-        card=card,
-        state=state or ServerState(),
-        clips=CLIPS,
-        config=settings,
-        max_step=largest,
-        step_factor=factor,
+        base=StepBase(file=FILE, card=card, state=state or ServerState(), clips=CLIPS),
+        settings=StepSettings(config=settings, max_step=largest, step_factor=factor),
     )
 
 
