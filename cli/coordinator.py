@@ -66,8 +66,7 @@ epochs = 1
 # keep_state = true            # devices keep their optimizer's state; needs same_work = false in the policy
 
 # [optimizer]
-# name = "momentum"            # server optimizer; the default, "fedavg", applies the mean update unchanged
-# beta1 = 0.5
+# name = "fedavg"              # server optimizer; the default is "nesterov", except where momentum can harm
 
 # [clips]
 # bits = 8                     # bits per coordinate of an update; default: as many as the last step needed

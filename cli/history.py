@@ -10,7 +10,7 @@ from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.metric import Metric
 
-OPTIONAL_COLUMNS: Final = ("mode", "patch", "lost", "up", "seconds", "step factor")
+OPTIONAL_COLUMNS: Final = ("mode", "patch", "lost", "up", "seconds", "step factor", "optimizer")
 """The columns that are dropped on a narrow terminal, least important first."""
 
 
@@ -19,6 +19,10 @@ def round_rows(rounds: Sequence[RoundRow]) -> tuple[Sequence[str], Iterable[Sequ
     metric = output.metric(row.scores for row in reversed(rounds))
     columns = ["round>", "outcome", "mode", "version>", f"{metric}>", "devices>", "lost>", "up>", "patch>", "seconds>"]
     cells = [list(_cells(row, metric)) for row in rounds]
+    if len({row.server_optimizer for row in rounds if row.server_optimizer}) > 1:
+        columns.append("optimizer")
+        for row, row_cells in zip(rounds, cells, strict=True):
+            row_cells.append(row.server_optimizer or "-")
     if any(row.step_factor not in (None, 1) for row in rounds):
         columns.append("step factor>")
         for row, row_cells in zip(rounds, cells, strict=True):

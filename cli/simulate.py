@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 @click.command(
     epilog=output.example(
         "fleetfed simulate digits digits --devices 50 --rounds 20 --epochs 5",
-        "fleetfed simulate cnn.keras recordings --fraction 0.2 --set server=momentum --out cnn.tflite",
+        "fleetfed simulate cnn.keras recordings --fraction 0.2 --set server=fedavg --out cnn.tflite",
     )
 )
 @click.argument("model")

@@ -1,10 +1,11 @@
-"""FleetFed with default settings beside a float32 FedAvg that shares no code with it.
+"""FleetFed's compression, compared with a float32 FedAvg that shares no code with it.
 
 Both sides run the same local training on the same examples in the same order. So any difference comes from weighting,
-clipping and compression. FleetFed sets ``cooldown=0``, which `bench.learning.cooldown` measures on its own. A score is
-an accuracy in percent or a mean squared error, as the mean over the seeds. The spread is the range of the control's
-scores. Bytes are per device and round, without headers. A task with a rare class ends in the round in which the
-control's recall exceeds 50 %. There the recall rises fastest, so a delay shows.
+clipping and compression. FleetFed runs plain FedAvg here, with ``server="fedavg"`` and ``cooldown=0``.
+`bench.learning.cooldown` measures the default. A score is an accuracy in percent or a mean squared error, as the mean
+over the seeds. The spread is the range of the control's scores. Bytes are per device and round, without headers. A task
+with a rare class ends in the round in which the control's recall exceeds 50 %. There the recall rises fastest, so a
+delay shows.
 
     python -m bench.learning.control
     python -m bench.learning.control rare_20 regression --seeds 1
@@ -61,8 +62,8 @@ def control(task: Task) -> tuple[float, Task]:
     return task.score(weights), replace(task, rounds=number)
 
 
-def fleet(task: Task, **settings: Any) -> tuple[float, Run]:
-    """Return FleetFed's score, and its run."""
+def fleet(task: Task, start: Run | None = None, **settings: Any) -> tuple[float, Run]:
+    """Return FleetFed's score, and its run. It continues ``start``, if there is one."""
 
     def pace(name: str, number: int) -> float | None:
         index = int(name[1:])
@@ -71,7 +72,7 @@ def fleet(task: Task, **settings: Any) -> tuple[float, Run]:
     file, card = build_from_tensors(task.first, name="control", classes=task.classes)
     data = {f"d{index}": each for index, each in enumerate(task.devices + task.devices[:1] * task.absent)}
     run = simulate(
-        Run(model=file, card=card),
+        start or Run(model=file, card=card),
         data,
         task.rounds,
         trainer=lambda name, _: _Device(task, int(name[1:])),
@@ -109,7 +110,7 @@ def main() -> int:
     for name in options.tasks or TASKS:
         exact, tasks = zip(*(control(TASKS[name](np.random.default_rng(seed))) for seed in options.seeds), strict=True)
         for mode in options.modes:
-            scores, runs = zip(*(fleet(task, mode=mode, cooldown=0) for task in tasks), strict=True)
+            scores, runs = zip(*(fleet(task, mode=mode, server="fedavg", cooldown=0) for task in tasks), strict=True)
             rows, is_worse = [row for run in runs for row in run.history], learns_less(tasks[0], fmean(scores), exact)
             up = fmean(row["bytes_up"] / row["contributors"] for row in rows)
             down = fmean(row["bytes_down"] for row in rows) / (len(tasks[0].devices) + tasks[0].absent)

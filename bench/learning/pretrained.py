@@ -5,7 +5,7 @@
 
 Five devices hold equally many examples. The control uses `torch.optim` and Hugging Face's own loss, and no FleetFed
 code. Both sides shuffle differently, so the control runs with two seeds. Bytes are per device, without headers.
-The control has no cooldown, so FleetFed sets ``cooldown=0``.
+The control is plain FedAvg, so FleetFed sets ``server="fedavg"`` and ``cooldown=0``.
 
     .venv-torch/bin/python -m bench.learning.pretrained mnist.npz
 """
@@ -100,7 +100,7 @@ def compare(name: str, model: Any, data: Any, *, examples: int, batch: int, roun
     loaders = [DataLoader(part, batch, shuffle=True) for part in parts]
     test = Subset(data, range(DEVICES * examples, 2 * DEVICES * examples))
     first, exact = score(model, test), [score(control(model, loaders, rounds, seed), test) for seed in (1, 2)]
-    run = fleetfed.simulate(model, loaders, rounds, holdout=0, cooldown=0, progress=False)
+    run = fleetfed.simulate(model, loaders, rounds, holdout=0, server="fedavg", cooldown=0, progress=False)
     ours = score(run.to_torch(model), test)
     base = sum(each.nbytes for each in model.parameters() if not each.requires_grad)
     up, down = (fmean(row[key] for row in run.history) / DEVICES for key in ("bytes_up", "bytes_down"))

@@ -1,11 +1,12 @@
-"""Eight public Keras projects: FleetFed with default settings, float32 FedAvg in plain Keras, and a constant answer.
+"""Eight public Keras projects: FleetFed with default settings, plain float32 FedAvg in Keras, and a constant answer.
 
 DIRECTORY has ``projects/NAME.npz``. The control shares no code with FleetFed, but gets the same:
 
 - initial weights, optimizer, batch size, epochs and class weights;
 - training examples, which are those that FleetFed's devices do not hold out;
-- standardization of the inputs and the targets, where FleetFed chose one;
-- cooldown of the server's step.
+- standardization of the inputs and the targets, where FleetFed chose one.
+
+The control has neither FleetFed's momentum at the server nor its cooldown.
 
 A row runs in its own process, which is killed after 15 CPU minutes. If FleetFed has used half of that time, both sides
 end at that round. A row fails if FleetFed has less than 90 % of the control's gain over the trivial score. A control
@@ -51,7 +52,7 @@ _COLUMNS: Final = (
     "FleetFed",
     "Control",
     "Trivial",
-    "KB: update / float32",
+    "KB: update / patch / float32",
     "CPU s",
     "Note",
 )
@@ -76,7 +77,7 @@ def fleet(project: Project, seed: int, *, cpu_seconds: float) -> Run:
 
 def control(project: Project, seed: int, run: Run) -> Array:
     """Return the control's outputs for the test inputs, after as many rounds as FleetFed's run completed."""
-    from bench.support.keras_fedavg import KerasFedAvg, server_step
+    from bench.support.keras_fedavg import KerasFedAvg
 
     inputs = run.card.inputs[0]
     targets = run.card.output
@@ -88,8 +89,8 @@ def control(project: Project, seed: int, run: Run) -> Array:
     fedavg = KerasFedAvg(
         model, devices, batch_size=project.batch_size, epochs=project.epochs, balanced=project.balanced, seed=seed
     )
-    for number in range(1, _completed_rounds(run) + 1):
-        fedavg.run_round(server_step(number, project.rounds))
+    for _ in range(_completed_rounds(run)):
+        fedavg.run_round()
     outputs: Array = model.predict_on_batch(_standardize(project.test_inputs, inputs))
     if targets.std:
         outputs = outputs * np.array(targets.std) + np.array(targets.mean)
@@ -143,13 +144,14 @@ def _run_row(file: Path, rounds: int | None, seed: int, cpu_seconds: int) -> Non
     control_score = metric.of(control(project, seed, run))
     completed = _completed_rounds(run)
     update_bytes = max(row["bytes_up"] for row in run.history) / len(project.devices)
+    patch_bytes = max(row["bytes_down"] for row in run.history) / len(project.devices)
     note = verdict(metric, score, control_score)
     _print_row(
         f"`{file.stem}`",
         metric.name,
         completed if completed == project.rounds else f"{completed} of {project.rounds}",
         *(f"{value:.3g}" for value in (score, control_score, metric.trivial)),
-        f"{update_bytes / 1000:,.1f} / {4 * run.card.parameters / 1000:,.1f}",
+        f"{update_bytes / 1000:,.1f} / {patch_bytes / 1000:,.1f} / {4 * run.card.parameters / 1000:,.1f}",
         round(time.process_time()),
         note,
     )

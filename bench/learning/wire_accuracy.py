@@ -1,8 +1,9 @@
 """The size of masked updates and patches, and what they cost in accuracy.
 
 These tasks train TFLite models on real data. The control is the float32 FedAvg of `Run.compare`, which has no clips or
-weight cap. Both arms start from the same model, select the same devices and see the same batches. Both have
-``cooldown=0``. Sizes are those of the largest round and exclude headers and signatures. The score is the mean over the
+weight cap. All arms start from the same model, select the same devices, see the same batches and have ``cooldown=0``.
+The arm `nesterov` has the default server optimizer. The others use plain FedAvg, so they differ from the control only
+in compression. Sizes are those of the largest round and exclude headers and signatures. The score is the mean over the
 last rounds.
 
     python -m bench.learning.wire_accuracy cnn --data mnist.npz            # 12 minutes per arm and seed on one core
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import tempfile
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -51,7 +53,7 @@ def cnn(path: Path, seed: int) -> Task:
 
 
 def wearables(path: Path, seed: int) -> Task:
-    """The settings of ``fleetfed bench wearables`` without server momentum: one volunteer on each device."""
+    """The settings of ``fleetfed bench wearables`` without its server optimizer: one volunteer on each device."""
     table = WEARABLES.tables["baselines"]
     settings, later = dict(table.settings), dict(table.later_settings or {})
     del settings["server"]
@@ -131,11 +133,14 @@ def main() -> None:
     parser.add_argument("--data", type=Path, default=Path("mnist.npz"), help="mnist.npz or hmp.npz")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--budgets", type=int, nargs="+", default=[], help="further values of update_bytes")
+    parser.add_argument("--default-only", action="store_true", help="run only the arm with the default optimizer")
     options = parser.parse_args()
-    arms: dict[str, dict[str, Any]] = {"default": {}}
-    arms |= {f"{budget} bytes": {"update_bytes": budget} for budget in options.budgets}
+    arms: dict[str, dict[str, Any]] = {"nesterov": {}}
+    if not options.default_only:
+        arms["fedavg"] = {"server": "fedavg"}
+        arms |= {f"{budget} bytes": {"server": "fedavg", "update_bytes": budget} for budget in options.budgets}
     print(f"{'':<14}{'seed':>5}{'update KB':>11}{'patch KB':>11}{'score':>9}")
-    found: dict[str, list[tuple[float, ...]]] = {name: [] for name in (*arms, "float32")}
+    found: defaultdict[str, list[tuple[float, ...]]] = defaultdict(list)
 
     def show(name: str, seed: object, up: float, down: float, score: float) -> None:
         print(f"{name:<14}{seed:>5}{up:>11.1f}{down:>11.1f}{score:>9.4f}", flush=True)
@@ -146,8 +151,10 @@ def main() -> None:
             first, last = train(task, seed, arm)
             found[name].append(measure(task, last))
             show(name, seed, *found[name][-1])
-        found["float32"].append(control(task, first, last))
-        show("float32", seed, *found["float32"][-1])
+        if not options.default_only:
+            # The control takes its server optimizer from the last arm, which is plain FedAvg.
+            found["float32"].append(control(task, first, last))
+            show("float32", seed, *found["float32"][-1])
     for name, rows in found.items():
         up, down, scores = zip(*rows, strict=True)
         show(name, "all", max(up), max(down), float(np.mean(scores)))

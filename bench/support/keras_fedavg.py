@@ -6,23 +6,12 @@ Source: McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
 from bench.support.fedavg import Array, Examples
-
-_COOLDOWN: Final = 0.25
-_MIN_ROUNDS_TO_COOL: Final = 8
-
-
-def server_step(number: int, rounds: int) -> float:
-    """Return the server's step in round ``number``, from 1. It falls over the last quarter, as FleetFed's does."""
-    if rounds < _MIN_ROUNDS_TO_COOL:
-        return 1.0
-    rounds_left = rounds - number + 1
-    return min(1.0, rounds_left / (_COOLDOWN * rounds + 1))
 
 
 class KerasFedAvg:
@@ -51,8 +40,8 @@ class KerasFedAvg:
         signature = [tf.TensorSpec((None, *array.shape[1:]), array.dtype) for array in devices[0]]
         self._run_epoch = tf.function(self._epoch, input_signature=[*signature, tf.TensorSpec((None,))])
 
-    def run_round(self, step: float) -> None:
-        """Train on every device, and move the model by ``step`` times the mean update, weighted by examples."""
+    def run_round(self) -> None:
+        """Train on every device, and move the model by the mean update, weighted by examples."""
         start = self._model.get_weights()
         mean = [np.zeros_like(tensor) for tensor in start]
         examples = sum(len(x) for x, _ in self._devices)
@@ -61,9 +50,7 @@ class KerasFedAvg:
             self._train(x, y)
             for total, before, after in zip(mean, start, self._model.get_weights(), strict=True):
                 total += (after - before) * (len(x) / examples)
-        for variable, before, update in zip(self._model.weights, start, mean, strict=True):
-            # Moving statistics are measurements, so they always take the whole update.
-            variable.assign(before + (step if variable.trainable else 1.0) * update)
+        self._model.set_weights([before + update for before, update in zip(start, mean, strict=True)])
 
     def _train(self, x: Array, y: Array) -> None:
         for variable, value in zip(self._model.optimizer.variables, self._initial_state, strict=True):

@@ -21,6 +21,7 @@ class Task:
         rounds: The number of rounds, unless the control's score exceeds ``goal`` earlier.
         is_present: Whether a device, by its index, takes part in a round.
         absent: The number of further devices, which never answer. They widen the lanes.
+        is_trained: Whether the first model is trained.
     """
 
     first: Weights
@@ -31,6 +32,7 @@ class Task:
     goal: float = np.inf
     is_present: Callable[[int, int], bool] = lambda index, number: True
     absent: int = 0
+    is_trained: bool = False
 
     @property
     def classifies(self) -> bool:
@@ -72,7 +74,7 @@ def rare_class(rng: Generator, devices: int) -> Task:
     draw, fit = partial(_clusters, rng, rng.normal(size=(4, 24)), spread=0.7), Fit(0.05)
     first = fit(network(rng, 24, 16, 4), draw(rng.integers(0, 3, 1000)))
     examples = [draw(rng.integers(0, 3 if index else 4, 96)) for index in range(devices)]
-    return Task(first, fit, examples, draw(np.full(2000, 3)), rounds=2000, goal=50)
+    return Task(first, fit, examples, draw(np.full(2000, 3)), rounds=2000, goal=50, is_trained=True)
 
 
 def late_class(rng: Generator) -> Task:
@@ -101,7 +103,7 @@ def drift(rng: Generator) -> Task:
     old, new = (partial(_clusters, rng, each, spread=1.0) for each in (centers, rng.normal(centers, 2.0)))
     first = fit(network(rng, 24, 32, 10), old(rng.integers(0, 10, 3000)))
     devices = [(new if index < 5 else old)(rng.integers(0, 10, 96)) for index in range(20)]
-    return Task(first, fit, devices, new(rng.integers(0, 10, 5000)), 10)
+    return Task(first, fit, devices, new(rng.integers(0, 10, 5000)), 10, is_trained=True)
 
 
 def regression(rng: Generator, inputs: int = 64, outputs: int = 64, *, rate: float = 0.003, rounds: int = 20) -> Task:
@@ -153,7 +155,7 @@ def unused_rows(rng: Generator) -> Task:
     first["0.kernel"][np.arange(1000), labels] += 0.2
     labels[:20] = rng.integers(0, 100, 20)
     devices = [(tokens[each], labels[each]) for each in rng.integers(0, 20, (5, 64))]
-    return Task(first, Fit(0.01), devices, (tokens, labels), 10)
+    return Task(first, Fit(0.01), devices, (tokens, labels), 10, is_trained=True)
 
 
 def fine_tuning(rng: Generator) -> Task:
@@ -165,7 +167,7 @@ def fine_tuning(rng: Generator) -> Task:
         x = rng.normal(size=(count, 32)).astype(np.float32)
         return x, activations(truth, x)[-1]
 
-    return Task(first, Fit(1e-4, adam=True), [draw(32) for _ in range(5)], draw(2000), 10)
+    return Task(first, Fit(1e-4, adam=True), [draw(32) for _ in range(5)], draw(2000), 10, is_trained=True)
 
 
 TASKS: Final[dict[str, Callable[[Generator], Task]]] = {

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import numpy as np
 
+from fleetfed.cloud_coordinator.coordinator.config import OptimizerName
+from fleetfed.cloud_coordinator.coordinator.training.optimizer_choice import make_optimizer, optimizer_step
+from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
+from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
 from fleetfed.device.training.optimizer import build_optimizer
 from fleetfed.device.training.trainer import Floats, TrainingDeclinedError
 from fleetfed.sdk.comparison.devices import Devices
-from fleetfed.sdk.comparison.experiment import InitialModel, Round
+from fleetfed.sdk.comparison.experiment import Experiment, InitialModel, Round
 from fleetfed.shared.data.class_weights import apply_class_weights, class_weights
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.features import FeatureCache
@@ -34,16 +39,21 @@ Stage = tuple[int, Training]
 def fedavg(devices: Devices, rounds: Iterable[Round]) -> Iterator[tuple[Floats, dict[str, int]]]:
     """Run FedAvg: average the participants' models, weighted by example count (McMahan et al. 2017, algorithm 1).
 
-    The baseline has the run's own cooldown, so that a difference comes from the fleet's weighting and compression.
+    The baseline has the run's own server optimizer and cooldown, so that a difference comes from the fleet's weighting
+    and compression.
 
     Yields:
         After each round, the weights, and the examples that each device processed. A device whose trainer declines or
         diverges is left out of that round.
+
+    Raises:
+        ConfigError: The run's server optimizer is an object that cannot be copied.
     """
     initial = devices.experiment.initial
     weights = initial.weights
     tensors = initial.card.tensors
     is_statistic = np.repeat([i in initial.card.statistics for i in range(len(tensors))], [t.size for t in tensors])
+    optimizer = _ServerOptimizer(devices.experiment)
     for round_ in rounds:
         devices.load(weights)
         total = np.zeros(len(weights))
@@ -59,9 +69,32 @@ def fedavg(devices: Devices, rounds: Iterable[Round]) -> Iterator[tuple[Floats, 
                 total += trained.examples * trained.delta.astype(np.float64)
                 examples += trained.examples
                 examples_seen[name] = trained.seen
+        step = optimizer.step(round_.server_optimizer, total / max(examples, 1))
         factors = np.where(is_statistic, 1.0, round_.step_factor)
-        weights = (weights + factors * total / max(examples, 1)).astype(np.float32)
+        weights = (weights + factors * step).astype(np.float32)
         yield weights, examples_seen
+
+
+class _ServerOptimizer:
+    """The run's server optimizer, from the state in which the run found it."""
+
+    def __init__(self, experiment: Experiment) -> None:
+        self._experiment = experiment
+        self._state = experiment.server_state
+        self._strategy = copy.deepcopy(experiment.strategy)
+
+    def step(self, name: str, mean: Vector) -> Vector:
+        config = self._experiment.optimizer
+        is_object = not config.factory and name not in tuple(OptimizerName)
+        if is_object and self._strategy is None:
+            raise ConfigError(
+                f"cannot compare the run: the baseline needs its own {name}, but that object cannot be copied. Pass "
+                f"the server optimizer as 'module:{name}'"
+            )
+        optimizer = make_optimizer(name, config, self._state, len(mean), strategy=self._strategy)
+        step = optimizer_step(mean, optimizer, self._experiment.initial.card)
+        self._state = ServerState(name=name, optimizer=optimizer.state())
+        return step
 
 
 def train(initial: InitialModel, data: Dataset, stages: Iterable[Stage], *, seed: int) -> Iterator[Model]:

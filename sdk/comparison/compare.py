@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 
 import numpy as np
 
+from fleetfed.cloud_coordinator.coordinator.config import OptimizerName
 from fleetfed.device.training.trainer import Floats
 from fleetfed.sdk.comparison import baselines
 from fleetfed.sdk.comparison.baselines import ALONE_LABEL, CENTRAL_LABEL, FEDAVG_LABEL, Stage
@@ -138,6 +139,9 @@ class _Trials:
         for round_, (weights, examples_seen) in zip(self._rounds, trained, strict=True):
             self._examples_seen[round_.number] = examples_seen
             versions.append(self._measure(weights))
+        names = dict.fromkeys(round_.server_optimizer for round_ in self._rounds)
+        if list(names) != [OptimizerName.FEDAVG]:
+            self.notes.append(f"{RUN_LABEL} and {FEDAVG_LABEL} both use the server optimizer {', then '.join(names)}.")
         update_count = sum(map(len, self._examples_seen.values()))
         if lost := sum(len(round_.participants) for round_ in self._rounds) - update_count:
             self.notes.append(

@@ -7,7 +7,10 @@ from dataclasses import dataclass, field, replace
 from types import NoneType
 from typing import Any, Self
 
+from fleetfed.cloud_coordinator.coordinator.config import OptimizerConfig, OptimizerName
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
+from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.trainer import Floats, Trainer
 from fleetfed.sdk.data.sources import DataSource
@@ -51,12 +54,14 @@ class Round:
     Attributes:
         number: The number of the round.
         training, participants: The common training settings, and those of each participant by its id.
+        server_optimizer: The name of the server optimizer.
         step_factor: The cooldown's factor for the server's step.
     """
 
     number: int
     training: Training
     participants: Mapping[str, Training]
+    server_optimizer: str = OptimizerName.FEDAVG
     step_factor: float = 1.0
 
 
@@ -67,6 +72,9 @@ class Experiment:
     Attributes:
         initial: The model that the run started from.
         config: The configuration of rounds.
+        optimizer: The ``[optimizer]`` table.
+        server_state: The server optimizer's state before the first round.
+        strategy: A copy of the caller's server optimizer object from before the first round, if there is one.
         devices, labels: Each device's data and labels, by its id.
         validation, seed, trainer: As in `simulate`.
         earlier_rows: The number of history rows from before the initial model.
@@ -75,6 +83,9 @@ class Experiment:
 
     initial: InitialModel
     config: RoundConfig
+    optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
+    server_state: ServerState = field(default_factory=ServerState)
+    strategy: Strategy | None = None
     devices: Mapping[str, DataSource]
     validation: DataSource | None
     seed: int
@@ -109,4 +120,4 @@ class Experiment:
             return next((override.apply(common) for override in overrides if override.labels.items() <= labels), common)
 
         participants = {device: training_of(device) for device in row["participants"]}
-        return Round(row["round"], common, participants, row["step_factor"])
+        return Round(row["round"], common, participants, row["server_optimizer"], row["step_factor"])

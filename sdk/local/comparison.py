@@ -88,6 +88,7 @@ class Recording:
         return Experiment(
             initial=self.initial,
             config=coordinator.rounds,
+            optimizer=coordinator.optimizer,
             devices={name: DataSource(device_config.data) for name, device_config in devices.items()},
             validation=None if coordinator.validation is None else DataSource(coordinator.validation),
             seed=self.seed,

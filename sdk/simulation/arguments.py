@@ -33,7 +33,7 @@ class Arguments:
     validation_data: Data | list[Any] | None
     holdout: float
     device_labels: Mapping[str, Mapping[str, str]] | None
-    server: str | Mapping[str, Any] | Strategy
+    server: str | Mapping[str, Any] | Strategy | None
     clips: Mapping[str, Any] | None
     patch: Mapping[str, Any] | None
     policy: Mapping[str, Any] | None

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.config import ADAPTIVE_OPTIMIZERS, CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import turns_privacy_off
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig, SelectionConfig
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
@@ -197,11 +197,11 @@ def _build_devices(
 
 
 def _strategy_or_optimizer(
-    server: str | Mapping[str, Any] | Strategy,
+    server: str | Mapping[str, Any] | Strategy | None,
 ) -> tuple[Strategy | None, Mapping[str, Any] | None]:
     """Return the argument ``server`` as either a custom object or an ``[optimizer]`` table."""
     if isinstance(server, str):
-        if server in ("adam", "yogi", "adagrad"):
+        if server in ADAPTIVE_OPTIMIZERS:
             raise ConfigError(
                 f"server: {server} needs a learning rate. Pass {{'name': {server!r}, 'learning_rate': 0.01}}"
             )

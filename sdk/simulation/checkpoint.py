@@ -13,7 +13,7 @@ import msgpack
 import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
-from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
+from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.scaffold import ControlVariates

@@ -327,6 +327,7 @@ class SimulatedRounds:
         if any(RejectReason.OUTLIER in result.declined.values() for result in results):
             limits.append(Limit.OUTLIERS)
         return {
+            "server_optimizer": step.state.name,
             "step_factor": planned.step_factor,
             "limits": tuple(limit.value for limit in limits),
             "outcome": Outcome.COMMITTED.value,

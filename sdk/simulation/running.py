@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -14,6 +15,7 @@ from typing import Any, Final
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.sdk.caller import warn
@@ -89,6 +91,9 @@ def _experiment_of(simulation: Simulation, recorded: list[PlannedRound]) -> Expe
     return Experiment(
         initial=InitialModel(start.model, start.card, start.module),
         config=simulation.config.rounds,
+        optimizer=simulation.config.optimizer,
+        server_state=start.state,
+        strategy=_copy_of(simulation.strategy),
         devices={device.id: device.data for device in simulation.devices},
         labels={device.id: device.labels for device in simulation.devices},
         validation=simulation.validation,
@@ -97,6 +102,14 @@ def _experiment_of(simulation: Simulation, recorded: list[PlannedRound]) -> Expe
         earlier_rows=len(start.history),
         recorded={planned.signed.plan.round: planned.signed.plan.train for planned in recorded},
     )
+
+
+def _copy_of(strategy: Strategy | None) -> Strategy | None:
+    """Copy a server optimizer object before the run changes it. Return None if that fails: only `compare` needs it."""
+    try:
+        return copy.deepcopy(strategy)
+    except Exception:  # noqa: BLE001 - the user's object can raise anything
+        return None
 
 
 def _checkpoint_of(simulation: Simulation) -> Checkpoint | None:
@@ -138,7 +151,9 @@ def _open_rounds(simulation: Simulation, run: Run, evaluator: Evaluator | None, 
             executor = stack.enter_context(ThreadPoolExecutor(workers))
         executor = dict.fromkeys((device.id for device in devices), executor)
     return SimulatedRounds(
-        server=SimulatedServer(run, simulation.config, store, simulation.strategy, simulation.policy),
+        server=SimulatedServer(
+            run, simulation.config, store, simulation.strategy, simulation.policy, uses_scaffold=arguments.scaffold
+        ),
         config=simulation.config.rounds,
         devices=devices,
         executors=executor,

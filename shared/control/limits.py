@@ -65,7 +65,7 @@ _WARNING_MESSAGES: Final = {
     Limit.ENLARGED: "updates are larger than the default budget, because the sums show that a smaller sketch costs "
     "progress. A malicious device can cause this too. To limit the traffic, set aggregation.update_bytes",
     Limit.PATCH: "the patch exceeds its budget even at the coarsest resolution. Raise aggregation.update_bytes, or use "
-    "FedAvg as the server optimizer",
+    "the default server optimizer",
     Limit.RELEASE: "applications do not get the latest versions, because they have not passed the gate. See "
     "`fleetfed release list`",
 }

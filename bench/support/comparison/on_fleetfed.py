@@ -67,7 +67,7 @@ def _settings(job: Job, tree: topology.Topology) -> Settings:
             "optimizer": "sgd",
             "learning_rate": LEARNING_RATE,
             "momentum": MOMENTUM,
-            # As in Flower, a round waits for the full epoch of every device, and the server takes full steps.
+            # As in Flower, a round waits for the full epoch of every device, and there is no cooldown.
             "start_when": job.devices,
             "quorum_fraction": 1.0,
             "time_budget_factor": 0.0,

@@ -14,6 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublish
 from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.round.archive import RoundArchive
 from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
+from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.control import awaited
 from fleetfed.shared.control.replies import Empty, RoundStatus, RunSummary
 from fleetfed.shared.control.tables import to_table
@@ -32,6 +33,7 @@ class StatusReporter:
 
     machine: CoordinatorMachine
     fleet: KnownFleet
+    versions: Versions
     active: ActiveRound
     archive: RoundArchive
     trust: TrustPublisher
@@ -50,6 +52,7 @@ class StatusReporter:
         ready = self.fleet.summary()
         run = self.machine.run
         now = self.clock()
+        optimizer = self.versions.optimizer_for(run.config)
         return RoundStatus(
             **vars(self._summary(status)),
             accepted=status.accepted,
@@ -69,6 +72,8 @@ class StatusReporter:
             trust=report.trust_status(self.trust.store.status(now)),
             warnings=tuple(filter(None, self.warnings())),
             policy_gaps=tuple(self.active.modes.policy_gaps(run.config, self.active.updates)),
+            server_optimizer=optimizer.name if optimizer else "",
+            server_optimizer_reason=optimizer.reason if optimizer else "",
             settings=to_table(run.config),
             privacy=self.active.modes.budget.statement(self.machine.last_round) or Empty(),
             history=tuple(map(history_row, self.archive.history)),

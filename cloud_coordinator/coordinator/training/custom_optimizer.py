@@ -24,6 +24,9 @@ class Strategy(Protocol):
 class CustomOptimizer:
     """A `Strategy` that keeps its own state, as in a simulation."""
 
+    has_accelerated = False
+    """Only Nesterov's momentum accelerates a step."""
+
     def __init__(self, strategy: Strategy) -> None:
         if not callable(getattr(strategy, "step", None)):
             raise ConfigError(f"server optimizer: {type(strategy).__name__} has no step(mean) method")
@@ -45,6 +48,9 @@ class CustomOptimizer:
             problem = "NaN or infinity" if step.shape == mean.shape else f"an array of shape {step.shape}"
             raise ConfigError(f"{name} must return {mean.size} finite numbers, but it returned {problem}")
         return step
+
+    def restart(self) -> None:
+        """Do nothing, because only Nesterov's momentum has restarts."""
 
     def state(self) -> bytes:
         """Return an empty state, because the strategy keeps its own."""

@@ -1,4 +1,4 @@
-"""The built-in server optimizers: FedAvg, FedAvgM, FedAdam, FedYogi and FedAdagrad."""
+"""The built-in server optimizers: Nesterov's momentum, FedAvg, FedAvgM, FedAdam, FedYogi and FedAdagrad."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ from fleetfed.cloud_coordinator.coordinator.config import OptimizerConfig, Optim
 from fleetfed.shared.errors import StorageError
 
 Vector = NDArray[np.float64]
-_STATE_HEADER: Final = struct.Struct("<4s16sQI4x")
+_STATE_HEADER: Final = struct.Struct("<4s16sQII")
+"""The magic number, the name, the dimension, the number of moments, and the rounds since Nesterov's last restart."""
 _STATE_MAGIC: Final = b"FFO1"
 
 
 class ServerOptimizer:
-    """The configured optimizer with its moments: none for FedAvg, ``m`` for Momentum, ``m`` and ``v`` for the others.
+    """The configured optimizer with its moments: none for FedAvg, ``m`` and ``v`` for the adaptive ones, else ``m``.
 
     Reddi et al. 2021, "Adaptive Federated Optimization" (ICLR), algorithms 1 and 2: the mean delta is used as a
     pseudo-gradient that points downhill. With the mean delta ``d`` of a round, elementwise::
@@ -34,23 +35,35 @@ class ServerOptimizer:
     ``m`` starts at 0 and ``v`` at ``tau**2``, the minimum that algorithm 2 requires. As in the paper, there is no bias
     correction. The result is a step instead of new weights, because the patch may only approximate the step.
 
+    Nesterov's momentum (Nesterov 1983) restarts whenever a round's mean turns against it (O'Donoghue and Candès 2015,
+    "Adaptive Restart for Accelerated Gradient Schemes"). With the number ``k`` of rounds since the last restart::
+
+        Nesterov  k <- 0 if dot(d, m) <= 0
+                  m <- beta(k - 1) * m + d                          step = lr * (d + beta(k) * m)
+                  beta(k) = min(beta1, max(k, 0) / (k + 3))
+
+    The step of a restart is FedAvg's own. So a fleet whose rounds keep disagreeing runs plain FedAvg.
+
     Args:
-        config: The configuration.
+        name: The optimizer. It replaces ``config.name``, which may be unset.
+        config: Its settings.
         dimension: Number of weights.
     """
 
-    def __init__(self, config: OptimizerConfig, dimension: int) -> None:
+    def __init__(self, name: OptimizerName, config: OptimizerConfig, dimension: int) -> None:
+        self._name = name
         self._config = config
         self._dimension = dimension
-        match config.name:
+        self._rounds_since_restart = 0
+        match name:
             case OptimizerName.FEDAVG:
                 self._moments: tuple[Vector, ...] = ()
-            case OptimizerName.MOMENTUM:
+            case OptimizerName.NESTEROV | OptimizerName.MOMENTUM:
                 self._moments = (np.zeros(dimension),)
             case OptimizerName.ADAM | OptimizerName.YOGI | OptimizerName.ADAGRAD:
                 self._moments = np.zeros(dimension), np.full(dimension, config.tau * config.tau)
             case _:
-                assert_never(config.name)
+                assert_never(name)
 
     def step(self, mean: Vector) -> Vector:
         """Return the step for this round's mean delta (float64, shape (dimension,)), and update the moments.
@@ -60,9 +73,18 @@ class ServerOptimizer:
         """
         _check_mean(mean, self._dimension)
         config = self._config
-        match config.name:
+        match self._name:
             case OptimizerName.FEDAVG:
                 return mean * config.learning_rate
+            case OptimizerName.NESTEROV:
+                (m,) = self._moments
+                # Not np.dot, because its rounding depends on the processor and on the number of threads.
+                agrees = (mean * m).sum() > 0
+                rounds = self._rounds_since_restart if agrees else 0
+                m *= self._nesterov_coefficient(rounds - 1)
+                m += mean
+                self._rounds_since_restart = rounds + 1
+                return (mean + self._nesterov_coefficient(rounds) * m) * config.learning_rate
             case OptimizerName.MOMENTUM:
                 (m,) = self._moments
                 m *= config.beta1
@@ -73,20 +95,32 @@ class ServerOptimizer:
                 m *= config.beta1
                 m += (1 - config.beta1) * mean
                 square = mean * mean
-                if config.name is OptimizerName.YOGI:
+                if self._name is OptimizerName.YOGI:
                     v -= (1 - config.beta2) * square * np.sign(v - square)
-                elif config.name is OptimizerName.ADAGRAD:
+                elif self._name is OptimizerName.ADAGRAD:
                     v += square
                 else:
                     v *= config.beta2
                     v += (1 - config.beta2) * square
                 return config.learning_rate * m / (np.sqrt(v) + config.tau)
             case _:
-                assert_never(config.name)
+                assert_never(self._name)
+
+    def _nesterov_coefficient(self, rounds: int) -> float:
+        return min(self._config.beta1, max(rounds, 0) / (rounds + 3))
+
+    @property
+    def has_accelerated(self) -> bool:
+        """Whether Nesterov's momentum has added to the last step."""
+        return self._rounds_since_restart > 1
+
+    def restart(self) -> None:
+        """Make Nesterov's next step a restart, which forgets the momentum. Other optimizers have no restarts."""
+        self._rounds_since_restart = 0
 
     def state(self) -> bytes:
         """Return the state that lets `restore` continue bit for bit. Store it with the version that the step made."""
-        header = _STATE_HEADER.pack(_STATE_MAGIC, self._config.name.value.encode(), self._dimension, len(self._moments))
+        header = self._header(self._rounds_since_restart)
         return b"".join((header, *(vector.astype("<f8").tobytes() for vector in self._moments)))
 
     def restore(self, state: bytes) -> None:
@@ -95,7 +129,7 @@ class ServerOptimizer:
         Raises:
             StorageError: It belongs to another optimizer or dimension, or is corrupt; the moments are unchanged.
         """
-        name = self._config.name
+        name = self._name
         dimension = self._dimension
         vectors = len(self._moments)
         if len(state) != _STATE_HEADER.size + 8 * dimension * vectors:
@@ -103,7 +137,8 @@ class ServerOptimizer:
                 f"the stored optimizer state ({len(state)} bytes) does not match the {name} optimizer for a "
                 f"model with {dimension} weights"
             )
-        if state[: _STATE_HEADER.size] != _STATE_HEADER.pack(_STATE_MAGIC, name.value.encode(), dimension, vectors):
+        *_, rounds_since_restart = _STATE_HEADER.unpack_from(state)
+        if not state.startswith(self._header(rounds_since_restart)):
             raise StorageError(
                 f"the stored state does not match the {name} optimizer for a model with {dimension} weights"
             )
@@ -111,6 +146,11 @@ class ServerOptimizer:
         if not np.isfinite(flat).all():
             raise StorageError("the stored optimizer state contains NaN or infinity")
         self._moments = tuple(flat[i * dimension : (i + 1) * dimension].copy() for i in range(vectors))
+        self._rounds_since_restart = rounds_since_restart
+
+    def _header(self, rounds_since_restart: int) -> bytes:
+        name = self._name.value.encode()
+        return _STATE_HEADER.pack(_STATE_MAGIC, name, self._dimension, len(self._moments), rounds_since_restart)
 
 
 def _check_mean(mean: Vector, dimension: int) -> None:

@@ -23,15 +23,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
-import msgpack
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, OptimizerConfig
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.clips import has_suspect_weight, next_clips
-from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import CustomOptimizer, StoredOptimizer, Strategy
+from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.noise import (
     Cohort,
     NoiseTolerance,
@@ -39,7 +38,9 @@ from fleetfed.cloud_coordinator.coordinator.training.noise import (
     optimizer_gain,
     scale_to_fit,
 )
-from fleetfed.cloud_coordinator.coordinator.training.optimizers import ServerOptimizer, Vector
+from fleetfed.cloud_coordinator.coordinator.training.optimizer_choice import make_optimizer, optimizer_step
+from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
+from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
 from fleetfed.cloud_coordinator.coordinator.training.sketch import damping, find_sparse, measure_decay
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
 from fleetfed.shared.aggregate.lanes import Values
@@ -50,7 +51,7 @@ from fleetfed.shared.errors import FleetFedError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.step import step_rms
 from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.patch.delta import PatchResult, Weights, make_patch
+from fleetfed.shared.patch.delta import PatchResult, make_patch, rms
 from fleetfed.shared.round_scheme import Scheme, derive_ring, derive_scheme
 from fleetfed.shared.secure.masking import body_size
 from fleetfed.shared.wire.messages import Plan
@@ -59,44 +60,6 @@ from fleetfed.shared.wire.metric import Metric
 
 class StepError(FleetFedError):
     """The round cannot produce a version. The message gives the reason."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class ServerState:
-    """The state that the server keeps from version to version.
-
-    Attributes:
-        optimizer: `ServerOptimizer.state`, or empty for the initial one.
-        name: The name of the optimizer.
-        residual: The rounding error of the last patch, float32 of shape (dimension,), or None.
-    """
-
-    optimizer: bytes = b""
-    name: str = ""
-    residual: Weights | None = None
-
-    def encode(self) -> bytes:
-        """Return the state as bytes for the blob store."""
-        residual = b"" if self.residual is None else self.residual.astype("<f4").tobytes()
-        packed = msgpack.packb([1, self.name, self.optimizer, residual], use_bin_type=True)
-        assert isinstance(packed, bytes)
-        return packed
-
-    @classmethod
-    def decode(cls, data: bytes) -> ServerState:
-        """Decode the output of `encode`.
-
-        Raises:
-            StorageError: It is corrupt.
-        """
-        try:
-            version, name, optimizer, residual = msgpack.unpackb(data, max_bin_len=len(data))
-            if version != 1:
-                raise StorageError(f"the stored server state has an unknown format version ({version})")
-            values: Any = np.frombuffer(residual, dtype="<f4")
-        except (ValueError, TypeError) as error:
-            raise StorageError(f"the stored server state is corrupt: {error}") from error
-        return cls(name=name, optimizer=optimizer, residual=values.astype(np.float32) if len(values) else None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -155,6 +118,10 @@ _LIMITS_IN_ORDER: Final = (
     Limit.TOTAL_WEIGHT,
 )
 _RESCALED_TO_MAX_STEP_RATIO: Final = 0.95
+_MAX_RANDOM_RESIDUAL_TO_STEP_RATIO: Final = 0.3
+"""A step with momentum is not a sketch, so its patch may need levels that are wider than the step's rms. The rounding
+error then exceeds this ratio, and consists of progress that is still to be sent. Devices that ask for that progress
+again would look as if they undid the sketch's noise."""
 _ASSUMED_FIRST_STEP_NOISE_DECAY: Final = 0.25
 """The noise decay that is assumed when damping a model's first step, before any is measured. Classifiers are exempt,
 because their training removes far less of a sketch's noise."""
@@ -183,13 +150,15 @@ class StepSettings:
 
     Attributes:
         config: The settings of the server optimizer, the clips and patches.
-        strategy: A server optimizer that overrides the configured one.
+        optimizer: The name that `choose_optimizer` has returned.
+        strategy: A server optimizer that overrides that one.
         max_step: The policy's ``largest_step``, or 0 for no bound. A larger step is scaled down to it.
         step_factor: The cooldown's factor (`RoundConfig.step_factor`). It scales the step that the round would take
             otherwise. The optimizer's state and the next clips are computed from the full update.
     """
 
     config: CoordinatorConfig
+    optimizer: str
     strategy: Strategy | None = None
     max_step: float = 0.0
     step_factor: float = 1.0
@@ -204,8 +173,8 @@ class Step:
         state: The server's state after the step.
         clips: The clips of the next plan.
         meta: The devices' summed reports.
-        moved: Root mean square of the change of the weights (`step_rms`), divided by the cooldown's factor. So the
-            steps of cooled rounds can be compared with all others.
+        moved: Root mean square of the change of the weights (`step_rms`), without Nesterov's momentum and before
+            the cooldown. So the guard can compare the steps of all rounds.
         limits: The limits that scaled the step down or reduced its precision.
     """
 
@@ -261,27 +230,45 @@ def take_step(
         StepError: The sum is impossible, or the optimizer produces a non-finite value.
         StorageError: The stored state is corrupt.
     """
-    stages = _Stages(plan, base, settings)
     try:
+        stages = _Stages(plan, base, settings)
         summed = sums.read(total, plan)
         mean = stages.weighted_mean(summed, robust)
         update = stages.damp(mean, summed)
-        step, state = stages.apply_optimizer(update, summed)
-        cooled = stages.cool_down(step)
-        patched, change_rms = stages.make_patch(cooled)
-        clips = stages.next_clips(mean, summed, patched.file)
+        target = stages.apply_optimizer(update, summed)
+        cooled = stages.cool_down(target)
+        patched = stages.make_patch(cooled)
+        clips = stages.next_clips(mean, summed, patched.result.file)
+        state = stages.next_state(patched)
     except StorageError:
         raise
     except (ValueError, FleetFedError) as error:
         raise StepError(f"the round's sum cannot be applied: {error}") from error
     return Step(
-        patched=patched,
-        state=replace(state, residual=patched.residual),
+        patched=patched.result,
+        state=state,
         clips=clips,
         meta=summed.meta,
-        moved=change_rms / settings.step_factor,
+        moved=patched.rms_without_momentum / settings.step_factor,
         limits=tuple(limit for limit in _LIMITS_IN_ORDER if limit in stages.limits),
     )
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Target:
+    """The step that a patch should take. ``without_momentum`` is None unless Nesterov's momentum has added to it."""
+
+    step: Vector
+    without_momentum: Vector | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class _Patched:
+    """A patch, and what later rounds need to know about it. See `Step.moved` and `ServerState`."""
+
+    result: PatchResult
+    rms_without_momentum: float
+    is_residual_random: bool = True
 
 
 class _Stages:
@@ -298,6 +285,9 @@ class _Stages:
         self._card = base.card
         self._settings = settings
         self._scheme = scheme_for(plan, base.card)
+        self._optimizer = make_optimizer(
+            settings.optimizer, settings.config.optimizer, base.state, plan.train.dimension, strategy=settings.strategy
+        )
         # Some stages record their measurements in the clips' state, for later rounds.
         self._clips = base.clips
 
@@ -315,11 +305,11 @@ class _Stages:
         if self._plan.privacy is not None or not slots:
             return update
         card = self._card
-        residual = self._base.state.residual
+        state = self._base.state
         decay = find_sparse(self._clips.undone, summed.values, slots, card)
         # The measurement follows the last patch's rounding error, which a cooldown makes too small to detect.
-        if residual is not None and self._settings.step_factor == 1:
-            decay = measure_decay(decay, update, residual, slots, card)
+        if state.residual is not None and state.is_residual_random and self._settings.step_factor == 1:
+            decay = measure_decay(decay, update, state.residual, slots, card)
         self._clips = replace(self._clips, undone=decay)
         if not self._clips.measured and card.metric is not Metric.ACCURACY:
             decay = replace(decay, assumed=_ASSUMED_FIRST_STEP_NOISE_DECAY)
@@ -328,20 +318,16 @@ class _Stages:
             self.limits.add(Limit.DAMPED)
         return _scaled(update, factor, card)
 
-    def apply_optimizer(self, update: Vector, summed: UsableSum) -> tuple[Vector, ServerState]:
-        """Return the server optimizer's step and its new state. With plain FedAvg, the step is the update."""
-        settings = self._settings
-        name, optimizer = _make_optimizer(settings.config.optimizer, len(update), settings.strategy)
-        # A changed optimizer starts without state, because the moments belong to the old one.
-        if self._base.state.name == name:
-            optimizer.restore(self._base.state.optimizer)
-        if self._plan.privacy is None:
-            step = _optimizer_step(update, optimizer, self._card)
-        else:
-            step = self._private_step(update, optimizer, summed)
-        return step, ServerState(name=name, optimizer=optimizer.state())
+    def apply_optimizer(self, update: Vector, summed: UsableSum) -> _Target:
+        """Return the server optimizer's step. With plain FedAvg, the step is the update."""
+        if self._plan.privacy is not None:
+            return _Target(self._private_step(update, summed))
+        step = optimizer_step(update, self._optimizer, self._card)
+        if not self._optimizer.has_accelerated:
+            return _Target(step)
+        return _Target(step, _scaled(update, self._settings.config.optimizer.learning_rate, self._card))
 
-    def _private_step(self, update: Vector, optimizer: ServerOptimizer | CustomOptimizer, summed: UsableSum) -> Vector:
+    def _private_step(self, update: Vector, summed: UsableSum) -> Vector:
         """Return a step with no more noise than FedAvg has at the largest clip that the model tolerates."""
         plan = self._plan
         card = self._card
@@ -353,8 +339,7 @@ class _Stages:
         # The update is scaled first, or the optimizer's moments would carry its noise into later rounds.
         update_scale = scale_to_fit(clip, largest_clip)
         update = _scaled(update, update_scale, card)
-        # A custom optimizer may change its argument.
-        step = _optimizer_step(update.copy(), optimizer, card)
+        step = optimizer_step(update, self._optimizer, card)
         step_scale = scale_to_fit(clip * update_scale * optimizer_gain(update, step, card), largest_clip)
         if min(update_scale, step_scale) < 1:
             self.limits.add(Limit.NOISE_STEP)
@@ -362,38 +347,61 @@ class _Stages:
         self._clips = replace(self._clips, least_noise=least_noise, noisy_steps=self._clips.noisy_steps + 1)
         return _scaled(step, step_scale, card)
 
-    def cool_down(self, step: Vector) -> Vector:
+    def cool_down(self, target: _Target) -> _Target:
         """Scale the step by the cooldown's factor."""
-        return _scaled(step, self._settings.step_factor, self._card)
+        cool = partial(_scaled, factor=self._settings.step_factor, card=self._card)
+        if target.without_momentum is None:
+            return _Target(cool(target.step))
+        return _Target(cool(target.step), cool(target.without_momentum))
 
-    def make_patch(self, step: Vector) -> tuple[PatchResult, float]:
-        """Return the patch for a step, within the policy's ``largest_step``, and the rms of the weights' change."""
+    def make_patch(self, target: _Target) -> _Patched:
+        """Return the patch for a step. Nesterov's momentum restarts if the step exceeds its bound or its budget."""
+        max_rms = self._settings.max_step * self._settings.step_factor or math.inf
+        result, change_rms, is_scaled = self._bounded_patch(target.step, max_rms)
+        exceeds_budget = not self._settings.config.patch.bits and len(result.patch) > self._patch_budget() > 0
+        if is_scaled:
+            self._optimizer.restart()
+        if target.without_momentum is None:
+            if is_scaled:
+                self.limits.add(Limit.LARGEST_STEP if self._plan.privacy is None else Limit.LARGEST_DP_STEP)
+            if exceeds_budget:
+                self.limits.add(Limit.PATCH)
+            return _Patched(result=result, rms_without_momentum=change_rms)
+        if exceeds_budget:
+            # The step without momentum is a sketch, and its patch is far smaller.
+            self._optimizer.restart()
+            return self.make_patch(_Target(target.without_momentum))
+        own_rms = _trained_rms(target.without_momentum, self._card)
+        # A bound that trims only the momentum has cost nothing compared with FedAvg, so it is not reported.
+        if is_scaled and own_rms > max_rms:
+            self.limits.add(Limit.LARGEST_STEP)
+        return _Patched(
+            result=result,
+            rms_without_momentum=min(own_rms, max_rms),
+            is_residual_random=rms(result.residual) <= _MAX_RANDOM_RESIDUAL_TO_STEP_RATIO * change_rms,
+        )
+
+    def _bounded_patch(self, step: Vector, max_rms: float) -> tuple[PatchResult, float, bool]:
+        """Return a patch, the rms of the weights' change, and whether the step was scaled down to ``max_rms``."""
         base = self._base
         card = self._card
-        bits = self._settings.config.patch.bits
-        budget = self._patch_budget()
-        max_rms = self._settings.max_step * self._settings.step_factor
         patch = partial(
             make_patch,
-            bits=bits,
-            budget=budget,
+            bits=self._settings.config.patch.bits,
+            budget=self._patch_budget(),
             sketches=self._scheme.sketches,
             kinds=card.kinds,
             frozen=not self._plan.train.training.live_statistics,
         )
-        patched = patch(base.file, step, card.table, residual=base.state.residual)
+        result = patch(base.file, step, card.table, residual=base.state.residual)
         scale = 1.0
         # The bound applies to the patched file, so rounding may need another pass.
-        while (change_rms := step_rms(base.file, patched.file, card.table, card.statistics)) > max_rms > 0:
+        while (change_rms := step_rms(base.file, result.file, card.table, card.statistics)) > max_rms:
             scale *= _RESCALED_TO_MAX_STEP_RATIO * max_rms / change_rms
-            patched = patch(base.file, _scaled(step, scale, card), card.table)
+            result = patch(base.file, _scaled(step, scale, card), card.table)
         if not math.isfinite(change_rms):
             raise ValueError("the new weights would not be finite. Lower the learning rate.")
-        if scale < 1:
-            self.limits.add(Limit.LARGEST_STEP if self._plan.privacy is None else Limit.LARGEST_DP_STEP)
-        if not bits and len(patched.patch) > budget > 0:
-            self.limits.add(Limit.PATCH)
-        return patched, change_rms
+        return result, change_rms, scale < 1
 
     def _patch_budget(self) -> int:
         """Return the size of a sketched update in bytes, which a patch must not exceed, or 0 without a sketch."""
@@ -424,6 +432,15 @@ class _Stages:
             self.limits.add(Limit.TOTAL_WEIGHT)
         return clips
 
+    def next_state(self, patched: _Patched) -> ServerState:
+        """Return the state to store with the new version."""
+        return ServerState(
+            name=self._settings.optimizer,
+            optimizer=self._optimizer.state(),
+            residual=patched.result.residual,
+            is_residual_random=patched.is_residual_random,
+        )
+
 
 def _scaled(vector: Vector, factor: float, card: ModelCard) -> Vector:
     """Scale all but the moving statistics."""
@@ -431,24 +448,7 @@ def _scaled(vector: Vector, factor: float, card: ModelCard) -> Vector:
     return np.asarray(vector * np.repeat(factors, [slot.size for slot in card.tensors]))
 
 
-def _make_optimizer(
-    config: OptimizerConfig, dimension: int, strategy: Strategy | None
-) -> tuple[str, ServerOptimizer | CustomOptimizer]:
-    """Return the server optimizer, and the name under which its state is kept."""
-    if strategy is not None:
-        return "", CustomOptimizer(strategy)
-    if config.factory:
-        return config.factory, StoredOptimizer.load(config.factory)
-    return config.name.value, ServerOptimizer(config, dimension)
-
-
-def _optimizer_step(vector: Vector, optimizer: ServerOptimizer | CustomOptimizer, card: ModelCard) -> Vector:
-    """Update the weights with the optimizer. Moving statistics use the fleet's mean instead."""
-    spans = card.table.splits()
-    means = {i: vector[spans[i]].copy() for i in card.statistics}
-    for i in means:
-        vector[spans[i]] = 0
-    step = optimizer.step(vector)
-    for i, mean in means.items():
-        step[spans[i]] = mean
-    return step
+def _trained_rms(vector: Vector, card: ModelCard) -> float:
+    """Return the rms of a step as `step_rms` measures it, which counts moving statistics as unchanged."""
+    squares = (np.square(vector[span]).sum() for i, span in enumerate(card.table.splits()) if i not in card.statistics)
+    return math.sqrt(sum(squares) / len(vector))

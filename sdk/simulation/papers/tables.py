@@ -67,8 +67,15 @@ class Paper:
     tables: Mapping[str, Table]
 
 
-# Both papers wait for every device to finish its epochs, and take full steps. So there is no time budget or cooldown.
-_COMMON_SETTINGS: Final = {"optimizer": "adam", "learning_rate": 0.001, "time_budget_factor": 0, "cooldown": 0}
+# Both papers use plain FedAvg, and wait for every device to finish its epochs. So there is no momentum at the server,
+# no cooldown and no time budget.
+_COMMON_SETTINGS: Final = {
+    "optimizer": "adam",
+    "learning_rate": 0.001,
+    "time_budget_factor": 0,
+    "server": "fedavg",
+    "cooldown": 0,
+}
 
 
 def _fedkeeper(model: str, *, rounds: int) -> Table:

@@ -25,8 +25,8 @@ from fleetfed.cloud_coordinator.coordinator.config import (
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.clips import first_clips
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
+from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
 from fleetfed.cloud_coordinator.coordinator.training.step import (
-    ServerState,
     Step,
     StepBase,
     StepError,
@@ -97,7 +97,9 @@ def step(
         total.report(),
         plan=plan,
         base=StepBase(file=FILE, card=card, state=state or ServerState(), clips=CLIPS),
-        settings=StepSettings(config=settings, max_step=largest, step_factor=factor),
+        settings=StepSettings(
+            config=settings, optimizer=str(settings.optimizer.name), max_step=largest, step_factor=factor
+        ),
     )
 
 
