@@ -26,14 +26,16 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire.messages import Command
 
-SERVER = "fleetfed_testing.trainers:HeavyBall"
-
 
 @pytest.mark.slow
-@pytest.mark.smoke
+@pytest.mark.parametrize(
+    "server",
+    [pytest.param(None, marks=pytest.mark.smoke), "fleetfed_testing.trainers:HeavyBall"],
+    ids=["default", "custom"],
+)
 @pytest.mark.filterwarnings("ignore:the last version is worse")
 async def test_real_fleet_and_simulation_produce_identical_models(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], server: str | None
 ) -> None:
     parts = partition(X, Y, devices=3)
     async with prepared(
@@ -45,7 +47,7 @@ async def test_real_fleet_and_simulation_produce_identical_models(
             local.settings,
             data={name: {"path": str(tmp_path / f"{name}.npz")} for name in parts},
             rounds={"mode": "plain", "start_when": 3, "quorum_fraction": 1.0, "time_budget_factor": 0},
-            tables={"autostart": False, "optimizer": {"factory": SERVER}},
+            tables={"autostart": False, "optimizer": {"factory": server or ""}},
         )
         await local.start(without=parts)
         config, identity = tmp_path / "watcher.toml", local.directory.keys / "identities" / layout.WATCHER_ID
@@ -75,7 +77,7 @@ async def test_real_fleet_and_simulation_produce_identical_models(
         for settings in kinds:
             real = fleet.fit(1, **settings)
             same: dict[str, Any] = {"mode": "plain", "time_budget_factor": 0, **settings}
-            simulated = simulate(simulated, parts, 1, server=SERVER, pace=pace, **same)
+            simulated = simulate(simulated, parts, 1, server=server, pace=pace, **same)
             assert real.sha256 == simulated.sha256, settings
             (row,) = real.history
             # In plain rounds a gateway limits the weight of each device's held-out score.
@@ -83,13 +85,14 @@ async def test_real_fleet_and_simulation_produce_identical_models(
                 "round",
                 "contributors",
                 "participants",
+                "server_optimizer",
                 "training_loss",
                 *["holdout_accuracy"] * ("mode" in settings),
             ):
                 assert row[name] == simulated.history[-1][name]
         assert row["missing"] == simulated.history[-1]["missing"] == {}
         real = fleet.fit(8)
-        simulated = simulate(simulated, parts, 8, server=SERVER, pace=pace, mode="plain", time_budget_factor=0)
+        simulated = simulate(simulated, parts, 8, server=server, pace=pace, mode="plain", time_budget_factor=0)
         assert real.sha256 == simulated.sha256
         row = real.history[-1]
         assert row["step_factor"] == simulated.history[-1]["step_factor"] == 1 / 3
@@ -104,9 +107,9 @@ async def test_real_fleet_and_simulation_produce_identical_models(
         real = federated_learning(fleet=config, loops=1000, fraction=0.5, stop=lambda row: row["round"] > enough)
         assert fleet.status()["state"] == "paused"
     state = local.directory.role(layout.COORDINATOR_ID) / "state"
-    assert simulate("digits", parts, 1000, server=SERVER, pace=pace, mode="plain", replay=state).sha256 == real.sha256
+    assert simulate("digits", parts, 1000, server=server, pace=pace, mode="plain", replay=state).sha256 == real.sha256
     with pytest.raises(ConfigError, match="began round 4 with a different model"):
-        simulate("digits", parts, 1000, server=SERVER, replay=state)
+        simulate("digits", parts, 1000, server=server, replay=state)
 
 
 class TrainingClient(WorldClient):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import pickle
+import threading
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 from fleetfed_testing.simulated_digits import X, Y, run
+from fleetfed_testing.trainers import HeavyBall
 from safetensors.numpy import load
 
 from fleetfed import Run
@@ -56,7 +58,11 @@ def weight(tensors: dict[str, Any]) -> dict[str, float]:
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_fedavg_is_the_exact_mean_by_examples_whatever_limits_the_run() -> None:
-    rows = run_custom(2, Halfway(8000, 3_000_000), Halfway(0, 1_000_000), weight_cap=1).compare(weight).rows
+    rows = (
+        run_custom(2, Halfway(8000, 3_000_000), Halfway(0, 1_000_000), weight_cap=1, server="fedavg")
+        .compare(weight)
+        .rows
+    )
     assert rows[FEDAVG_LABEL].curve == (0, 3000, 4500)
     assert rows[FEDAVG_LABEL].traffic == 2 * 2 * (4 + 4)
     assert rows[ALONE_LABEL].metrics == {"w": (6000 + 0) / 2}
@@ -67,16 +73,38 @@ def test_fedavg_is_the_exact_mean_by_examples_whatever_limits_the_run() -> None:
 def test_fedavg_has_the_cooldown_of_a_continued_run() -> None:
     trainers = [Halfway(0.01, 10), Halfway(0.01, 10)]
     data: dict[str, Any] = {"0": {}, "1": {}}
-    result = run(8, run_custom(1, *trainers), data, trainer=lambda name, _: trainers[int(name)], cooldown=1)
+    first = run_custom(1, *trainers)
+    result = run(8, first, data, trainer=lambda name, _: trainers[int(name)], server="fedavg", cooldown=1)
     remaining = 0.005 * np.cumprod([1 - left / 9 / 2 for left in range(8, 0, -1)])
     assert result.compare(weight).rows[FEDAVG_LABEL].curve[1:] == pytest.approx(0.01 - remaining, rel=0.01)
     assert weight(load(result.model))["w"] == pytest.approx(0.01 - remaining[-1], rel=0.01)
 
 
+@pytest.mark.parametrize("server", [None, "momentum", "fleetfed_testing.trainers:HeavyBall", HeavyBall()])
+def test_fedavg_has_the_server_optimizer_of_the_run(server: Any) -> None:
+    result = run_custom(3, Halfway(0.01, 10), Halfway(0.01, 10), server=copy.copy(server), clips={"bits": 16})
+    reached = weight(load(result.model))["w"]
+    assert reached != pytest.approx(0.01 * 7 / 8, rel=0.02)
+    for _ in range(2):
+        comparison = result.compare(weight)
+        assert comparison.rows[FEDAVG_LABEL].metrics["w"] == pytest.approx(reached, rel=0.01)
+    assert f"both use the server optimizer {result.history[0]['server_optimizer']}." in str(comparison.notes)
+
+
+def test_server_optimizer_that_cannot_be_copied_trains_but_is_not_compared() -> None:
+    server: Any = HeavyBall()
+    server.lock = threading.Lock()
+    result = run_custom(1, Halfway(0.01, 10), Halfway(0.01, 10), server=server)
+    with pytest.raises(ConfigError, match="cannot be copied"):
+        result.compare(weight)
+
+
 def test_baselines_skip_aborted_rounds_and_absent_devices() -> None:
     present = {1: "01", 2: "0", 3: "12"}
     trainers = (Halfway(goal, 10) for goal in (0.0, 0.004, 0.008, 1.0))
-    result = run_custom(2, *trainers, minimum_cohort=2, pace=lambda name, at: 0.0 if name in present[at] else None)
+    result = run_custom(
+        2, *trainers, server="fedavg", minimum_cohort=2, pace=lambda name, at: 0.0 if name in present[at] else None
+    )
     rows = result.compare(weight).rows
     assert rows[FEDAVG_LABEL].curve == pytest.approx((0, 0.001, 0.0035))
     assert rows[ALONE_LABEL].metrics["w"] == pytest.approx((0 + 0.003 + 0.004) / 3)

@@ -15,8 +15,8 @@ from fleetfed.shared.errors import ConfigError, StorageError
 ALL = list(OptimizerName)
 
 
-def config(name: OptimizerName, **settings: Any) -> OptimizerConfig:
-    return OptimizerConfig(name=name, **settings)
+def make(name: OptimizerName, dimension: int = 5, **settings: Any) -> ServerOptimizer:
+    return ServerOptimizer(name, OptimizerConfig(**settings), dimension)
 
 
 def means(rounds: int = 6, dimension: int = 5) -> list[np.ndarray]:
@@ -48,40 +48,75 @@ def by_hand(name: OptimizerName, lr: float, b1: float, b2: float, tau: float, de
     return steps
 
 
-@pytest.mark.parametrize("name", ALL)
+@pytest.mark.parametrize("name", [name for name in ALL if name is not OptimizerName.NESTEROV])
 def test_steps_follow_the_papers_algorithms(name: OptimizerName) -> None:
-    settings = config(name, learning_rate=0.3, beta1=0.8, beta2=0.95, tau=0.005)
-    optimizer = ServerOptimizer(settings, 5)
+    optimizer = make(name, learning_rate=0.3, beta1=0.8, beta2=0.95, tau=0.005)
     got = np.array([optimizer.step(mean) for mean in means()])
     for i in range(5):
         wanted = by_hand(name, 0.3, 0.8, 0.95, 0.005, [float(mean[i]) for mean in means()])
         assert got[:, i] == pytest.approx(wanted, rel=1e-12)
 
 
+def nesterov_steps(deltas: list[float], **settings: Any) -> list[float]:
+    optimizer = make(OptimizerName.NESTEROV, 1, **settings)
+    return [optimizer.step(np.array([delta], np.float64)).item() for delta in deltas]
+
+
+def test_nesterov_accelerates_while_rounds_agree_and_restarts_when_one_does_not() -> None:
+    # The velocities are 1, 1, 1.25 and 1.5, and the coefficients 0, 1/4, 2/5 and 1/2.
+    assert nesterov_steps([1, 1, 1, 1, -2, -2]) == pytest.approx([1, 1.25, 1.5, 1.75, -2, -2.5])
+
+
+@pytest.mark.parametrize("beta1", [0.5, 0.9])
+def test_nesterovs_coefficient_rises_no_higher_than_beta1(beta1: float) -> None:
+    assert nesterov_steps([1] * 300, beta1=beta1, learning_rate=2.0)[-1] == pytest.approx(2 / (1 - beta1))
+
+
+def test_nesterov_decides_its_restart_by_the_whole_vector() -> None:
+    optimizer = make(OptimizerName.NESTEROV, 2)
+    optimizer.step(np.array([2.0, 1.0]))
+    assert optimizer.step(np.array([1.0, -1.0])).tolist() == [1.25, -1.25]
+    assert optimizer.step(np.array([1.0, 1.0])).tolist() == [1.0, 1.0], "a mean at a right angle restarts it"
+
+
+def test_nesterov_converges_at_a_rate_at_which_momentum_without_restarts_diverges() -> None:
+    # Each round overshoots the minimum at 0 by 80 %.
+    optimizer = make(OptimizerName.NESTEROV, 1)
+    restarted = np.ones(1)
+    unrestarted, velocity = 1.0, 0.0
+    for k in range(40):
+        restarted = restarted + optimizer.step(-1.8 * restarted)
+        velocity = min(0.9, max(k - 1, 0) / (k + 2)) * velocity - 1.8 * unrestarted
+        unrestarted += -1.8 * unrestarted + min(0.9, k / (k + 3)) * velocity
+    assert abs(restarted.item()) < 0.001
+    assert abs(unrestarted) > 1000
+
+
 def test_fedavg_at_rate_one_is_the_mean_itself() -> None:
     mean = means()[0]
-    assert ServerOptimizer(OptimizerConfig(), 5).step(mean).tobytes() == mean.tobytes()
+    assert make(OptimizerName.FEDAVG).step(mean).tobytes() == mean.tobytes()
 
 
 @pytest.mark.parametrize("name", ALL)
 def test_a_restored_optimizer_continues_bit_for_bit(name: OptimizerName) -> None:
-    first, second = ServerOptimizer(config(name), 5), ServerOptimizer(config(name), 5)
-    for mean in means()[:3]:
+    first, second = make(name), make(name)
+    agreeing = [mean + 0.02 for mean in means()]
+    for mean in agreeing[:3]:
         first.step(mean)
     second.restore(first.state())
     assert second.state() == first.state()
-    for mean in means()[3:]:
+    for mean in agreeing[3:]:
         assert first.step(mean).tobytes() == second.step(mean).tobytes()
 
 
 @pytest.mark.parametrize("name", ALL)
 def test_a_foreign_or_corrupt_state_is_rejected_and_changes_nothing(name: OptimizerName) -> None:
-    optimizer = ServerOptimizer(config(name), 5)
+    optimizer = make(name)
     optimizer.step(means()[0])
     before = optimizer.state()
-    other = ServerOptimizer(config(next(n for n in ALL if n is not name)), 5)
+    other = make(next(n for n in ALL if n is not name))
     other.step(means()[0])
-    bad = [b"", before[:-1], before + b"\0", ServerOptimizer(config(name), 6).state(), other.state(), b"X" + before[1:]]
+    bad = [b"", before[:-1], before + b"\0", make(name, 6).state(), other.state(), b"X" + before[1:]]
     if name is not OptimizerName.FEDAVG:
         bad.append(before[:-8] + np.array([np.nan]).tobytes())
     for state in bad:
@@ -92,7 +127,7 @@ def test_a_foreign_or_corrupt_state_is_rejected_and_changes_nothing(name: Optimi
 
 @pytest.mark.parametrize("name", ALL)
 def test_a_bad_mean_is_rejected_and_changes_nothing(name: OptimizerName) -> None:
-    optimizer = ServerOptimizer(config(name), 5)
+    optimizer = make(name)
     optimizer.step(means()[0])
     before = optimizer.state()
     wrong: list[Any] = [np.zeros(4), np.zeros(5, dtype=np.float32), np.array([0, 0, np.nan, 0, 0]), np.full(5, np.inf)]
@@ -104,7 +139,7 @@ def test_a_bad_mean_is_rejected_and_changes_nothing(name: OptimizerName) -> None
 
 @pytest.mark.parametrize("name", ALL)
 def test_step_neither_mutates_its_input_nor_aliases_optimizer_state(name: OptimizerName) -> None:
-    optimizer, mean = ServerOptimizer(config(name), 5), means()[0]
+    optimizer, mean = make(name), means()[0]
     copy = mean.copy()
     step = optimizer.step(mean)
     state = optimizer.state()
@@ -117,7 +152,7 @@ def test_step_neither_mutates_its_input_nor_aliases_optimizer_state(name: Optimi
 def test_every_optimizer_minimizes_an_ill_conditioned_quadratic(name: OptimizerName) -> None:
     # The steps of Adagrad shrink with the root of their number.
     rate = {OptimizerName.FEDAVG: 1.0, OptimizerName.MOMENTUM: 0.1, OptimizerName.ADAGRAD: 0.5}.get(name, 0.05)
-    optimizer = ServerOptimizer(config(name, learning_rate=rate), 3)
+    optimizer = make(name, 3, learning_rate=rate)
     curvature, x = np.array([1.0, 0.3, 0.1]), np.array([3.0, -2.0, 1.0])
     start = float((curvature * x * x).sum())
     for _ in range(200):

@@ -35,6 +35,7 @@ from fleetfed.cloud_coordinator.coordinator.training.step import (
     take_step,
 )
 from fleetfed.shared.aggregate.accumulator import Accumulator
+from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.model.card import ModelCard, TensorKind
 from fleetfed.shared.model.table import read_weights
@@ -163,7 +164,7 @@ def test_a_residual_of_another_model_is_rejected() -> None:
 @pytest.mark.parametrize("name", OptimizerName)
 def test_moving_statistics_are_averaged_regardless_of_optimizer(name: OptimizerName) -> None:
     card = replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.MEAN))
-    plain = step(replace(config(bits=8), optimizer=OptimizerConfig()))
+    plain = step(replace(config(bits=8), optimizer=OptimizerConfig(name=OptimizerName.FEDAVG)))
     expected = read_weights(plain.patched.file, CARD.table) - read_weights(FILE, CARD.table)
     first = step(config(name), card=card)
     second = step(config(name), replace(first.state, residual=None), card=card)
@@ -205,3 +206,55 @@ def test_cooldown_scales_only_the_trained_weights(name: OptimizerName, largest: 
     assert np.array_equal(change_of(cooled)[-5:], change_of(full)[-5:])
     assert cooled.moved == pytest.approx(full.moved, rel=0.01)
     assert (cooled.state.optimizer, cooled.limits) == (full.state.optimizer, full.limits)
+
+
+NESTEROV = config(OptimizerName.NESTEROV, bits=16)
+
+
+def with_momentum(rounds: int = 8) -> ServerState:
+    """Return Nesterov's state after some rounds with the same sum."""
+    state = ServerState()
+    for _ in range(rounds):
+        state = replace(step(NESTEROV, state).state, residual=None)
+    return state
+
+
+def length_of(made: Step) -> float:
+    return float(np.sqrt(np.mean(np.square(change_of(made)))))
+
+
+def test_step_with_momentum_is_reported_to_the_guard_without_it() -> None:
+    plain, accelerated = step(NESTEROV), step(NESTEROV, with_momentum(), factor=0.5)
+    assert length_of(accelerated) == pytest.approx(0.5 * 3 * length_of(plain), rel=0.01)
+    assert accelerated.moved == pytest.approx(plain.moved, rel=0.01)
+
+
+def test_bound_that_trims_only_the_momentum_restarts_it_without_a_warning() -> None:
+    plain = step(NESTEROV)
+    trimmed = step(NESTEROV, with_momentum(), largest=2 * plain.moved)
+    assert plain.moved < length_of(trimmed) <= 2 * plain.moved
+    assert Limit.LARGEST_STEP not in trimmed.limits
+    assert step(NESTEROV, replace(trimmed.state, residual=None)).patched.file == plain.patched.file
+
+
+@pytest.mark.parametrize("rounds", [0, 8])
+def test_bound_below_the_rounds_own_step_restarts_the_momentum_and_is_reported(rounds: int) -> None:
+    plain = step(NESTEROV)
+    bounded = step(NESTEROV, with_momentum(rounds), largest=plain.moved / 2)
+    assert length_of(bounded) <= plain.moved / 2
+    assert bounded.moved <= plain.moved / 2
+    assert Limit.LARGEST_STEP in bounded.limits
+    assert step(NESTEROV, replace(bounded.state, residual=None)).patched.file == plain.patched.file
+
+
+def test_moving_statistics_do_not_decide_a_restart() -> None:
+    card = replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.MEAN))
+    first = step(NESTEROV, card=card)
+    velocity = np.frombuffer(first.state.optimizer[-8 * CARD.parameters :], "<f8")
+    assert velocity[:-5].any()
+    assert not velocity[-5:].any()
+
+
+@pytest.mark.parametrize("is_random", [False, True])
+def test_server_state_keeps_whether_its_residual_is_random(is_random: bool) -> None:
+    assert ServerState.decode(ServerState(is_residual_random=is_random).encode()).is_residual_random is is_random
