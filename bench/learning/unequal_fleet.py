@@ -3,7 +3,7 @@
 This simulates 200 devices with 120 non-IID MNIST digits each, averaged to 8 x 8 pixels. Only the slowest fifth has the
 digits 8 and 9. The full work is 20 batches. A batch takes the median device 3 s, and the slowest 60 s. A round selects
 30 % of the devices, and ends with the last update or at the deadline. A real site may close earlier, at its quorum.
-The score is the mean of the last rounds, so there is no cooldown.
+The score is the mean of the last rounds, so all rows use plain FedAvg without a cooldown.
 
     python -m bench.learning.unequal_fleet mnist.npz
 """
@@ -30,6 +30,7 @@ SETTINGS: Final[dict[str, Any]] = {
     "epochs": 3,
     "max_steps": 20,
     "holdout": 0,
+    "server": "fedavg",
     "cooldown": 0,
     "workers": 1,
     "progress": False,

@@ -3,6 +3,7 @@
 Simulated devices train the digits model on MNIST, averaged to 8 x 8 pixels and partitioned by Dirichlet(0.5). Each site
 has ten devices, and each attacker is at another site. An attacker marks half of its examples with three white pixels
 and labels them 0. It multiplies its delta by devices / (2 * attackers).
+All rows use plain FedAvg, which is the default of those with a defense.
 
 Nobody can check a masked update, so attackers ignore its range and the L2 clip of differential privacy. They respect
 only what the coordinator checks: the range of the site's sum, of which they use half. A gateway can do the same.
@@ -127,6 +128,7 @@ def measure(
 
     sites = {device: {"site": f"s-{number // SITE}"} for number, device in enumerate(parts)}
     settings: dict[str, Any] = {"mode": "secure", "device_labels": sites, "epochs": 3, "holdout": 0, **defense}
+    settings["server"] = "fedavg"
     with attack.patch():
         run = simulate("digits", parts, ROUNDS, trainer=trainer, seed=seed, workers=1, progress=False, **settings)
     assert [row["contributors"] for row in run.history] == [devices] * ROUNDS

@@ -2,7 +2,7 @@
 
 Each device has heartbeats of one patient, and the score is the F1 for ventricular beats of 21 other patients. A run has
 30 rounds, the DP settings of the guide, and otherwise the defaults. The working model is the result without DP.
-The seed does not determine the noise, so results vary.
+That one also uses plain FedAvg, as DP rounds do. The seed does not determine the noise, so results vary.
 
 `--fixed-clip` adds the same runs without the limit on the noise. They show what the limit prevents, and what it costs.
 
@@ -34,7 +34,13 @@ def measure_fleet(beats: Heartbeats, devices: int, options: argparse.Namespace) 
     """Print the rows of one fleet size."""
 
     def train(title: str, models: Sequence[Run], **settings: Any) -> list[Run]:
-        settings |= {"learning_rate": options.lr, "workers": 1, "progress": False, "allow_low_score": True}
+        settings |= {
+            "server": "fedavg",
+            "learning_rate": options.lr,
+            "workers": 1,
+            "progress": False,
+            "allow_low_score": True,
+        }
         runs = []
         for seed, model in enumerate(models, start=1):
             runs.append(simulate(model, beats.devices(devices, seed), ROUNDS, seed=seed, **settings))

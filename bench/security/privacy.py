@@ -2,6 +2,7 @@
 
 This simulates the digits model on MNIST, averaged to 8 x 8 pixels: 2,000 devices with 30 examples each, about 200 per
 round. The clip is the median norm of a delta without DP. The seed does not determine the noise, so results vary.
+All rows use plain FedAvg.
 
 The devices are at four sites. If they add the noise, it is calibrated for 30 of the about 50 devices in a site's sum.
 
@@ -82,6 +83,7 @@ def main() -> None:
         ROUNDS,
         device_labels=labels,
         validation=(test.x, test.y),
+        server="fedavg",
         seed=options.seed,
         **SETTINGS,
     )

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 import msgpack
 import numpy as np
 
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.patch.delta import Weights
+
+_FORMAT_VERSION: Final = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -31,7 +33,9 @@ class ServerState:
     def encode(self) -> bytes:
         """Return the state as bytes for the blob store."""
         residual = b"" if self.residual is None else self.residual.astype("<f4").tobytes()
-        packed = msgpack.packb([1, self.name, self.optimizer, residual, self.is_residual_random], use_bin_type=True)
+        packed = msgpack.packb(
+            [_FORMAT_VERSION, self.name, self.optimizer, residual, self.is_residual_random], use_bin_type=True
+        )
         assert isinstance(packed, bytes)
         return packed
 
@@ -43,9 +47,10 @@ class ServerState:
             StorageError: It is corrupt.
         """
         try:
-            version, name, optimizer, residual, is_residual_random = msgpack.unpackb(data, max_bin_len=len(data))
-            if version != 1:
+            version, *fields = msgpack.unpackb(data, max_bin_len=len(data))
+            if version != _FORMAT_VERSION:
                 raise StorageError(f"the stored server state has an unknown format version ({version})")
+            name, optimizer, residual, is_residual_random = fields
             values: Any = np.frombuffer(residual, dtype="<f4")
         except (ValueError, TypeError) as error:
             raise StorageError(f"the stored server state is corrupt: {error}") from error

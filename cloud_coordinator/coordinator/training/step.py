@@ -237,7 +237,7 @@ def take_step(
         update = stages.damp(mean, summed)
         target = stages.apply_optimizer(update, summed)
         cooled = stages.cool_down(target)
-        patched = stages.make_patch(cooled)
+        patched = stages.patch(cooled)
         clips = stages.next_clips(mean, summed, patched.result.file)
         state = stages.next_state(patched)
     except StorageError:
@@ -256,7 +256,10 @@ def take_step(
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Target:
-    """The step that a patch should take. ``without_momentum`` is None unless Nesterov's momentum has added to it."""
+    """The step that a patch should take. ``without_momentum`` is None unless Nesterov's momentum has added to it.
+
+    It is also None in a DP round, whose noise limit is computed for the step as a whole.
+    """
 
     step: Vector
     without_momentum: Vector | None = None
@@ -285,6 +288,7 @@ class _Stages:
         self._card = base.card
         self._settings = settings
         self._scheme = scheme_for(plan, base.card)
+        self._max_rms = settings.max_step * settings.step_factor if settings.max_step else math.inf
         self._optimizer = make_optimizer(
             settings.optimizer, settings.config.optimizer, base.state, plan.train.dimension, strategy=settings.strategy
         )
@@ -354,35 +358,36 @@ class _Stages:
             return _Target(cool(target.step))
         return _Target(cool(target.step), cool(target.without_momentum))
 
-    def make_patch(self, target: _Target) -> _Patched:
-        """Return the patch for a step. Nesterov's momentum restarts if the step exceeds its bound or its budget."""
-        max_rms = self._settings.max_step * self._settings.step_factor or math.inf
-        result, change_rms, is_scaled = self._bounded_patch(target.step, max_rms)
-        exceeds_budget = not self._settings.config.patch.bits and len(result.patch) > self._patch_budget() > 0
-        if is_scaled:
-            self._optimizer.restart()
+    def patch(self, target: _Target) -> _Patched:
+        """Return the patch for a step, within the policy's ``largest_step`` and, if possible, within its budget."""
         if target.without_momentum is None:
-            if is_scaled:
-                self.limits.add(Limit.LARGEST_STEP if self._plan.privacy is None else Limit.LARGEST_DP_STEP)
-            if exceeds_budget:
-                self.limits.add(Limit.PATCH)
-            return _Patched(result=result, rms_without_momentum=change_rms)
-        if exceeds_budget:
-            # The step without momentum is a sketch, and its patch is far smaller.
+            return self._patch_plain_step(target.step)
+        result, change_rms, is_scaled = self._bounded_patch(target.step)
+        if self._exceeds_budget(result):
+            # The step without momentum is a sketch, so its patch is far smaller.
             self._optimizer.restart()
-            return self.make_patch(_Target(target.without_momentum))
+            return self._patch_plain_step(target.without_momentum)
         own_rms = _trained_rms(target.without_momentum, self._card)
         # A bound that trims only the momentum has cost nothing compared with FedAvg, so it is not reported.
-        if is_scaled and own_rms > max_rms:
+        if is_scaled and own_rms > self._max_rms:
             self.limits.add(Limit.LARGEST_STEP)
         return _Patched(
             result=result,
-            rms_without_momentum=min(own_rms, max_rms),
+            rms_without_momentum=min(own_rms, self._max_rms),
             is_residual_random=rms(result.residual) <= _MAX_RANDOM_RESIDUAL_TO_STEP_RATIO * change_rms,
         )
 
-    def _bounded_patch(self, step: Vector, max_rms: float) -> tuple[PatchResult, float, bool]:
-        """Return a patch, the rms of the weights' change, and whether the step was scaled down to ``max_rms``."""
+    def _patch_plain_step(self, step: Vector) -> _Patched:
+        result, change_rms, is_scaled = self._bounded_patch(step)
+        if is_scaled:
+            self.limits.add(Limit.LARGEST_STEP if self._plan.privacy is None else Limit.LARGEST_DP_STEP)
+        if self._exceeds_budget(result):
+            self.limits.add(Limit.PATCH)
+        return _Patched(result=result, rms_without_momentum=change_rms)
+
+    def _bounded_patch(self, step: Vector) -> tuple[PatchResult, float, bool]:
+        """Return a patch, the rms of the weights' change, and whether the policy's bound has scaled the step down."""
+        max_rms = self._max_rms
         base = self._base
         card = self._card
         patch = partial(
@@ -401,7 +406,12 @@ class _Stages:
             result = patch(base.file, _scaled(step, scale, card), card.table)
         if not math.isfinite(change_rms):
             raise ValueError("the new weights would not be finite. Lower the learning rate.")
+        if scale < 1:
+            self._optimizer.restart()
         return result, change_rms, scale < 1
+
+    def _exceeds_budget(self, result: PatchResult) -> bool:
+        return not self._settings.config.patch.bits and len(result.patch) > self._patch_budget() > 0
 
     def _patch_budget(self) -> int:
         """Return the size of a sketched update in bytes, which a patch must not exceed, or 0 without a sketch."""

@@ -141,7 +141,7 @@ async def test_restored_checkpoint_starts_without_momentum(training: Training) -
 
 async def test_candidates_that_the_gate_rejects_keep_the_momentum(training: Training) -> None:
     judged_by(training.world, ScriptedEvaluator(0.95, *[0.9] * 4))
-    assert await training.acceleration(5) > 1.9
+    assert await training.acceleration(5) > 1.6
     assert training.world.coordinator.registry.released_version == 2
 
 

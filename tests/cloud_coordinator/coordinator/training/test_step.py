@@ -150,7 +150,7 @@ def test_changing_optimizer_resets_its_state_but_keeps_the_residual() -> None:
 
 def test_corrupt_server_state_raises_storage_error() -> None:
     with pytest.raises(StorageError, match="corrupt"):
-        ServerState.decode(b"\x93\x01\x02")
+        ServerState.decode(b"\x93\x02\x02")
     state = replace(step(config(OptimizerName.ADAM)).state, optimizer=b"short")
     with pytest.raises(StorageError):
         step(config(OptimizerName.ADAM), state)
