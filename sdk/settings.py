@@ -28,6 +28,7 @@ _MISPLACED_SETTING_HINTS: Final = {
     **dict.fromkeys(("loss", "batch_size", "class_names", "objective", "frozen"), _MODEL_SETTING_HINT),
     **dict.fromkeys(("input_range", "label_file", "examples", "rehearse"), _MODEL_SETTING_HINT),
     **dict.fromkeys(("combine", "scaffold"), "It needs individual updates, which are available only in a simulation"),
+    "server_optimizer": "Pass it to `simulate` as `server`. For a running fleet, set [optimizer] in coordinator.toml",
     "batch": "The batch size is called `batch_size`",
     "checkpoint": "A running fleet resumes automatically after a crash",
     **dict.fromkeys(

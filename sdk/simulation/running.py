@@ -270,6 +270,6 @@ def _replayed_plans(simulated: SimulatedRounds, recorded: list[PlannedRound]) ->
         if plan.train.model_sha256.hex() != simulated.server.run.sha256:
             raise ConfigError(
                 f"replay: the fleet began round {plan.round} with a different model. The arguments `model`, `data`, "
-                "`seed`, `server`, `clips` and `patch` must match the fleet's configuration"
+                "`holdout`, `seed`, `server`, `clips` and `patch` must match the fleet's configuration"
             )
         yield planned

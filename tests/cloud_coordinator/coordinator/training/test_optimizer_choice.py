@@ -141,8 +141,15 @@ async def test_restored_checkpoint_starts_without_momentum(training: Training) -
 
 async def test_candidates_that_the_gate_rejects_keep_the_momentum(training: Training) -> None:
     judged_by(training.world, ScriptedEvaluator(0.95, *[0.9] * 4))
-    assert await training.acceleration(5) > 1.6
-    assert training.world.coordinator.registry.released_version == 2
+    await training.stop()
+    accelerations = []
+    # The last version of each run is a candidate.
+    for _ in range(5):
+        await training.start(rounds=1)
+        accelerations.append(await training.acceleration())
+    releases = training.world.coordinator.registry.releases
+    assert releases.rejected[-1].version == 6
+    assert min(accelerations[2:]) > 1.3
 
 
 async def test_published_model_starts_without_momentum(training: Training, tmp_path: Path) -> None:
