@@ -7,7 +7,7 @@ fails if a field is missing from the list.
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
+from dataclasses import MISSING, Field, fields, replace
 from enum import IntEnum
 from typing import Any, Final, TypeVar
 
@@ -68,16 +68,23 @@ FIELD_DISCLOSURES: Final[dict[type, dict[str, Disclosure]]] = {
 
 
 def redact(message: _Message, allowed: Disclosure) -> _Message:
-    """Return a message in which each field that reveals more than ``allowed`` has its default value."""
+    """Return a message in which each field that reveals more than ``allowed`` has its default value.
+
+    A field that `FIELD_DISCLOSURES` does not list might reveal anything, so it counts as `Disclosure.CONTENT`.
+    """
     if allowed is Disclosure.CONTENT:
         return message
     levels = FIELD_DISCLOSURES[type(message)]
     hidden: dict[str, Any] = {
-        field.name: field.default
+        field.name: _default_of(field)
         for field in fields(message)
-        if levels[field.name] > allowed and not _is_harmless(message, field.name)
+        if levels.get(field.name, Disclosure.CONTENT) > allowed and not _is_harmless(message, field.name)
     }
     return replace(message, **hidden)
+
+
+def _default_of(field: Field[Any]) -> Any:
+    return field.default if field.default_factory is MISSING else field.default_factory()
 
 
 def _is_harmless(message: object, name: str) -> bool:

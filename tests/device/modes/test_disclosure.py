@@ -48,9 +48,20 @@ def test_every_field_that_a_device_sends_is_classified() -> None:
         Verb.NEED,
     }
     for message, levels in FIELD_DISCLOSURES.items():
-        assert set(levels) == names(message), message
+        assert set(levels) == names(message), f"classify each field of {message.__name__} in device/modes/disclosure.py"
     revealing = {name for levels in FIELD_DISCLOSURES.values() for name, level in levels.items() if level}
     assert not (revealing | names(Contribution)) - documented("What leaves a device")
+
+
+@pytest.mark.parametrize("allowed", Disclosure)
+def test_an_unclassified_field_is_sent_only_if_content_may_be_disclosed(
+    monkeypatch: pytest.MonkeyPatch, allowed: Disclosure
+) -> None:
+    monkeypatch.delitem(FIELD_DISCLOSURES[Presence], "software")
+    monkeypatch.delitem(FIELD_DISCLOSURES[Presence], "labels")
+    bare = Presence(state=MemberState.READY, session=1)
+    full = replace(bare, software="fleetfed", labels={"line": "a"})
+    assert redact(full, allowed) == (full if allowed is Disclosure.CONTENT else bare)
 
 
 def test_classify_maps_each_field_to_its_disclosure_level() -> None:
