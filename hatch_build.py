@@ -3,6 +3,7 @@
 hatchling rejects an editable install when a source path is renamed, so the editable install points at
 `.hatch/editable/fleetfed/`, a directory of links that this hook makes. The links stand under `.hatch/` because
 hatchling never walks that directory: anywhere else it would follow them and leave the real packages out of the wheel.
+The hook then runs `tests/editor.py`, which leads pyright past the links.
 
 The hook also provides `fleetfed/__init__.py`, which has no directory of its own in the sources.
 
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -57,6 +59,7 @@ class PackageFiles(BuildHookInterface):  # type: ignore[type-arg]
         self._rewritten = tempfile.TemporaryDirectory()
         if version == "editable":
             self._link_packages()
+            runpy.run_path(str(Path(self.root, "tests/editor.py")), run_name="__main__")
             return
         site = self.metadata.core.urls.get("Documentation")
         if site:

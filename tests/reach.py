@@ -8,7 +8,15 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-_BUILD: Final = ("Makefile", "pyproject.toml", "uv.lock", "hatch_build.py", "deploy/requirements/*", ".ci/packages")
+_BUILD: Final = (
+    "Makefile",
+    "pyproject.toml",
+    "uv.lock",
+    "hatch_build.py",
+    "tests/editor.py",
+    "deploy/requirements/*",
+    ".ci/packages",
+)
 _PACKAGES: Final = (
     "broker/*",
     "cli/*",
