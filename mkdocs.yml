@@ -196,6 +196,9 @@ nav:
           - how-to/dashboard.md
           - how-to/audit.md
           - how-to/standby.md
+  - Contribute:
+      - contributing/extend.md
+      - contributing/release.md
 
 # The index of the runbooks links to each.
 not_in_nav: runbooks/*

@@ -157,5 +157,5 @@ def objections(current: list[str]) -> list[str]:
 if __name__ == "__main__":
     found = describe()
     if problems := objections(found):
-        sys.exit("\n  ".join(('See "Add a message field" in CONTRIBUTING.md:', *problems)))
+        sys.exit("\n  ".join(('See "Add a message field" in docs/contributing/extend.md:', *problems)))
     RECORD.write_text("\n".join((*found, "")))

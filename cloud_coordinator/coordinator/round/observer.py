@@ -1,4 +1,7 @@
-"""The interface of everything that consumes a round's result. CONTRIBUTING.md shows how to add an observer."""
+"""The interface of everything that consumes a round's result.
+
+docs/contributing/extend.md shows how to add an observer.
+"""
 
 from __future__ import annotations
 

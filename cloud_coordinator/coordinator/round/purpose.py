@@ -1,4 +1,4 @@
-"""The interface of a round's purpose. CONTRIBUTING.md shows how to add one."""
+"""The interface of a round's purpose. docs/contributing/extend.md shows how to add one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Build a pretended next version of FleetFed, by changing a copy of the sources as CONTRIBUTING.md describes.
+"""Build a pretended next version of FleetFed, by changing a copy of the sources as docs/contributing/extend.md says.
 
 Its messages and a device's record have the field ``added``, which it always sets. Its table ``rounds`` has such a
 column. Policy, plan and model card have the must-understand field ``limit``. A plan of `LIMITED_EPOCHS` sets it.
