@@ -34,7 +34,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      # The Kubernetes and converter tests install their programs with micromamba.
+      # The Kubernetes, converter and wheel tests install their programs with micromamba.
       - uses: mamba-org/setup-micromamba@v2
       # The suites need about 30 GB, and a runner guarantees only 14.
       - run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /opt/hostedtoolcache/CodeQL

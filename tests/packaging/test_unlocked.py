@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from fleetfed_testing.readme import improve_deployed_model
+from packaging.version import Version
 
 from tests.packaging.test_wheel import ROOT, build_wheel, run
 
@@ -19,13 +21,40 @@ pytestmark = [pytest.mark.wheel, pytest.mark.timeout(3600)]
 
 TUTORIALS = ROOT / "docs" / "tutorials"
 UV = Path(sys.executable).with_name("uv")
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+SUPPORTED = sorted(re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"])), key=Version)
+# The newest libraries drop old Pythons, and the oldest have no wheels for new ones.
+PYTHON_BY_RESOLUTION = {"highest": SUPPORTED[-1], "lowest-direct": SUPPORTED[0]}
+
+
+def has_version(python: str | Path, version: str) -> bool:
+    # A shim of pyenv exists even if it cannot run.
+    if not shutil.which(python):
+        return False
+    return subprocess.run([python, "-V"], capture_output=True, text=True).stdout.startswith(f"Python {version}.")
+
+
+def find_python(version: str) -> str | Path:
+    """Return an installed Python of this version, or else install conda-forge's."""
+    prefix = ROOT / f".venv-python-{version}"
+    from_conda = prefix / "bin/python"
+    # The absolute path keeps uv from choosing by itself.
+    for python in (sys.executable, shutil.which(f"python{version}"), from_conda):
+        if python and has_version(python, version):
+            return python
+    if not shutil.which("micromamba"):
+        pytest.fail(f"this test needs Python {version}. Put python{version} or micromamba on the PATH")
+    # The second requirement excludes the free-threaded build, for which some libraries have no wheel.
+    wanted = (f"python={version}", f"python_abi=*=*_cp{version.replace('.', '')}")
+    channel = ("--override-channels", "--channel=conda-forge")
+    run("micromamba", "create", "--quiet", "--yes", "--prefix", prefix, *channel, *wanted, cwd=ROOT)
+    return from_conda
 
 
 def direct_requirements(*extras: str) -> list[str]:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    found = list(project["dependencies"])
+    found = list(PROJECT["dependencies"])
     for extra in extras:
-        for line in project["optional-dependencies"][extra]:
+        for line in PROJECT["optional-dependencies"][extra]:
             included = re.fullmatch(r"fleetfed\[(.+)\]", line)
             found += direct_requirements(*included[1].split(",")) if included else [line]
     return found
@@ -50,18 +79,20 @@ class Environment:
         self.fleetfed = self.path / "bin/fleetfed"
 
     def install(self, *extras: str) -> None:
-        run(UV, "venv", "--clear", "--python", sys.executable, self.path, cwd=self._wheel.parent)
+        version = PYTHON_BY_RESOLUTION[self._resolution]
+        run(UV, "venv", "--clear", "--python", find_python(version), self.path, cwd=self._wheel.parent)
+        assert has_version(self.python, version)
         options = ["--python", str(self.python), "--only-binary=:all:", f"--resolution={self._resolution}"]
         # To uv, the wheel's requirements are direct only if the command names them.
         wanted = [f"{self._wheel}[{','.join(extras)}]", *direct_requirements(*extras)]
         run(UV, "pip", "install", *options, *wanted, cwd=self._wheel.parent)
 
 
-@pytest.fixture(params=["highest", "lowest-direct"])
+@pytest.fixture(params=PYTHON_BY_RESOLUTION)
 def environment(wheel: Path, request: pytest.FixtureRequest) -> Iterator[Environment]:
     made = Environment(wheel, request.param)
     yield made
-    shutil.rmtree(made.path)
+    shutil.rmtree(made.path, ignore_errors=True)
 
 
 def test_the_demo_and_the_examples_without_keras_need_only_its_extra(environment: Environment, tmp_path: Path) -> None:
