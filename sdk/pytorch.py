@@ -13,7 +13,7 @@ from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Task
-from fleetfed.shared.system import extras
+from fleetfed.shared.model.runtime import require_torch
 
 
 def from_torch(
@@ -86,7 +86,7 @@ def is_module(model: object) -> bool:
 
 def build(module: Any, source: DataSource, **options: Any) -> Run:
     """Return a module as a run, with the examples of a source. The options and errors are those of `from_torch`."""
-    extras.require("torch", "safetensors", purpose="a PyTorch module")
+    require_torch(purpose="a PyTorch module")
     from fleetfed.models.builder.torch_module import build_from_module
 
     file, card = build_from_module(module, dataset.load(source.config, arrays=source.arrays), **options)

@@ -73,10 +73,14 @@ def require_tensorflow() -> str:
                 # The libraries' objects live as long as the process, and rescanning them takes a tenth of the build
                 # time.
                 gc.freeze()
-    # Keras raises ValueError for a backend that it does not know.
-    except (ImportError, ValueError) as error:
+    except ConfigError:
+        raise
+    # A wheel for another glibc or NumPy raises errors of many types, and so does Keras without its backend.
+    except Exception as error:
         _require_backend(_configured_backend())
-        raise ConfigError(f"building a model needs TensorFlow: {install} ({error})") from error
+        if isinstance(error, ModuleNotFoundError) and error.name in ("tensorflow", "keras"):
+            raise ConfigError(f"building a model needs TensorFlow: {install} ({error})") from error
+        raise extras.load_failure("TensorFlow", error, extra="model") from error
     extras.require_version("Keras", keras.__version__, SUPPORTED_KERAS_VERSIONS, remedy=install)
     _require_backend(keras.backend.backend())
     return str(tensorflow.__version__)

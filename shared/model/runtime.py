@@ -70,15 +70,29 @@ def describe_runtime() -> str:
     return f"{package.__name__} {package.__version__}; {warning}{state}"
 
 
+def require_torch(*, purpose: str) -> None:
+    """Import PyTorch for the feature ``purpose``.
+
+    Raises:
+        ConfigError: PyTorch is not installed, or cannot be imported.
+    """
+    extras.require("torch", "torch", "safetensors", purpose=purpose)
+    try:
+        importlib.import_module("torch")
+    # A wheel for another glibc or NumPy raises errors of many types.
+    except Exception as error:
+        raise extras.load_failure("PyTorch", error, extra="torch") from error
+
+
 def load_torch_module(reference: str, *, threads: int = 1) -> Any:
     """Return the PyTorch module that the setting ``torch_module`` names; None if it is empty.
 
     Raises:
-        ConfigError: PyTorch is not installed, or the setting does not give a module.
+        ConfigError: PyTorch cannot be imported, or the setting does not give a module.
     """
     if not reference:
         return None
-    extras.require("torch", "torch", "safetensors", purpose="torch_module")
+    require_torch(purpose="torch_module")
     from fleetfed.shared.model import torch_graph
 
     return torch_graph.load_module(reference, threads)

@@ -64,6 +64,18 @@ def require_version(library: str, installed: str, tested: Sequence[str], *, reme
         raise ConfigError(f"FleetFed needs {library} {' or '.join(tested)}, but {installed} is installed: {remedy}")
 
 
+def load_failure(library: str, error: BaseException, *, extra: str) -> ConfigError:
+    """Return the one-line error for a library whose import raised ``error``."""
+    # TensorFlow wraps the failure of a native library in an error whose text is a whole traceback.
+    while "\n" in str(error).strip() and error.__context__ is not None:
+        error = error.__context__
+    reason = " ".join(str(error).split())
+    return ConfigError(
+        f"{library} does not load ({type(error).__name__}: {reason}). "
+        f"Install versions that work together: {how_to_install(extra)}"
+    )
+
+
 def warn_if_broken(library: str, error: ImportError, *, fallback: str) -> None:
     """Log why an optional library failed to import, unless it is simply not installed."""
     is_absent = isinstance(error, ModuleNotFoundError) and error.name == library

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
+from fleetfed.models.builder.environment import require_tensorflow
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.runtime import load_torch_module
 from fleetfed.shared.system import extras
 
 SCRIPTS = {
@@ -65,3 +70,40 @@ def test_optional_library_causes_a_warning_only_if_it_is_broken(caplog: pytest.L
     extras.warn_if_broken("fast", ModuleNotFoundError(name="fast"), fallback="slow")
     extras.warn_if_broken("fast", ModuleNotFoundError("no cffi", name="cffi"), fallback="slow")
     assert caplog.messages == ["fast is installed but does not load (no cffi). FleetFed uses slow"]
+
+
+BROKEN_IMPORTS = {
+    "AttributeError: no _tf_api_names": "raise AttributeError('no _tf_api_names')",
+    "ModuleNotFoundError: No module named 'its_dependency'": "import its_dependency",
+    "OSError: no GLIBC": (
+        "import traceback\ntry: raise OSError('no GLIBC')\nexcept OSError: raise ImportError(traceback.format_exc())"
+    ),
+}
+
+
+@pytest.mark.parametrize("reason", BROKEN_IMPORTS)
+@pytest.mark.parametrize(
+    ("module", "library", "extra", "use"),
+    [
+        ("tensorflow", "TensorFlow", "model", require_tensorflow),
+        ("torch", "PyTorch", "torch", lambda: load_torch_module("net:make")),
+    ],
+    ids=["tensorflow", "torch"],
+)
+def test_framework_that_fails_to_import_gets_one_line_with_the_cause_and_the_remedy(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    reason: str,
+    module: str,
+    library: str,
+    extra: str,
+    use: Callable[[], object],
+) -> None:
+    (tmp_path / f"{module}.py").write_text(BROKEN_IMPORTS[reason])
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, module, raising=False)
+    monkeypatch.setattr(os, "environ", os.environ | {"KERAS_BACKEND": "tensorflow"})
+    with pytest.raises(ConfigError) as raised:
+        use()
+    remedy = f"Install versions that work together: pip install 'fleetfed[{extra}]'"
+    assert str(raised.value) == f"{library} does not load ({reason}). {remedy}"
