@@ -14,7 +14,7 @@ from deploy.packages import build, catalog
 from fleetfed.shared.version import VERSION
 
 _INSTALL_MB: Final = 60
-_UPGRADE_MB: Final = 3
+_UPGRADE_MB: Final = 3.5
 
 
 def make_parser() -> argparse.ArgumentParser:
