@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from deploy.packages import bundle, catalog
+from deploy.packages import bundle, catalog, depends
 from deploy.packages.bundle import STANDARD_LIBRARY, Component
 from deploy.packages.catalog import PYTHON, serial
 from fleetfed.cli.join.services import SERVERS_AND_DEVICE
@@ -76,20 +76,22 @@ def build_libraries(name: str, architecture: str, out: Path, *, fast: bool = Fal
             _write(site / f"extra-{name}.pth", f"../../extras/{name}\n")
             site = draft.release / "lib/extras" / name
         draft.components += bundle.add_wheels(site, catalog.requirements(name, architecture), architecture)
+        depends.check(file.name, draft.root, catalog.SYSTEM_LIBRARIES[architecture])
         bundle.compile_sources(draft.release)
         _write(draft.release / "parts" / name, f"{file.stem}\n")
     return file
 
 
 def _add_interpreter(draft: _Draft, architecture: str) -> None:
+    system_libraries = catalog.SYSTEM_LIBRARIES[architecture]
     if architecture != "armhf":
         draft.components += bundle.add_python(draft.release, architecture)
-        draft.fields["Depends"] = "libc6 (>= 2.28), libstdc++6"
+        draft.fields["Depends"] = system_libraries
         return
     _link(draft.release / "bin/python3", f"/usr/bin/python{PYTHON}")
     _write(draft.release / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
     _write(draft.release / _SITE / "debian.pth", "/usr/lib/python3/dist-packages\n")
-    draft.fields["Depends"] = ", ".join(["libc6 (>= 2.34)", f"python{PYTHON}", *catalog.FROM_DEBIAN.values()])
+    draft.fields["Depends"] = ", ".join([system_libraries, f"python{PYTHON}", *catalog.FROM_DEBIAN.values()])
 
 
 def build_code(source: Path, version: str, out: Path, *, fast: bool = False) -> Path:

@@ -23,6 +23,12 @@ SERIALS: Final = HERE / "serials.json"
 PYTHON: Final = "3.11"
 MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64", "armhf": "armv7l"}
 """Python's name for each of Debian's architectures."""
+SYSTEM_LIBRARIES: Final = {
+    "amd64": "libc6 (>= 2.28), libstdc++6 (>= 8)",
+    "arm64": "libc6 (>= 2.34), libstdc++6 (>= 12)",
+    "armhf": "libc6 (>= 2.34), libstdc++6",
+}
+"""What the runtime package depends on, and through it every other package. The build checks their binaries."""
 RECIPE: Final = 1
 """Raise this when a change to the build changes the content of the library packages."""
 
@@ -100,13 +106,14 @@ def _locked(options: tuple[str, ...], architecture: str) -> list[str]:
 
 
 def content_digest(name: str) -> str:
-    """Return a hash of what a library package bundles on all architectures."""
+    """Return a hash of what a library package bundles and needs on all architectures."""
     content = [str(RECIPE), PYTHON]
     for architecture in MACHINES:
         if name in libraries_of(architecture):
             content += [line.split()[0] for line in requirements(name, architecture)]
         if name == "runtime":
             content += interpreter_archives(architecture).values()
+            content.append(SYSTEM_LIBRARIES[architecture])
     return hashlib.sha256(" ".join(content).encode()).hexdigest()[:16]
 
 
