@@ -13,6 +13,7 @@ from fleetfed.broker.check.target import Target
 from fleetfed.shared.mqtt.connection import ConnectError
 from fleetfed.shared.mqtt.diagnosis import diagnose
 from fleetfed.shared.mqtt.reasons import ReasonCode
+from fleetfed.shared.wire.topics import MemberKind
 
 
 async def check_broker(target: Target, *, timeout: float) -> list[Finding]:
@@ -24,9 +25,7 @@ async def check_broker(target: Target, *, timeout: float) -> list[Finding]:
         return [await _no_connection(client, error)]
     findings = [
         Finding("connection", Result.PASSED, f"as {target.connection.client_id}"),
-        Finding("MQTT version", Result.PASSED, "5")
-        if client.version5
-        else Finding("MQTT version", Result.MISSING, "3.1.1 only, so rejections have no reason codes"),
+        await _check_version(client, target, timeout=timeout),
     ]
     try:
         features = FeatureChecks(client, target)
@@ -74,6 +73,24 @@ async def _choose_version(client: Client) -> None:
     client.version5 = False
     async with client.connected():
         return
+
+
+async def _check_version(client: Client, target: Target, *, timeout: float) -> Finding:
+    check = "MQTT version"
+    if not client.version5:
+        return Finding(check, Result.MISSING, "3.1.1 only, so rejections have no reason codes")
+    if target.kind is not MemberKind.OPERATOR:
+        return Finding(check, Result.PASSED, "5")
+    # The other checks use MQTT 5 for its reason codes, but an operator's commands use only 3.1.1.
+    like_commands = Client(target.connection, timeout=timeout)
+    like_commands.version5 = False
+    try:
+        async with like_commands.connected():
+            return Finding(check, Result.PASSED, "5 and 3.1.1")
+    except ConnectError as error:
+        found = f"an operator's commands need 3.1.1, but only 5 connects ({error})"
+        fix = "Allow MQTT 3.1.1 (Mosquitto: add 4 to accept_protocol_versions)"
+        return Finding(check, Result.FAILED, found, client.fix(error.code, fix))
 
 
 async def _no_connection(client: Client, error: ConnectError) -> Finding:

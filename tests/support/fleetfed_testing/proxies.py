@@ -149,6 +149,15 @@ class LegacyProxy(Proxy):
         self.forward(client, first)
 
 
+class Version5Proxy(Proxy):
+    """A broker without TLS that closes MQTT 3.1.1 connections, like Mosquitto with ``accept_protocol_versions 5``."""
+
+    def serve(self, client: socket.socket) -> None:
+        first = client.recv(65536)
+        if first[first.index(b"MQTT") + 4] == 5:
+            self.forward(client, first)
+
+
 class RawBroker(_Server):
     """An MQTT 3.1.1 broker that sends the packets ``flood`` after each subscription.
 
