@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -21,6 +21,7 @@ from fleetfed.shared.wire.metric import Metric
 
 Step = tuple[str, str]
 """A command or a document to try next, and what it is for."""
+_SENT_WHOLE_NOTE: Final = "  This model is small enough to be sent whole. Large models are sketched, and save far more."
 
 
 def fleet_options(*, gateways: int) -> Callable[[output.F], output.F]:
@@ -112,6 +113,7 @@ def summary(report: Report, directory: Path, next_steps: Sequence[Step]) -> list
         _comparison_line("one model patch", report.patch_bytes_mean, float32),
         _comparison_line("total upload, on the wire", report.wire_bytes_up, report.float32_bytes_up),
         _comparison_line("total download", report.wire_bytes_down, report.float32_bytes_down),
+        *([_SENT_WHOLE_NOTE] if float32 <= report.update_budget_bytes else []),
         "",
         *([str(report.comparison), f"Plot: {directory / 'comparison.png'}", ""] if report.comparison else []),
         f"Largest device process: {report.device_rss_mb_max:.0f} MB.",

@@ -112,6 +112,7 @@ class Report:
         parameters: number of trainable values of the model.
         model_bytes: size of the .tflite.
         update_bytes_mean, patch_bytes_mean: mean size of an update and of a patch, as sent.
+        update_budget_bytes: size above which a masked update is sketched. It is 0 in plain and DP rounds.
         wire_bytes_up, wire_bytes_down: bytes that the devices sent and received, including MQTT and TLS overhead.
         gateway_bytes_up, gateway_bytes_down: bytes that the gateways sent and received on their upstream connections.
             These include the site's traffic if a gateway has only one connection.
@@ -165,6 +166,7 @@ class Report:
     setup_seconds: float
     mode: str = "plain"
     who_learned_what: str = ""
+    update_budget_bytes: int = 0
     wire_by_round: list[dict[str, Any]] = field(default_factory=list)
     release: ReleaseRow | None = None
     release_notes: Sequence[str] = ()

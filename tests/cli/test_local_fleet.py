@@ -25,6 +25,16 @@ def test_summary_compares_traffic_with_the_float32_baseline() -> None:
     assert text.endswith("Next: fleetfed demo  run it again")
 
 
+@pytest.mark.parametrize(
+    ("parameters", "budget", "is_explained"), [(6_000, 40_000, True), (582_026, 40_000, False), (6_000, 0, False)]
+)
+def test_summary_explains_a_small_saving_only_if_the_model_needs_no_sketch(
+    parameters: int, budget: int, is_explained: bool
+) -> None:
+    report = replace(small_report(), parameters=parameters, update_budget_bytes=budget)
+    assert ("small enough to be sent whole" in "".join(summary(report, Path("runs/demo"), []))) == is_explained
+
+
 @pytest.mark.parametrize("option", ["--devices=10", "--partition=iid", "--alpha=0.1", "--per-device=50"])
 @pytest.mark.parametrize("command", [("quickstart", "digits"), ("demo", "--data")], ids=["quickstart", "demo"])
 def test_partition_options_are_rejected_for_a_data_directory(

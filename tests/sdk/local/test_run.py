@@ -82,6 +82,7 @@ def test_small_fleet_learns_and_all_devices_end_with_the_same_model(
     assert set(report["device_model_sha256"].values()) == {report["model_sha256"]}
     # Masked words do not compress: two bytes for each parameter, less once four bits are enough.
     assert 0 < report["update_bytes_mean"] < 4 * report["parameters"] / 2
+    assert 4 * report["parameters"] <= report["update_budget_bytes"], "the summary says that it is sent whole"
     assert report["mode"] == "secure"
     assert "sums of 3 devices" in report["who_learned_what"]
     assert 0 < report["wire_bytes_up"] < report["wire_bytes_down"]
