@@ -52,8 +52,8 @@ def _names_outside_wildcard(path: Path) -> list[str]:
     """Return the module's own names that `import *` may omit."""
     try:
         tree = ast.parse(path.read_bytes())
-    except SyntaxError:
-        # A half-written file must not stop make. The tests and ruff report it.
+    except (SyntaxError, ValueError, OSError):
+        # A half-written or vanished file must not stop make. The tests and ruff report it.
         return []
     names = set(_defined_names(tree))
     if "__all__" in names:

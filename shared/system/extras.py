@@ -72,7 +72,7 @@ def load_failure(library: str, error: BaseException, *, extra: str) -> ConfigErr
     reason = " ".join(str(error).split())
     return ConfigError(
         f"{library} does not load ({type(error).__name__}: {reason}). "
-        f"Install versions that work together: {how_to_install(extra)}"
+        f"Install versions that work together, in a new environment if need be: {how_to_install(extra)}"
     )
 
 

@@ -105,5 +105,5 @@ def test_framework_that_fails_to_import_gets_one_line_with_the_cause_and_the_rem
     monkeypatch.setattr(os, "environ", os.environ | {"KERAS_BACKEND": "tensorflow"})
     with pytest.raises(ConfigError) as raised:
         use()
-    remedy = f"Install versions that work together: pip install 'fleetfed[{extra}]'"
+    remedy = f"Install versions that work together, in a new environment if need be: pip install 'fleetfed[{extra}]'"
     assert str(raised.value) == f"{library} does not load ({reason}). {remedy}"
