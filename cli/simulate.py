@@ -99,7 +99,7 @@ def simulate(
     extras.require("demo", "fleetfed.device", purpose="a simulation")
     from fleetfed.models import tflite_source
     from fleetfed.models.loader import SourceKind, source_kind
-    from fleetfed.sdk import standardize
+    from fleetfed.sdk.caller import RawDataWarning
     from fleetfed.sdk.data import datasets
     from fleetfed.sdk.prepare import prepare_files
     from fleetfed.sdk.run import Run
@@ -137,7 +137,7 @@ def simulate(
     device_data = dict(zip(datasets.device_files(path), parts, strict=True)) if datasets.is_per_device(path) else parts
     with warnings.catch_warnings(), ending.postponed():
         # `prepare_files` has given this warning, and it knew the model before the build.
-        warnings.filterwarnings("ignore", standardize.WARNING_PREFIX)
+        warnings.simplefilter("ignore", RawDataWarning)
         run = simulation.simulate(start, device_data, **arguments)
     _finish(run, out, writes_back=writes_back, compare=compare, as_json=as_json)
 

@@ -21,7 +21,7 @@ from fleetfed.shared.system import health
 from fleetfed.shared.system.fatal import find_disk_problem
 from fleetfed.shared.system.files import write_unsynced
 from fleetfed.shared.system.state_directory import make_task_directory
-from fleetfed.shared.system.systemd import Notifier
+from fleetfed.shared.system.systemd import Condition, Notifier
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import FLEET_FILE, Identity
 
@@ -71,12 +71,11 @@ def can_score(config: DeviceConfig) -> bool:
 
 def wait_for_retry(error: Exception, config: DeviceConfig, seconds: float, stopping: threading.Event) -> None:
     """Report why training has stopped. Return after ``seconds`` once the disk is writable, or on ``stopping``."""
-    problem = (
-        f"the device runs its sensor process, but {health.WAITING_MESSAGE} {find_disk_problem(config.state) or error}"
-    )
+    cause = find_disk_problem(config.state) or error
+    problem = f"the device runs its sensor process, but takes part in no round: {cause}"
     _log.error("%s", problem)
     systemd = Notifier()
-    systemd.ready(problem)
+    systemd.ready(problem, Condition.STATE_UNUSABLE)
     statuses = [task.state / "status.json" for task in config.joined().values()]
     deadline = time.monotonic() + seconds
     while not stopping.is_set() and (time.monotonic() < deadline or find_disk_problem(config.state)):
@@ -86,7 +85,7 @@ def wait_for_retry(error: Exception, config: DeviceConfig, seconds: float, stopp
             with suppress(OSError):
                 _report(path, problem)
         stopping.wait(min(_POLL_SECONDS, systemd.interval or _POLL_SECONDS))
-    systemd.status("not connected")
+    systemd.status("not connected", Condition.NOT_CONNECTED)
 
 
 def _report(path: Path, problem: str) -> None:

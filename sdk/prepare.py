@@ -13,7 +13,7 @@ from fleetfed.models import builder, keras_source
 from fleetfed.models.assembly.built import BuiltModel, InputRange, describe_model
 from fleetfed.models.loader import SourceKind, load_and_report, source_kind
 from fleetfed.sdk import standardize
-from fleetfed.sdk.caller import warn
+from fleetfed.sdk.caller import RawDataWarning, warn
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.models import as_run, targets_of
@@ -132,9 +132,9 @@ def prepare_run(
     if not (is_keras and all(source.is_readable for source in sources)):
         reason = "some devices' data cannot be read before training" if is_keras else standardize.BUILT_MODEL_REASON
         if warning := standardize.raw_data_warning(built, sample_examples(sources, built), reason):
-            warn(warning)
+            _warn_of_raw_data(warning)
         return start
-    standardized = standardize.apply(built, _read_examples(sources, start.card), rebuild, warn, settings)
+    standardized = standardize.apply(built, _read_examples(sources, start.card), rebuild, _warn_of_raw_data, settings)
     if standardized is None:
         return start
     if progress:
@@ -169,3 +169,7 @@ def _read_examples(sources: Sequence[DataSource], card: ModelCard) -> list[datas
         if is_bytes and not has_baseline(card):
             break
     return devices
+
+
+def _warn_of_raw_data(message: str) -> None:
+    warn(message, RawDataWarning)

@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 _MIN_FEATURE_RMS: Final = 0.01
 _MAX_FEATURE_RMS: Final = 5.0
 """Data needs no standardization if its largest root mean square of a feature is between these limits."""
-WARNING_PREFIX: Final = "the model needs standardized data"
+_WARNING_PREFIX: Final = "the model needs standardized data"
 BUILT_MODEL_REASON: Final = "it is built already"
 
 
@@ -56,7 +56,7 @@ def apply(
         return None
     if raw_parts := _raw_parts_among_several(model, devices):
         warn(
-            f"{WARNING_PREFIX}, but several inputs or outputs are not standardized automatically. "
+            f"{_WARNING_PREFIX}, but several inputs or outputs are not standardized automatically. "
             f"{_describe_raw(raw_parts)} Scale the data. See docs/how-to/statistics.md"
         )
     moments = required_statistics(model.card, devices, model.data)
@@ -82,7 +82,7 @@ def _check_statistics_allowed(settings: Mapping[str, Any]) -> None:
     else:
         return
     raise ConfigError(
-        f"{WARNING_PREFIX}, but {reason}, so it gets raw values and may learn little. "
+        f"{_WARNING_PREFIX}, but {reason}, so it gets raw values and may learn little. "
         "Build it with public statistics: `fleetfed model build --standardize FILE`"
     )
 
@@ -124,7 +124,7 @@ def raw_data_warning(model: BuiltModel, devices: Sequence[Examples], reason: str
         remedy = "Scale the data"
     if not raw_parts:
         return ""
-    return f"{WARNING_PREFIX}, but {reason}. {_describe_raw(raw_parts)} {remedy}. See docs/how-to/statistics.md"
+    return f"{_WARNING_PREFIX}, but {reason}. {_describe_raw(raw_parts)} {remedy}. See docs/how-to/statistics.md"
 
 
 def _describe_raw(parts: Sequence[str]) -> str:

@@ -30,6 +30,7 @@ from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console, health, layout
 from fleetfed.shared.system.files import other_owner, write_atomic
+from fleetfed.shared.system.systemd import Condition
 
 _RUNTIME_UNIT_DIRECTORY: Final = Path("/run/systemd/system")
 """Units here are erased by a reboot. The `boot` module explains why that is intended."""
@@ -256,20 +257,17 @@ def wait(service: LocalService, seconds: float) -> Outcome:
     deadline = time.monotonic() + seconds
     connected_since = math.inf
     while True:
-        unit = _unit_properties(name, "ActiveState", "SubState", "MainPID")
-        # The service chooses this text, so it must not be parsed together with systemd's own values.
-        status_text = _run("systemctl", "show", "--property=StatusText", "--value", name).strip()
+        unit = _unit_properties(name, "ActiveState", "SubState", "MainPID", "StatusErrno")
         if unit["SubState"] in ("auto-restart", "failed"):
             return Outcome({Check.PROCESS: _describe_exit(name, "it exited")})
-        problem = service.problem(int(unit["MainPID"]))
-        if health.WAITING_MESSAGE in status_text and service.name == "device" and health.WAITING_MESSAGE not in problem:
-            # The device could not write its status file, so use the text that it sent to systemd.
-            problem = console.printable(status_text)
-        if health.WAITING_MESSAGE in problem:
-            # A waiting service tells systemd that it is ready but does no work, so treat it as having exited.
-            return Outcome({Check.PROCESS: problem})
+        pid = int(unit["MainPID"])
+        condition = int(unit["StatusErrno"])
+        if condition == Condition.STATE_UNUSABLE:
+            # Such a service tells systemd that it is ready but does no work, so treat it as having exited.
+            return Outcome({Check.PROCESS: _describe_unusable_state(service, pid)})
+        problem = service.problem(pid)
         # A service tells systemd that it is ready once it is connected.
-        is_connected = unit["ActiveState"] == "active" and status_text != "not connected"
+        is_connected = unit["ActiveState"] == "active" and condition != Condition.NOT_CONNECTED
         now = time.monotonic()
         if is_connected:
             connected_since = min(connected_since, now)
@@ -340,6 +338,16 @@ def run_once(name: str, text: str) -> tuple[int, str]:
 def _unit_properties(name: str, *properties: str) -> dict[str, str]:
     shown = _run("systemctl", "show", f"--property={','.join(properties)}", name)
     return dict(split_assignment(line) for line in shown.splitlines())
+
+
+def _describe_unusable_state(service: LocalService, pid: int) -> str:
+    """Return the service's own report. systemd has only its beginning, but a full disk keeps it out of the file."""
+    # The service notifies systemd before it writes its status file.
+    time.sleep(2 * health.MIN_WRITE_INTERVAL_SECONDS)
+    # The service chooses this text, so it must not be parsed together with systemd's own values.
+    beginning = _run("systemctl", "show", "--property=StatusText", "--value", service.account).strip()
+    problem = service.problem(pid)
+    return problem if beginning in " ".join(problem.split()) else console.printable(beginning)
 
 
 def _describe_exit(name: str, event: str) -> str:

@@ -27,7 +27,7 @@ from fleetfed.device.training.faas_messages import (
     unpack_rng,
 )
 from fleetfed.device.training.factory import make_trainer
-from fleetfed.device.training.trainer import TrainingDeclinedError, TrainingTask
+from fleetfed.device.training.trainer import NoEvaluateMethodError, TrainingDeclinedError, TrainingTask
 from fleetfed.shared.config import build
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, LocalProtocolError, RemoteProtocolError
@@ -114,7 +114,8 @@ class TrainingFunction:
             with tempfile.TemporaryDirectory(prefix="fleetfed-") as directory:
                 reply = self._reply(call, card, Path(directory), until=began + call.seconds)
         except TrainingDeclinedError as error:
-            reply = Reply(figures=Figures(), declined=error.reason, text=error.detail)
+            lacks_evaluate = isinstance(error, NoEvaluateMethodError)
+            reply = Reply(figures=Figures(), declined=error.reason, lacks_evaluate=lacks_evaluate, text=error.detail)
         except ConfigError as error:
             _log.warning("%s: %s", call.device, error)
             problem = error.problem if isinstance(error, DataError) else DataProblem.UNREADABLE

@@ -6,9 +6,9 @@ import math
 from dataclasses import dataclass
 
 from fleetfed.device.training.trainer import (
-    LACKS_EVALUATE_MESSAGE,
     Evaluated,
     EvaluatingTrainer,
+    NoEvaluateMethodError,
     Signals,
     Trainer,
     TrainingDeclinedError,
@@ -37,7 +37,8 @@ class Evaluate(ModelWork):
 def evaluate_model(trainer: Trainer, task: TrainingTask) -> Evaluated:
     """Measure the plan's model on the held-out examples, or raise as `Trainer.train`."""
     if not isinstance(trainer, EvaluatingTrainer):
-        raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, f"{type(trainer).__name__} {LACKS_EVALUATE_MESSAGE}")
+        detail = f"{type(trainer).__name__} has no evaluate() method. See docs/how-to/trainers.md"
+        raise NoEvaluateMethodError(DeclineReason.TRAINING_FAILED, detail)
     scores = trainer.evaluate(task)
     if not math.isfinite(scores.loss + scores.score):
         raise TrainingDeclinedError(DeclineReason.DIVERGED, "the holdout loss is not finite")

@@ -93,6 +93,7 @@ class Reply:
         figures: the metrics of a training. An evaluation has only the holdout metrics.
         delta: the weight change of a training, as little-endian float32.
         declined: as in `TrainingDeclinedError`.
+        lacks_evaluate: whether the function declined because its trainer has no ``evaluate()`` method.
         problem: as in `DataError`.
         text: the description of the data, or the details of ``declined`` or ``problem``.
     """
@@ -100,6 +101,7 @@ class Reply:
     figures: Figures
     delta: bytes = b""
     declined: DeclineReason | None = None
+    lacks_evaluate: bool = False
     problem: DataProblem | None = None
     text: Annotated[str, Length(0, MAX_REPLY_TEXT_CHARS)] = ""
 

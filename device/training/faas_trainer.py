@@ -29,6 +29,7 @@ from fleetfed.device.training.faas_messages import (
 )
 from fleetfed.device.training.trainer import (
     Evaluated,
+    NoEvaluateMethodError,
     Trained,
     TrainingCancelledError,
     TrainingDeclinedError,
@@ -207,7 +208,8 @@ def _check_reply(reply: Reply) -> Reply:
     if reply.problem is not None:
         raise DataError(reply.problem, f"the function reported: {reply.text}")
     if reply.declined is not None:
-        raise TrainingDeclinedError(reply.declined, reply.text)
+        error_type = NoEvaluateMethodError if reply.lacks_evaluate else TrainingDeclinedError
+        raise error_type(reply.declined, reply.text)
     return reply
 
 

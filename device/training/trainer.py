@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,8 +29,6 @@ Floats = NDArray[np.float32]
 Scores = NDArray[np.float64]
 """Each example's score, shape (n,). The mean is the card's `compared_metric`. For an object detector, it is the
 `BoxCounts`, shape (n, 3)."""
-LACKS_EVALUATE_MESSAGE: Final = "has no evaluate() method. See docs/how-to/trainers.md"
-"""A decline's detail ends with this text. A device looks for it in a FaaS function's reply, so do not change it."""
 
 
 def overall_score(scores: Scores) -> float:
@@ -78,6 +76,10 @@ class TrainingDeclinedError(FleetFedError):
 
 class UnfitPlanError(TrainingDeclinedError):
     """Raised if the plan does not fit the model or the trainer. That does not count against the device's health."""
+
+
+class NoEvaluateMethodError(TrainingDeclinedError):
+    """Raised if the trainer, here or in a FaaS function, has no ``evaluate()`` method."""
 
 
 class TrainingCancelledError(FleetFedError):

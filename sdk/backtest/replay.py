@@ -19,6 +19,7 @@ from fleetfed.device.training.calibrate import InferenceModel
 from fleetfed.device.training.written_back import open_as_application
 from fleetfed.sdk.backtest import timeline
 from fleetfed.sdk.backtest.playback import MachineLog, ReplayedMachine, class_names, has_alarms, is_answered
+from fleetfed.sdk.caller import DataNoteWarning, PoorResultWarning
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.simulate import simulate
 from fleetfed.shared.data.config import DataConfig
@@ -193,7 +194,8 @@ class _Fleet:
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always", UserWarning)
             # Outlying windows show up as alarms anyway, and the replay is a better test of the model than these checks.
-            warnings.filterwarnings("ignore", "data of .*: skipped|the model does not beat|the last version is worse")
+            warnings.simplefilter("ignore", DataNoteWarning)
+            warnings.simplefilter("ignore", PoorResultWarning)
             self.run = simulate(self.run, cast(Any, examples), rounds, progress=False, **settings)
         self.warnings += (str(warning.message) for warning in caught)
         self.taught |= taught

@@ -8,7 +8,6 @@ from fleetfed.sdk.client.control import ControlClient
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.control.replies import RoundRow
-from fleetfed.shared.control.states import NOT_OPENED_WARNING_PREFIX
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.messages import Outcome
 
@@ -34,8 +33,7 @@ async def run_evaluation(
                 return row
         waiting = status.waiting_for
         if not status.evaluating:
-            rejected = (warning for warning in status.warnings if warning.startswith(NOT_OPENED_WARNING_PREFIX))
-            raise CommandFailedError(next(rejected, "an operator canceled the evaluation"))
+            raise CommandFailedError(status.evaluation_problem or "an operator canceled the evaluation")
         if waiting not in ("", last_reported):
             last_reported = waiting
             notify(console.printable(f"The evaluation is waiting for {waiting}"))

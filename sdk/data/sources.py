@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from fleetfed.sdk.caller import warn
+from fleetfed.sdk.caller import DataNoteWarning, warn
 from fleetfed.sdk.data import datasets, schemes
 from fleetfed.sdk.settings import as_toml
 from fleetfed.shared.config import build
@@ -83,7 +83,7 @@ def _read_dataset(source: Any, config: DataConfig, name: str) -> tuple[tuple[Any
     intake = Intake(config, f"the {type(source).__name__.lstrip('_')} of {name}")
     content = functions.read_dataset(source, intake, Targets())
     for note in intake.describe(files.count(content, intake.where)):
-        warn(f"data of {name}: {note}")
+        warn(f"data of {name}: {note}", DataNoteWarning)
     x = content.x if len(content.x) > 1 else content.x["x"]
     return (x, content.y, content.w), intake.largest_batch
 

@@ -21,7 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.cloud_coordinator.coordinator.training.step import MeanRule, ring_of
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.sdk.caller import warn
+from fleetfed.sdk.caller import DataNoteWarning, warn
 from fleetfed.sdk.run import Run, make_row
 from fleetfed.sdk.simulation import robust
 from fleetfed.sdk.simulation.modes import bytes_up, gateways_add_noise, noisy_site_sums
@@ -186,7 +186,7 @@ class SimulatedRounds:
         for device, note in sorted(item for result in results for item in result.notes.items()):
             if device not in self._warned_about_notes and len(self._warned_about_notes) < _MAX_WARNED_DEVICES:
                 self._warned_about_notes.add(device)
-                warn(f"data of {device}: {note}")
+                warn(f"data of {device}: {note}", DataNoteWarning)
 
     def _warn_about_units(self, results: Sequence[TaskResult]) -> None:
         for result in results:

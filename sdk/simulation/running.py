@@ -18,7 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
-from fleetfed.sdk.caller import warn
+from fleetfed.sdk.caller import PoorResultWarning, warn
 from fleetfed.sdk.comparison.experiment import Experiment, InitialModel
 from fleetfed.sdk.run import Run, progress_line
 from fleetfed.sdk.simulation.building import Simulation
@@ -31,7 +31,7 @@ from fleetfed.shared.control.limits import limit_warnings
 from fleetfed.shared.data.rehearsal import agreement_warnings
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.blobstore import BlobStore
-from fleetfed.shared.wire.metric import BASELINE_WARNINGS, BestScore, Score
+from fleetfed.shared.wire.metric import BestScore, Score, baseline_warnings
 
 _TASKS_PER_WORKER: Final = 4
 _MAX_CONSECUTIVE_ABORTED_ROUNDS: Final = 10
@@ -191,14 +191,13 @@ def _report_rounds(simulation: Simulation, rows: Iterator[dict[str, Any]]) -> No
 
 
 def _warn_of_poor_result(simulation: Simulation, experiment: Experiment, run: Run) -> None:
-    for warning in run.warnings:
-        if warning in BASELINE_WARNINGS.values():
-            warn(warning)
+    for warning in baseline_warnings({row["version"] or 0: row for row in run.history}):
+        warn(warning, PoorResultWarning)
     # In a DP run, do not score the devices' held-out examples, because the privacy accounting would not cover that.
     may_score_devices = experiment.config.privacy is None and all(source.is_readable for source in simulation.sources)
     if simulation.validation is not None or may_score_devices:
         for warning in degradation_warnings(experiment, run):
-            warn(warning)
+            warn(warning, PoorResultWarning)
 
 
 def _run_rounds(simulated: SimulatedRounds, plans: Iterator[PlannedRound], *, first: int) -> Iterator[dict[str, Any]]:

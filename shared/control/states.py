@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Final
 
 
 class State(StrEnum):
@@ -25,7 +24,3 @@ class State(StrEnum):
     """An operator paused the rounds, or the model diverged."""
     FINISHED = "finished"
     """The requested number of rounds or the target score is reached."""
-
-
-NOT_OPENED_WARNING_PREFIX: Final = "the requested round did not open"
-"""Begins the warning that tells a client why its evaluation or query has ended."""

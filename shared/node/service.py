@@ -35,7 +35,7 @@ from fleetfed.shared.system.logs import in_task, set_log_identity
 from fleetfed.shared.system.memory import peak_mb
 from fleetfed.shared.system.on_demand import EXIT_CHECK_INTERVAL_SECONDS, IdleWatch, Workload
 from fleetfed.shared.system.state_directory import check_format, task_directory
-from fleetfed.shared.system.systemd import Notifier, run_watchdog
+from fleetfed.shared.system.systemd import Condition, Notifier, run_watchdog
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.version import software_version
 from fleetfed.shared.wire.messages import MemberState
@@ -259,7 +259,7 @@ class Service(ABC):
         if connected:
             self.systemd.ready("connected")
         else:
-            self.systemd.status("not connected")
+            self.systemd.status("not connected", Condition.NOT_CONNECTED)
         self.update_status()
 
     def record_activity(self) -> None:

@@ -31,6 +31,7 @@ from fleetfed.shared.node.service import STATUS_FILE, Service
 from fleetfed.shared.node.unknown_fields import UnknownFields
 from fleetfed.shared.system import health
 from fleetfed.shared.system.state_directory import make_task_directory, task_directory
+from fleetfed.shared.system.systemd import Condition
 from fleetfed.shared.trust.identity import Identity
 
 _log = logging.getLogger(__name__)
@@ -117,7 +118,7 @@ class WaitingService(Service):
         if self._is_task:
             return []
         _log.error("%s", self.not_ready_reason())
-        self.systemd.ready(self.not_ready_reason())
+        self.systemd.ready(self.not_ready_reason(), Condition.STATE_UNUSABLE)
         return [self._watch(), *(session.run() for session in self._sessions.values())]
 
     async def _watch(self) -> None:
@@ -140,7 +141,7 @@ class WaitingService(Service):
 
     def not_ready_reason(self) -> str:
         """Return what cannot be read, and the remedy."""
-        return f"the {self._role} {health.WAITING_MESSAGE} {self._error}"
+        return f"the {self._role} takes part in no round: {self._error}"
 
     def status(self) -> dict[str, object]:
         """Return the entries of the last run, because a device continues its history and its counts from them."""

@@ -24,8 +24,6 @@ STALE_STATUS_SECONDS: Final = 60.0
 """An older status file means that the process is dead or hangs."""
 _MAX_RUNNING_STATUS_FILE_AGE_SECONDS: Final = 90.0
 """A file touched within this time shows a running service. Even a device touches its file every minute."""
-WAITING_MESSAGE: Final = "takes part in no round:"
-"""Marks the problem of a service that runs only to report that it cannot read its state."""
 
 
 def find_problem(status: Mapping[str, Any], *, now: Milliseconds, max_age_seconds: float = STALE_STATUS_SECONDS) -> str:

@@ -18,10 +18,12 @@ its broker, but one that hangs during startup still times out.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import socket
 from collections.abc import Mapping
+from enum import IntEnum
 from typing import Final
 
 _log = logging.getLogger(__name__)
@@ -29,6 +31,15 @@ _log = logging.getLogger(__name__)
 _HEARTBEATS_PER_WATCHDOG_TIMEOUT: Final = 3
 """With three heartbeats per timeout, one may be late and one may be lost."""
 _MAX_STATUS_CHARACTERS: Final = 200
+
+
+class Condition(IntEnum):
+    """What a service's status text means. systemd keeps it as the unit's ``StatusErrno``, which programs can read."""
+
+    WORKING = 0
+    NOT_CONNECTED = errno.ENOTCONN
+    STATE_UNUSABLE = errno.EIO
+    """The service cannot read or write its state, so it takes part in no round."""
 
 
 class Notifier:
@@ -47,14 +58,14 @@ class Notifier:
         self.interval: float | None = self._usec / _HEARTBEATS_PER_WATCHDOG_TIMEOUT / 1e6 if self._usec else None
         self._ready = False
 
-    def ready(self, text: str = "") -> None:
+    def ready(self, text: str = "", condition: Condition = Condition.WORKING) -> None:
         """Report that the service is ready. Later calls only update the text for ``systemctl status``."""
-        self._send(*(() if self._ready else ("READY=1",)), *_status(text))
+        self._send(*(() if self._ready else ("READY=1",)), *_status(text, condition))
         self._ready = True
 
-    def status(self, text: str) -> None:
+    def status(self, text: str, condition: Condition) -> None:
         """Set the text for ``systemctl status``: one line of at most 200 characters."""
-        self._send(*_status(text))
+        self._send(*_status(text, condition))
 
     def alive(self) -> None:
         """Report that the event loop is running. Call this every `interval`, from the loop itself."""
@@ -105,5 +116,6 @@ def _watchdog_usec(environ: Mapping[str, str]) -> int:
     return int(text)
 
 
-def _status(text: str) -> tuple[str, ...]:
-    return (f"STATUS={' '.join(text.split())[:_MAX_STATUS_CHARACTERS]}",) if text else ()
+def _status(text: str, condition: Condition) -> tuple[str, ...]:
+    line = " ".join(text.split())[:_MAX_STATUS_CHARACTERS]
+    return (f"STATUS={line}", f"ERRNO={condition.value}") if text else ()

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, replace
 
 from fleetfed.cloud_coordinator.coordinator.control.rounds import check_no_round
 from fleetfed.cloud_coordinator.coordinator.engine.membership import Membership
@@ -23,8 +22,6 @@ from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 from fleetfed.shared.wire.topics import check_id
-
-_WITHDRAWN_REASON_PREFIX: Final = "withdrawn; last version without it: "
 
 
 @dataclass(kw_only=True)
@@ -101,7 +98,8 @@ class QuarantineCommands:
             for task in self.tasks:
                 task.fleet.owners.pop(device, None)
             # The device's record is deleted, so keep the last version without its updates in the quarantine reason.
-            entry = self._entry(f"{_WITHDRAWN_REASON_PREFIX}{result.last_version_without or 'no record'}", operator)
+            reason = f"withdrawn; last version without it: {result.last_version_without or 'no record'}"
+            entry = replace(self._entry(reason, operator), withdrawn=True)
             if not was_withdrawn:
                 self.quarantine.change(self.quarantine.current.remove(device).add(device, entry))
             self.membership.update()
@@ -112,7 +110,7 @@ class QuarantineCommands:
     def is_withdrawn(self, device: str) -> bool:
         """Return whether a device is quarantined because it was withdrawn."""
         entry = self.quarantine.devices.get(device)
-        return entry is not None and entry.reason.startswith(_WITHDRAWN_REASON_PREFIX)
+        return entry is not None and entry.withdrawn
 
     def _entry(self, reason: str, operator: str) -> QuarantinedDevice:
         return QuarantinedDevice(reason=reason, since=self.clock(), round=self.machine.last_round, by=operator)

@@ -38,7 +38,7 @@ from fleetfed.shared.control.replies import (
 )
 from fleetfed.shared.control.states import State
 from fleetfed.shared.control.tables import Table, to_table
-from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import AbortCause, ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.series import NOTHING_TO_TRAIN_MESSAGE
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Plan
@@ -201,7 +201,7 @@ class RoundCommands:
             )
         if state is not State.COLLECTING and not self.machine.run.measurement:
             raise CommandError("no_round", f"no round is open (the coordinator's state is {state})")
-        return lambda: self._apply(events.AbortRequested(command.reason))
+        return lambda: self._apply(events.AbortRequested(AbortCause.OPERATOR, command.reason))
 
     def page(self, command: commands.ListRounds) -> RoundPage:
         """Return finished rounds, latest first."""

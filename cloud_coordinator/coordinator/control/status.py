@@ -60,6 +60,7 @@ class StatusReporter:
             deadline=status.deadline,
             next_round=status.next_round,
             evaluating=bool(run.measurement),
+            evaluation_problem=self.machine.measurement_rejected,
             gateways_ready=count_ready_gateways(self.publisher.sites.observe(now)),
             devices_ready=ready.devices,
             devices_needed=0 if status.nothing_to_train else self.machine.devices_needed,

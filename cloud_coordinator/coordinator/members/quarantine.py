@@ -40,12 +40,14 @@ class QuarantinedDevice:
         since: When the quarantine began, in unix milliseconds.
         round: The last round before the device was quarantined.
         by: The operator, or empty for an automatic quarantine.
+        withdrawn: Whether ``fleetfed fleet withdraw`` has deleted the device's records.
     """
 
     reason: Text
     since: Millis
     round: Count
     by: Annotated[str, Length(0, limits.MAX_ID_CHARACTERS)] = ""
+    withdrawn: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

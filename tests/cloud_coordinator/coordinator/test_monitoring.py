@@ -23,7 +23,7 @@ from fleetfed.shared.monitoring.failures import COUNTED_MODES
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.statistics import SessionStatistics
-from fleetfed.shared.wire.messages import MemberState, Mode
+from fleetfed.shared.wire.messages import Command, MemberState, Mode
 from fleetfed.shared.wire.topics import Verb
 
 _STATISTICS: dict[str, Any] = dict.fromkeys(SessionStatistics.__dataclass_fields__, 0)
@@ -196,3 +196,15 @@ async def test_coordinator_exports_its_cataloged_metrics(worlds: Callable[..., W
     of_process = {name for name in of_role(catalog.MetricSource.COORDINATOR) if name.startswith("process_")}
     of_numbers = {"fleetfed_model_error"}
     assert set(of_role(catalog.MetricSource.COORDINATOR)) - seen == of_process | of_numbers
+
+
+@pytest.mark.parametrize("reason", ["expired: my patience", "the model diverged"])
+async def test_operators_abort_is_counted_as_such_whatever_its_reason(
+    world: World, north: ScriptedGateway, reason: str
+) -> None:
+    await world.ask(Command.ROUND_START)
+    await world.ask(Command.ROUND_ABORT, reason=reason)
+    assert look(world).value("fleetfed_round_aborts_total", "operator", "none") == 1
+    await world.restart()
+    row = (await world.ask(Command.ROUND_STATUS)).result["history"][-1]
+    assert (row["cause"], row["reason"]) == ("operator", reason)

@@ -154,6 +154,7 @@ def test_device_that_cannot_evaluate_trains_and_hides_the_scores_of_the_others(u
     "release",
     [
         RuntimeError("broken"),
+        RuntimeError("its helper has no evaluate() method. See docs/how-to/trainers.md"),
         None,
         Evaluated(),
         replace(SCORES, examples=7),

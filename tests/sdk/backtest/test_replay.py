@@ -12,6 +12,7 @@ from fleetfed.sdk.backtest import timeline
 from fleetfed.sdk.backtest.alarms import count_alarms, list_alarms, list_outages
 from fleetfed.sdk.backtest.playback import STATES
 from fleetfed.sdk.backtest.replay import FLEET, Backtest, Options, replay
+from fleetfed.sdk.caller import DataNoteWarning, PoorResultWarning, warn
 from fleetfed.sdk.run import Run
 from fleetfed.shared.data.readings.recording import READING_DTYPE, Recording, Stretch
 from fleetfed.shared.errors import ConfigError
@@ -85,6 +86,19 @@ def test_users_autoencoder_trains_as_a_fleet_and_raises_alarms() -> None:
     backtest = replayed(machines, "autoencoder", renew=0)
     assert {row["contributors"] for row in backtest.run.history} == {2}
     assert [alarm.channel for alarm in list_alarms(backtest, FLEET) if alarm.machine == "a"][:2] == ["flow", "current"]
+
+
+def test_warnings_of_the_training_are_dropped_by_category_and_not_by_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    def simulate(run: Run, *_: Any, **__: Any) -> Run:
+        warn("a reworded note", DataNoteWarning)
+        warn("a reworded result", PoorResultWarning)
+        warn("data of a: skipped")
+        return run
+
+    monkeypatch.setattr("fleetfed.sdk.backtest.replay.simulate", simulate)
+    warnings = replayed({"a": recorded(rows(300))}, "autoencoder", renew=0).warnings
+    assert "data of a: skipped" in warnings
+    assert not any("reworded" in warning for warning in warnings)
 
 
 @pytest.mark.long

@@ -12,6 +12,7 @@ from fleetfed_testing.simulated_digits import X, Y, run
 
 from fleetfed import Run
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
+from fleetfed.sdk.caller import PoorResultWarning
 
 pytestmark = pytest.mark.filterwarnings("ignore:round ", "error:the last version is worse")
 
@@ -38,7 +39,7 @@ def trained() -> Run:
     ],
 )
 def test_last_round_that_harms_a_trained_model_warns(trained: Run, settings: dict[str, Any], expected: str) -> None:
-    with pytest.warns(UserWarning, match=f"worse than the initial model: {expected}"):
+    with pytest.warns(PoorResultWarning, match=f"worse than the initial model: {expected}"):
         run(1, trained, server=Ascent(), **settings)
 
 

@@ -12,6 +12,7 @@ import pytest
 from fleetfed_testing import pretrained
 from fleetfed_testing.simulated_digits import DIGITS, PARTS, X, Y, run
 
+from fleetfed.sdk.caller import DataNoteWarning, RawDataWarning
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run
@@ -61,7 +62,7 @@ def test_csv_columns_are_matched_by_name_and_raw_units_cause_a_warning(tmp_path:
     unranged = replace(ready, card=replace(ready.card, inputs=(replace(ready.card.inputs[0], range=()),)))
     with pytest.warns(UserWarning, match="looks like raw units|needs standardized data") as warned:
         run(2, unranged, [(X * 255, Y), (X, Y)], learning_rate=1e-5)
-    assert len(warned) == 2
+    assert [warning.category for warning in warned] == [RawDataWarning, DataNoteWarning]
     assert "it is built already. Its inputs are far from 1" in str(warned[0].message)
     assert "data of d-01: input 'x' looks like raw units" in str(warned[1].message)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import socket
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fleetfed.shared.system.systemd import Notifier, run_watchdog
+from fleetfed.shared.system.systemd import Condition, Notifier, run_watchdog
 
 
 class Manager:
@@ -51,7 +52,10 @@ def test_notifier_sends_ready_once_and_status_on_each_update(manager: Manager, e
     notifier.ready("connected to b:8883")
     notifier.ready("connected\nREADY=1 again")
     notifier.ready()
-    assert manager.heard() == ["READY=1\nSTATUS=connected to b:8883", "STATUS=connected READY=1 again"]
+    assert manager.heard() == [
+        "READY=1\nSTATUS=connected to b:8883\nERRNO=0",
+        "STATUS=connected READY=1 again\nERRNO=0",
+    ]
 
 
 def test_heartbeat_extends_start_timeout_until_ready_then_pings_watchdog(
@@ -67,9 +71,9 @@ def test_heartbeat_extends_start_timeout_until_ready_then_pings_watchdog(
 
 def test_notifier_sends_status_and_stopping_messages(manager: Manager, environ: dict[str, str]) -> None:
     notifier = Notifier(environ)
-    notifier.status("round 3 goes on")
+    notifier.status("not connected", Condition.NOT_CONNECTED)
     notifier.stopping()
-    assert manager.heard() == ["STATUS=round 3 goes on", "STOPPING=1"]
+    assert manager.heard() == [f"STATUS=not connected\nERRNO={errno.ENOTCONN}", "STOPPING=1"]
 
 
 def test_notifier_supports_abstract_socket_addresses(environ: dict[str, str]) -> None:

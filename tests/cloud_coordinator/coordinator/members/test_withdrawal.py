@@ -45,3 +45,9 @@ async def test_deleted_files_and_lost_rounds_are_reported(world: World, north: S
     results = [withdraw(store, device) for device in ("c", "a", "unknown")]
     found = [(each.last_version_without, each.kept, each.uncertain) for each in results]
     assert found == [(2, False, True), (1, False, False), (0, False, True)]
+
+
+async def test_quarantine_whose_reason_reads_like_a_withdrawal_is_not_one(world: World) -> None:
+    await world.ask(Command.FLEET_QUARANTINE, id="c", reason="withdrawn; last version without it: 2")
+    assert not (await world.ask(Command.FLEET_WITHDRAW, id="c")).error
+    assert (await world.ask(Command.FLEET_WITHDRAW, id="c")).error == "already_withdrawn"

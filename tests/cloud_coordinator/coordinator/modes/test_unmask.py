@@ -62,7 +62,7 @@ async def test_garbage_in_the_only_sum_aborts_the_round(worlds: Any) -> None:
     await world.join(bad)
     await garbage(world, bad, "d0")
     assert world.end().outcome is Outcome.ABORTED
-    assert world.end().reason.startswith("below_minimum: only 0 of")
+    assert world.end().reason.startswith("only 0 of")
     assert last_round(world)["mode"] == "secure"
 
 

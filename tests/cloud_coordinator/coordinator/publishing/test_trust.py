@@ -137,3 +137,4 @@ async def test_retained_messages_are_signed_again_after_key_rotation(trusting: T
         assert parse_header(said).fields.sender == identity.certificate.key_id
     assert (world.manifest().version, world.manifest().sha256) == (before.version, before.sha256)
     assert (world.end().round, world.end().outcome) == (plan.round, Outcome.ABORTED)
+    assert world.coordinator.history[-1].cause == "coordinator"

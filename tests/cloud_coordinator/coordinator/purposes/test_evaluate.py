@@ -79,6 +79,9 @@ async def test_evaluation_that_cannot_open_warns_and_leaves_state_idle(tmp_path:
     found = await status(world)
     assert (found["state"], found["waiting_for"]) == ("idle", "")
     assert found["warnings"][0].startswith("the requested round did not open: fraction")
+    assert found["evaluation_problem"] == found["warnings"][0]
+    await world.ask(Command.ROUND_EVALUATE)
+    assert not (await status(world)).get("evaluation_problem")
     await world.close()
 
 

@@ -71,6 +71,18 @@ async def test_restored_coordinator_counts_the_lost_rounds_without_noise(
     assert (statement["epsilon"] is None) == bool(uncovered)
 
 
+async def test_pause_after_a_catch_up_is_marked_until_rounds_resume(start: Start) -> None:
+    fleet = start("fleet", rounds=replace(private(), rounds=2))
+    await train(fleet, 2)
+    restored = start("restored", rounds=private(), autostart=False)
+    await catch_up(restored, fleet, (Broadcast.PLAN, Broadcast.MODEL))
+    await restored.ask(Command.ROUND_PAUSE)
+    await restored.restart()
+    assert restored.coordinator.machine.run.caught_up
+    await restored.ask(Command.ROUND_RESUME)
+    assert not restored.coordinator.machine.run.caught_up
+
+
 async def test_backup_from_before_a_private_run_opens_no_round_without_noise(start: Start) -> None:
     fleet = start("fleet", rounds=replace(private(), rounds=2))
     await train(fleet, 2)
