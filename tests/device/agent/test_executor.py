@@ -8,11 +8,12 @@ import time
 from typing import Any
 
 from fleetfed_testing.device_site import CARD, Site
+from fleetfed_testing.training_jobs import Fixed, trained
 
-from fleetfed.device.training.trainer import Trained
+from fleetfed.device.training.trainer import Trained, TrainingDeclinedError, TrainingTask
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.analytics import StatisticsQuery
-from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Outcome, Quantization, Training
+from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Mode, Outcome, Quantization, Training, TrainingFor
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 
@@ -27,6 +28,49 @@ def noisy_plan() -> dict[str, Any]:
     )
     quantization = Quantization(bits=4, lane_bits=16, clips=(0.05,) * len(CARD.tensors), weight_cap=1)
     return {"privacy": noisy, "quantization": quantization}
+
+
+class Recording(Fixed):
+    """Keeps the tasks that it is given."""
+
+    def __init__(self) -> None:
+        super().__init__(trained())
+        self.tasks: list[TrainingTask] = []
+
+    def train(self, task: TrainingTask) -> Trained:
+        self.tasks.append(task)
+        return super().train(task)
+
+
+def test_trainer_gets_the_plans_settings_for_the_devices_labels(site: Site) -> None:
+    trainer = Recording()
+    site.thread(text='[data]\npath = "data.npz"\n[labels]\nclass = "pi3"', trainer=trainer)
+    site.publish_model()
+    site.next_plan(training=Training(epochs=3), training_for=(TrainingFor(labels={"class": "pi3"}, epochs=1),))
+    site.update()
+    assert [task.training.epochs for task in trainer.tasks] == [1]
+
+
+def test_trainer_learns_that_its_earlier_update_was_counted(site: Site) -> None:
+    trainer = Recording()
+    site.thread(trainer=trainer)
+    site.publish_model()
+    site.next_plan()
+    site.wait_status(lambda s: s["rounds"][-1]["outcome"] == "accepted")
+    site.next_plan()
+    site.update(2)
+    assert [task.counted for task in trainer.tasks] == [(), (1,)]
+
+
+def test_device_with_a_privacy_floor_hides_a_diverged_training_in_a_secure_round(site: Site) -> None:
+    floor = '[policy]\nsame_work = false\n[policy.privacy]\nmax_epsilon = 10.0\nmechanisms = ["coordinator"]'
+    diverging = Fixed(TrainingDeclinedError(DeclineReason.DIVERGED, "the loss is nan"))
+    site.thread(text=f'[data]\npath = "data.npz"\n{floor}', trainer=diverging)
+    site.publish_model()
+    plan, plan_hash = site.next_plan(mode=Mode.SECURE, secure=site.fleet.secure(minimum_cohort=5), **noisy_plan())
+    site.gateway.publish_cosign(plan, plan_hash)
+    site.gateway.wait(lambda: site.gateway.updates or site.gateway.declines)
+    assert site.gateway.declines == []
 
 
 def test_decline_of_a_dp_round_omits_the_example_count(site: Site) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import threading
 from typing import Any
 
@@ -63,6 +64,25 @@ def test_applications_use_the_release_while_training_uses_the_latest_version(sit
     publish(site, latest, dataclasses.replace(first, decided=4))
     site.wait_status(lambda s: s["release"]["version"] == 1)
     assert released(site) == MODEL.data
+
+
+def test_canary_release_for_the_devices_labels_reaches_its_applications(site: Site) -> None:
+    latest, _, file = next_version(site, 0.01)
+    whole, blobs = manifest_of(file, CARD, version=2, sha256=latest.sha256)
+    canary = release_of(whole, decided=2, labels={"class": "pi5"})
+    publish(site, whole, canary, release_of(site.manifest, decided=1), blobs=(*blobs, *site.blobs))
+    site.thread(text='[data]\npath = "data.npz"\n[labels]\nclass = "pi5"')
+    site.wait_status(lambda s: s["release"]["version"])
+    assert released(site) == file
+
+
+def test_release_records_the_coordinator_key_that_signed_it(site: Site) -> None:
+    """Otherwise the device could not tell a new key's first release, which must replace a thief's version."""
+    publish(site, site.manifest, release_of(site.manifest, decided=1), blobs=site.blobs)
+    site.thread()
+    site.wait_status(lambda s: s["release"]["version"] == 1)
+    about = json.loads((site.directory / "state/release/model.json").read_text())
+    assert about["signer"] == site.fleet.coordinator.certificate.key_id.hex()
 
 
 def test_a_device_fetches_a_release_that_it_has_missed(site: Site) -> None:

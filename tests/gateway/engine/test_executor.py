@@ -13,7 +13,7 @@ import pytest
 from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet
-from fleetfed_testing.waiting import eventually
+from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.engine import executor
@@ -118,6 +118,31 @@ async def test_update_lost_before_the_journal_write_gets_no_receipt_and_can_be_r
     gateway.update("d-0", message)
     await gateway.quiet()
     assert gateway.receipts("d-0")[0].reason is None
+
+
+async def test_receipt_waits_until_a_slow_disk_has_stored_the_update(
+    gateway: GatewayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gateway.present(*DEVICES)
+    plan, hash = gateway.open_round()
+    await gateway.quiet()
+    is_writing, may_write = threading.Event(), threading.Event()
+    write = gateway.journal.write
+
+    def write_slowly(rows: Rows) -> None:
+        is_writing.set()
+        may_write.wait(PATIENCE)
+        write(rows)
+
+    monkeypatch.setattr(gateway.journal, "write", write_slowly)
+    gateway.update("d-0", gateway.fleet.update("d-0", plan, hash))
+    await eventually(is_writing.is_set)
+    await gateway.executor.drain()
+    early_receipts = gateway.receipts("d-0")
+    may_write.set()
+    await gateway.quiet()
+    assert early_receipts == []
+    assert [receipt.reason for receipt in gateway.receipts("d-0")] == [None]
 
 
 async def test_update_counts_if_the_device_disconnects_right_after_sending(gateway: GatewayHarness) -> None:
