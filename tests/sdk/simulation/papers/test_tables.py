@@ -14,7 +14,9 @@ def test_the_settings_of_every_row_are_valid() -> None:
     for table in (table for paper in PAPERS.values() for table in paper.tables.values()):
         for row in ({}, table.later_settings or {}):
             settings = {**table.settings, **row}
-            config.build(OptimizerConfig, settings.pop("server", {}), where=table.title)
+            # A paper's experiment must not follow the default.
+            server = settings.pop("server")
+            config.build(OptimizerConfig, {"name": server} if isinstance(server, str) else server, where=table.title)
             config.build(Policy, settings.pop("policy", {}), where=table.title)
             config.build(ClipConfig, settings.pop("clips", {}), where=table.title)
             config.build(RoundConfig, rounds_table(settings.pop("rounds"), settings), where=table.title)
