@@ -30,8 +30,9 @@ from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console, health, layout
 from fleetfed.shared.system.files import other_owner, write_atomic
-from fleetfed.shared.system.systemd import Condition
+from fleetfed.shared.system.systemd import Condition, parse_status
 
+_STATUS_FILE_ATTEMPTS: Final = 12
 _RUNTIME_UNIT_DIRECTORY: Final = Path("/run/systemd/system")
 """Units here are erased by a reboot. The `boot` module explains why that is intended."""
 _STARTED_MARKER_DIRECTORY: Final = Path("/run/fleetfed-started")
@@ -257,17 +258,18 @@ def wait(service: LocalService, seconds: float) -> Outcome:
     deadline = time.monotonic() + seconds
     connected_since = math.inf
     while True:
-        unit = _unit_properties(name, "ActiveState", "SubState", "MainPID", "StatusErrno")
+        unit = _unit_properties(name, "ActiveState", "SubState", "MainPID")
+        # The service chooses this text, so it must not be parsed together with systemd's own values.
+        condition, text = parse_status(_run("systemctl", "show", "--property=StatusText", "--value", name).strip())
         if unit["SubState"] in ("auto-restart", "failed"):
             return Outcome({Check.PROCESS: _describe_exit(name, "it exited")})
         pid = int(unit["MainPID"])
-        condition = int(unit["StatusErrno"])
-        if condition == Condition.STATE_UNUSABLE:
+        if condition is Condition.STATE_UNUSABLE:
             # Such a service tells systemd that it is ready but does no work, so treat it as having exited.
-            return Outcome({Check.PROCESS: _describe_unusable_state(service, pid)})
+            return Outcome({Check.PROCESS: _describe_unusable_state(service, pid, text)})
         problem = service.problem(pid)
         # A service tells systemd that it is ready once it is connected.
-        is_connected = unit["ActiveState"] == "active" and condition != Condition.NOT_CONNECTED
+        is_connected = unit["ActiveState"] == "active" and condition is not Condition.NOT_CONNECTED
         now = time.monotonic()
         if is_connected:
             connected_since = min(connected_since, now)
@@ -340,14 +342,15 @@ def _unit_properties(name: str, *properties: str) -> dict[str, str]:
     return dict(split_assignment(line) for line in shown.splitlines())
 
 
-def _describe_unusable_state(service: LocalService, pid: int) -> str:
-    """Return the service's own report. systemd has only its beginning, but a full disk keeps it out of the file."""
+def _describe_unusable_state(service: LocalService, pid: int, beginning: str) -> str:
+    """Return the service's own report. systemd has only its ``beginning``, but a full disk keeps it out of the file."""
     # The service notifies systemd before it writes its status file.
-    time.sleep(2 * health.MIN_WRITE_INTERVAL_SECONDS)
-    # The service chooses this text, so it must not be parsed together with systemd's own values.
-    beginning = _run("systemctl", "show", "--property=StatusText", "--value", service.account).strip()
-    problem = service.problem(pid)
-    return problem if beginning in " ".join(problem.split()) else console.printable(beginning)
+    for _ in range(_STATUS_FILE_ATTEMPTS):
+        problem = service.problem(pid)
+        if beginning in " ".join(problem.split()):
+            return problem
+        time.sleep(health.MIN_WRITE_INTERVAL_SECONDS)
+    return console.printable(beginning)
 
 
 def _describe_exit(name: str, event: str) -> str:

@@ -193,7 +193,8 @@ class _Fleet:
             settings["mode"] = "plain"
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always", UserWarning)
-            # Outlying windows show up as alarms anyway, and the replay is a better test of the model than these checks.
+            # The notes concern windows that the replay has cut itself, and outlying ones show up as alarms anyway.
+            # The replay is also a better test of the model than the simulation's checks.
             warnings.simplefilter("ignore", DataNoteWarning)
             warnings.simplefilter("ignore", PoorResultWarning)
             self.run = simulate(self.run, cast(Any, examples), rounds, progress=False, **settings)

@@ -18,12 +18,11 @@ its broker, but one that hangs during startup still times out.
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 import socket
 from collections.abc import Mapping
-from enum import IntEnum
+from enum import StrEnum
 from typing import Final
 
 _log = logging.getLogger(__name__)
@@ -33,13 +32,24 @@ _HEARTBEATS_PER_WATCHDOG_TIMEOUT: Final = 3
 _MAX_STATUS_CHARACTERS: Final = 200
 
 
-class Condition(IntEnum):
-    """What a service's status text means. systemd keeps it as the unit's ``StatusErrno``, which programs can read."""
+class Condition(StrEnum):
+    """A label for programs, with which a service's status text begins.
 
-    WORKING = 0
-    NOT_CONNECTED = errno.ENOTCONN
-    STATE_UNUSABLE = errno.EIO
+    systemd also has ``ERRNO=`` for this, but forgets it at every ``daemon-reload``.
+    """
+
+    WORKING = "working"
+    NOT_CONNECTED = "offline"
+    STATE_UNUSABLE = "unusable"
     """The service cannot read or write its state, so it takes part in no round."""
+
+
+def parse_status(status: str) -> tuple[Condition | None, str]:
+    """Split a unit's ``StatusText`` into its label and its text. The label is None if the service has sent none."""
+    label, _, text = status.partition(": ")
+    if label not in tuple(Condition):
+        return None, status
+    return Condition(label), text
 
 
 class Notifier:
@@ -118,4 +128,4 @@ def _watchdog_usec(environ: Mapping[str, str]) -> int:
 
 def _status(text: str, condition: Condition) -> tuple[str, ...]:
     line = " ".join(text.split())[:_MAX_STATUS_CHARACTERS]
-    return (f"STATUS={line}", f"ERRNO={condition.value}") if text else ()
+    return (f"STATUS={condition}: {line}",) if text else ()

@@ -11,7 +11,7 @@ import pytest
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.scoring_only import wait_for_retry
 from fleetfed.shared.errors import StorageError
-from fleetfed.shared.system.systemd import Condition
+from fleetfed.shared.system.systemd import Condition, parse_status
 from tests.shared.system.test_systemd import Manager
 
 
@@ -23,5 +23,5 @@ def test_device_reports_an_unusable_state_until_it_retries(tmp_path: Path, monke
     stopping.set()
     with closing(manager.socket):
         wait_for_retry(StorageError("the disk is full"), config, 0, stopping)
-        conditions = [int(message.rpartition("ERRNO=")[2]) for message in manager.heard()]
+        conditions = [parse_status(message.partition("STATUS=")[2])[0] for message in manager.heard()]
     assert conditions == [Condition.STATE_UNUSABLE, Condition.NOT_CONNECTED]

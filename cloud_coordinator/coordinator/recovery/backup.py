@@ -245,7 +245,9 @@ def _make_restorable(store: CoordinatorStore, now: Milliseconds) -> int:
             problem = f"the backup of {format_time(now)} was restored; `fleetfed round start` continues"
             store.put_document(
                 RUN_DOCUMENT,
-                codec.encode(replace(run, desired_state=DesiredState.PAUSE, problem=problem, measurement=None)),
+                codec.encode(
+                    replace(run, desired_state=DesiredState.PAUSE, problem=problem, caught_up=False, measurement=None)
+                ),
             )
     return last.number if last else 0
 

@@ -13,9 +13,9 @@ from fleetfed.shared.system.systemd import Condition
 
 def report(monkeypatch: pytest.MonkeyPatch, condition: Condition, *, to_systemd: str, in_file: str) -> None:
     """Pretend that an active service has reported this."""
-    unit = {"ActiveState": "active", "SubState": "running", "MainPID": "7", "StatusErrno": str(condition.value)}
+    unit = {"ActiveState": "active", "SubState": "running", "MainPID": "7"}
     monkeypatch.setattr(systemd, "_unit_properties", lambda _, *names: {name: unit[name] for name in names})
-    monkeypatch.setattr(systemd, "_run", lambda *_: to_systemd)
+    monkeypatch.setattr(systemd, "_run", lambda *_: f"{condition}: {to_systemd}")
     monkeypatch.setattr(LocalService, "problem", lambda *_: in_file)
     monkeypatch.setattr(time, "sleep", lambda _: None)
 
@@ -39,7 +39,7 @@ def test_device_that_cannot_write_its_status_fails_with_the_text_from_systemd(mo
 def test_wait_decides_by_the_condition_and_not_by_the_text(
     monkeypatch: pytest.MonkeyPatch, condition: Condition
 ) -> None:
-    text = "a child takes part in no round: it is not connected"
+    text = "offline: unusable: a child takes part in no round: it is not connected"
     report(monkeypatch, condition, to_systemd=text, in_file=text)
     outcome = systemd.wait(systemd.local_service("gateway"), 0)
     assert not outcome.problem_of(Check.PROCESS)

@@ -12,7 +12,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed.shared.errors import UnreadableStateError
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.node.waiting import WaitingService
-from fleetfed.shared.system.systemd import Condition
+from fleetfed.shared.system.systemd import Condition, parse_status
 from fleetfed.shared.trust.certificates import Role
 from tests.shared.system.test_systemd import Manager
 
@@ -25,4 +25,6 @@ async def test_waiting_service_reports_an_unusable_state(tmp_path: Path, monkeyp
     service.stop()
     with closing(manager.socket):
         await asyncio.wait_for(service.run(), 10)
-        assert manager.heard()[0].endswith(f"trust.bin is corrupt\nERRNO={Condition.STATE_UNUSABLE.value}")
+        condition, text = parse_status(manager.heard()[0].partition("STATUS=")[2])
+        assert condition is Condition.STATE_UNUSABLE
+        assert text.endswith("trust.bin is corrupt")

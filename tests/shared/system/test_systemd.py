@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
 import socket
 from collections.abc import Iterator
@@ -53,8 +52,8 @@ def test_notifier_sends_ready_once_and_status_on_each_update(manager: Manager, e
     notifier.ready("connected\nREADY=1 again")
     notifier.ready()
     assert manager.heard() == [
-        "READY=1\nSTATUS=connected to b:8883\nERRNO=0",
-        "STATUS=connected READY=1 again\nERRNO=0",
+        "READY=1\nSTATUS=working: connected to b:8883",
+        "STATUS=working: connected READY=1 again",
     ]
 
 
@@ -73,7 +72,7 @@ def test_notifier_sends_status_and_stopping_messages(manager: Manager, environ: 
     notifier = Notifier(environ)
     notifier.status("not connected", Condition.NOT_CONNECTED)
     notifier.stopping()
-    assert manager.heard() == [f"STATUS=not connected\nERRNO={errno.ENOTCONN}", "STOPPING=1"]
+    assert manager.heard() == ["STATUS=offline: not connected", "STOPPING=1"]
 
 
 def test_notifier_supports_abstract_socket_addresses(environ: dict[str, str]) -> None:
