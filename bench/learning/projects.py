@@ -58,9 +58,10 @@ _COLUMNS: Final = (
 )
 
 
-def fleet(project: Project, seed: int, *, cpu_seconds: float) -> Run:
+def fleet(project: Project, seed: int, *, cpu_seconds: float, **settings: Any) -> Run:
     """Return FleetFed's run. It ends early once this process has used ``cpu_seconds``."""
-    settings: dict[str, Any] = {"class_weight": "balanced"} if project.balanced else {}
+    if project.balanced:
+        settings["class_weight"] = "balanced"
     return simulate(
         project.model(seed),
         project.devices,

@@ -96,8 +96,16 @@ def test_cooled_rounds_leave_the_sketch_and_the_bit_width_as_they_are() -> None:
 
 @pytest.mark.slow
 def test_cooldown_lifts_the_last_version_if_few_devices_with_different_classes_take_part() -> None:
-    job = cooldown_bench.shards(Path(), seed=1)
-    assert job.score() > job.score(cooldown=0) + 10
+    job = cooldown_bench.digits(Path(), seed=1, by="shards")
+    cooled, plain = (job.score(job.train(None, job.rounds, cooldown=cooldown)) for cooldown in (0.25, 0))
+    assert cooled > plain + 10
+
+
+@pytest.mark.slow
+def test_default_reaches_in_few_rounds_what_fedavg_needs_twice_as_many_for() -> None:
+    result = cooldown_bench.measure(cooldown_bench.control_task(Path(), seed=2, name="non_iid"))
+    assert result.default > result.fedavg + 3
+    assert result.needs > 2
 
 
 def test_embedding_rows_that_no_device_trains_keep_their_values() -> None:

@@ -1,4 +1,4 @@
-"""Covers the fairness of the benchmark of public Keras projects: its control takes FleetFed's steps."""
+"""Covers the fairness of the benchmark of public Keras projects: its control takes the steps of FleetFed's plain FedAvg."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def raw_regression(rounds: int) -> Project:
 
 @pytest.mark.tensorflow
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_the_control_predicts_what_fleetfed_does_with_holdout_standardization_and_cooldown() -> None:
+def test_the_control_predicts_what_plain_fedavg_does_with_holdout_and_standardization() -> None:
     project = raw_regression(rounds=8)
-    run = fleet(project, 1, cpu_seconds=math.inf)
+    run = fleet(project, 1, cpu_seconds=math.inf, server="fedavg", cooldown=0)
     assert run.card.inputs[0].std
     assert run.card.output.std
     difference = control(project, 1, run) - run.predict(project.test_inputs)
-    # Quantization leaves about 0.2. A control without the cooldown or without the holdout differs by more than 2.
+    # Quantization leaves about 0.2. A control without the holdout differs by more than 2.
     assert np.abs(difference).mean() < 0.7
 
 
