@@ -1,4 +1,4 @@
-"""The default server optimizer in `simulate`."""
+"""Covers the default server optimizer in `simulate`."""
 
 from __future__ import annotations
 
