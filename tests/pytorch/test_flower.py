@@ -60,7 +60,8 @@ def test_clients_that_share_a_network_learn_what_flowers_fedavg_learns() -> None
     net = cnn(0)
     clients = [Quickstart(net, *part) for part in fleetfed.partition(*digits(), devices=5, by="iid").values()]
     start = fleetfed.from_flower(clients[0], classes=10)
-    run, expected = fleetfed.simulate(start, clients, 8, cooldown=0, progress=False), start.to_flower()
+    run = fleetfed.simulate(start, clients, 8, server="fedavg", cooldown=0, progress=False)
+    expected = start.to_flower()
     for _ in range(8):
         results = (client.fit(expected, {}) for client in clients)
         expected = [*map(np.array, aggregate([([*map(np.array, arrays)], count) for arrays, count, _ in results]))]

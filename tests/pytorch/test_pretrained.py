@@ -72,8 +72,8 @@ def test_resnets_new_head_travels_alone_and_learns_as_it_does_on_the_features() 
     x, y = (each[:64] for each in digits())
     x, model = x.repeat(3, 1).repeat(5, 2).repeat(5, 3), head().eval()
     features = model.forward_head(model.forward_features(torch.tensor(x)), pre_logits=True)
-    run = fleetfed.simulate(model, [(x, y)] * 2, 2, holdout=0, progress=False)
-    alone = fleetfed.simulate(model.fc, [(features, y)] * 2, 2, holdout=0, progress=False)
+    run = fleetfed.simulate(model, [(x, y)] * 2, 2, holdout=0, server="fedavg", progress=False)
+    alone = fleetfed.simulate(model.fc, [(features, y)] * 2, 2, holdout=0, server="fedavg", progress=False)
     assert safetensors.torch.load(run.model).keys() == {"fc.weight", "fc.bias"}
     assert run.history[1]["training_loss"] < run.history[0]["training_loss"]
     np.testing.assert_allclose(predict(run.to_torch(head()), x), alone.predict(features), atol=0.01)

@@ -52,7 +52,7 @@ def test_single_device_simulation_matches_keras_fit_with_the_compiled_optimizer(
     make: Any, rounds: int, epochs: int
 ) -> None:
     model = compiled(make())
-    run = fleetfed.simulate(model, [(X, Y)], rounds, epochs=epochs, holdout=0, progress=False, **EXACT)
+    run = fleetfed.simulate(model, [(X, Y)], rounds, epochs=epochs, holdout=0, server="fedavg", progress=False, **EXACT)
     before = model.get_weights()
     model.fit(X, Y, batch_size=len(X), epochs=rounds * epochs, verbose=0)
     # A second instance has other layer names.
