@@ -43,7 +43,12 @@ def test_replayed_model_loss_and_gradients_match_tensorflow(name: str) -> None:
     [
         [L.Conv2D(4, 3), L.BatchNormalization(), L.ReLU(), L.Dropout(0.2)],
         [L.Conv2D(4, 3, activity_regularizer="l2", kernel_regularizer="l2")],
-        [L.Flatten(), L.Dense(6, activity_regularizer="l1"), L.BatchNormalization()],
+        # Normalizing three examples magnifies rounding errors for some random weights.
+        [
+            L.Flatten(),
+            L.Dense(6, kernel_initializer=keras.initializers.GlorotUniform(1), activity_regularizer="l1"),
+            L.BatchNormalization(),
+        ],
     ],
     ids=["batch normalization", "penalties", "penalty of a flat layer"],
 )

@@ -210,7 +210,9 @@ def test_model_without_classes_is_compared_by_its_error(task: str) -> None:
     model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(3)])
     model.compile(loss="mse", optimizer=keras.optimizers.SGD(0.02))
     inputs = np.random.default_rng(1).normal(size=(2, 200, 3)).astype(np.float32)
-    comparison = run(15, model, [(x, -x if task == "regression" else None) for x in inputs]).compare()
+    data = [(x, -x if task == "regression" else None) for x in inputs]
+    # With momentum, the fleet would overtake central training on so easy a task.
+    comparison = run(15, model, data, server="fedavg").compare()
     errors = {name: row.metrics["error"] for name, row in comparison.rows.items()}
     assert errors[CENTRAL_LABEL] < errors[FEDAVG_LABEL] < errors[INITIAL_MODEL_LABEL] / 2
     assert comparison.metric == "error"
