@@ -1,4 +1,4 @@
-"""Covers the fairness of the benchmark of public Keras projects: its control takes the steps of FleetFed's plain FedAvg."""
+"""Covers the fairness of the benchmark of public Keras projects: its control matches FleetFed with plain FedAvg."""
 
 from __future__ import annotations
 
