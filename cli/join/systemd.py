@@ -269,7 +269,7 @@ def wait(service: LocalService, seconds: float) -> Outcome:
             return Outcome({Check.PROCESS: _describe_unusable_state(service, pid, text)})
         problem = service.problem(pid)
         # A service tells systemd that it is ready once it is connected.
-        is_connected = unit["ActiveState"] == "active" and condition is not Condition.NOT_CONNECTED
+        is_connected = unit["ActiveState"] == "active" and condition is Condition.WORKING
         now = time.monotonic()
         if is_connected:
             connected_since = min(connected_since, now)

@@ -68,14 +68,14 @@ class Notifier:
         self.interval: float | None = self._usec / _HEARTBEATS_PER_WATCHDOG_TIMEOUT / 1e6 if self._usec else None
         self._ready = False
 
-    def ready(self, text: str = "", condition: Condition = Condition.WORKING) -> None:
+    def ready(self, text: str, condition: Condition = Condition.WORKING) -> None:
         """Report that the service is ready. Later calls only update the text for ``systemctl status``."""
-        self._send(*(() if self._ready else ("READY=1",)), *_status(text, condition))
+        self._send(*(() if self._ready else ("READY=1",)), _status(text, condition))
         self._ready = True
 
     def status(self, text: str, condition: Condition) -> None:
         """Set the text for ``systemctl status``: one line of at most 200 characters."""
-        self._send(*_status(text, condition))
+        self._send(_status(text, condition))
 
     def alive(self) -> None:
         """Report that the event loop is running. Call this every `interval`, from the loop itself."""
@@ -87,7 +87,7 @@ class Notifier:
         self._send("STOPPING=1")
 
     def _send(self, *lines: str) -> None:
-        if not self._address or not lines:
+        if not self._address:
             return
         try:
             # Use a new socket each time. Notifications are rare, and systemd may have been replaced in between.
@@ -126,6 +126,6 @@ def _watchdog_usec(environ: Mapping[str, str]) -> int:
     return int(text)
 
 
-def _status(text: str, condition: Condition) -> tuple[str, ...]:
+def _status(text: str, condition: Condition) -> str:
     line = " ".join(text.split())[:_MAX_STATUS_CHARACTERS]
-    return (f"STATUS={condition}: {line}",) if text else ()
+    return f"STATUS={condition}: {line}"

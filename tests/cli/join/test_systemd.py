@@ -46,6 +46,15 @@ def test_wait_decides_by_the_condition_and_not_by_the_text(
     assert bool(outcome.problem_of(Check.CONNECTION)) == (condition is Condition.NOT_CONNECTED)
 
 
+@pytest.mark.parametrize("status", ["", "connected", "resting: connected"])
+def test_active_service_without_a_known_condition_is_not_connected(
+    monkeypatch: pytest.MonkeyPatch, status: str
+) -> None:
+    report(monkeypatch, Condition.WORKING, to_systemd="connected", in_file="")
+    monkeypatch.setattr(systemd, "_run", lambda *_: status)
+    assert systemd.wait(systemd.local_service("gateway"), 0).problem_of(Check.CONNECTION)
+
+
 @pytest.mark.parametrize(
     ("file", "text", "warns"),
     [

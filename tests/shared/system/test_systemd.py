@@ -50,7 +50,6 @@ def test_notifier_sends_ready_once_and_status_on_each_update(manager: Manager, e
     notifier = Notifier(environ)
     notifier.ready("connected to b:8883")
     notifier.ready("connected\nREADY=1 again")
-    notifier.ready()
     assert manager.heard() == [
         "READY=1\nSTATUS=working: connected to b:8883",
         "STATUS=working: connected READY=1 again",
@@ -63,9 +62,9 @@ def test_heartbeat_extends_start_timeout_until_ready_then_pings_watchdog(
     notifier = Notifier(environ)
     assert notifier.interval == pytest.approx(10)
     notifier.alive()
-    notifier.ready()
+    notifier.ready("up")
     notifier.alive()
-    assert manager.heard() == ["EXTEND_TIMEOUT_USEC=30000000", "READY=1", "WATCHDOG=1"]
+    assert manager.heard() == ["EXTEND_TIMEOUT_USEC=30000000", "READY=1\nSTATUS=working: up", "WATCHDOG=1"]
 
 
 def test_notifier_sends_status_and_stopping_messages(manager: Manager, environ: dict[str, str]) -> None:
@@ -78,8 +77,8 @@ def test_notifier_sends_status_and_stopping_messages(manager: Manager, environ: 
 def test_notifier_supports_abstract_socket_addresses(environ: dict[str, str]) -> None:
     name = f"fleetfed-test-{os.getpid()}"
     manager = Manager(f"\0{name}")
-    Notifier(environ | {"NOTIFY_SOCKET": f"@{name}"}).ready()
-    assert manager.heard() == ["READY=1"]
+    Notifier(environ | {"NOTIFY_SOCKET": f"@{name}"}).ready("up")
+    assert manager.heard() == ["READY=1\nSTATUS=working: up"]
     manager.socket.close()
 
 
@@ -93,9 +92,9 @@ def test_no_heartbeat_is_sent_without_a_watchdog_for_this_process(
 ) -> None:
     notifier = Notifier(environ | change)
     assert notifier.interval is None
-    notifier.ready()
+    notifier.ready("up")
     notifier.alive()
-    assert manager.heard() == ["READY=1"]
+    assert manager.heard() == ["READY=1\nSTATUS=working: up"]
 
 
 @pytest.mark.parametrize("address", ["", "nowhere", "tcp:1"])
@@ -113,14 +112,14 @@ def test_notifier_without_valid_notify_socket_sends_nothing(
 def test_unreachable_notify_socket_is_logged_without_raising(
     tmp_path: Path, environ: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    Notifier(environ | {"NOTIFY_SOCKET": str(tmp_path / "gone")}).ready()
+    Notifier(environ | {"NOTIFY_SOCKET": str(tmp_path / "gone")}).ready("up")
     assert "cannot notify systemd" in caplog.text
 
 
 async def test_watchdog_sends_heartbeats_until_canceled(manager: Manager, environ: dict[str, str]) -> None:
     notifier = Notifier(environ | {"WATCHDOG_USEC": "3000"})
     task = asyncio.create_task(run_watchdog(notifier))
-    notifier.ready()
+    notifier.ready("up")
     said: list[str] = []
     while said.count("WATCHDOG=1") < 3:
         await asyncio.sleep(0)
