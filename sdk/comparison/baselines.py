@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.config import OptimizerName
-from fleetfed.cloud_coordinator.coordinator.training.optimizer_choice import make_optimizer, optimizer_step
+from fleetfed.cloud_coordinator.coordinator.training.optimizer_step import make_optimizer, optimizer_step
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
 from fleetfed.device.training.optimizer import build_optimizer

@@ -38,7 +38,7 @@ from fleetfed.cloud_coordinator.coordinator.training.noise import (
     optimizer_gain,
     scale_to_fit,
 )
-from fleetfed.cloud_coordinator.coordinator.training.optimizer_choice import make_optimizer, optimizer_step
+from fleetfed.cloud_coordinator.coordinator.training.optimizer_step import make_optimizer, optimizer_step
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
 from fleetfed.cloud_coordinator.coordinator.training.sketch import damping, find_sparse, measure_decay
