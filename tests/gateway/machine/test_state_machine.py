@@ -35,6 +35,7 @@ from fleetfed.gateway.storage.journal import Journal, round_rows
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.system.on_demand import Workload
+from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import MemberState, Presence, Training
 from fleetfed.shared.wire.results import Results, pack_ids
@@ -104,6 +105,22 @@ def test_a_later_plan_ends_the_round() -> None:
     assert kinds(instructions) == ["ForgetRound", "StoreRound", "RelayPlan"]
     assert machine.previous.hash == first.hash
     machine.validate()
+
+
+@pytest.mark.parametrize(("before_deadline_ms", "outcome"), [(1, DeviceOutcome.NONE), (0, DeviceOutcome.SILENT)])
+def test_aborted_round_lists_a_device_as_silent_only_if_its_deadline_has_passed(
+    before_deadline_ms: int, outcome: DeviceOutcome
+) -> None:
+    machine = gateway()
+    machine.handle(served(), T0)
+    ready = Presence(state=MemberState.READY, session=1)
+    machine.handle(ev.PresenceArrived(kind=MemberKind.DEVICE, member="d", presence=ready), T0)
+    event = plan_event(1)
+    machine.handle(event, T0)
+    assert machine.round is not None
+    now = machine.round.deadline - before_deadline_ms
+    machine.handle(ev.RoundEndArrived(round=1, plan=event.hash, raw=b"end"), now)
+    assert [device.outcome for device in machine.listing.build(now).devices] == [outcome]
 
 
 def test_duplicate_plan_and_round_end_messages_are_ignored() -> None:
