@@ -39,6 +39,8 @@ async def test_rounds_stay_within_the_quotas(managed_broker: ManagedBroker, tmp_
         (gateway,) = fleet.tree.gateways
         for name in (gateway.id, COORDINATOR_ID):
             await fleet.kill(name)
+            # A new process cannot know what its predecessor has just sent. systemd waits five seconds between them.
+            managed_broker.reset_rates()
             await fleet.start_again(name)
         await fleet.begin(1)
         assert (await fleet.finished(3))["contributors"] == 2

@@ -108,6 +108,10 @@ class ManagedBroker:
         """End a client's connection with a reason code."""
         self._loop.call_soon_threadsafe(self._clients[client].write, _packet(0xE0, bytes([code, 0])))
 
+    def reset_rates(self) -> None:
+        """Forget recent traffic, as if every client had been quiet for a while."""
+        self._used.clear()
+
     def lay_out(self, directory: Path, keyring: Keyring) -> None:
         self._tls = keyring.identity_directory("broker") / "tls"
 
