@@ -40,7 +40,7 @@ class DeviceOutcome(StrEnum):
     SILENT = "silent"
     """It was invited and did not answer in time."""
     NONE = "none"
-    """No round since the gateway started."""
+    """It has neither answered nor missed a round since the gateway started."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
