@@ -111,14 +111,14 @@ def test_a_release_that_fails_any_job_in_its_trial_is_never_started(job: Job) ->
 
 
 @pytest.mark.parametrize(
-    ("old", "trial"),
+    ("old", "trial", "problem"),
     [
-        pytest.param({"b/masking": ""}, {"b/runtime": ""}, id="skips the job"),
-        pytest.param({"trial": "timeout"}, {"b/masking": "all zeros"}, id="old release has no result"),
+        pytest.param({"b/masking": ""}, {"b/runtime": ""}, "this release did not try it", id="skips the job"),
+        pytest.param({"trial": "timeout"}, {"b/masking": "all zeros"}, "all zeros", id="old release has no result"),
     ],
 )
-def test_a_release_that_does_not_prove_a_job_is_never_started(old: Checks, trial: Checks) -> None:
-    with pytest.raises(CommandFailedError, match=r"not switched.*b/masking"):
+def test_a_release_that_does_not_prove_a_job_is_never_started(old: Checks, trial: Checks, problem: str) -> None:
+    with pytest.raises(CommandFailedError, match=f"not switched.*b/masking: {problem}"):
         Host([old], [GOOD]).upgrade(trial)
 
 

@@ -300,8 +300,32 @@ def test_a_doubled_error_is_far_worse_from_eleven_examples_on(examples: int, far
     assert not is_far_worse(2 * before, before, Metric.ERROR, tolerance=0.05)
 
 
+@pytest.mark.parametrize(("lost", "far"), [(13, False), (14, True)])
+def test_a_loss_of_exactly_three_standard_errors_is_not_far_worse(lost: int, far: bool) -> None:
+    before = np.r_[np.ones(lost), 0.0]
+    assert is_far_worse(before, 1 - before, Metric.ACCURACY, tolerance=0.05) is far
+
+
 def test_an_error_that_rises_on_only_one_example_is_not_far_worse() -> None:
     assert not is_far_worse(np.ones(100), np.r_[np.ones(99), 11.0], Metric.ERROR, tolerance=0.05)
+
+
+@pytest.mark.parametrize(
+    ("missed", "still_found", "empty", "far"),
+    [
+        pytest.param(11, 0, 0, True, id="enough missed objects"),
+        pytest.param(11, 1, 0, False, id="an object that both find is evidence"),
+        pytest.param(3, 0, 100, False, id="empty pictures are not evidence"),
+    ],
+)
+def test_a_detector_is_far_worse_only_if_the_pictures_with_a_box_show_it(
+    missed: int, still_found: int, empty: int, far: bool
+) -> None:
+    hit, miss, nothing = (1, 0, 0), (0, 0, 1), (0, 0, 0)  # True positives, false positives and false negatives.
+    unchanged = [hit] * still_found + [nothing] * empty
+    before = np.array([hit] * missed + unchanged, float)
+    after = np.array([miss] * missed + unchanged, float)
+    assert is_far_worse(before, after, Metric.F1, tolerance=0.05) is far
 
 
 def balanced_scores(normal_recall: float, fault_recall: float, *, faults: int) -> Any:

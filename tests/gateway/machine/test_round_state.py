@@ -776,6 +776,21 @@ def test_slow_child_counts_until_the_deadline_for_sums(parent: RoundMachine) -> 
     assert (reveal.count, reveal.left_out) == (1, {})
 
 
+def test_members_are_awaited_until_the_deadline_and_sums_until_halfway_to_expiry(parent: RoundMachine) -> None:
+    assert parent.awaited_until == PLAN.deadline
+    parent.handle(commit("x"), PLAN.expires - 20_000)
+    assert parent.awaited_until == PLAN.expires - 10_000
+
+
+def test_child_that_owes_its_sum_in_two_rounds_is_no_longer_awaited(parent: RoundMachine) -> None:
+    missing_sums = AbsenceTracker()
+    for _ in range(2):
+        machine = restarted(parent, missing_sums=missing_sums)
+        machine.handle(commit("x"), T0)
+        machine.handle(TimerFired(), machine.awaited_until)
+    assert missing_sums.absent() == ["g-1"]
+
+
 def test_parent_without_any_sum_still_reports_what_is_missing(parent: RoundMachine) -> None:
     parent.handle(commit("x", "y"), T0)
     reveal = only(ev.MakeReveal, parent.handle(TimerFired(), parent.awaited_until))
@@ -807,6 +822,13 @@ def test_restarted_parent_relays_the_commit_only_to_children_that_owe_a_sum(pare
     parent.handle(final, T0)
     parent.handle(child_reveal("g-1", 1, commit=final.header), T0)
     assert restarted(parent).resume(T0) == [ev.RelayCommit("g-2")]
+
+
+def test_restarted_parent_accepts_a_missing_sum_and_reveals(parent: RoundMachine) -> None:
+    final = commit("x")
+    parent.handle(final, T0)
+    reveal = only(ev.MakeReveal, restarted(parent).handle(child_reveal("g-1", 1, commit=final.header), T0))
+    assert (reveal.count, reveal.left_out) == (1, {})
 
 
 def test_restarted_parent_awaits_no_proposal_twice_and_sends_nothing_until_connected(make: Make) -> None:
@@ -866,6 +888,16 @@ def test_the_outcome_of_every_invited_device_is_known(make: Make) -> None:
         "b": (DeviceOutcome.DECLINED, "busy"),
         "c": (DeviceOutcome.REJECTED, "bad_signature"),
         "d": (DeviceOutcome.SILENT, ""),
+    }
+
+
+def test_outcomes_without_silent_devices_list_only_those_that_answered(make: Make) -> None:
+    machine = make("a", "b", "c")
+    machine.handle(update("a"), T0)
+    machine.handle(declined("b", "busy"), T0)
+    assert machine.outcomes(with_silent=False) == {
+        "a": (DeviceOutcome.ACCEPTED, ""),
+        "b": (DeviceOutcome.DECLINED, "busy"),
     }
 
 

@@ -39,6 +39,14 @@ def test_tiers_keep_their_shares_if_the_plan_counts_too_few() -> None:
     assert [seconds_until_deadline(level, tiers=1) for level in (1, 2)] == [300, 600]
 
 
+@pytest.mark.parametrize(("level", "direct", "share_ms"), [(1, False, 250), (2, False, 500), (3, True, 750)])
+def test_shares_of_four_tiers_are_rounded_down_to_whole_milliseconds(level: int, direct: bool, share_ms: int) -> None:
+    plan = replace(PLAN, tiers=4, expires=T0 + 1001)
+    deadline = sums_deadline(plan, level, direct=direct, committed=T0, now=T0)
+    assert deadline == T0 + share_ms
+    assert isinstance(deadline, int)
+
+
 def wait_ms(absences: AbsenceTracker, *, reveals: bool) -> int:
     """Run a round with one child; return how long the gateway is prepared to wait for its sum."""
     child = ChildContribution(name_of("proposal"), {name_of("x/0"): "low"})

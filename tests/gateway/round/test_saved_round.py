@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
+import pytest
 from fleetfed_testing.round_events import (
+    FLEET,
     HASH,
     PLAN,
     commit,
     name_of,
 )
 
-from fleetfed.gateway.round.saved_round import AcceptedUpdate, ChildContribution, RoundState, SavedRound, SentMessage
+from fleetfed.gateway.round.saved_round import (
+    AcceptedUpdate,
+    ChildContribution,
+    RoundState,
+    SavedRound,
+    SentMessage,
+    proposed_members,
+)
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.limits import MAX_REPORTED_COUNT
+from fleetfed.shared.wire.messages import Proposal
+from fleetfed.shared.wire.topics import CLOUD_SITE
 
 FINAL = commit("d0", "d1", "d3", "x", "y")
 
@@ -55,3 +68,18 @@ def test_tallies_stay_within_proposal_limits_for_any_child_report() -> None:
     below = ChildContribution(name_of("proposal"), {}, rejected={str(n): MAX_REPORTED_COUNT for n in range(64)})
     _, rejected = SavedRound(plan=PLAN, hash=HASH, children={"g-1": below}).tallies(Counter({"0": 1, "late": 1}))
     assert rejected == below.rejected
+
+
+def test_proposed_members_have_the_site_of_their_certificate_or_else_the_cloud() -> None:
+    south = FLEET.update("d-south", PLAN, HASH, site="south").header
+    unreadable = FLEET.update("d-north", PLAN, HASH).header
+    unreadable = replace(unreadable, certificate=b"\xff" * len(unreadable.certificate))
+    members = proposed_members(Proposal(plan=HASH, headers=(south.encode(), unreadable.encode())))
+    assert members == {south.fields.message_id: "south", unreadable.fields.message_id: CLOUD_SITE}
+
+
+def test_proposal_with_a_repeated_message_id_is_rejected() -> None:
+    header = FLEET.update("d-north", PLAN, HASH).header.encode()
+    with pytest.raises(RemoteProtocolError) as raised:
+        proposed_members(Proposal(plan=HASH, headers=(header, header)))
+    assert raised.value.reason is RejectReason.CONFLICT

@@ -8,7 +8,15 @@ from fleetfed_testing.pumps import model, rows, windows_of
 
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.machine_statistics import MachineStatistics, find_plausible, measure
+from fleetfed.shared.data.machine_statistics import (
+    MachineStatistics,
+    find_plausible,
+    find_without_rare_peaks,
+    measure,
+    measure_for_classes,
+    measure_trend_variances,
+)
+from fleetfed.shared.model.series import Channel, Series
 
 USUAL = MachineStatistics(mean=np.array([100], np.float32), std=np.array([2], np.float32))
 
@@ -75,3 +83,53 @@ def test_peaks_may_be_higher_if_over_a_quarter_of_the_examples_has_one(
     values: list[int], plausible: list[bool]
 ) -> None:
     assert find_plausible(np.array(values, np.float32)[:, None], USUAL).tolist() == plausible
+
+
+def test_description_lists_the_mean_and_the_deviation_of_each_channel() -> None:
+    assert USUAL.describe() == {"mean": [100], "std": [2]}
+
+
+def test_a_linear_trend_explains_all_variance_of_a_ramp_and_none_of_a_cycle() -> None:
+    ramp = np.linspace(-5, 5, 1000)
+    cycle = np.tile([1, -1, -1, 1], 250)
+    assert measure_trend_variances(np.c_[ramp, cycle]) == pytest.approx([ramp.var(), 0], rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("levels", "std"),
+    [
+        pytest.param([40, 40, 60, 60], 100, id="drifting: a thirtieth of the range"),
+        pytest.param([40, 40, 440, 440], 200, id="drifting far: its own deviation"),
+        pytest.param([40, 60, 40, 60], 10, id="cyclic: its own deviation"),
+        pytest.param([50, 50, 50, 50], 30, id="constant: a hundredth of the range"),
+    ],
+)
+def test_a_classifier_scales_a_channel_by_its_range_if_it_drifts(levels: list[int], std: int) -> None:
+    series = Series(period=1, channels=(Channel(name="flow", range=(0, 3000), max_gap=1),))
+    windows = np.repeat(levels, 50).astype(np.float32).reshape(-1, 2, 1)
+    found = measure_for_classes(windows, series)
+    assert found.mean.tolist() == [np.mean(levels)]
+    np.testing.assert_array_equal(found.std, np.array([std], np.float32), strict=True)
+
+
+@pytest.mark.parametrize(
+    ("peaks", "height", "skipped"),
+    [
+        pytest.param([5], 20, [], id="within 20 deviations"),
+        pytest.param([5], -21, [5], id="one peak"),
+        pytest.param([2, 3, 4, 8], 21, [2, 3, 4, 8], id="two peaks in a quarter of the windows"),
+        pytest.param([2, 3, 4, 5, 8], 21, [], id="two peaks in more than a quarter"),
+        pytest.param([0, 4, 8], 21, [], id="three peaks"),
+    ],
+)
+def test_windows_with_a_peak_are_skipped_only_if_it_is_rare(peaks: list[int], height: int, skipped: list[int]) -> None:
+    windows = np.zeros((16, 3, 2), np.float32)
+    windows[peaks, 0, 0] = height
+    assert np.flatnonzero(~find_without_rare_peaks(windows)).tolist() == skipped
+
+
+def test_recurring_peaks_of_one_channel_do_not_excuse_a_rare_peak_of_another() -> None:
+    windows = np.zeros((16, 3, 2), np.float32)
+    windows[[1, 4, 8], 0, 0] = 21
+    windows[12, 0, 1] = 21
+    assert np.flatnonzero(~find_without_rare_peaks(windows)).tolist() == [12]

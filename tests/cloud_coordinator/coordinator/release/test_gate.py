@@ -6,13 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.cloud_coordinator.coordinator.release.gate import Decision, PairedScores, decide
+from fleetfed.cloud_coordinator.coordinator.release.gate import LARGE_ACCURACY_DROP, Decision, PairedScores, decide
 from fleetfed.shared.wire.metric import Metric
 
 
+def paired(candidate: float, release: float, metric: Metric = Metric.ACCURACY) -> PairedScores:
+    return PairedScores(metric=metric, candidate=candidate, release=release, release_version=1, held_out=True)
+
+
 def decision(candidate: float, release: float, metric: Metric = Metric.ACCURACY, *, lost: float = 0.0) -> Decision:
-    scores = PairedScores(metric=metric, candidate=candidate, release=release, release_version=1, held_out=True)
-    return decide(2, scores, flaw="", lost=lost, tolerance=0.01)
+    return decide(2, paired(candidate, release, metric), flaw="", lost=lost, tolerance=0.01)
 
 
 @pytest.mark.parametrize(
@@ -49,8 +52,49 @@ def test_equal_candidate_passes_after_the_tolerance_was_lowered() -> None:
     assert not decision(0.9, 0.9, lost=0.05).rejection
 
 
-def test_rejection_within_the_tolerance_names_the_earlier_losses() -> None:
-    assert "earlier releases have used up" in decision(0.895, 0.9, lost=0.008).rejection
+def test_flawed_candidate_is_unusable_even_with_a_better_score() -> None:
+    scores = paired(0.9, 0.5)
+    result = decide(2, scores, flaw="it only guesses", lost=0.0, tolerance=0.01)
+    assert result == Decision(version=2, scores=scores, rejection="it only guesses", is_unusable=True)
+
+
+def test_candidate_that_needs_no_comparison_passes_and_inherits_the_used_tolerance() -> None:
+    assert decide(2, None, flaw="", lost=0.004, tolerance=0.01) == Decision(version=2, lost=0.004)
+
+
+@pytest.mark.parametrize(("candidate", "lost"), [(0.375, 0.375), (0.625, 0.125), (1.0, 0.0)])
+def test_passing_candidate_uses_up_tolerance_if_worse_and_wins_it_back_if_better(candidate: float, lost: float) -> None:
+    scores = paired(candidate, 0.5)
+    assert decide(2, scores, flaw="", lost=0.25, tolerance=0.5) == Decision(version=2, scores=scores, lost=lost)
+
+
+@pytest.mark.parametrize("candidate", [0.895, 0.9])
+def test_candidate_that_must_gain_is_rejected_if_it_is_only_within_the_tolerance(candidate: float) -> None:
+    scores = paired(candidate, 0.9)
+    result = decide(2, scores, flaw="", lost=0.0, tolerance=0.01, must_gain=True)
+    rejection = f"{scores}, and a model that can forget must score better"
+    assert result == Decision(version=2, scores=scores, rejection=rejection, lacks_gain=True)
+
+
+@pytest.mark.parametrize(("difference", "is_tie"), [(1e-6, True), (2e-6, False)])
+def test_scores_that_differ_by_at_most_a_millionth_are_a_tie(difference: float, is_tie: bool) -> None:
+    worse = decide(2, paired(0, difference), flaw="", lost=0.0, tolerance=0.0)
+    assert (not worse.rejection) == is_tie
+    better = decide(2, paired(difference, 0), flaw="", lost=0.0, tolerance=0.0, must_gain=True)
+    assert bool(better.rejection) == is_tie
+
+
+@pytest.mark.parametrize(("drop", "is_unusable"), [(LARGE_ACCURACY_DROP, False), (LARGE_ACCURACY_DROP + 0.01, True)])
+def test_rejected_candidate_is_unusable_only_beyond_a_large_drop(drop: float, is_unusable: bool) -> None:
+    scores = paired(0, drop)
+    result = decide(2, scores, flaw="", lost=0.0, tolerance=0.01)
+    assert result == Decision(version=2, scores=scores, rejection=str(scores), is_unusable=is_unusable)
+
+
+@pytest.mark.parametrize("drop", [0.005, 0.01])
+def test_rejection_within_the_tolerance_names_the_earlier_losses(drop: float) -> None:
+    result = decision(0, drop, lost=0.008)
+    assert result.rejection == f"{result.scores}, and earlier releases have used up the rest of the tolerance"
 
 
 def test_rejection_rounds_ratios_of_the_devices_counts() -> None:

@@ -48,3 +48,11 @@ def test_the_last_of_several_readings_with_the_same_time_counts() -> None:
 def test_recorded_rows_are_those_of_the_latest_readings_without_the_gaps(most: int, expected: list[int]) -> None:
     rows = grid_of((10, 1), (500, 2), (520, 3)).recorded_rows(most)
     np.testing.assert_array_equal(rows, np.array(expected, np.int64), strict=True)
+
+
+@pytest.mark.parametrize(("most", "expected"), [(9, [1, 2, 3, 4, 50]), (4, [2, 3, 4, 50])])
+def test_rows_of_any_channel_are_the_latest_of_all_channels_together(most: int, expected: list[int]) -> None:
+    flow = np.array([(10, 1)], READING_DTYPE)
+    current = np.array([(20, 1), (500, 2)], READING_DTYPE)
+    grid = Grid(SERIES, Recording({"flow": flow, "current": current}))
+    assert grid.rows_of_any_channel(most).tolist() == expected
