@@ -65,6 +65,8 @@ MESSAGE_ARGUMENTS = {
     "at_most": (3,),
     "check_file": (2,),
     "check_id": (1,),
+    "invalid": (0,),
+    "invalid_invitation": (0,),
 }
 """The positions of the arguments that a function uses only in its error message."""
 

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import pickle
+import sys
 from collections.abc import Callable
 from functools import partial
 
 import numpy as np
 import pytest
+from fleetfed_testing.fresh_module import fresh_copy
 from fleetfed_testing.masked_round import MaskedRound, new_secret, random_words
 
 from fleetfed.shared.aggregate.lanes import LaneLayout
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.secure import masking
+from fleetfed.shared.secure import box, masking
 from fleetfed.shared.secure.box import Recipient, SealSecret, seal
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.update import SEALED_KEY_BYTES
@@ -65,3 +67,15 @@ def test_seal_secret_repr_shows_only_the_public_key() -> None:
 def test_seal_secret_round_trips_through_pickle() -> None:
     secret = new_secret()
     assert pickle.loads(pickle.dumps(secret)).public == secret.public
+
+
+def test_broken_cryptography_falls_back_to_libsodium_with_a_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    arguments = b"secret", bytes(32), b"header"
+    expected = box.encrypt(*arguments)
+    monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", None)
+    assert fresh_copy(box).encrypt(*arguments) == expected
+    (warning,) = caplog.messages
+    assert warning.startswith("cryptography is installed but does not load (import of cryptography.hazmat")
+    assert warning.endswith("uses libsodium, which is slower")

@@ -8,6 +8,7 @@ import sys
 
 import numpy as np
 import pytest
+from fleetfed_testing.fresh_module import fresh_copy
 from nacl.utils import randombytes_deterministic
 
 from fleetfed.shared.aggregate.lanes import Words
@@ -135,3 +136,14 @@ def test_cryptography_is_imported_only_on_first_masking() -> None:
 def test_the_sum_of_masks_is_the_sum_of_their_streams() -> None:
     one, other = (np.frombuffer(randombytes_deterministic(24, key), dtype="<u8") for key in (KEY, bytes(32)))
     assert np.array_equal(prg.sum_masks([KEY, bytes(32)], 3), one + other)
+
+
+def test_broken_cryptography_falls_back_to_libsodium_with_a_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    expected = prg.sum_masks([KEY], 3)
+    monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives", None)
+    assert np.array_equal(fresh_copy(prg).sum_masks([KEY], 3), expected)
+    (warning,) = caplog.messages
+    assert warning.startswith("cryptography is installed but does not load (import of cryptography.hazmat")
+    assert warning.endswith("uses libsodium, which is slower")

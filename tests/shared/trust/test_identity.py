@@ -81,6 +81,23 @@ def test_pinned_root_round_trips_and_unreadable_root_is_an_error(saved: Path) ->
         Identity.load(saved)
 
 
+def test_revocation_list_round_trips_through_disk(saved: Path) -> None:
+    replace(Identity.load(saved), revocations=b"revoked").save(saved)
+    assert Identity.load(saved).revocations == b"revoked"
+
+
+def test_list_of_sites_is_loaded_if_the_directory_has_one(saved: Path) -> None:
+    assert Identity.load(saved).sites == b""
+    (saved / "trust/sites.bin").write_bytes(b"sites")
+    assert Identity.load(saved).sites == b"sites"
+
+
+def test_unreadable_revocation_list_is_an_error_and_not_taken_for_a_missing_one(saved: Path) -> None:
+    (saved / "trust/revocations.bin").mkdir()
+    with pytest.raises(ConfigError, match=r"revocations\.bin: Is a directory"):
+        Identity.load(saved)
+
+
 def test_the_fleet_file_may_begin_with_a_byte_order_mark_but_must_be_toml(saved: Path) -> None:
     text = (saved / FLEET_FILE).read_text()
     assert 'role = "device"' in text

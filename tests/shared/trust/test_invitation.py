@@ -14,7 +14,7 @@ from fleetfed_testing.invited_files import AUTHORITY, CA, STRANGER, invited_file
 from fleetfed_testing.newer_data import with_limit
 
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.trust.invitation import Invitation, ServiceFiles, parse_invitation, pin
+from fleetfed.shared.trust.invitation import Invitation, ServiceFiles, parse_invitation, pin, trust_pin
 from fleetfed.shared.wire import codec
 
 DEVICE = Invitation(fleet="fleet", ca=pin(CA), expires=9, hub="https://hub", token="secret")
@@ -36,6 +36,12 @@ def text_of(body: bytes) -> str:
 
 def test_pin_is_the_personalized_hash_of_all_parts() -> None:
     assert pin(b"key", b"root") == hashlib.blake2b(b"keyroot", digest_size=16, person=b"ff-invitation").digest()
+
+
+def test_trust_pin_covers_each_part_separately() -> None:
+    parts = b"key", b"root", b"bundle", b"revocations"
+    assert trust_pin(*parts) == pin(*map(pin, parts))
+    assert trust_pin(*parts) != trust_pin(b"key", b"root", b"bundlerevocations", b"")
 
 
 def test_invitation_of_any_length_round_trips_as_one_word_without_padding() -> None:

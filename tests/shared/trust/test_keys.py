@@ -107,6 +107,12 @@ def test_encrypted_key_signs_only_with_its_passphrase(tmp_path: Path, monkeypatc
     assert key.sign(b"") == SIGNATURE
 
 
+def test_only_a_key_with_a_passphrase_is_encrypted(tmp_path: Path) -> None:
+    assert SigningKey.load(write_protected(tmp_path / "key", "passphrase", "ab")).is_encrypted
+    assert not SigningKey.load(write_protected(tmp_path / "key", "tpm", "ab")).is_encrypted
+    assert not SigningKey.from_seed(SEED).is_encrypted
+
+
 def test_sealed_key_is_saved_as_the_tpm_returns_it_and_unsealed_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -469,6 +469,37 @@ def test_stored_bundle_is_loaded_after_restart_without_expiry_check() -> None:
     assert not again.update(owners.bundle(), now=NOW)
 
 
+def test_floor_keeps_its_signers_when_the_same_targets_arrive_with_other_signatures() -> None:
+    owners = Owners()
+    trust = member(owners)
+    floor = trust.checkpoint().floor
+    owners.next()
+    assert trust.update(owners.bundle(signers={"targets": owners.targets_keys[:2]}), now=NOW)
+    assert trust.checkpoint().floor == floor
+
+
+def test_resuming_from_two_floors_of_the_same_version_keeps_the_first() -> None:
+    owners = Owners()
+    first = member(owners).checkpoint()
+    second = replace(first, floor=replace(first.floor, signers=first.floor.signers[:2]))
+    assert TrustSet.resume([first, second]).checkpoint().floor == first.floor
+
+
+def test_member_that_followed_a_rotation_is_of_the_same_fleet_as_the_new_root() -> None:
+    owners = Owners()
+    new_root = owners.root_()
+    assert member(owners).checkpoint().is_same_fleet(TrustSet(new_root).checkpoint())
+
+
+def test_pinned_bundle_does_not_vouch_for_a_foreign_root_after_the_pinned_one() -> None:
+    owners = Owners()
+    foreign_root = Owners(root_keys=keys("foreign")).root_()
+    trust = TrustSet(owners.roots[0])
+    with pytest.raises(RemoteProtocolError, match="bad_metadata"):
+        trust.load_pinned(owners.bundle(roots=(owners.roots[0], foreign_root)))
+    assert not trust.checkpoint().is_same_fleet(TrustSet(foreign_root).checkpoint())
+
+
 def test_bundle_without_snapshot_and_timestamp_loads_as_expired_trust() -> None:
     owners = Owners(policy=replace(UNRESTRICTED_POLICY, version=3))
     trust = TrustSet(owners.roots[0])

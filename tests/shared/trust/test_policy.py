@@ -23,6 +23,7 @@ from fleetfed.shared.trust.policy import (
     PrivacyFloor,
     check_own_policy,
     check_plan,
+    masking_warning,
     policy_gaps,
     stricter_floor,
 )
@@ -349,3 +350,22 @@ def test_rejection_of_unequal_training_gives_the_figures(training: Training, sai
 @pytest.mark.parametrize(("limit", "gaps"), [(8.08, 0), (8.09, 1)])
 def test_privacy_floor_is_a_gap_only_beyond_one_percent_above_epsilon(limit: float, gaps: int) -> None:
     assert len(policy_gaps(Policy(privacy=PrivacyFloor(max_epsilon=limit)), None, PRIVACY)) == gaps
+
+
+def test_policy_that_requires_masks_has_no_masking_warning() -> None:
+    assert masking_warning(Policy(modes=(Mode.SECURE,))) == ""
+
+
+@pytest.mark.parametrize(
+    ("modes", "fact"),
+    [
+        ((Mode.PLAIN,), "updates are not masked in this fleet,"),
+        ((Mode.PLAIN, Mode.SECURE), "this fleet allows rounds in which updates are not masked,"),
+    ],
+)
+def test_masking_warning_says_which_updates_are_readable_and_how_to_require_masks(
+    modes: tuple[Mode, ...], fact: str
+) -> None:
+    warning = masking_warning(Policy(modes=modes))
+    assert warning.startswith(fact)
+    assert warning.endswith("run `fleetfed keys policy require-masks`.")

@@ -23,7 +23,7 @@ from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY, OtherCards, Policy
 from fleetfed.shared.trust.signer import SignedMessage
-from fleetfed.shared.trust.store import TrustStore, _read, import_tuf, warnings
+from fleetfed.shared.trust.store import TrustStore, _read, import_tuf, peek_policy, warnings
 from fleetfed.shared.trust.verifier import Trust, Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
@@ -264,6 +264,21 @@ def test_corrupt_state_file_is_restored_from_its_copy_with_the_latest_keys(tmp_p
         store.apply_bundle(old, now=NOW)
 
 
+def test_corrupt_copy_of_an_intact_state_file_is_ignored(tmp_path: Path) -> None:
+    owners = Owners()
+    identity = member(owners, "d-1")
+    opened(tmp_path / "t", identity)[0].apply_bundle(owners.bundle(), now=NOW)
+    (tmp_path / "t.copy").write_bytes(b"rubbish")
+    assert opened(tmp_path / "t", identity)[0].bundle == owners.bundle()
+
+
+def test_error_for_a_corrupt_state_file_names_the_file_and_the_cause(tmp_path: Path) -> None:
+    (tmp_path / "t").write_bytes(b"rubbish")
+    with pytest.raises(UnreadableStateError, match="malformed: its checksum does not match") as caught:
+        opened(tmp_path / "t", member(Owners(), "d-1"))
+    assert caught.value.paths == (tmp_path / "t",)
+
+
 def test_stored_bundle_of_another_format_is_dropped_but_its_root_stays(tmp_path: Path) -> None:
     owners, path = Owners(), tmp_path / "t"
     identity, old = member(owners, "d-1"), owners.bundle()
@@ -275,7 +290,7 @@ def test_stored_bundle_of_another_format_is_dropped_but_its_root_stays(tmp_path:
     for each in (path, path.with_name("t.copy")):
         each.write_bytes(add_checksum(codec.encode(replace(saved, bundle=owners.bundle(format=1)))))
     store, _ = opened(path, identity)
-    assert store.last_bundle == b""
+    assert store.last_bundle == store.bundle_at_start == b""
     with pytest.raises(RemoteProtocolError, match="bad_metadata"):
         store.apply_bundle(old, now=NOW)
     assert store.apply_bundle(owners.bundle(), now=NOW)
@@ -627,3 +642,40 @@ def test_corrupt_bundle_of_an_identity_with_a_newer_root_does_not_void_the_state
     with pytest.raises(ConfigError, match=r"bundle\.bin is invalid"):
         opened(tmp_path / "t", replace(invited(owners), bundle=b"corrupt"))
     assert (tmp_path / "t").read_bytes() == before
+
+
+def test_bundle_at_start_is_the_stored_one_even_if_the_identity_has_a_newer_one(tmp_path: Path) -> None:
+    owners = Owners()
+    stored = owners.bundle()
+    opened(tmp_path / "t", invited(owners))[0].apply_bundle(stored, now=NOW)
+    newer_identity = invited(at_version(owners, 2))
+    store, _ = opened(tmp_path / "t", newer_identity)
+    assert (store.bundle_at_start, store.last_bundle) == (stored, newer_identity.bundle)
+
+
+@pytest.mark.parametrize(("in_state", "in_identity"), [(2, 3), (3, 2)])
+def test_peek_returns_the_newer_policy_of_the_state_file_and_the_identity(
+    tmp_path: Path, in_state: int, in_identity: int
+) -> None:
+    owners = Owners()
+    opened(tmp_path / "t", invited(at_version(owners, in_state)))
+    invited(at_version(owners, in_identity)).save(tmp_path / "identity")
+    assert peek_policy(tmp_path / "t", tmp_path / "identity") == replace(UNRESTRICTED_POLICY, version=3)
+
+
+def test_peek_skips_a_corrupt_state_file_and_does_not_repair_it(tmp_path: Path) -> None:
+    owners = Owners()
+    identity = invited(owners)
+    identity.save(tmp_path / "identity")
+    opened(tmp_path / "t", identity)
+    (tmp_path / "t").write_bytes(b"rubbish")
+    assert peek_policy(tmp_path / "t", tmp_path / "identity") == owners.policy
+    assert (tmp_path / "t").read_bytes() == b"rubbish"
+
+
+def test_peek_finds_no_policy_if_the_identity_is_missing_or_the_owners_did_not_sign_it(tmp_path: Path) -> None:
+    assert peek_policy(tmp_path / "t", tmp_path / "identity") is None
+    owners = Owners()
+    forged = owners.bundle(signers={"targets": [owners.timestamp_key]})
+    member(owners, "d-1", bundle=forged).save(tmp_path / "identity")
+    assert peek_policy(tmp_path / "t", tmp_path / "identity") is None

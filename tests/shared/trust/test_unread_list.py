@@ -71,6 +71,15 @@ def test_list_of_the_identity_replaces_no_list_of_unknown_version_but_keeps_olde
     assert verifier.revoke(Revocations(version=3))
 
 
+def test_list_of_the_identity_replaces_an_unread_list_only_if_it_is_newer() -> None:
+    verifier = FLEET.verifier()
+    verifier.restore_or_wait(NEWER, now=FLEET.time())
+    assert not verifier.adopt(LIST)
+    assert verifier.lacks_list
+    assert verifier.adopt(FLEET.revocations(4, (77,)))
+    assert not verifier.lacks_list
+
+
 def test_corrupt_list_of_the_identity_is_ignored_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     verifier = FLEET.verifier()
     assert not verifier.adopt(LIST[:-1])

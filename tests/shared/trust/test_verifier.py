@@ -360,3 +360,31 @@ def test_device_is_revoked_by_its_id_or_its_serial() -> None:
 
 def test_verifier_without_trust_metadata_has_the_default_policy() -> None:
     assert identity().verifier().policy == Policy()
+
+
+@pytest.mark.parametrize(("named", "is_newer"), [(None, False), (1, True), (2, False), (3, False)])
+def test_list_is_newer_only_if_a_timestamp_names_an_older_one(named: int | None, is_newer: bool) -> None:
+    verifier = identity().verifier()
+    verifier.revoke(Revocations(version=2))
+    if named is not None:
+        verifier.install(Trust(revocations=named))
+    assert verifier.has_newer_list is is_newer
+
+
+def test_header_only_revocation_list_is_adopted_only_in_short_mode() -> None:
+    verifier = identity().verifier()
+    header = revocations().header.encode()
+    assert not verifier.adopt(header)
+    assert not verifier.has_list
+    assert verifier.adopt(header, short=True)
+    assert verifier.is_revoked(9)
+
+
+@pytest.mark.parametrize("active_version", [2, 3])
+def test_copy_of_the_list_that_is_empty_or_not_newer_is_not_adopted(active_version: int) -> None:
+    verifier = identity().verifier()
+    active = Revocations(version=active_version)
+    verifier.revoke(active)
+    assert not verifier.adopt(b"")
+    assert not verifier.adopt(revocations().encode())
+    assert verifier.revocations == active

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
-from fleetfed.shared.trust.waiting import PendingBroadcasts
+from fleetfed.shared.trust.waiting import MAX_WAITING_MESSAGES_PER_TOPIC, PendingBroadcasts
 from fleetfed.shared.wire.topics import Broadcast
 
 
@@ -103,3 +103,24 @@ def test_redelivered_unverified_messages_wait_and_fetch_prerequisites_only_once(
     for topic, payload in retried:
         reject(waiting, topic, payload, RejectReason.WRONG_ROLE)
     assert (len(retried), waiting.take_missing()) == (2, [])
+
+
+def test_unverified_message_that_arrives_twice_in_a_row_waits_once() -> None:
+    waiting = PendingBroadcasts()
+    for _ in range(2):
+        reject(waiting, "plan", b"6", RejectReason.WRONG_ROLE)
+    waiting.prerequisite_arrived()
+    assert waiting.ready() == [("plan", b"6")]
+
+
+@pytest.mark.parametrize(("flooded_topic", "missing"), [("plan", [Broadcast.TRUST]), ("model", [])])
+def test_rejection_is_forgotten_only_after_a_flood_on_its_own_topic(
+    flooded_topic: str, missing: list[Broadcast]
+) -> None:
+    waiting = PendingBroadcasts()
+    reject(waiting, "plan", b"first", RejectReason.WRONG_ROLE)
+    for number in range(MAX_WAITING_MESSAGES_PER_TOPIC):
+        reject(waiting, flooded_topic, b"%d" % number, RejectReason.WRONG_ROLE)
+    waiting.take_missing()
+    reject(waiting, "plan", b"first", RejectReason.WRONG_ROLE)
+    assert waiting.take_missing() == missing
