@@ -17,6 +17,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure import box, masking
 from fleetfed.shared.secure.box import Recipient, SealSecret, seal
 from fleetfed.shared.trust.signer import SignedMessage
+from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.update import SEALED_KEY_BYTES
 
 LAYOUT = LaneLayout(dimension=10, lane_bits=16, meta_words=3)
@@ -72,7 +73,7 @@ def test_seal_secret_round_trips_through_pickle() -> None:
 def test_broken_cryptography_falls_back_to_libsodium_with_a_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    arguments = b"secret", bytes(32), b"header"
+    arguments = memoryview(b"secret"), bytes(32), Digest(bytes(32))
     expected = box.encrypt(*arguments)
     monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", None)
     assert fresh_copy(box).encrypt(*arguments) == expected
