@@ -87,7 +87,10 @@ class Reader:
     def __enter__(self) -> Reader:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if error is not None:
+            # pytest may delete the directory before anyone reads it.
+            print(f"exit codes: {[process.poll() for process in self._running]}{self._logs()}")
         for process in reversed(self._running):
             process.send_signal(signal.SIGTERM)
         for process in self._running:
