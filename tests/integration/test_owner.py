@@ -22,6 +22,12 @@ async def contributors(fleet: LocalFleet, number: int) -> list[str]:
     return list((await fleet.ask(Command.ROUND_CONTRIBUTORS, round=number))["devices"])
 
 
+async def wait_until_ready(fleet: LocalFleet, count: int) -> None:
+    async with asyncio.timeout(PATIENCE):
+        while (await fleet.ask(Command.FLEET_LIST))["devices_ready"] != count:  # noqa: ASYNC110 - the list lags
+            await asyncio.sleep(0.2)
+
+
 async def test_device_owner_can_set_a_policy_floor_consent_pause_and_withdraw(tmp_path: Path) -> None:
     async with running(
         tmp_path / "fleet", devices=3, cohort=2, plain=True, without=["d-03"], rounds={"start_when": 2}
@@ -58,11 +64,11 @@ async def test_device_owner_can_set_a_policy_floor_consent_pause_and_withdraw(tm
         await fleet.begin(**secure)
         assert await contributors(fleet, 5) == others
 
+        # The count lags, and may still be the one from before the pause.
+        await wait_until_ready(fleet, 2)
         await run_module("device", "resume", "--config", config)
         # `start_when` gives up on a device whose restart takes more than 15 seconds.
-        async with asyncio.timeout(PATIENCE):
-            while (await fleet.ask(Command.FLEET_LIST))["devices_ready"] != 3:  # noqa: ASYNC110 - the list lags
-                await asyncio.sleep(0.2)
+        await wait_until_ready(fleet, 3)
         await fleet.begin(start_when=3, **secure)
         assert await contributors(fleet, 6) == fleet.devices
 
