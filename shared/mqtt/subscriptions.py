@@ -27,6 +27,11 @@ class Subscriptions:
         self._state = state
         self.add_permanent(permanent)
 
+    @property
+    def permanent(self) -> list[str]:
+        """The wanted filters that every process subscribes to, in order."""
+        return [topic_filter for topic_filter in self.wanted if topic_filter in self._permanent]
+
     def is_wanted(self, topic_filter: str) -> bool:
         """Return whether the session wants this filter now."""
         return topic_filter in self.wanted

@@ -116,6 +116,29 @@ async def test_missed_trust_metadata_is_fetched_again(
         await eventually(lambda: device.heard[gateway.site.broadcast(Broadcast.PLAN)])
 
 
+async def test_gateway_that_is_added_to_the_upstream_acl_while_its_own_broker_starts_serves_the_model(
+    mosquitto_broker: Callable[..., Any], embedded_broker: Callable[..., Any], tmp_path: Path
+) -> None:
+    def set_acl(text: str) -> None:
+        upstream.acl_file.write_text(text)
+        upstream.reload()
+
+    everything = "topic readwrite #\n"
+    upstream, own = mosquitto_broker(tls=False, acl=everything), embedded_broker(tls=False)
+    async with site_on(upstream.port, tmp_path) as site:
+        await site.publish_model(await site.coordinator(), 1)
+        set_acl("topic readwrite other/#\n")
+        own.stop()
+        site.port = own.port
+        gateway = site.gateway("g-north", "north", upstream_port=upstream.port)
+        await site.start(gateway.run())
+        await eventually(lambda: any(statistics.connected for _, statistics, _ in gateway.connections()))
+        set_acl(everything)
+        own.start()
+        device = await site.device("d-1")
+        await eventually(lambda: device.heard[gateway.site.broadcast(Broadcast.MODEL)])
+
+
 def device_count(raw: bytes) -> DeviceCount:
     header = parse_header(raw)
     body = open_body(header.fields, raw[header.size :])

@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -227,6 +228,38 @@ async def test_a_coordinator_without_its_state_continues_from_the_brokers_model(
     assert [each.file for each in north.manifests[-1].releases] == [each.file for each in latest.releases]
     assert sorted(plan.round for plan in north.plans.values()) == [1, 2, 3]
     assert (north.statuses[-1].state, north.statuses[-1].round) == ("paused", 3)
+
+
+@pytest.mark.long
+async def test_a_coordinator_that_the_acl_includes_late_still_continues_from_the_brokers_model(
+    tmp_path: Path, mosquitto_broker: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def set_acl(text: str) -> None:
+        broker.acl_file.write_text(text)
+        broker.reload()
+
+    async def list_and_announce(self: Runtime, session_present: bool) -> None:
+        set_acl(everything)
+        await announce(self, session_present)
+
+    everything, announce = "topic readwrite #\n", Runtime._on_connect
+    broker = mosquitto_broker(tls=False, acl=everything)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
+    config = config_of(tmp_path, broker, fleet)
+    north = LiveGateway(broker, fleet, "north", ["a", "b", "c", "d", "e"])
+    async with connected(north):
+        async with running(config):
+            await eventually(lambda: any(status.state == "finished" for status in north.statuses))
+        await eventually(lambda: MemberState.DISCONNECTED in north.node)
+        shutil.rmtree(config.state)
+        # A new coordinator has no session at the broker.
+        config = replace(config, broker=replace(config.broker, client_id_prefix="new-"))
+        seen = len(north.manifests)
+        set_acl("topic readwrite other/#\n")
+        monkeypatch.setattr(Runtime, "_on_connect", list_and_announce)
+        async with running(config):
+            await eventually(lambda: north.manifests[seen:])
+    assert north.manifests[seen].version == 5
 
 
 async def test_model_is_republished_after_broker_loses_retained_messages(

@@ -22,6 +22,8 @@ from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.reconnect import Backoff
 from fleetfed.shared.mqtt.session import Session
 
+WILL = WillMessage(topic="state/g-1", payload=b"lost", qos=1, retain=True)
+
 
 async def test_messages_are_delivered_to_the_handler_in_order(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"), "news/#")
@@ -118,15 +120,68 @@ async def test_client_missing_from_the_acl_recovers_after_it_is_added(
     cloud = "user cloud\ntopic write plan\n"
     broker = mosquitto_broker(acl=cloud)
     await (await peer(broker.config("cloud"))).session.publish("plan", b"7", retain=True)
-    one = await peer(
-        broker.config("g-1"), "plan", will=WillMessage(topic="state/g-1", payload=b"lost", qos=1, retain=True)
-    )
+    one = await peer(broker.config("g-1"), "plan", will=WILL)
     one.session.retain("state/g-1", b"ready")
     await one.until(lambda: one.losses)
     assert "does not include g-1. Unless that identity was revoked, run" in one.session.trouble.cause
     broker.acl_file.write_text(cloud + "\nuser g-1\ntopic write state/g-1\ntopic read plan\n")
     broker.reload()
     await one.until(lambda: one.payloads == [b"7"])
+
+
+async def test_client_added_to_the_acl_between_subscribing_and_announcing_gets_the_retained_messages(
+    mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
+) -> None:
+    cloud = "pattern write open\nuser cloud\ntopic write plan\ntopic write news\n"
+    broker = mosquitto_broker(acl=cloud)
+    publisher = await peer(broker.config("cloud"))
+    await publisher.session.publish("plan", b"7", retain=True)
+    one = await peer(broker.config("g-1"), "plan", "news", will=WILL)
+    # Neither of these shows that the client is listed: one gets no answer, and anybody may write the other.
+    await one.session.publish("state/g-1", b"early", qos=0)
+    await one.session.publish("open", b"")
+    broker.acl_file.write_text(cloud + "\nuser g-1\ntopic write state/g-1\ntopic read #\n")
+    broker.reload()
+    # A live message does not show that the broker has sent the retained ones.
+    await publisher.session.publish("news", b"live")
+    await one.until(lambda: one.payloads == [b"live"])
+    one.session.retain("state/g-1", b"ready")
+    await one.until(lambda: one.payloads == [b"live", b"7"])
+    assert not one.losses
+
+
+@pytest.mark.parametrize(("retained_position", "copies"), [(0, 1), (7, 1), (8, 2)])
+async def test_announcing_repeats_the_subscriptions_once_unless_the_first_packet_got_a_retained_message(
+    any_broker: RunningBroker, peer: MakePeer, retained_position: int, copies: int
+) -> None:
+    filters = [f"news/{number}/+" for number in range(9)]
+    publisher = await peer(any_broker.config("cloud"))
+    await publisher.session.publish(f"news/{retained_position}/plan", b"7", retain=True)
+    one = await peer(any_broker.config("g-1"), *filters, will=WILL)
+    for presence in (b"ready", b"busy"):
+        await one.session.publish("state/g-1", presence, retain=True)
+    await publisher.session.publish("news/0/end", b"end")
+    await one.until(lambda: b"end" in one.payloads)
+    assert one.payloads == [b"7"] * copies + [b"end"]
+
+
+async def test_backlog_that_delays_the_retained_messages_does_not_double_them(
+    any_broker: RunningBroker, peer: MakePeer
+) -> None:
+    publisher = await peer(any_broker.config("cloud"))
+    await publisher.session.publish("news/plan", b"7", retain=True)
+    config = any_broker.config("g-1", receive_maximum=2)
+    await (await peer(config, "news/today")).stop()
+    for _ in range(10):
+        await publisher.session.publish("news/today", b"queued")
+    one = await peer(config, "news/plan", "news/today", will=WILL, connected=False)
+    one.gate.clear()
+    await one.until(lambda: one.connects)
+    await one.session.publish("state/g-1", b"ready", retain=True)
+    await publisher.session.publish("news/today", b"end")
+    one.gate.set()
+    await one.until(lambda: b"end" in one.payloads)
+    assert one.payloads == [b"queued"] * 10 + [b"7", b"end"]
 
 
 async def test_slow_handler_applies_backpressure_to_the_broker(any_broker: RunningBroker, peer: MakePeer) -> None:

@@ -12,6 +12,7 @@ from fleetfed_testing.waiting import eventually
 
 from fleetfed.shared.mqtt.config import ConnectionConfig, Protocol
 from fleetfed.shared.mqtt.errors import SessionLostError, SubscribeRejectedError, check_granted
+from fleetfed.shared.mqtt.message import WillMessage
 
 
 @pytest.fixture
@@ -31,6 +32,19 @@ async def test_failed_subscription_is_repeated_on_a_new_connection(broker: RawBr
     await peer(config(broker), "plan", "trust")
     assert broker.requested == [["plan", "trust"]] * 3
     assert broker.accepted == 3
+
+
+async def test_rejected_repeat_of_the_permanent_subscriptions_is_logged_and_keeps_the_connection(
+    broker: RawBroker, peer: MakePeer, caplog: pytest.LogCaptureFixture
+) -> None:
+    one = await peer(config(broker), "plan", will=WillMessage(topic="state", payload=b"lost"))
+    await one.session.subscribe(["chunk"])
+    broker.failures["plan"] = 1
+    await one.session.publish("state", b"ready")
+    await one.session.wait_listed()
+    assert broker.requested == [["plan"], ["chunk"], ["plan"]]
+    assert "rejected a repeated subscription" in caplog.text
+    assert one.session.connected
 
 
 @pytest.mark.parametrize("codes", [[1, 0x87], [1, 0x80], [1]])
