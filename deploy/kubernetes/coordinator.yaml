@@ -85,7 +85,10 @@ spec:
         - name: storage
           projected:
             defaultMode: 0440
-            sources: [{secret: {name: database, optional: true}}, {secret: {name: objects, optional: true}}]
+            sources:
+              # Not optional, or a pod that is older than this Secret would start without it. Delete it for SQLite.
+              - secret: {name: database}
+              - secret: {name: objects, optional: true}
         - {name: tmp, emptyDir: {medium: Memory, sizeLimit: 64Mi}}
   volumeClaimTemplates:
     - metadata: {name: state}

@@ -41,6 +41,8 @@ def deploy(cluster: Cluster) -> None:
     cluster.apply(CLOUD, "coordinator.yaml")
     model = "--model=digits", f"--validation={DIGITS}/validation.npz", "--minimum-cohort=3"
     cluster.operator("init", "acme", "--hub", cluster.expose(HUB, "hub", 100), *model, f"--dir={here}", f"--out={here}")
+    # Somebody who types the guide's commands is slower than the kubelet.
+    cluster.until("the first attempt to mount the Secrets", lambda: "FailedMount" in cluster.kubectl(CLOUD, "events"))
     service = f"[fleetfed]\nhost={cluster.address}\ndbname=postgres\nuser=fleetfed\npassword={cluster.secret}\n"
     cluster.add_secret(CLOUD, "database", "pg_service.conf", service)
     cluster.add_secret(HUB, "invitation", "invitation", (here / "hub.invitation").read_text())

@@ -107,6 +107,17 @@ def test_secrets_are_mounted_as_files_and_never_passed_in_the_environment(docume
         assert "envFrom" not in container
 
 
+def test_pods_wait_for_every_secret_that_their_first_start_needs() -> None:
+    optional = set()
+    for document in of_kind("StatefulSet"):
+        for volume in pod(document)["volumes"]:
+            sources = volume.get("projected", {}).get("sources", [volume])
+            secrets = [source["secret"] for source in sources if "secret" in source]
+            optional |= {each.get("name") or each["secretName"] for each in secrets if each.get("optional")}
+    # Only a standby needs this one, and its guide creates it before the pod.
+    assert optional == {"objects"}
+
+
 @pytest.mark.parametrize("document", sets())
 def test_selector_service_volume_and_image_references_resolve(document: Document) -> None:
     namespace, spec = document["metadata"]["namespace"], pod(document)
