@@ -17,6 +17,7 @@ import pytest
 from fleetfed_testing.coordinator_harness import plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import FLEET, SignedFleet
+from fleetfed_testing.slow_link import SlowLink
 from fleetfed_testing.small_models import small_model, write_model
 from fleetfed_testing.trust_repository import save_online_keys
 from fleetfed_testing.waiting import PATIENCE, eventually
@@ -30,6 +31,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.mqtt.session import Session
+from fleetfed.shared.mqtt.task_session import TaskSession
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.trust.verifier import Verifier
@@ -259,6 +261,39 @@ async def test_a_coordinator_that_the_acl_includes_late_still_continues_from_the
         monkeypatch.setattr(Runtime, "_on_connect", list_and_announce)
         async with running(config):
             await eventually(lambda: north.manifests[seen:])
+    assert north.manifests[seen].version == 5
+
+
+@pytest.mark.long
+async def test_a_coordinator_that_loses_its_first_connection_still_continues_from_the_brokers_model(
+    tmp_path: Path, embedded_broker: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def cut_and_subscribe(self: TaskSession, filters: list[str]) -> None:
+        if link.connections == 1:
+            link.cut()
+        await subscribe(self, filters)
+
+    async def receive_after_the_cut(self: Runtime, topic: str, payload: bytes, retained: bool) -> None:
+        if link.connections > 1:
+            await receive(self, topic, payload, retained)
+
+    subscribe, receive = TaskSession.subscribe, Runtime._on_message
+    broker, link = embedded_broker(tls=False), SlowLink(rate=1e6)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
+    config = config_of(tmp_path, broker, fleet)
+    north = LiveGateway(broker, fleet, "north", ["a", "b", "c", "d", "e"])
+    async with connected(north):
+        async with running(config):
+            await eventually(lambda: any(status.state == "finished" for status in north.statuses))
+        await eventually(lambda: MemberState.DISCONNECTED in north.node)
+        shutil.rmtree(config.state)
+        config = replace(config, broker=replace(config.broker, port=await link.open(broker.port)))
+        seen = len(north.manifests)
+        monkeypatch.setattr(TaskSession, "subscribe", cut_and_subscribe)
+        monkeypatch.setattr(Runtime, "_on_message", receive_after_the_cut)
+        async with running(config):
+            await eventually(lambda: north.manifests[seen:])
+    await link.close()
     assert north.manifests[seen].version == 5
 
 
