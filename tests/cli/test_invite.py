@@ -165,7 +165,9 @@ def test_operator_without_the_key_directory_can_lock_out_but_not_invite_move_or_
     assert "user d-1\ntopic deny" in acl(hub)
     assert "list of sites" in hub.fails("revoke --keys away", 1)
     assert not Path("away/revocations.bin").exists()
-    assert hub.run("revoke --undo d-1", 1)["unlocked"] == ["d-1"]
+    result = hub.run("revoke --undo d-1", 1)
+    assert result["unlocked"] == ["d-1"]
+    assert "restart the devices or their broker" in result["detail"]
     assert "d-1" not in acl(hub)
 
 
