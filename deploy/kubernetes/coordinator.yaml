@@ -12,7 +12,8 @@ data:
   settings.toml: |
     [coordinator]
     monitoring.listen = "0.0.0.0:9464"
-    # The address and the password are in the Secret `database`. Without this line, the coordinator uses SQLite.
+    # The address and the password are in the Secret `database`.
+    # To use SQLite, delete this setting, and that Secret's line in the volumes below.
     storage.database = "postgresql+psycopg:///?service=fleetfed"
     # standby: storage.blobs = "s3://fleetfed/fleet"
     # standby: storage.blobs_options = "/storage/s3.json"
