@@ -17,7 +17,6 @@ import pytest
 from fleetfed_testing.coordinator_harness import plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import FLEET, SignedFleet
-from fleetfed_testing.slow_link import SlowLink
 from fleetfed_testing.small_models import small_model, write_model
 from fleetfed_testing.trust_repository import save_online_keys
 from fleetfed_testing.waiting import PATIENCE, eventually
@@ -25,13 +24,16 @@ from fleetfed_testing.waiting import PATIENCE, eventually
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.coordinator import runtime
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig
+from fleetfed.cloud_coordinator.coordinator.recovery import catch_up
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.mqtt.config import Endpoint
+from fleetfed.shared.mqtt.connection import BrokerConnection
+from fleetfed.shared.mqtt.errors import SubscribeRejectedError
+from fleetfed.shared.mqtt.reasons import ReasonCode
 from fleetfed.shared.mqtt.session import Session
-from fleetfed.shared.mqtt.task_session import TaskSession
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.trust.verifier import Verifier
@@ -265,35 +267,47 @@ async def test_a_coordinator_that_the_acl_includes_late_still_continues_from_the
 
 
 @pytest.mark.long
-async def test_a_coordinator_that_loses_its_first_connection_still_continues_from_the_brokers_model(
-    tmp_path: Path, embedded_broker: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("fault", ["lost connection", "silence", "queued will", "quota"])
+async def test_a_coordinator_whose_first_read_of_the_broker_fails_still_continues_from_the_brokers_model(
+    tmp_path: Path, embedded_broker: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    async def cut_and_subscribe(self: TaskSession, filters: list[str]) -> None:
-        if link.connections == 1:
-            link.cut()
+    has_failed, is_deaf = False, True
+
+    async def fail_until_read_again(self: BrokerConnection, filters: list[str]) -> None:
+        nonlocal has_failed, is_deaf
+        if presence_topic in filters and is_deaf:
+            has_failed = True
+            if fault == "lost connection":
+                self.abort("the link broke")
+            elif fault == "quota":
+                raise SubscribeRejectedError(presence_topic, ReasonCode.QUOTA_EXCEEDED)
+        elif has_failed:
+            is_deaf = False
         await subscribe(self, filters)
 
-    async def receive_after_the_cut(self: Runtime, topic: str, payload: bytes, retained: bool) -> None:
-        if link.connections > 1:
+    async def receive_unless_deaf(self: Runtime, topic: str, payload: bytes, retained: bool) -> None:
+        if not is_deaf:
             await receive(self, topic, payload, retained)
+        elif fault == "queued will" and topic == presence_topic:
+            await receive(self, topic, payload, False)
 
-    subscribe, receive = TaskSession.subscribe, Runtime._on_message
-    broker, link = embedded_broker(tls=False), SlowLink(rate=1e6)
+    subscribe, receive = BrokerConnection.subscribe, Runtime._on_message
+    broker = embedded_broker(tls=False)
     fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
     config = config_of(tmp_path, broker, fleet)
     north = LiveGateway(broker, fleet, "north", ["a", "b", "c", "d", "e"])
+    presence_topic = north.topics.broadcast(Broadcast.NODE)
     async with connected(north):
         async with running(config):
             await eventually(lambda: any(status.state == "finished" for status in north.statuses))
         await eventually(lambda: MemberState.DISCONNECTED in north.node)
         shutil.rmtree(config.state)
-        config = replace(config, broker=replace(config.broker, port=await link.open(broker.port)))
         seen = len(north.manifests)
-        monkeypatch.setattr(TaskSession, "subscribe", cut_and_subscribe)
-        monkeypatch.setattr(Runtime, "_on_message", receive_after_the_cut)
+        monkeypatch.setattr(catch_up, "_INITIAL_FETCH_TIMEOUT_SECONDS", 0.2)
+        monkeypatch.setattr(BrokerConnection, "subscribe", fail_until_read_again)
+        monkeypatch.setattr(Runtime, "_on_message", receive_unless_deaf)
         async with running(config):
             await eventually(lambda: north.manifests[seen:])
-    await link.close()
     assert north.manifests[seen].version == 5
 
 
