@@ -11,6 +11,7 @@ import gzip
 import itertools
 import math
 import struct
+import threading
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -36,6 +37,9 @@ from fleetfed.shared.system import progress
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 _ZIP_MAGICS: Final = (b"PK\3\4", b"PK\5\6")
 _NPY_MAGIC: Final = b"\x93NUMPY"
+_NPY_HEADER_LOCK: Final = threading.Lock()
+"""NumPy parses a header with `ast`, which is not thread-safe before Python 3.11.8, and Debian 12 has 3.11.2
+(https://github.com/python/cpython/issues/106905). A simulation loads its devices' data in threads."""
 _IDX_MAGIC: Final = b"\0\0"
 _IDX_TYPES: Final[dict[int, np.dtype[Any]]] = {
     0x08: np.dtype(np.uint8),
@@ -481,10 +485,11 @@ def _array_header(file: IO[bytes], where: str) -> tuple[tuple[int, ...], np.dtyp
     magic = file.read(4)
     if _NPY_MAGIC.startswith(magic) and magic:
         version = file.read(4)[2:]
-        if version == b"\1\0":
-            shape, fortran_order, dtype = np.lib.format.read_array_header_1_0(file)
-        else:
-            shape, fortran_order, dtype = np.lib.format.read_array_header_2_0(file)
+        with _NPY_HEADER_LOCK:
+            if version == b"\1\0":
+                shape, fortran_order, dtype = np.lib.format.read_array_header_1_0(file)
+            else:
+                shape, fortran_order, dtype = np.lib.format.read_array_header_2_0(file)
         return shape, dtype, fortran_order
     if len(magic) != 4 or magic[:2] != _IDX_MAGIC or magic[2] not in _IDX_TYPES or not 1 <= magic[3] <= 8:
         raise ConfigError(f"{where} is not in .npy or IDX format; create it with numpy.save")

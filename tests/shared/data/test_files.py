@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import gc
 import gzip
 import io
 import os
 import struct
+import traceback
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
@@ -203,6 +206,31 @@ def test_npz_arrays_load_with_any_numeric_dtype_and_memory_order(tmp_path: Path,
     (tmp_path / "d.NPZ.npz").rename(tmp_path / "d.NPZ")
     x, _ = load(DataConfig(path=tmp_path / "d.NPZ", scale=1.0), CARD).batch(np.arange(3))
     np.testing.assert_array_equal(x, X.astype(dtype).astype(np.float32))
+
+
+def test_npz_loads_while_another_thread_is_parsing_a_header(tmp_path: Path) -> None:
+    def count_examples() -> int:
+        return len(load(DataConfig(path=tmp_path / "d.npz", scale=1.0), CARD).x)
+
+    def load_in_other_thread(phase: str, info: dict[str, int]) -> None:
+        # Threads can switch inside the parser only during a garbage collection.
+        caller = traceback.extract_stack(limit=2)[0]
+        if caller.name == "parse" and phase == "start" and len(others) < 8:
+            others.append(other_thread.submit(count_examples))
+            wait(others, timeout=0.02)
+
+    np.savez(tmp_path / "d.npz", x=X, y=Y)
+    others: list[Future[int]] = []
+    threshold = gc.get_threshold()
+    with ThreadPoolExecutor(1) as other_thread:
+        gc.callbacks.append(load_in_other_thread)
+        gc.set_threshold(1, 10**6, 10**6)
+        try:
+            count = count_examples()
+        finally:
+            gc.set_threshold(*threshold)
+            gc.callbacks.remove(load_in_other_thread)
+    assert {count, *(other.result() for other in others)} == {len(X)}
 
 
 def test_npy_inputs_load_only_with_a_separate_labels_file(tmp_path: Path) -> None:
