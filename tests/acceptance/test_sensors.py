@@ -223,8 +223,9 @@ def test_added_devices_are_warned_and_score_their_pumps(
 
 
 def test_one_command_turns_masks_on(box: Machine, plant: Plant) -> None:
-    wait_until(lambda: ask(box, "round status")["devices_ready"] == 5)
-    wait_until(lambda: ask(box, "round status --task faults")["devices_ready"] == 5)
+    # The command reads the device list, which lags behind the count in `round status`.
+    wait_until(lambda: len(ask(box, "fleet devices --state ready")["devices"]) == 5)
+    wait_until(lambda: len(ask(box, "fleet devices --state ready --task faults")["devices"]) == 5)
     Guide(GROWTH, box=[box]).follow("2. Turn masks on")
     assert "mode plain is not allowed" in box.type("! fleetfed round start --task faults --mode plain").stderr
     train_with_masks(box)
