@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-VERSION = "0.4.0"
+VERSION = "0.5.0"
 
 FORMAT_VERSION: Final = 4
 """Covers messages, trust metadata and state directories. Processes with the same format version interoperate.
@@ -15,10 +15,6 @@ FORMAT_VERSION: Final = 4
 ``tests/vectors/formats.txt`` lists the formats that this version covers. Additions keep this number, and other changes
 raise it.
 """
-FIRST_RELEASED_FORMAT_VERSION: Final = 4
-"""No code reads an earlier format."""
-FIRST_FORMAT_VERSION: Final = 1
-"""Assumed for data that does not specify a format."""
 OTHER_FORMAT_PROBLEM: Final = "other_format"
 """The stable label for a member whose software has a different `FORMAT_VERSION`."""
 TOO_OLD_PROBLEM: Final = "too_old"

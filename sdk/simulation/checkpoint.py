@@ -21,7 +21,6 @@ from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.version import VERSION
 from fleetfed.shared.wire import codec
 
 _DIGEST_BYTES: Final = hashlib.sha256().digest_size
@@ -58,10 +57,6 @@ class Checkpoint:
     call: Mapping[str, bytes]
     rounds: int
 
-    @property
-    def _parts(self) -> dict[str, bytes]:
-        return {"version of FleetFed": VERSION.encode(), **self.call}
-
     def store(self, run: Run, *, finished: bool) -> None:
         """Replace the file atomically, so that a crash leaves the old one intact.
 
@@ -71,7 +66,7 @@ class Checkpoint:
         variates = {"": run.variates.fleet, **run.variates.devices} if run.variates.devices else {}
         content = msgpack.packb(
             {
-                "call": self._parts,
+                "call": dict(self.call),
                 "rounds": self.rounds,
                 "finished": finished,
                 "model": run.model,
@@ -106,7 +101,7 @@ class Checkpoint:
         if hashlib.sha256(data[_DIGEST_BYTES:]).digest() != data[:_DIGEST_BYTES]:
             raise ConfigError(f"checkpoint: {self.path} is corrupt or is not a checkpoint. Use a different path")
         stored = msgpack.unpackb(data[_DIGEST_BYTES:], use_list=False)
-        changed = [name for name, value in self._parts.items() if stored["call"].get(name) != value]
+        changed = [name for name, value in self.call.items() if stored["call"].get(name) != value]
         if changed or self.rounds < stored["rounds"]:
             difference = (
                 f"differs from this one in its {' and '.join(changed)}"

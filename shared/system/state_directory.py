@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import logging
-import re
 import shutil
 from collections.abc import Collection
 from pathlib import Path
@@ -12,7 +10,7 @@ from typing import Final
 
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
-from fleetfed.shared.version import FIRST_RELEASED_FORMAT_VERSION, FORMAT_VERSION, VERSION, format_mismatch_message
+from fleetfed.shared.version import FORMAT_VERSION, VERSION, format_mismatch_message
 
 _log = logging.getLogger(__name__)
 
@@ -29,11 +27,10 @@ def check_format(directory: Path, *, replaceable: Collection[str] | None) -> Non
             None for a service that cannot start without its files.
 
     Raises:
-        StorageError: the format was never released, or it differs and ``replaceable`` is None.
+        StorageError: the format differs, and ``replaceable`` is None.
     """
     marker = _read_marker(directory / FORMAT_MARKER_FILE)
     stored_format, version = marker or (FORMAT_VERSION, VERSION)
-    _reject_unreleased(directory, marker)
     if stored_format != FORMAT_VERSION:
         problem = format_mismatch_message(
             f"the state directory {directory}, written by FleetFed {version},", stored_format
@@ -48,20 +45,6 @@ def check_format(directory: Path, *, replaceable: Collection[str] | None) -> Non
         write_atomic(directory / FORMAT_MARKER_FILE, add_checksum(f"{FORMAT_VERSION} {VERSION}\n".encode()), mode=0o600)
 
 
-def check_released(directory: Path) -> None:
-    """Raise `StorageError` if a state directory has a format that was never released. Change nothing."""
-    _reject_unreleased(directory, _read_marker(directory / FORMAT_MARKER_FILE))
-
-
-def _reject_unreleased(directory: Path, marker: tuple[int, str] | None) -> None:
-    is_unreleased = marker[0] < FIRST_RELEASED_FORMAT_VERSION if marker else _predates_marker(directory)
-    if is_unreleased:
-        raise StorageError(
-            f"cannot use the state directory {directory}: a build from before the first release wrote it, and FleetFed "
-            f"{VERSION} uses format {FORMAT_VERSION}. Nothing was changed. Move it away, and set up the fleet again"
-        )
-
-
 def _read_marker(path: Path) -> tuple[int, str] | None:
     try:
         content = strip_checksum(path.read_bytes())
@@ -72,16 +55,6 @@ def _read_marker(path: Path) -> tuple[int, str] | None:
         return None
     number, version = content.decode().split()
     return int(number), version
-
-
-def _predates_marker(directory: Path) -> bool:
-    """Return whether a build without markers wrote the directory. A directory that lost its marker does not count."""
-    try:
-        # Read only this field: the file also lists the versions that other members report.
-        software = json.loads((directory / "status.json").read_bytes())["software"]
-        return re.match(r"fleetfed-\w+ 0\.1\.", software) is not None
-    except (OSError, ValueError, KeyError, TypeError):
-        return False
 
 
 def task_directory(state: Path, task: str) -> Path:

@@ -18,7 +18,7 @@ import msgpack
 from fleetfed.shared import schema
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, TooOldError
 from fleetfed.shared.schema import SchemaError
-from fleetfed.shared.version import FIRST_FORMAT_VERSION, format_mismatch_message
+from fleetfed.shared.version import format_mismatch_message
 from fleetfed.shared.wire import limits
 
 T = TypeVar("T")
@@ -130,7 +130,7 @@ def check_format(data: bytes | memoryview, *, description: str, expected: int, l
         RemoteProtocolError: `UNKNOWN_VERSION`, with ``description`` in its detail; or as `decode`.
     """
     table = unpack(data, limit=limit)
-    actual = table.get("format", FIRST_FORMAT_VERSION) if type(table) is dict else None
+    actual = table.get("format") if type(table) is dict else None
     if type(actual) is not int:
         raise RemoteProtocolError(
             RejectReason.MALFORMED, f"{description} is invalid: expected a table with a format number"

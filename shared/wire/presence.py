@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length
-from fleetfed.shared.version import FIRST_FORMAT_VERSION, FORMAT_VERSION, OTHER_FORMAT_PROBLEM, format_mismatch_message
+from fleetfed.shared.version import FORMAT_VERSION, OTHER_FORMAT_PROBLEM, format_mismatch_message
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import MemberState, Presence
@@ -19,7 +19,7 @@ _OFFLINE_STATES: Final = (MemberState.LOST, MemberState.DISCONNECTED)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _AnyPresence:
-    format: Count = FIRST_FORMAT_VERSION
+    format: Count
     software: Annotated[str, Length(0, 100)] = ""
     session: Count
     state: str

@@ -10,7 +10,6 @@ import pytest
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import plan_for
 
-from fleetfed.shared.system.files import add_checksum
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire import codec
 from tests.device.command import install_model, run
@@ -139,19 +138,6 @@ def test_invalid_config_exits_2_with_a_message_and_no_traceback(
     said = capsys.readouterr().err
     assert says in said
     assert "Traceback" not in said
-
-
-def test_run_leaves_a_state_directory_of_an_unreleased_format_unchanged(
-    directory: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    files = {"format": add_checksum(b"3 0.3.0\n"), "ledger": b"another layout"}
-    state = directory / "state"
-    state.mkdir(exist_ok=True)
-    for name, content in files.items():
-        (state / name).write_bytes(content)
-    assert run("run", "--config", directory / "device.toml") != 0
-    assert "before the first release" in capsys.readouterr().err
-    assert {path.name: path.read_bytes() for path in state.iterdir() if "lock" not in path.name} == files
 
 
 def test_an_identity_of_another_role_is_rejected(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -30,6 +30,8 @@ _REPLIES = {
     *("Presence", "DeviceCount", "DeviceList", "DeviceSummary", "Telemetry", "Need"),
 }
 """Classes that take no must-understand fields, because their readers cannot decline. The plan takes them instead."""
+_VIEWS = {"_AnyPresence"}
+"""Classes that are never encoded. They only read a part of another class."""
 _PACKAGES = ("shared", "device", "gateway", "broker", "cloud_coordinator", "models", "sdk")
 _DECODED = re.compile(
     r"(?:codec\.decode|decoded_document|Encoded|(?:config|schema)\.build)\((?:\w+, )?(_?[A-Z]\w+)[,)]"
@@ -126,6 +128,7 @@ def incompatible(released: list[str], current: list[str]) -> list[str]:
     if released[0].split()[-1] != current[0].split()[-1]:
         return []
     gone, added = set(released[1:]) - set(current), set(current[1:]) - set(released)
+    gone, added = ({line for line in lines if _owner(line) not in _VIEWS} for lines in (gone, added))
     found = [f"changed or removed: {old}" for old in gone if not any(_extends(new, old) for new in added)]
     owners = set(map(_owner, released))
     for line in added:

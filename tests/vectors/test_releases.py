@@ -29,7 +29,6 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.invitation import parse_invitation
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.trust.verifier import Verifier
-from fleetfed.shared.version import VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import open_body, parse_header
 from tests.vectors import make_formats, make_wire
@@ -49,11 +48,6 @@ def facts(release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dic
     found = json.loads((tmp_path / "facts.json").read_text())
     monkeypatch.setattr(time, "time_ns", lambda: found["now"] * 10**6)
     return found
-
-
-def test_a_released_version_has_fixtures_of_its_final_formats() -> None:
-    if make_formats.is_released(VERSION):
-        assert (make_formats.RELEASES / VERSION / "formats.txt").read_text() == make_formats.RECORD.read_text()
 
 
 def test_released_messages_verify_and_encode_to_the_same_bytes(release: Path) -> None:

@@ -22,7 +22,6 @@ REVISION_TABLE: Final = sa.Table(
     "fleetfed_alembic_version", sa.MetaData(), sa.Column("version_num", sa.String(32), primary_key=True)
 )
 """Alembic's table. Its default name would collide with that of MLflow in a shared database."""
-_FIRST_RELEASED_SCHEMA_VERSION: Final = 3
 _COMPATIBLE_SCHEMA_DOCUMENT: Final = "schema"
 """The stored document that holds `tables.MIN_COMPATIBLE_SCHEMA_VERSION`."""
 COPY_BATCH_ROWS: Final = 50
@@ -39,13 +38,13 @@ def read_schema(connection: sa.Connection) -> int | None:
     if tables.documents.name not in names and REVISION_TABLE.name not in names:
         return None
     stored_compatible = connection.scalar(statements.SELECT_DOCUMENT_SQL, {"key": _COMPATIBLE_SCHEMA_DOCUMENT})
-    stored_schema = connection.scalar(sa.select(REVISION_TABLE)) if REVISION_TABLE.name in names else stored_compatible
+    stored_schema = connection.scalar(sa.select(REVISION_TABLE)) if REVISION_TABLE.name in names else None
     try:
         schema = int(stored_schema or "")
         compatible = int(stored_compatible or "")
     except ValueError:
         raise CorruptStateError("the number of its schema is missing or invalid") from None
-    if schema < _FIRST_RELEASED_SCHEMA_VERSION or compatible > tables.SCHEMA_VERSION:
+    if compatible > tables.SCHEMA_VERSION:
         raise StorageError(
             f"the database has schema {max(schema, compatible)}, "
             f"but FleetFed {VERSION} uses schema {tables.SCHEMA_VERSION}. "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from pathlib import Path
 
@@ -14,28 +13,7 @@ from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system import state_directory
 from fleetfed.shared.system.files import add_checksum
 from fleetfed.shared.system.state_directory import check_format
-from fleetfed.shared.version import FORMAT_VERSION, software_version
-
-
-@pytest.mark.parametrize("replaceable", [None, ["*"]])
-@pytest.mark.parametrize(
-    ("name", "content"),
-    [("status.json", b'{"software": "fleetfed-gateway 0.1.0"}'), ("format", add_checksum(b"3 0.3.0\n"))],
-)
-def test_a_directory_of_an_unreleased_format_is_rejected_and_left_unchanged(
-    tmp_path: Path, name: str, content: bytes, replaceable: list[str] | None
-) -> None:
-    (tmp_path / name).write_bytes(content)
-    with pytest.raises(StorageError, match=r"before the first release .* set up the fleet again"):
-        check_format(tmp_path, replaceable=replaceable)
-    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == {name: content}
-
-
-def test_a_directory_that_lost_its_marker_stays_usable_whatever_version_a_member_claims(tmp_path: Path) -> None:
-    status = {"software": software_version("gateway"), "members": [{"software": "fleetfed-device 0.1.0"}]}
-    (tmp_path / "status.json").write_text(json.dumps(status))
-    check_format(tmp_path, replaceable=None)
-    assert (tmp_path / "format").exists()
+from fleetfed.shared.version import FORMAT_VERSION
 
 
 def test_irreplaceable_state_of_a_later_format_is_rejected_with_its_version(tmp_path: Path) -> None:
