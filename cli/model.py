@@ -397,7 +397,7 @@ def _diagnose_keras(
         return findings, None
     built = builder.build_from_source(source, y=y, **build_options)
     takes_pictures = any(model_input.pixel_rule for model_input in findings.inputs)
-    return findings, built if takes_pictures or built.card.arrived_trained else None
+    return findings, built if takes_pictures or built.card.counts_as_trained else None
 
 
 def _preview(findings: Findings, built: BuiltModel | None, data: Path | None) -> Preview:

@@ -133,7 +133,7 @@ def of_path(file: bytes, card: ModelCard, path: Path) -> Preview:
     sources = {name: DataSource(DataConfig(path=device_path)) for name, device_path in datasets.paths_of(path).items()}
     result = preview(file, card, sources)
     is_scored = card.objects or tags_sound(card) or has_trained_head(file, card)
-    if card.arrived_trained and not is_scored:
+    if card.counts_as_trained and not is_scored:
         result = _with_output_scores(result, file, card, sources)
     return replace(
         result, warnings=result.warnings + list(map(printable, result.notes[:_MAX_LISTED_CLASSES_OR_WARNINGS]))

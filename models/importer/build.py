@@ -161,7 +161,7 @@ def _arrived_trained(built: BuiltModel, original: Network, options: ImportOption
         return False
     # The file is an export, so FleetFed may have trained it.
     if options.card is not None:
-        return options.card.arrived_trained
+        return options.card.counts_as_trained
     return not (has_new_head(original) or is_untrained(built.data, built.card))
 
 

@@ -29,7 +29,7 @@ async def compare_release(fleet: FleetProcesses, client: ControlClient, view: Vi
     # The coordinator deletes old versions, but never the file that the fleet was created with.
     first_file = directory.role(COORDINATOR_ID) / "model.tflite"
     first_card = ModelCard.decode(first_file.with_suffix(".card").read_bytes())
-    if not first_card.arrived_trained:
+    if not first_card.counts_as_trained:
         return None
     release = active_release(view)
     version = release.version if release else view.versions[0].version

@@ -8,8 +8,9 @@ from typing import Any, Final
 import msgpack
 import numpy as np
 
-from fleetfed.shared.errors import StorageError
+from fleetfed.shared.errors import StorageError, UnknownFormatError
 from fleetfed.shared.patch.delta import Weights
+from fleetfed.shared.version import format_mismatch_message
 
 _FORMAT_VERSION: Final = 2
 
@@ -41,15 +42,19 @@ class ServerState:
 
     @classmethod
     def decode(cls, data: bytes) -> ServerState:
-        """Decode the output of `encode`.
+        """Decode the output of `encode`, of this or an earlier release.
 
         Raises:
+            UnknownFormatError: It has another format.
             StorageError: It is corrupt.
         """
         try:
             version, *fields = msgpack.unpackb(data, max_bin_len=len(data))
-            if version != _FORMAT_VERSION:
-                raise StorageError(f"the stored server state has an unknown format version ({version})")
+            if version == 1:
+                # The release that wrote format 1 took every rounding error for random.
+                fields.append(True)
+            elif version != _FORMAT_VERSION:
+                raise UnknownFormatError(format_mismatch_message("the stored server state", version, _FORMAT_VERSION))
             name, optimizer, residual, is_residual_random = fields
             values: Any = np.frombuffer(residual, dtype="<f4")
         except (ValueError, TypeError) as error:

@@ -181,3 +181,9 @@ async def test_fleet_trains_a_model_that_can_forget_without_momentum(training: T
     await training.start()
     assert await training.acceleration(3) == pytest.approx(1)
     assert "forget" in (await training.status())["server_optimizer_reason"]
+
+
+@pytest.mark.parametrize(("importer", "name"), [(5, "fedavg"), (6, "nesterov")])
+def test_import_whose_card_cannot_say_that_it_arrived_trained_gets_no_momentum(importer, name):
+    card = replace(CARD, arrived_trained=False, builder=f"fleetfed importer {importer}")
+    assert choose_optimizer(OptimizerConfig(), card, is_private=False, is_robust=False).name == name

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import numpy as np
 import pytest
 from fleetfed_testing.coordinator_harness import round_config
@@ -146,6 +147,12 @@ def test_changing_optimizer_resets_its_state_but_keeps_the_residual() -> None:
     momentum = step(config(OptimizerName.MOMENTUM)).state
     fresh = step(config(OptimizerName.ADAM), replace(momentum, optimizer=b"", name=""))
     assert step(config(OptimizerName.ADAM), momentum).patched.file == fresh.patched.file
+
+
+def test_server_state_of_format_1_continues_like_the_same_state_of_today() -> None:
+    state = step(config(OptimizerName.MOMENTUM)).state
+    old = ServerState.decode(msgpack.packb([1, state.name, state.optimizer, state.residual.astype("<f4").tobytes()]))
+    assert old.encode() == replace(state, is_residual_random=True).encode()
 
 
 def test_corrupt_server_state_raises_storage_error() -> None:
