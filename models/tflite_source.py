@@ -13,6 +13,7 @@ from fleetfed.models.importer.isolation import import_model
 from fleetfed.models.importer.options import ImportOptions
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
+from fleetfed.shared.model.flatbuffer import Table
 from fleetfed.shared.model.write_back import original_of, write_back
 from fleetfed.shared.system import extras
 from fleetfed.shared.wire import limits
@@ -30,6 +31,11 @@ IMPORT_OPTIONS: Final = (
 """The options of a build that apply only to a .tflite file."""
 _SUFFIXES: Final = (".tflite", ".lite")
 """Edge Impulse's downloads end in .lite."""
+_MODEL_BUFFERS_FIELD: Final = 4
+_MODEL_METADATA_FIELD: Final = 6
+_METADATA_NAME_FIELD: Final = 0
+_METADATA_BUFFER_FIELD: Final = 1
+_BUFFER_DATA_FIELD: Final = 0
 
 
 def is_tflite(source: str | Path) -> bool:
@@ -41,6 +47,17 @@ def is_ordinary(source: str | Path) -> bool:
     """Return whether a model's name refers to an existing .tflite file without a card."""
     path = Path(source)
     return is_tflite(path) and path.is_file() and not _has_card(path)
+
+
+def import_hash(trainable: bytes) -> bytes:
+    """Return the SHA-256 of the file that a trainable .tflite was imported from; empty if it was not imported."""
+    model = Table.root(trainable, b"TFL3")
+    for index in range(model.count(_MODEL_METADATA_FIELD)):
+        entry = model.entry(_MODEL_METADATA_FIELD, index)
+        if entry.vector(_METADATA_NAME_FIELD, "u1").tobytes() == b"fleetfed_import":
+            buffer = model.entry(_MODEL_BUFFERS_FIELD, entry.integer(_METADATA_BUFFER_FIELD, "<u4"))
+            return buffer.vector(_BUFFER_DATA_FIELD, "u1").tobytes()
+    return b""
 
 
 def is_original_of(path: Path, trainable: bytes) -> bool:

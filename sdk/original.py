@@ -22,8 +22,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
-from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.model.write_back import hash_weights, original_of
+from fleetfed.shared.model.write_back import differs_from_import, original_of
 
 _UNITS_ADVICE: Final = (
     "If the original scores better in your application than below, check the data's units. Training on another unit "
@@ -213,11 +212,6 @@ def _open_original(first: InitialModel | None, result: InitialModel) -> tuple[Mo
         raise ConfigError("a model with other inputs or outputs has replaced it")
     if card.runs_written_back:
         return OrdinaryModel(original_of(source_model.file, card), card), "the imported file"
-    if first is None or _differs_from_import(first):
+    if first is None or differs_from_import(first.file, first.card):
         raise ConfigError("this run continues a later version, and does not have the original's weights")
     return first.open(), "the model that you passed for round 1"
-
-
-def _differs_from_import(model: InitialModel) -> bool:
-    origin = model.card.origin
-    return origin is not None and hash_weights(read_weights(model.file, model.card.table)) != origin.first_weights

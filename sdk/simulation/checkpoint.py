@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgpack
 import numpy as np
@@ -15,19 +15,27 @@ import numpy as np
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
 from fleetfed.sdk.data.sources import DataSource
-from fleetfed.sdk.run import Run
+from fleetfed.sdk.run import Run, make_row
 from fleetfed.sdk.scaffold import ControlVariates
+from fleetfed.sdk.simulation.rebuilt import is_rebuilt
 from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.version import format_mismatch_message
 from fleetfed.shared.wire import codec
 
+FIRST_MODEL_PART: Final = "first model"
+"""The part of a call that names the model of its first round."""
+_FORMAT_VERSION: Final = 1
 _DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
 
 def fingerprint(arguments: object, sources: Iterable[DataSource] = ()) -> bytes:
-    """Return a hash of the arguments as JSON, and of each source's arrays or file names."""
+    """Return a hash of the arguments as JSON, and of each source's arrays or file names.
+
+    Checkpoints store it, so the same call must keep its hash in every release.
+    """
     digest = hashlib.sha256(json.dumps(arguments, sort_keys=True, default=str).encode())
     for source in sources:
         digest.update(repr(source.config).encode())
@@ -66,6 +74,7 @@ class Checkpoint:
         variates = {"": run.variates.fleet, **run.variates.devices} if run.variates.devices else {}
         content = msgpack.packb(
             {
+                "format": _FORMAT_VERSION,
                 "call": dict(self.call),
                 "rounds": self.rounds,
                 "finished": finished,
@@ -89,19 +98,19 @@ class Checkpoint:
     def load(self, start: Run) -> tuple[Run, bool]:
         """Return the stored run, or ``start`` if there is no file, and whether all rounds are finished.
 
+        The run continues with its stored model file, even if this version builds another one from the same source.
+
         Raises:
             ConfigError: the file is unreadable or corrupt, or belongs to another call.
         """
         if not self.path.exists():
             return start, False
-        try:
-            data = memoryview(self.path.read_bytes())
-        except OSError as error:
-            raise ConfigError(f"checkpoint: {self.path} cannot be read: {error.strerror}") from error
-        if hashlib.sha256(data[_DIGEST_BYTES:]).digest() != data[:_DIGEST_BYTES]:
-            raise ConfigError(f"checkpoint: {self.path} is corrupt or is not a checkpoint. Use a different path")
-        stored = msgpack.unpackb(data[_DIGEST_BYTES:], use_list=False)
+        stored = self._read()
+        card = ModelCard.decode(stored["card"])
         changed = [name for name, value in self.call.items() if stored["call"].get(name) != value]
+        has_other_file = FIRST_MODEL_PART in changed
+        if has_other_file and is_rebuilt(start, stored["model"], card):
+            changed.remove(FIRST_MODEL_PART)
         if changed or self.rounds < stored["rounds"]:
             difference = (
                 f"differs from this one in its {' and '.join(changed)}"
@@ -114,17 +123,31 @@ class Checkpoint:
         variates = {name: np.frombuffer(raw, dtype="<f4") for name, raw in stored["variates"].items()}
         run = Run(
             model=stored["model"],
-            card=ModelCard.decode(stored["card"]),
+            card=card,
             module=start.module,
-            first_model=start.first_model,
+            first_model=b"" if has_other_file else start.first_model,
             experiment=start.experiment,
-            history=list(stored["history"]),
+            history=[make_row(row) | row for row in stored["history"]],
             state=ServerState.decode(stored["state"]),
-            clips=stored["clips"] and codec.decode(ClipState, stored["clips"], limit=len(data)),
+            clips=stored["clips"] and codec.decode(ClipState, stored["clips"], limit=len(stored["clips"])),
             variates=ControlVariates(variates.pop("", 0.0), variates),
             times=stored["times"],
-            metrics=codec.decode(MetricReport, stored["metrics"], limit=len(data)),
+            metrics=codec.decode(MetricReport, stored["metrics"], limit=len(stored["metrics"])),
             best_model=stored["best_model"],
             best_rounds=stored["best_rounds"],
         )
         return run, stored["finished"] and self.rounds == stored["rounds"]
+
+    def _read(self) -> dict[str, Any]:
+        try:
+            data = memoryview(self.path.read_bytes())
+        except OSError as error:
+            raise ConfigError(f"checkpoint: {self.path} cannot be read: {error.strerror}") from error
+        if hashlib.sha256(data[_DIGEST_BYTES:]).digest() != data[:_DIGEST_BYTES]:
+            raise ConfigError(f"checkpoint: {self.path} is corrupt or is not a checkpoint. Use a different path")
+        stored: dict[str, Any] = msgpack.unpackb(data[_DIGEST_BYTES:], use_list=False)
+        # The first releases wrote format 1 without its number.
+        if (stored_format := stored.get("format", 1)) != _FORMAT_VERSION:
+            problem = format_mismatch_message(str(self.path), stored_format, _FORMAT_VERSION)
+            raise ConfigError(f"checkpoint: {problem}. Upgrade FleetFed, or use a different path")
+        return stored

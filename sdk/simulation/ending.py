@@ -15,13 +15,17 @@ _is_postponed: ContextVar[bool] = ContextVar("is_postponed", default=False)
 
 def compare_run(run: Run) -> OriginalComparison | None:
     """Compare a run that `simulate` returned with its original; None if the model did not arrive trained."""
-    if not run.card.arrived_trained:
+    if not run.card.counts_as_trained:
         return None
     experiment = run.experiment
     assert experiment is not None
     is_private = experiment.config.privacy is not None
     data = RunData(devices=experiment.devices, validation=experiment.validation, is_private=is_private)
-    first = InitialModel(run.first_model, run.card, run.module) if run.first_model else None
+    first = None
+    if run.first_model:
+        first = InitialModel(run.first_model, run.card, run.module)
+    elif not experiment.earlier_rows:
+        first = experiment.initial
     return compare_with_original(first, InitialModel(run.model, run.card, run.module), "the last version", data)
 
 

@@ -22,7 +22,7 @@ from fleetfed.sdk.caller import PoorResultWarning, warn
 from fleetfed.sdk.comparison.experiment import Experiment, InitialModel
 from fleetfed.sdk.run import Run, progress_line
 from fleetfed.sdk.simulation.building import Simulation
-from fleetfed.sdk.simulation.checkpoint import Checkpoint, fingerprint
+from fleetfed.sdk.simulation.checkpoint import FIRST_MODEL_PART, Checkpoint, fingerprint
 from fleetfed.sdk.simulation.degradation import degradation_warnings
 from fleetfed.sdk.simulation.rounds import SimulatedRounds
 from fleetfed.sdk.simulation.server import PlannedRound, SimulatedServer, recorded_rounds
@@ -50,7 +50,7 @@ def run_simulation(simulation: Simulation) -> Run:
     recorded = recorded_rounds(Path(arguments.replay)) if arguments.replay else []
     experiment = _experiment_of(simulation, recorded)
     run = replace(start, experiment=experiment)
-    if start.card.arrived_trained and not start.history:
+    if start.card.counts_as_trained and not start.history:
         run = replace(run, first_model=start.model)
     checkpoint = _checkpoint_of(simulation)
     if checkpoint is not None:
@@ -121,7 +121,7 @@ def _checkpoint_of(simulation: Simulation) -> Checkpoint | None:
     tables = simulation.tables | {"rounds": simulation.tables["rounds"] | {"rounds": 0}}
     has_functions = [function is not None for function in (arguments.combine, simulation.trainer, arguments.pace)]
     call = {
-        "first model": fingerprint([start.sha256 + start.card.local_base.hex(), len(start.history)]),
+        FIRST_MODEL_PART: fingerprint([start.sha256 + start.card.local_base.hex(), len(start.history)]),
         "data": fingerprint([(device.id, device.labels) for device in simulation.devices], simulation.sources),
         "settings": fingerprint([tables, arguments.seed, arguments.scaffold, has_functions, arguments.policy]),
     }

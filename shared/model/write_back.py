@@ -104,6 +104,11 @@ def write_back(trained: bytes | memoryview, card: ModelCard) -> WrittenBack:
     return WrittenBack(bytes(content), warning if clipped else "")
 
 
+def differs_from_import(file: bytes, card: ModelCard) -> bool:
+    """Return whether a model that carries its original has other weights than right after its import."""
+    return card.origin is not None and hash_weights(read_weights(file, card.table)) != card.origin.first_weights
+
+
 def hash_weights(flat: Floats) -> bytes:
     """Return the SHA-256 of a flat vector of weights."""
     return hashlib.sha256(flat.data).digest()

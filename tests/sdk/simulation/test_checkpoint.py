@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import hashlib
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
+from fleetfed_testing.deployed import DIGITS_INT8, changed, imported
 from fleetfed_testing.simulated_digits import PARTS, X, Y, run
 from fleetfed_testing.trainers import HeavyBall
 
 from fleetfed import Run
 from fleetfed.cli import app
+from fleetfed.models.importer import build as importer
+from fleetfed.sdk.models import as_run
+from fleetfed.sdk.simulation.ending import compare_run
 from fleetfed.shared.errors import ConfigError
 
 
@@ -125,3 +132,50 @@ def test_cooldown_survives_an_interruption_and_an_extension_cools_at_its_new_end
     assert results(run(8, checkpoint=tmp_path / "kept")) == results(run(8))
     extended = run(12, checkpoint=tmp_path / "kept").history
     assert [row["step_factor"] for row in extended[5:]] == pytest.approx([1, 2 / 3, 1 / 3, 1, 3 / 4, 2 / 4, 1 / 4])
+
+
+def import_digits(file=None, **options):
+    built = imported(file or DIGITS_INT8.read_bytes(), **options)
+    return Run(model=built.data, card=built.card)
+
+
+@pytest.mark.long
+def test_checkpoint_of_an_import_resumes_from_its_stored_model_after_the_importer_has_changed(tmp_path, monkeypatch):
+    first, path = import_digits(), tmp_path / "kept"
+    earlier = run(1, first, checkpoint=path)
+    monkeypatch.setattr(importer, "IMPORTER_VERSION", importer.IMPORTER_VERSION + 1)
+    rebuilt = import_digits(last_layers=1)
+    assert rebuilt.sha256 != first.sha256
+
+    trained = Run(model=changed(imported(DIGITS_INT8.read_bytes()), lambda weights: weights * 1.01), card=first.card)
+    for other in (import_digits(earlier.to_tflite()), import_digits(batch_size=4), trained):
+        with pytest.raises(ConfigError, match="its first model"):
+            run(2, other, checkpoint=path)
+    resumed = run(2, rebuilt, checkpoint=path)
+    assert (resumed.card, results(resumed)) == (first.card, results(run(2, first)))
+    assert not compare_run(resumed).problem
+
+
+@pytest.mark.long
+def test_checkpoint_of_an_import_is_rejected_if_other_layers_are_trained(tmp_path):
+    run(1, import_digits(), checkpoint=tmp_path / "kept")
+    with pytest.raises(ConfigError, match="its first model"):
+        run(2, import_digits(last_layers=1), checkpoint=tmp_path / "kept")
+
+
+@pytest.mark.long
+def test_checkpoint_takes_another_file_of_the_same_architecture_only_from_another_builder(tmp_path, checkpoint):
+    (path := tmp_path / "kept").write_bytes(checkpoint)
+    other = as_run("digits", seed=7)
+    with pytest.raises(ConfigError, match="its first model"):
+        run(3, other, checkpoint=path)
+    rebuilt = replace(other, card=replace(other.card, builder="fleetfed 99"))
+    assert results(run(3, rebuilt, checkpoint=path)) == results(run(3))
+
+
+def test_checkpoint_of_an_unknown_format_is_named_as_that_and_kept(tmp_path):
+    content = msgpack.packb({"format": 2})
+    (path := tmp_path / "kept").write_bytes(stored := hashlib.sha256(content).digest() + content)
+    with pytest.raises(ConfigError, match=r"has format 2, .* Upgrade FleetFed"):
+        run(1, checkpoint=path)
+    assert path.read_bytes() == stored
