@@ -10,11 +10,13 @@ from typing import Final
 VERSION = "0.5.0"
 
 FORMAT_VERSION: Final = 4
-"""Covers messages, trust metadata and state directories. Processes with the same format version interoperate.
+"""Covers the messages that members sign. Processes with the same format version interoperate.
 
 ``tests/vectors/formats.txt`` lists the formats that this version covers. Additions keep this number, and other changes
-raise it.
+raise it. Each store has its own number, so that a change of messages leaves it readable.
 """
+AUTHORITY_FORMAT_VERSION: Final = 4
+"""Covers trust metadata, revocation lists and site lists. Members store them, and cannot sign them again."""
 OTHER_FORMAT_PROBLEM: Final = "other_format"
 """The stable label for a member whose software has a different `FORMAT_VERSION`."""
 TOO_OLD_PROBLEM: Final = "too_old"

@@ -34,7 +34,7 @@ from fleetfed.shared.system.files import lock_directory, write_unsynced
 from fleetfed.shared.system.logs import in_task, set_log_identity
 from fleetfed.shared.system.memory import peak_mb
 from fleetfed.shared.system.on_demand import EXIT_CHECK_INTERVAL_SECONDS, IdleWatch, Workload
-from fleetfed.shared.system.state_directory import check_format, task_directory
+from fleetfed.shared.system.state_directory import check_format, inherit_format, task_directory
 from fleetfed.shared.system.systemd import Condition, Notifier, run_watchdog
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.version import software_version
@@ -213,8 +213,8 @@ class Service(ABC):
             for name in self.task_names:
                 self.tasks[name] = cast("Self", in_task(name).run(self.make_task, name))
                 self.tasks[name].idle_watch = self.idle_watch
-                # A task can be added after `run_program` has checked the directories, so check its directory here.
-                check_format(task_directory(self._state, name), replaceable=None)
+                # A task can be added after `run_program` has checked the directories, so mark its directory here.
+                inherit_format(task_directory(self._state, name), self._state)
             monitoring = MonitoringServer(self._monitoring, self)
             async with asyncio.TaskGroup() as group:
                 # Starting may take long, and systemd's watchdog must be fed meanwhile.

@@ -30,7 +30,7 @@ from fleetfed.shared.trust.checkpoint import TargetsFloor, TrustCheckpoint
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.tuf import Metadata, Root, Snapshot, Targets, Timestamp, metadata_error
 from fleetfed.shared.trust.verifier import Authority, Trust
-from fleetfed.shared.version import FORMAT_VERSION
+from fleetfed.shared.version import AUTHORITY_FORMAT_VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES, MAX_ROOT_METADATA_BYTES, TrustBundle
@@ -129,7 +129,9 @@ class TrustSet:
             RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, `UNKNOWN_VERSION`, `BAD_METADATA` or
                 `STALE_TRUST`; only the root may have changed.
         """
-        codec.check_format(data, description="the trust metadata", expected=FORMAT_VERSION, limit=MAX_BUNDLE_BYTES)
+        codec.check_format(
+            data, description="the trust metadata", expected=AUTHORITY_FORMAT_VERSION, limit=MAX_BUNDLE_BYTES
+        )
         bundle = _decode(data)
         before = self._root.signed.version
         try:

@@ -20,7 +20,7 @@ from fleetfed.shared.trust.identity import BUNDLE_FILE, ROOT_FILE, TRUST_DIRECTO
 from fleetfed.shared.trust.keys import CORRUPT_IDENTITY_REMEDY
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.verifier import Trust, Verifier
-from fleetfed.shared.version import FORMAT_VERSION
+from fleetfed.shared.version import AUTHORITY_FORMAT_VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import KeyId
 from fleetfed.shared.wire.trust import MAX_BUNDLE_BYTES
@@ -281,7 +281,9 @@ def import_tuf() -> None:
 
 def _has_other_format(bundle: bytes) -> bool:
     try:
-        codec.check_format(bundle, description="the trust metadata", expected=FORMAT_VERSION, limit=MAX_BUNDLE_BYTES)
+        codec.check_format(
+            bundle, description="the trust metadata", expected=AUTHORITY_FORMAT_VERSION, limit=MAX_BUNDLE_BYTES
+        )
     except RemoteProtocolError as error:
         return error.reason is RejectReason.UNKNOWN_VERSION
     return False

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length
-from fleetfed.shared.version import FORMAT_VERSION
+from fleetfed.shared.version import AUTHORITY_FORMAT_VERSION
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.limits import KIB
 
@@ -31,7 +31,7 @@ class TrustBundle:
         targets: what the fleet's owners allow; signed by keys that are not online.
         snapshot, timestamp: what is current, and until when; empty only before the coordinator has signed them.
         files: what ``targets`` names by hash, such as the policy.
-        format: the format number of the software that built the bundle.
+        format: the format of the trust metadata.
     """
 
     roots: Annotated[
@@ -41,4 +41,4 @@ class TrustBundle:
     snapshot: Part = b""
     timestamp: Part = b""
     files: Annotated[dict[Annotated[str, Length(1, 64)], Part], Length(0, 16)] = field(default_factory=dict)
-    format: Count = FORMAT_VERSION
+    format: Count = AUTHORITY_FORMAT_VERSION

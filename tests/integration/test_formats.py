@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from asyncio.subprocess import PIPE
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from fleetfed_testing.local_fleet import LocalFleet, running
 from fleetfed_testing.waiting import PATIENCE, eventually
 
+from fleetfed.cli.app import run
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.recovery.backup import write_backup
+from fleetfed.cloud_coordinator.coordinator.shared_state import REVOCATIONS_DOCUMENT
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.sdk.local.layout import COORDINATOR_ID
+from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.version import FORMAT_VERSION, VERSION
 from fleetfed.shared.wire.messages import Command
 
@@ -22,8 +32,18 @@ _NEXT = (
 )
 
 
+async def next_fleetfed(*arguments: object) -> str:
+    command = (sys.executable, "-P", "-c", _NEXT.format("cli"), *map(str, arguments))
+    process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE)
+    printed, errors = await process.communicate()
+    assert process.returncode == 0, errors.decode()
+    return printed.decode()
+
+
 async def start_next_version(fleet: LocalFleet, role: str, name: str) -> None:
-    command = (sys.executable, "-P", "-c", _NEXT.format(role), "run", "--config", str(fleet.directory.config(name)))
+    group = ["coordinator"] if role == "cli" else []
+    config = str(fleet.directory.config(name))
+    command = (sys.executable, "-P", "-c", _NEXT.format(role), *group, "run", "--config", config)
     await fleet.fleet.supervisor.start(name, command)
 
 
@@ -44,10 +64,44 @@ async def test_wire_format_mismatch_is_reported_by_both_sides_and_delays_no_roun
         await fleet.begin(1)
         assert (await fleet.finished(1))["contributors"] == 2
         assert set(fleet.directory.status("d-02")["rejected"]) == {"unknown_version"}
-        assert f"the trust metadata has format {FORMAT_VERSION}" in (fleet.directory.logs / "d-02.log").read_text()
+        assert f"the message has format {FORMAT_VERSION}" in (fleet.directory.logs / "d-02.log").read_text()
 
         (gateway,) = (each.id for each in fleet.tree.gateways)
         await fleet.kill(gateway)
         await start_next_version(fleet, "gateway", gateway)
         assert f"9.0.0') has format {FORMAT_VERSION + 1}" in await noted(fleet, Command.FLEET_LIST, "gateways")
         await eventually(lambda: theirs in fleet.directory.status(gateway).get("not_ready_reason", ""))
+
+
+@pytest.mark.parametrize("source", ["disk", "backup"])
+async def test_coordinator_with_other_messages_continues_from_its_state(tmp_path: Path, source: str) -> None:
+    rounds = {"start_when": 2, "quorum_fraction": 1.0, "deadline": 3600, "expires": 7200}
+    async with running(tmp_path, devices=3, cohort=2, rounds=rounds, without=["d-03"]) as fleet:
+        config, backup = fleet.directory.config(COORDINATOR_ID), tmp_path / "backup.tar"
+        operator = ("--config", fleet.directory.operator, "--timeout", PATIENCE)
+        await fleet.ask(Command.ROUND_STATUS)
+        revoke = ["revoke", "d-03", "--keys", str(fleet.directory.keys), "--config", str(fleet.directory.operator)]
+        assert await asyncio.to_thread(run, revoke) == 0
+        await fleet.begin(1)
+        await fleet.finished(1)
+        fleet.hold("d-02")
+        await fleet.begin(1)
+        await fleet.answered(1)
+        settings = CoordinatorConfig.load(config)
+        write_backup(settings, backup, now=unix_ms())
+        roles = {COORDINATOR_ID: "cli", "g-north": "gateway", "d-01": "device", "d-02": "device"}
+        await fleet.fleet.supervisor.stop(roles)
+        fleet.release("d-02")
+        revocations = (settings.state / "revoked.bin").read_bytes()
+
+        if source == "backup":
+            settings.state.rename(tmp_path / "lost")
+            await next_fleetfed("coordinator", "restore", backup, "--config", config)
+        for name, role in roles.items():
+            await start_next_version(fleet, role, name)
+        await next_fleetfed("round", "start", "--rounds", 1, *operator)
+        await eventually(lambda: all(fleet.directory.status(name).get("model_version") == 3 for name in roles))
+    with closing(CoordinatorStore(settings.database_url, BlobStore(settings.state / "blobs"))) as store:
+        outcomes = [record.outcome for record in reversed(store.rounds(limit=9))]
+        assert outcomes == ["committed", "aborted" if source == "disk" else "lost", "committed"]
+        assert store.document(REVOCATIONS_DOCUMENT) == revocations

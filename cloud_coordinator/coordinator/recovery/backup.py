@@ -30,6 +30,7 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState, RunRequest
 from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN_DOCUMENT
+from fleetfed.cloud_coordinator.coordinator.recovery.formats import check_backup_formats
 from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES_DOCUMENT, ReleaseLog
 from fleetfed.cloud_coordinator.coordinator.settings.database_url import database_file, sqlite_url
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore, open_blobs
@@ -56,13 +57,14 @@ from fleetfed.shared.system.state_directory import check_format
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.store import read_intact
-from fleetfed.shared.version import FORMAT_VERSION, VERSION, format_mismatch_message
+from fleetfed.shared.version import VERSION, format_mismatch_message
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.tasks import check_names
 
 _log = logging.getLogger(__name__)
 
+_FORMAT_VERSION: Final = 4
 _METADATA_FILE: Final = "backup.json"
 _DATABASE_FILE: Final = "coordinator.db"
 _TASK_BACKUP_SUFFIX: Final = ".task.tar"
@@ -84,7 +86,7 @@ class Backup:
         database: SHA-256 of the database file, in hex.
     """
 
-    format: int = FORMAT_VERSION
+    format: int = _FORMAT_VERSION
     software: str = VERSION
     fleet: str
     authority: str
@@ -356,13 +358,15 @@ def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
                     with content, (directory / Path(member.name).name).open("wb") as copy:
                         shutil.copyfileobj(content, copy)
         table = json.loads((target / _METADATA_FILE).read_bytes())
-        if table["format"] != FORMAT_VERSION:
-            written = format_mismatch_message(f"{file}, written by FleetFed {table['software']},", table["format"])
+        if table["format"] != _FORMAT_VERSION:
+            subject = f"{file}, written by FleetFed {table['software']},"
+            written = format_mismatch_message(subject, table["format"], _FORMAT_VERSION)
             raise ConfigError(f"{written}. Restore it with the version that wrote it.")
         metadata = schema.build(Backup, table)
         if metadata.database != _sha256(target / _DATABASE_FILE):
             raise ValueError("the database does not match its SHA-256 hash")
         unpacked = BlobStore(target / "blobs")
+        check_backup_formats(file, target / _DATABASE_FILE, unpacked.root)
         with _open_copy(target / _DATABASE_FILE, unpacked) as store:
             # A backup of an older schema is not made restorable when it is written, so do that now.
             _make_restorable(store, metadata.created)

@@ -13,7 +13,7 @@ from typing import Final
 import sqlalchemy as sa
 
 from fleetfed.cloud_coordinator.coordinator.storage import statements, tables
-from fleetfed.shared.errors import CorruptStateError, StorageError
+from fleetfed.shared.errors import UnknownFormatError
 from fleetfed.shared.system.files import DISK
 from fleetfed.shared.version import VERSION
 
@@ -22,6 +22,7 @@ REVISION_TABLE: Final = sa.Table(
     "fleetfed_alembic_version", sa.MetaData(), sa.Column("version_num", sa.String(32), primary_key=True)
 )
 """Alembic's table. Its default name would collide with that of MLflow in a shared database."""
+_OLDEST_SCRIPT: Final = 3
 _COMPATIBLE_SCHEMA_DOCUMENT: Final = "schema"
 """The stored document that holds `tables.MIN_COMPATIBLE_SCHEMA_VERSION`."""
 COPY_BATCH_ROWS: Final = 50
@@ -32,7 +33,7 @@ def read_schema(connection: sa.Connection) -> int | None:
     """Return a database's schema, or None if it has no tables yet.
 
     Raises:
-        StorageError: This version can neither use nor migrate the database.
+        UnknownFormatError: This version can neither use nor migrate the database.
     """
     names = sa.inspect(connection).get_table_names()
     if tables.documents.name not in names and REVISION_TABLE.name not in names:
@@ -43,9 +44,12 @@ def read_schema(connection: sa.Connection) -> int | None:
         schema = int(stored_schema or "")
         compatible = int(stored_compatible or "")
     except ValueError:
-        raise CorruptStateError("the number of its schema is missing or invalid") from None
-    if compatible > tables.SCHEMA_VERSION:
-        raise StorageError(
+        raise UnknownFormatError(
+            f"the database has no schema number that FleetFed {VERSION} knows. Check storage.database. "
+            "Run the version that wrote it, or restore a backup with `fleetfed coordinator restore FILE`"
+        ) from None
+    if schema < _OLDEST_SCRIPT or compatible > tables.SCHEMA_VERSION:
+        raise UnknownFormatError(
             f"the database has schema {max(schema, compatible)}, "
             f"but FleetFed {VERSION} uses schema {tables.SCHEMA_VERSION}. "
             "Run the version that wrote it, or see docs/how-to/upgrade.md"

@@ -22,7 +22,7 @@ from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.node.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.system import health
 from fleetfed.shared.system.files import lock_directory, write_unsynced
-from fleetfed.shared.system.state_directory import FORMAT_MARKER_FILE, task_directory
+from fleetfed.shared.system.state_directory import FORMAT_MARKER_FILE, check_format, task_directory
 from fleetfed.shared.trust.certificates import Role
 
 
@@ -88,11 +88,14 @@ async def test_service_writes_its_status_and_shuts_down_gracefully(tmp_path: Pat
 
 
 async def test_a_task_that_is_added_to_a_running_process_gets_the_format_marker(tmp_path: Path) -> None:
+    check_format(tmp_path, replaceable=["journal.db"])
     service = Idler(tmp_path)
     service.task_names = ("camera",)
     service.stop()
     await service.run()
-    assert (tmp_path / "tasks" / "camera" / FORMAT_MARKER_FILE).exists()
+    assert (tmp_path / "tasks" / "camera" / FORMAT_MARKER_FILE).read_bytes() == (
+        tmp_path / FORMAT_MARKER_FILE
+    ).read_bytes()
 
 
 async def test_idle_service_stays_healthy_and_rewrites_its_status_only_after_a_change(
