@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -38,11 +38,25 @@ def fingerprint(arguments: object, sources: Iterable[DataSource] = ()) -> bytes:
     """
     digest = hashlib.sha256(json.dumps(arguments, sort_keys=True, default=str).encode())
     for source in sources:
-        digest.update(repr(source.config).encode())
+        digest.update(_describe(source.config).encode())
         for array in map(np.asarray, _leaves(source.arrays)):
             # Hash an object array's strings: its raw bytes are addresses, which differ from process to process.
             digest.update((array.astype(str) if array.dtype == object else array).tobytes())
     return digest.digest()
+
+
+def _describe(setting: object) -> str:
+    """Return a setting's `repr`, without `codec.SPARSE` fields that have their default. Mark each new field so."""
+    if is_dataclass(setting):
+        given = []
+        for field in fields(setting):
+            value = getattr(setting, field.name)
+            if field.repr and (field.metadata != codec.SPARSE or value != field.default):
+                given.append(f"{field.name}={_describe(value)}")
+        return f"{type(setting).__qualname__}({', '.join(given)})"
+    if isinstance(setting, tuple):
+        return f"({', '.join(map(_describe, setting))}{',' * (len(setting) == 1)})"
+    return repr(setting)
 
 
 def _leaves(data: object) -> list[object]:

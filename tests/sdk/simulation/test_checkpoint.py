@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import replace
+from dataclasses import field, make_dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +16,13 @@ from fleetfed_testing.trainers import HeavyBall
 from fleetfed import Run
 from fleetfed.cli import app
 from fleetfed.models.importer import build as importer
+from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.models import as_run
+from fleetfed.sdk.simulation.checkpoint import fingerprint
 from fleetfed.sdk.simulation.ending import compare_run
+from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.wire.codec import SPARSE
 
 
 def interrupt_round_3(row: dict[str, Any]) -> None:
@@ -179,3 +183,10 @@ def test_checkpoint_of_an_unknown_format_is_named_as_that_and_kept(tmp_path):
     with pytest.raises(ConfigError, match=r"has format 2, .* Upgrade FleetFed"):
         run(1, checkpoint=path)
     assert path.read_bytes() == stored
+
+
+def test_data_setting_of_a_later_release_changes_the_fingerprint_only_if_it_is_used():
+    added = [("added", int, field(default=0, metadata=SPARSE))]
+    later = make_dataclass("DataConfig", added, bases=(DataConfig,), frozen=True, kw_only=True)
+    stored, unused, used = (fingerprint(None, [DataSource(each)]) for each in (DataConfig(), later(), later(added=1)))
+    assert stored == unused != used
