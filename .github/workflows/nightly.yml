@@ -30,6 +30,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
+          # The slow tests run the code of released commits.
+          fetch-depth: 0
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

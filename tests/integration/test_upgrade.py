@@ -1,157 +1,185 @@
-"""Covers upgrades of real processes to a build with added fields and an added column, and back."""
+"""Covers upgrades of real processes from the previous release to today's code and back, and database migrations."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import os
 import signal
-import sys
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
 
 import pytest
 import sqlalchemy as sa
-from fleetfed_testing.local_fleet import LocalFleet, prepared, running
-from fleetfed_testing.newer_data import with_limit
-from fleetfed_testing.next_build import DIE_AT, LIMITED_EPOCHS, NEXT_VERSION, build_next
+from fleetfed_testing import added_column
+from fleetfed_testing.local_fleet import prepared
+from fleetfed_testing.mixed_fleet import (
+    GATEWAY,
+    PATIENT,
+    TODAY,
+    application_file,
+    assert_all_was_understood,
+    assert_runs,
+    dump,
+    pause,
+    restart,
+    start,
+)
 from fleetfed_testing.postgresql import PostgreSQL
 from fleetfed_testing.takeovers import NAMES, pair
-from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup
 from fleetfed.cloud_coordinator.coordinator.storage.migration import REVISION_TABLE
 from fleetfed.cloud_coordinator.coordinator.storage.tables import SCHEMA_VERSION
 from fleetfed.sdk.local.layout import COORDINATOR_ID
 from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
-from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
-GATEWAY = "g-north"
-PATIENT = {"deadline": 3600, "expires": 7200}
-"""Round settings under which no deadline passes, however slowly processes start."""
-Build = dict[str, str]
-
 
 @pytest.fixture(scope="module")
-def newer(tmp_path_factory: pytest.TempPathFactory) -> Build:
-    return build_next(tmp_path_factory.mktemp("next"))
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[PostgreSQL]:
+def server():
     with contextlib.closing(PostgreSQL()) as started:
         yield started
 
 
-async def restart(fleet: LocalFleet, build: Build, *names: str) -> None:
-    """Stop processes as systemd does, and start them from a build. The empty one is this version."""
-    supervisor = fleet.fleet.supervisor
-    await supervisor.stop(supervisor.names().intersection(names))
-    for name in names:
-        await supervisor.start(name, fleet.fleet.command(name), environment=build)
-    await eventually(lambda: all(fleet.directory.status(name).get("pid") == supervisor.pid(name) for name in names))
-    assert all(fleet.directory.status(name)["software"].endswith(NEXT_VERSION) == bool(build) for name in names)
+@pytest.fixture(scope="module")
+def migrating(tmp_path_factory):
+    """Today's code with one more migration, because a release need not have any."""
+    directory = tmp_path_factory.mktemp("migrating")
+    added_column.write_scripts(directory)
+    return TODAY.with_addition(added_column.__name__, directory)
 
 
-async def fleetfed(build: Build, *arguments: object, code: int = 0) -> str:
-    command = (sys.executable, "-P", "-m", "fleetfed.cli", *map(str, arguments))
-    process = await asyncio.create_subprocess_exec(*command, env=os.environ | build, stderr=asyncio.subprocess.PIPE)
-    try:
-        _, said = await asyncio.wait_for(process.communicate(), PATIENCE)
-    except TimeoutError:
-        process.kill()
-        raise
-    assert process.returncode == code, said.decode()
-    return " ".join(said.decode().split())
+def schema_of(url):
+    (row,) = dump(url)[REVISION_TABLE.name]
+    return int(row["version_num"])
 
 
-def dump(url: str) -> dict[str, list[dict[str, Any]]]:
-    """Return all rows of a database, without using FleetFed's tables."""
-    with sa.create_engine(url, poolclass=sa.NullPool).connect() as connection:
-        found = sa.MetaData()
-        found.reflect(connection)
-        return {
-            name: [dict(row) for row in connection.execute(sa.select(table).order_by(*table.primary_key)).mappings()]
-            for name, table in found.tables.items()
-        }
-
-
-async def two_more_rounds(fleet: LocalFleet) -> None:
+async def two_more_rounds(fleet):
     """Wait for the open round, and for one that begins after it."""
     last = (await fleet.ask(Command.ROUND_STATUS))["round"]
     await fleet.until(lambda status: status.round > last + 1)
 
 
-async def assert_no_round_lost(fleet: LocalFleet, url: str) -> list[dict[str, Any]]:
-    await fleet.ask(Command.ROUND_PAUSE)
-    await fleet.until(lambda status: status.state == "paused")
+async def assert_no_round_lost(fleet, url):
+    await pause(fleet)
     rounds = dump(url)["rounds"]
     found = [(row["number"], row["version"], row["participants"]) for row in rounds]
     assert found == [(number + 1, number + 2, len(fleet.devices)) for number in range(len(rounds))], fleet.logs()
-    print(f"{len(rounds)} rounds, each with a version and all {len(fleet.devices)} updates")
+    await fleet.held_by_all(rounds[-1]["version"])
     return rounds
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["coordinator_first", "devices_first"])
-async def test_rolling_upgrade_and_rollback_of_a_training_fleet_lose_no_round(
-    tmp_path: Path, newer: Build, order: int
-) -> None:
-    async with running(tmp_path, devices=5, rounds=PATIENT | {"stop_at_divergence": False}) as fleet:
-        config, slow = CoordinatorConfig.load(fleet.directory.config(COORDINATOR_ID)), fleet.devices[0]
-        roles = [[COORDINATOR_ID], [GATEWAY], fleet.devices][::order]
+async def test_rolling_upgrade_and_downgrade_of_a_training_fleet_lose_no_round(tmp_path, builds, order):
+    async with prepared(tmp_path, devices=5, rounds=PATIENT | {"stop_at_divergence": False}) as fleet:
+        await start(fleet, builds["previous"])
+        config = CoordinatorConfig.load(fleet.directory.config(COORDINATOR_ID))
+        slow = fleet.devices[0]
         await fleet.begin(0)
         await fleet.finished(1)
-        for names in roles:
-            # The upgrade meets an open round with accepted updates. The rollback meets whatever moment it is.
-            fleet.hold(slow)
-            await fleet.training(slow)
-            await fleet.answered(4)
-            await restart(fleet, newer, *names)
-            fleet.release(slow)
-            await two_more_rounds(fleet)
-        for names in roles:
-            await restart(fleet, {}, *names)
-            await two_more_rounds(fleet)
-        rounds = await assert_no_round_lost(fleet, config.database_url)
-        assert {row["added"] for row in rounds} == {0, 1, None}
-        await fleet.held_by_all(rounds[-1]["version"])
-        for name in (GATEWAY, *fleet.devices):
-            assert not {"malformed", "decompression", "unknown_version"} & set(fleet.directory.status(name)["rejected"])
+        for build in (builds["today"], builds["previous"]):
+            for names in [[COORDINATOR_ID], [GATEWAY], fleet.devices][::order]:
+                # Each change meets an open round with accepted updates.
+                fleet.hold(slow)
+                await fleet.training(slow)
+                await fleet.answered(4)
+                await restart(fleet, build, *names)
+                fleet.release(slow)
+                await two_more_rounds(fleet)
+            assert_all_was_understood(fleet)
+        await assert_no_round_lost(fleet, config.database_url)
     log = read_log(config.state / LOG_FILE_NAME)
     assert (log.problem, [entry.what for entry in log.entries]) == ("", ["log.begin", "round.start", "round.pause"])
 
 
-async def test_newer_and_older_standbys_take_over_without_losing_a_round(
-    tmp_path: Path, newer: Build, server: PostgreSQL, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    url, (old, new) = server.new_database(), NAMES
-    async with pair(tmp_path, url) as both:
+@contextlib.asynccontextmanager
+async def training_pair(directory, url, build):
+    """Run rounds with two devices, under the first of `NAMES`. All processes have one build."""
+    with pytest.MonkeyPatch.context() as patch:
+        # `pair` starts its processes with the environment of this one.
+        patch.setenv("PYTHONPATH", build.environment["PYTHONPATH"])
+        async with pair(directory, url) as both:
+            for name in (COORDINATOR_ID, GATEWAY, *both.fleet.devices):
+                await assert_runs(both.fleet, name, build)
+            await both.fleet.begin(0)
+            await both.fleet.finished(1)
+            yield both
+
+
+async def stand_by(both, name, build):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", build.environment["PYTHONPATH"])
+        await both.stand_by(name)
+    await assert_runs(both.fleet, name, build, both.state(name))
+
+
+async def test_standby_of_the_other_version_takes_over_without_losing_a_round(tmp_path, builds, server):
+    url = server.new_database()
+    old, new = NAMES
+    async with training_pair(tmp_path, url, builds["previous"]) as both:
         fleet = both.fleet
-        with monkeypatch.context() as patch:
-            patch.setenv("PYTHONPATH", newer["PYTHONPATH"])
-            await both.stand_by(new)
-        await fleet.begin(0)
-        await fleet.finished(1)
-        assert dump(url)[REVISION_TABLE.name] == [{"version_num": str(SCHEMA_VERSION)}]
+        await stand_by(both, new, builds["today"])
         await fleet.fleet.supervisor.stop([old])
         await two_more_rounds(fleet)
-        assert (both.state(new) / f"schema-{SCHEMA_VERSION}.tar").exists()
-        await both.stand_by(old)
+        await stand_by(both, old, builds["previous"])
         await fleet.kill(new)
         await two_more_rounds(fleet)
-        assert {row["added"] for row in await assert_no_round_lost(fleet, url)} == {0, 1, None}
+        await assert_no_round_lost(fleet, url)
+
+
+async def test_standby_migrates_only_when_it_takes_over_and_the_older_one_can_follow_it(tmp_path, migrating, server):
+    url = server.new_database()
+    old, new = NAMES
+    async with training_pair(tmp_path, url, TODAY) as both:
+        fleet = both.fleet
+        await stand_by(both, new, migrating)
+        await two_more_rounds(fleet)
+        assert schema_of(url) == SCHEMA_VERSION
+        await fleet.fleet.supervisor.stop([old])
+        await two_more_rounds(fleet)
+        assert schema_of(url) == SCHEMA_VERSION + 1
+        assert (both.state(new) / f"schema-{SCHEMA_VERSION}.tar").exists()
+        await stand_by(both, old, TODAY)
+        await fleet.kill(new)
+        await two_more_rounds(fleet)
+        assert {row["added"] for row in await assert_no_round_lost(fleet, url)} == {0, None}
+
+
+@pytest.mark.parametrize(("servers", "command"), [("previous", "today"), ("today", "previous")])
+async def test_command_controls_a_coordinator_of_the_other_version(tmp_path, builds, servers, command):
+    build = builds[command]
+    assert (await build.run("--version")).split()[-1] == build.version
+    async with prepared(tmp_path, devices=5) as fleet:
+        await start(fleet, builds[servers])
+        await build.operate(fleet, "release", "hold")
+        await build.operate(fleet, "round", "start", "--rounds", 2)
+        await fleet.finished(2)
+        trained = await fleet.held_by_all(3)
+        assert (await build.operate(fleet, "round", "status"))["version"] == 3
+        rounds = (await build.operate(fleet, "round", "list"))["rounds"]
+        assert [(row["outcome"], row["contributors"]) for row in rounds] == [("committed", 5)] * 2
+        assert [row["id"] for row in (await build.operate(fleet, "fleet", "list"))["gateways"]] == [GATEWAY]
+
+        await build.operate(fleet, "release", "promote", 3)
+        await application_file(fleet, 3)
+        releases = await build.operate(fleet, "release", "list")
+        assert (releases["held"], releases["releases"][0]["version"]) == (True, 3)
+        # The first weights are now further away than the default policy allows for one step.
+        keys = ("--keys", fleet.directory.keys, "--config", fleet.directory.operator)
+        await build.run("keys", "policy", "allow-model", fleet.model, *keys)
+        await build.operate(fleet, "model", "publish", fleet.model)
+        assert await fleet.held_by_all(4) != trained
+
+        fleet.hold()
+        await build.operate(fleet, "round", "start")
+        await fleet.training("d-01")
+        await build.operate(fleet, "round", "abort")
+        assert (await fleet.finished(3))["outcome"] == "aborted"
 
 
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
-async def test_killed_migration_changes_nothing_and_both_versions_restore_its_backup(
-    tmp_path: Path, newer: Build, database: str, request: pytest.FixtureRequest
-) -> None:
+async def test_killed_migration_changes_nothing_and_both_schemas_restore_its_backup(
+    tmp_path, migrating, database, request
+):
     pytest.importorskip("dp_accounting")
     privacy = {"noise_multiplier": 40.0, "participations": 9, "clip": 1.0, "epsilon": 8.0}
     async with prepared(tmp_path, devices=2, cohort=2, rounds=PATIENT | {"privacy": privacy}) as fleet:
@@ -171,126 +199,26 @@ async def test_killed_migration_changes_nothing_and_both_versions_restore_its_ba
         before, audit = dump(url), (config.state / LOG_FILE_NAME).read_bytes()
 
         for statement in ("copy: INSERT INTO rounds", "ALTER TABLE rounds", f"UPDATE {REVISION_TABLE.name}"):
-            await fleetfed(newer | {DIE_AT: statement}, "coordinator", "run", "-c", path, code=-signal.SIGKILL)
+            death = {added_column.DIE_AT: statement}
+            await migrating.run("coordinator", "run", "-c", path, code=-signal.SIGKILL, **death)
             assert dump(url) == before
             assert backup.exists() != statement.startswith("copy")
-        await restart(fleet, newer, COORDINATOR_ID)
+        await restart(fleet, migrating, COORDINATOR_ID)
         fleet.release()
         second = await fleet.finished(2)
         assert (second["contributors"], await fleet.finished(1)) == (2, first)
         assert second["epsilon"] > first["epsilon"]
-    assert dump(config.for_task("second").database_url)[REVISION_TABLE.name] == [
-        {"version_num": str(SCHEMA_VERSION + 1)}
-    ]
+    assert schema_of(url) == schema_of(config.for_task("second").database_url) == SCHEMA_VERSION + 1
     assert (config.state / LOG_FILE_NAME).read_bytes().startswith(audit)
     assert before["seals"][0]["secret"] not in backup.read_bytes()
     assert not list(config.state.glob(".schema-*"))
 
-    def assert_restored(added: int | None) -> None:
+    for build in (TODAY, migrating):
+        with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
+            connection.exec_driver_sql("UPDATE rounds SET outcome = 'aborted'")
+        await build.run("coordinator", "restore", backup, "-c", path)
         found = dump(url)
-        assert [(row["outcome"], row.get("added")) for row in found["rounds"]] == [
-            ("committed", added),
-            ("lost", added),
-        ]
+        assert [row["outcome"] for row in found["rounds"]] == ["committed", "lost"]
         assert found["versions"] == before["versions"]
         assert next(row for row in before["documents"] if row["name"] == "privacy") in found["documents"]
-
-    restore_backup(config, backup, now=unix_ms())
-    assert_restored(None)
-    await fleetfed(newer, "coordinator", "restore", backup, "-c", path)
-    assert_restored(0)
-
-
-async def shown(fleet: LocalFleet, name: str, state: str, unknown: str = "") -> None:
-    """Wait until operators see a member in a state, and as too old for a field or not too old at all."""
-    command, key = (Command.FLEET_LIST, "gateways") if name == GATEWAY else (Command.FLEET_DEVICES, "devices")
-    async with asyncio.timeout(PATIENCE):
-        while True:
-            for row in (await fleet.ask(command))[key]:
-                notes = " ".join(row.get("notes", ()))
-                if (row["id"], row["state"], "too_old" in notes) == (name, state, bool(unknown)) and unknown in notes:
-                    return
-            await asyncio.sleep(0.3)
-
-
-@pytest.mark.parametrize("old", ["d-03", GATEWAY])
-async def test_member_is_shown_as_too_old_while_policy_plan_or_card_use_a_new_limit(
-    tmp_path: Path, newer: Build, old: str
-) -> None:
-    others = [name for name in (COORDINATOR_ID, GATEWAY, "d-01", "d-02", "d-03") if name != old]
-    policy, rounds = {"other_cards": OtherCards.ANY, "largest_step": 0.0}, {"start_when": 2, "quorum_fraction": 1.0}
-    async with running(tmp_path, devices=3, cohort=2, policy=policy, rounds=rounds, without=others) as fleet:
-        operator = ("--config", fleet.directory.operator, "--timeout", PATIENCE)
-        set_policy = ("keys", "policy", "set", "--keys", fleet.directory.keys, *operator[:2])
-
-        async def one_round(**settings: Any) -> dict[str, Any]:
-            last = (await fleet.ask(Command.ROUND_STATUS)).get("round", 0)
-            await fleet.begin(1, **settings)
-            row = await fleet.finished(last + 1)
-            await fleet.ask(Command.ROUND_PAUSE)
-            await fleet.until(lambda status: status.state == "paused")
-            return row
-
-        await restart(fleet, newer, *others)
-        await fleet.held_by_all(1)
-        row = await one_round(epochs=LIMITED_EPOCHS)
-        if old == GATEWAY:
-            assert row["outcome"] == "aborted"
-            assert "too old" in " ".join((await fleet.ask(Command.ROUND_STATUS))["warnings"])
-        else:
-            assert (row["contributors"], row["declined"]) == (2, {"too_old": 1})
-        await shown(fleet, old, "ready", "Plan.limit")
-        assert (await one_round(epochs=1))["contributors"] == 3
-
-        await fleetfed(newer, *set_policy, "limit=1")
-        await shown(fleet, old, "not_ready", "policy.limit")
-        await restart(fleet, {}, old)
-        await eventually(
-            lambda: "too old to understand policy.limit" in fleet.directory.status(old)["not_ready_reason"]
-        )
-        if old != GATEWAY:
-            assert (await one_round())["contributors"] == 2
-        await fleetfed(newer, *set_policy, "limit=0")
-        await shown(fleet, old, "ready")
-        assert (await one_round())["contributors"] == 3
-
-        card = fleet.model.with_suffix(".card")
-        card.write_bytes(with_limit(card.read_bytes()))
-        await fleetfed(newer, "model", "publish", fleet.model, *operator)
-        await shown(fleet, old, "not_ready", "ModelCard.limit")
-        await restart(fleet, newer, old)
-        await shown(fleet, old, "ready")
-        assert (await one_round())["contributors"] == 3
-
-
-@pytest.mark.parametrize("name", ["d-03", GATEWAY, COORDINATOR_ID])
-async def test_role_that_is_rolled_back_in_a_round_with_a_new_plan_and_card_returns_once_they_are_gone(
-    tmp_path: Path, newer: Build, name: str
-) -> None:
-    everyone = [COORDINATOR_ID, GATEWAY, "d-01", "d-02", "d-03"]
-    policy, rounds = {"other_cards": OtherCards.ANY}, PATIENT | {"quorum_fraction": 1.0}
-    async with running(tmp_path, devices=3, cohort=2, policy=policy, rounds=rounds, without=everyone) as fleet:
-        operator = ("--config", fleet.directory.operator, "--timeout", PATIENCE)
-        await restart(fleet, newer, *everyone)
-        card = fleet.model.with_suffix(".card")
-        card.write_bytes(with_limit(card.read_bytes()))
-        await fleetfed(newer, "model", "publish", fleet.model, *operator)
-        await fleet.held_by_all(2)
-        fleet.hold("d-01")
-        await fleet.begin(1, epochs=LIMITED_EPOCHS)
-        await fleet.answered(2)
-
-        await restart(fleet, {}, name)
-        if name == COORDINATOR_ID:
-            assert "too old to understand ModelCard.limit" in await fleetfed({}, "round", "start", *operator, code=5)
-        else:
-            await shown(fleet, name, "not_ready", ".limit")
-            await fleet.ask(Command.ROUND_PAUSE)
-        fleet.release("d-01")
-        await fleet.finished(1)
-        restored = await fleet.ask(Command.MODEL_ROLLBACK, version=1)
-        await fleet.held_by_all(restored["version"])
-        await fleet.begin(1, start_when=3)
-        assert (await fleet.finished(2))["contributors"] == 3
-        await shown(fleet, "d-03", "ready")
-        await shown(fleet, GATEWAY, "ready")
+    assert schema_of(url) == SCHEMA_VERSION + 1
