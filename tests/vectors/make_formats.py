@@ -1,7 +1,8 @@
 """Describe every format that programs exchange or store, and write the description to ``formats.txt``.
 
-The description may differ from that of a release in ``releases/`` only by compatible additions, unless `FORMAT_VERSION`
-is raised. A version is a release once CHANGELOG.md no longer calls it unreleased.
+Unless `FORMAT_VERSION` is raised, the description may differ from the previous release's in ``releases/`` only by
+compatible additions, because the two run in one fleet. Of an older release, only the stored data must stay readable.
+So its fields must remain, and any may be added.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ from fleetfed.shared.wire.bulletin import TOPIC_BY_KIND
 ROOT = Path(__file__).parents[2]
 RECORD = Path(__file__).with_name("formats.txt")
 RELEASES = Path(__file__).with_name("releases")
-_FROZEN = {"QuarantineList"}
-"""Classes that take no additions, because gateways must encode them again to the same bytes."""
+_FROZEN = {"QuarantineList", "Policy"}
+"""Classes that take no additions. Gateways must encode a quarantine list again to the same bytes. A member accepts no
+manifest under a policy that it does not understand, so it would miss every rollback."""
 _REPLIES = {
     *("RoundEnd", "Cosign", "Decline", "Receipt", "Proposal", "Commit", "Reveal", "Results", "RoundResult"),
     *("Presence", "DeviceCount", "DeviceList", "DeviceSummary", "Telemetry", "Need"),
@@ -123,13 +125,36 @@ def _extends(new: str, old: str) -> bool:
     return bool(re.fullmatch(r"\S+: \[\w+(, \w+)+\]", old)) and new.startswith(f"{old[:-1]}, ")
 
 
-def incompatible(released: list[str], current: list[str]) -> list[str]:
-    """Return the changes since a release with which the two versions could not work together."""
+def _fields_of(layout: str) -> set[tuple[int, str]]:
+    """Return the offset and the code of each field in a `struct` format, and its size. Padding is no field."""
+    fields = {(struct.calcsize(layout[: each.start()]), each[0]) for each in re.finditer(r"\d*[a-wyzA-Z?]", layout)}
+    return {*fields, (struct.calcsize(layout), f"end of {layout[0]}")}
+
+
+def _uses_padding(new: str, old: str) -> bool:
+    """Return whether a binary layout has only gained fields where it had padding."""
+    (name, _, before), (new_name, _, after) = old.partition(": "), new.partition(": ")
+    is_padded = name.startswith("layout ") and re.fullmatch(r"[<>!=]\w*x\w*", before)
+    return bool(is_padded) and name == new_name and _fields_of(before) <= _fields_of(after)
+
+
+def _comparable(description: list[str]) -> set[str]:
+    """Return the lines of a description, without views and without the software's version as a default."""
+    version = description[0].split()[1].rstrip(",")
+    return {line.replace(f"= {version}", "= VERSION") for line in description[1:] if _owner(line) not in _VIEWS}
+
+
+def incompatible(released: list[str], current: list[str], *, is_previous: bool = True) -> list[str]:
+    """Return the changes with which this version could not read a release's data, or work with the previous one."""
     if released[0].split()[-1] != current[0].split()[-1]:
         return []
-    gone, added = set(released[1:]) - set(current), set(current[1:]) - set(released)
-    gone, added = ({line for line in lines if _owner(line) not in _VIEWS} for lines in (gone, added))
+    before, after = _comparable(released), _comparable(current)
+    gone, added = before - after, after - before
+    if not is_previous:
+        gone = {old for old in gone if not any(_uses_padding(new, old) for new in added)}
     found = [f"changed or removed: {old}" for old in gone if not any(_extends(new, old) for new in added)]
+    if not is_previous:
+        return sorted(found)
     owners = set(map(_owner, released))
     for line in added:
         owner = _owner(line)
@@ -146,15 +171,19 @@ def incompatible(released: list[str], current: list[str]) -> list[str]:
     return sorted(found)
 
 
-def is_released(version: str) -> bool:
-    """Return whether the fixtures of a version are final."""
-    return f"## {version} (unreleased)" not in (ROOT / "CHANGELOG.md").read_text()
+def previous_release() -> str:
+    """Return the release whose fixtures `make fixtures` has added last."""
+    return Path((RELEASES / "SHA256SUMS").read_text().split()[-1]).parts[0]
 
 
 def objections(current: list[str]) -> list[str]:
-    """Return the incompatible changes since any earlier or released version."""
-    final = (each for each in RELEASES.glob("*/formats.txt") if is_released(each.parent.name))
-    return [line for each in final for line in incompatible(each.read_text().splitlines(), current)]
+    """Return the incompatible changes since any release."""
+    found = []
+    for path in sorted(RELEASES.glob("*/formats.txt")):
+        release = path.parent.name
+        changes = incompatible(path.read_text().splitlines(), current, is_previous=release == previous_release())
+        found += (f"{change} (since {release})" for change in changes)
+    return found
 
 
 if __name__ == "__main__":

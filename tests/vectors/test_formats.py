@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgpack
 import pytest
+from fleetfed_testing.releases import PREVIOUS_RELEASE, RELEASED_COMMITS
 from fleetfed_testing.small_models import small_model
 
 from fleetfed.shared.errors import RemoteProtocolError
@@ -59,6 +60,36 @@ def test_a_released_field_changes_only_with_the_format_but_may_gain_a_purpose() 
     assert formats.incompatible(RELEASED, RELEASED[:-1])
     assert not formats.incompatible(RELEASED, ["FleetFed 1.3.0, format 6"])
     assert not formats.incompatible(RELEASED, [each.replace("Evaluate", "Evaluate, Uptime") for each in RELEASED])
+
+
+def test_an_older_release_allows_any_addition_but_no_change():
+    assert not formats.incompatible(RELEASED, [*RELEASED, "Plan.limit: int = 0"], is_previous=False)
+    assert formats.incompatible(RELEASED, RELEASED[:-1], is_previous=False)
+    assert formats.incompatible(RELEASED, [each.replace("bytes", "str") for each in RELEASED], is_previous=False)
+
+
+@pytest.mark.parametrize(
+    ("layout", "is_readable"),
+    [("<4sII", True), ("<4sIH2x", True), ("<4sIQ", False), ("<4siI", False), ("<4s4xI", False), (">4sII", False)],
+)
+def test_the_padding_of_an_older_releases_layout_may_become_a_field(layout, is_readable):
+    released, current = ([*RELEASED, f"layout a.HEADER: {each}"] for each in ("<4sI4x", layout))
+    assert (not formats.incompatible(released, current, is_previous=False)) == is_readable
+    assert formats.incompatible(released, current)
+
+
+def test_a_default_may_follow_the_softwares_version():
+    released, current = ([f"FleetFed {each}, format 5", f"Backup.software: str = {each}"] for each in ("1.2", "1.3"))
+    assert not formats.incompatible(released, current)
+
+
+def test_every_release_is_compared_and_only_the_previous_one_limits_additions():
+    current = formats.RECORD.read_text().splitlines()
+    assert formats.objections([*current, "Plan.limit: int = 0"]) == [
+        f"not a compatible addition: Plan.limit: int = 0 (since {PREVIOUS_RELEASE})"
+    ]
+    objections = " ".join(formats.objections([line for line in current if not line.startswith("Plan.round:")]))
+    assert all(f"(since {release})" in objections for release in ("0.4.0", *RELEASED_COMMITS))
 
 
 def test_card_format_mismatch_is_reported_before_field_validation() -> None:

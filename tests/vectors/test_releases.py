@@ -1,9 +1,8 @@
-"""Covers the messages and state directories of every release, which ``make_release.py`` wrote."""
+"""Covers the messages of every release, and its fleet that was stopped in a secure DP round."""
 
 from __future__ import annotations
 
 import json
-import tarfile
 import time
 from contextlib import closing
 from pathlib import Path
@@ -23,7 +22,6 @@ from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.runtime import Gateway
 from fleetfed.shared import config
 from fleetfed.shared.audit.log import LOG_FILE_NAME, read_log
-from fleetfed.shared.data import store as example_store
 from fleetfed.shared.system.state_directory import check_format
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.invitation import parse_invitation
@@ -31,21 +29,20 @@ from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import open_body, parse_header
-from tests.vectors import make_formats, make_wire
+from tests.vectors import make_wire
+from tests.vectors.stored import archive, catalog
+from tests.vectors.stored.contents import contents
 
 
-@pytest.fixture(params=sorted(each.name for each in make_formats.RELEASES.iterdir()))
+@pytest.fixture(params=sorted(each.name for each in catalog.RELEASES.iterdir() if each.is_dir()))
 def release(request: pytest.FixtureRequest) -> Path:
-    return make_formats.RELEASES / request.param
+    return catalog.RELEASES / request.param
 
 
 @pytest.fixture
 def facts(release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Unpack the fleet, and set the clock to when it stopped."""
-    with tarfile.open(release / "fleet.tar.xz") as archive:
-        archive.extraction_filter = lambda member, _: member
-        archive.extractall(tmp_path)
-    found = json.loads((tmp_path / "facts.json").read_text())
+    found = archive.unpack(release / "fleet.tar.xz", tmp_path)
     monkeypatch.setattr(time, "time_ns", lambda: found["now"] * 10**6)
     return found
 
@@ -109,7 +106,10 @@ def test_released_device_keeps_model_trust_answer_and_ledger(tmp_path: Path, fac
     assert not TrustStore(settings.state / "trust.bin", identity, verifier).status(facts["now"])["stale"]
     assert (verifier.policy.minimum_cohort, verifier.too_old) == (2, "")
     assert not consent.pause_reason(tmp_path / "consent.json", required=True, now=facts["now"])
-    assert len(example_store.fingerprints(tmp_path / "examples")) == 1
+    found = contents(tmp_path)
+    examples, ledger = found["examples"]["examples/examples.db"], found["ledgers"]["d-01/state/ledger"]
+    assert (examples["inputs"]["first"], examples["labels"]) == ([1.0, 2.0], [1])
+    assert (list(ledger["rounds"].values()), ledger["most"], ledger["last_plan"]) == ([2], 9, answer.plan.hex())
 
 
 @pytest.mark.usefixtures("facts")
