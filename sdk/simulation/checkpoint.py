@@ -73,11 +73,13 @@ class Checkpoint:
         path: the path of the file.
         call: the `fingerprint` of each part of the call, such as "data". Error messages use these keys.
         rounds: the number of rounds requested. The next call may request more.
+        earlier_call: the parts that the same call had when its server optimizer was FedAvg by default.
     """
 
     path: Path
     call: Mapping[str, bytes]
     rounds: int
+    earlier_call: Mapping[str, bytes]
 
     def store(self, run: Run, *, finished: bool) -> None:
         """Replace the file atomically, so that a crash leaves the old one intact.
@@ -121,7 +123,10 @@ class Checkpoint:
             return start, False
         stored = self._read()
         card = ModelCard.decode(stored["card"])
-        changed = [name for name, value in self.call.items() if stored["call"].get(name) != value]
+        # The release with that default did not name the optimizer in the history.
+        is_earlier = not any("server_optimizer" in row for row in stored["history"])
+        calls = (self.call, self.earlier_call) if is_earlier else (self.call,)
+        changed = [name for name in self.call if all(stored["call"].get(name) != call[name] for call in calls)]
         has_other_file = FIRST_MODEL_PART in changed
         if has_other_file and is_rebuilt(start, stored["model"], card):
             changed.remove(FIRST_MODEL_PART)

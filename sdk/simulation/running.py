@@ -120,12 +120,14 @@ def _checkpoint_of(simulation: Simulation) -> Checkpoint | None:
     # The next call may ask for more rounds.
     tables = simulation.tables | {"rounds": simulation.tables["rounds"] | {"rounds": 0}}
     has_functions = [function is not None for function in (arguments.combine, simulation.trainer, arguments.pace)]
+    other_settings = [arguments.seed, arguments.scaffold, has_functions, arguments.policy]
     call = {
         FIRST_MODEL_PART: fingerprint([start.sha256 + start.card.local_base.hex(), len(start.history)]),
         "data": fingerprint([(device.id, device.labels) for device in simulation.devices], simulation.sources),
-        "settings": fingerprint([tables, arguments.seed, arguments.scaffold, has_functions, arguments.policy]),
+        "settings": fingerprint([tables, *other_settings]),
     }
-    return Checkpoint(Path(arguments.checkpoint).expanduser(), call, arguments.rounds)
+    earlier_call = call | {"settings": fingerprint([{"optimizer": {"name": "fedavg"}} | tables, *other_settings])}
+    return Checkpoint(Path(arguments.checkpoint).expanduser(), call, arguments.rounds, earlier_call)
 
 
 def _open_rounds(simulation: Simulation, run: Run, evaluator: Evaluator | None, stack: ExitStack) -> SimulatedRounds:
