@@ -120,7 +120,7 @@ def join(arguments: tuple[str, ...]) -> int:
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     epilog=output.example("fleetfed demo --devices 10 --gateways 2")
     + "\n\nTo add a device, run `fleetfed invite device` here, and the line that it prints on the device."
-    + "\n\nExit codes: 0 success, 1 failure, 2 invalid option or configuration, 3 corrupt store, 4 no answer, 5 "
+    + "\n\nExit codes: 0 success, 1 failure, 2 invalid option or configuration, 3 unusable store, 4 no answer, 5 "
     "rejected.",
 )
 @click.version_option(VERSION, prog_name="fleetfed")

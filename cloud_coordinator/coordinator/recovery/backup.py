@@ -53,7 +53,7 @@ from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.schema import SchemaError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.files import DISK, lock_directory, write_atomic
-from fleetfed.shared.system.state_directory import check_format
+from fleetfed.shared.system.state_directory import check_format, reject_unknown_format
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.store import read_intact
@@ -271,7 +271,7 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: Milliseconds) 
     identity = Identity.load(config.identity, role=Role.COORDINATOR)
     state = config.state
     with lock_directory(state), tempfile.TemporaryDirectory(dir=state, prefix=".restore.") as scratch:
-        check_format(state, replaceable=None)
+        reject_unknown_format(state)
         unpacked = Path(scratch)
         metadata = _unpack(file, unpacked, identity)
         parts = {
@@ -281,6 +281,7 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: Milliseconds) 
         check_names(parts)
         for name, part in parts.items():
             _unpack(part, unpacked / "tasks" / name, identity)
+        check_format(state, replaceable=None)
         blobs, replaced = _prepare(config, unpacked, now)
         with closing(CoordinatorStore(config.database_url, blobs)) as store:
             for name in parts:
