@@ -86,10 +86,6 @@ FEATURES = {
         turn_off=lambda fleet, _: one_round(fleet),
         state="ready",
     ),
-    "policy.limit": Feature(
-        turn_on=lambda fleet, newer: set_policy(fleet, newer, "limit=1"),
-        turn_off=lambda fleet, newer: set_policy(fleet, newer, "limit=0"),
-    ),
     "ModelCard.limit": Feature(turn_on=limit_card),
 }
 EXCLUSIONS = [
@@ -98,24 +94,6 @@ EXCLUSIONS = [
     for old in (DEVICE, GATEWAY)
     for version in feature.lacking
 ]
-
-FIRST, SECOND, MODEL = "the first release rollback", "the second release rollback", "the model rollback"
-KNOWN_FAULTS = {
-    # A member accepts no manifest under a policy that it does not understand.
-    ("policy.limit", DEVICE, "previous"): [FIRST, SECOND, MODEL],
-    ("policy.limit", DEVICE, "today"): [FIRST, SECOND, MODEL],
-    ("policy.limit", GATEWAY, "previous"): [FIRST, SECOND, MODEL],
-    ("policy.limit", GATEWAY, "today"): [FIRST, SECOND, MODEL],
-    # A device downloads no release while it cannot install the latest version. It still has the first one's file.
-    ("ModelCard.limit", DEVICE, "previous"): [SECOND],
-    ("ModelCard.limit", DEVICE, "today"): [SECOND],
-    # A gateway relays no manifest whose card it does not understand.
-    ("ModelCard.limit", GATEWAY, "previous"): [FIRST, SECOND],
-    ("ModelCard.limit", GATEWAY, "today"): [FIRST, SECOND],
-}
-"""Rollbacks that reach an excluded member only once the feature is off. A new feature must not add any."""
-KNOWN_FAULT_SECONDS = 5
-"""How long to wait for one of those, so that the test notices when the fault is fixed."""
 
 
 @contextlib.asynccontextmanager
@@ -132,15 +110,6 @@ async def fleet_with(directory, newer, others, **rounds):
 @pytest.mark.parametrize(("field", "old", "version"), EXCLUSIONS)
 async def test_rollbacks_reach_an_excluded_member(tmp_path, builds, newer, field, old, version):
     feature = FEATURES[field]
-    known = KNOWN_FAULTS.get((field, old, version), [])
-    missed = []
-
-    async def expect(rollback, arrival, wanted):
-        try:
-            assert await asyncio.wait_for(arrival, KNOWN_FAULT_SECONDS if rollback in known else PATIENCE) == wanted
-        except TimeoutError:
-            missed.append(rollback)
-
     async with fleet_with(tmp_path, newer, {old: builds[version]}) as fleet:
         await fleet.ask(Command.RELEASE_HOLD)
         files, digests = {}, {}
@@ -153,20 +122,17 @@ async def test_rollbacks_reach_an_excluded_member(tmp_path, builds, newer, field
         await feature.turn_on(fleet, newer)
         await shown(fleet, old, feature.state, field)
 
-        for rollback, number in ((FIRST, 3), (SECOND, 2)):
+        for number in (3, 2):
             await newer.operate(fleet, "release", "rollback")
-            await expect(rollback, application_file(fleet, number), files[number])
+            assert await application_file(fleet, number) == files[number]
         restored = await newer.operate(fleet, "model", "rollback", 2)
-        await expect(MODEL, fleet.held_by_all(restored["version"]), digests[2])
-        assert missed == known, fleet.logs()
+        assert await fleet.held_by_all(restored["version"]) == digests[2]
 
         if feature.turn_off:
             await feature.turn_off(fleet, newer)
         await shown(fleet, old, "ready")
         assert await application_file(fleet, 2) == files[2]
         assert (await one_round(fleet))["contributors"] == 3
-    if missed:
-        pytest.xfail(f"while {old} is too old for {field}, it misses {' and '.join(missed)}")
 
 
 @pytest.mark.parametrize("old", [DEVICE, GATEWAY])

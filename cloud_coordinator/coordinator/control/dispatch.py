@@ -14,6 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.control.keys import KeyCommands
 from fleetfed.cloud_coordinator.coordinator.control.models import ModelCommands
 from fleetfed.cloud_coordinator.coordinator.control.quarantine import QuarantineCommands
 from fleetfed.cloud_coordinator.coordinator.control.releases import ReleaseCommands
+from fleetfed.cloud_coordinator.coordinator.control.rollback import ReleaseRollback
 from fleetfed.cloud_coordinator.coordinator.control.rounds import RoundCommands
 from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
 from fleetfed.cloud_coordinator.coordinator.control.tasks import TaskCommands
@@ -31,6 +32,7 @@ class Dispatcher:
     costs: CostCommands
     models: ModelCommands
     releases: ReleaseCommands
+    rollback: ReleaseRollback
     fleet: FleetCommands
     quarantine: QuarantineCommands
     keys: KeyCommands
@@ -101,7 +103,7 @@ class Dispatcher:
             case commands.PromoteRelease():
                 return await self.releases.promote(command)
             case commands.RollBackRelease():
-                return self.releases.roll_back(command)
+                return await self.rollback.prepare(command)
             case commands.HoldReleases():
                 return self.releases.hold(command)
             case commands.QuarantineDevice():
