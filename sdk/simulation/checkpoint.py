@@ -144,7 +144,7 @@ class Checkpoint:
             model=stored["model"],
             card=card,
             module=start.module,
-            first_model=b"" if has_other_file else start.first_model,
+            first_model=start.first_model if start.card == card and not has_other_file else b"",
             experiment=start.experiment,
             history=[make_row(row) | row for row in stored["history"]],
             state=ServerState.decode(stored["state"]),

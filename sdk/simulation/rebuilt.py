@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from fleetfed.models.tflite_source import import_hash
 from fleetfed.sdk.run import Run
 from fleetfed.shared.model.card import ModelCard
@@ -21,8 +23,14 @@ def is_rebuilt(start: Run, file: bytes, card: ModelCard) -> bool:
         return has_other_builder and _shapes(start.card) == _shapes(card)
     if import_hash(start.model) != import_hash(file) or differs_from_import(start.model, start.card):
         return False
-    # With the same importer, only the user's options can change what is trained.
-    return has_other_builder or (_shapes(start.card), start.card.rehearsal) == (_shapes(card), card.rehearsal)
+    # With the same importer, only the user's options can change the rest of the card.
+    return has_other_builder or _without_layout(start.card) == _without_layout(card)
+
+
+def _without_layout(card: ModelCard) -> tuple[object, ...]:
+    """Return what a card says, apart from the size of its file and the positions in it."""
+    rest = replace(card, file_bytes=0, tensors=(), layout=b"", graph=b"", origin=None, rehearsal=None)
+    return rest, _shapes(card), card.origin and card.origin.first_weights, card.rehearsal
 
 
 def _interface(card: ModelCard) -> tuple[object, ...]:

@@ -158,13 +158,15 @@ def test_checkpoint_of_an_import_resumes_from_its_stored_model_after_the_importe
     resumed = run(2, rebuilt, checkpoint=path)
     assert (resumed.card, results(resumed)) == (first.card, results(run(2, first)))
     assert not compare_run(resumed).problem
+    assert not compare_run(run(3, rebuilt, checkpoint=path)).problem
 
 
 @pytest.mark.long
-def test_checkpoint_of_an_import_is_rejected_if_other_layers_are_trained(tmp_path):
+@pytest.mark.parametrize("options", [{"last_layers": 1}, {"classes": 10}, {"clip": True}], ids=str)
+def test_checkpoint_of_an_import_is_rejected_if_its_options_have_changed(tmp_path, options):
     run(1, import_digits(), checkpoint=tmp_path / "kept")
     with pytest.raises(ConfigError, match="its first model"):
-        run(2, import_digits(last_layers=1), checkpoint=tmp_path / "kept")
+        run(2, import_digits(**options), checkpoint=tmp_path / "kept")
 
 
 @pytest.mark.long
