@@ -94,7 +94,11 @@ def _check_database(url: str, read_object: Callable[[str], bytes]) -> list[str]:
         if revocations:
             _check_content("the revocation list", revocations, parse_header)
         for name, decode in ((card, ModelCard.decode), (state, ServerState.decode)):
-            if name and digest(content := read_object(name.hex())) == name:
+            try:
+                content = read_object(name.hex()) if name else b""
+            except _OTHER_FAULTS:
+                continue
+            if digest(content) == name:
                 _check_content("the latest model version", content, decode)
         return str(tasks.decode()).split()
     except UnknownFormatError:
