@@ -28,6 +28,13 @@ def software_version(role: str) -> str:
     return f"fleetfed-{role} {VERSION}"
 
 
+def version_of(software: str) -> tuple[int, ...]:
+    """Return the major and the minor number in a `software_version`. Any other text gives (), which sorts first."""
+    numbers = software.rpartition(" ")[2].split(".")[:2]
+    is_version = len(numbers) == 2 and all(each.isdecimal() and len(each) < 4 for each in numbers)
+    return tuple(map(int, numbers)) if is_version else ()
+
+
 def format_mismatch_message(subject: str, actual: object, expected: int = FORMAT_VERSION) -> str:
     """Return the message that ``subject`` has a different format than this version uses."""
     return f"{subject} has format {actual}, but FleetFed {VERSION} uses format {expected}"

@@ -224,6 +224,10 @@ class KnownFleet:
             tiers=min(1 + highest_level, _MAX_GATEWAY_TIERS),
         )
 
+    def oldest_version(self) -> tuple[int, ...]:
+        """Return the lowest `DeviceCount.oldest_version` of the fleet; empty if it is unknown."""
+        return min((count.oldest_version for count in self.device_counts.values()), default=())
+
     def clock_warning(self, now: Milliseconds) -> str:
         """Return a warning if most members' clocks agree with each other but not with the coordinator's."""
         offsets = SortedLists()

@@ -14,6 +14,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.presence import OwnPresence
 from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.version import VERSION, version_of
 from fleetfed.shared.wire.messages import DeviceCount, MemberState, Presence
 from fleetfed.shared.wire.presence import read_presence
 from fleetfed.shared.wire.topics import MemberKind
@@ -278,3 +279,21 @@ def test_the_retained_will_of_a_gateway_may_arrive_after_its_device_count() -> N
     members.take_device_count("g", Members().device_count("s", model_version=1, round=0, answered=0, expected=0), now=0)
     members.take_presence(MemberKind.GATEWAY, "g", lost(7, serial=3), now=0)
     assert members.revoke(frozenset({3})) == [(MemberKind.GATEWAY, "g")]
+
+
+def test_the_device_count_has_the_oldest_version_below_it_also_of_an_absent_device() -> None:
+    members = Members()
+
+    def oldest():
+        return members.device_count("north", model_version=0, round=0, answered=0, expected=0).oldest_version
+
+    members.take_presence(MemberKind.DEVICE, "d", replace(ready(), software="fleetfed-device 99.0.1"), now=0)
+    assert oldest() == version_of(VERSION)
+    members.take_presence(MemberKind.DEVICE, "e", replace(ready(), software="fleetfed-device 0.4.0"), now=0)
+    members.take_presence(MemberKind.DEVICE, "e", lost(), now=0)
+    assert oldest() == (0, 4)
+    members.remove(MemberKind.DEVICE, "e")
+    members.take_presence(MemberKind.GATEWAY, "g", replace(ready(), software="fleetfed-gateway 0.4.0"), now=0)
+    assert oldest() == (0, 4)
+    members.take_presence(MemberKind.DEVICE, "d", replace(ready(), software="unknown"), now=0)
+    assert oldest() == ()
