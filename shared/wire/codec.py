@@ -71,6 +71,17 @@ def written_fields(record: Any) -> dict[str, Any]:
     return table
 
 
+def required_fields(value: Any) -> set[str]:
+    """Return the must-understand fields that a record sets, at any depth, as ``Class.field``."""
+    if isinstance(value, tuple | list):
+        return set().union(*map(required_fields, value))
+    if not dataclasses.is_dataclass(value):
+        return set()
+    cls, written = type(value), written_fields(value)
+    own = {f"{cls.__name__}.{name}" for name in _must_understand(cls) if name in written}
+    return own | required_fields(list(written.values()))
+
+
 def _to_builtins(value: Any) -> Any:
     kind: Any = type(value)
     # Most values are primitives, so check for them inline. A recursive call for each would double the time.

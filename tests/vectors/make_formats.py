@@ -28,10 +28,12 @@ _FROZEN = {"QuarantineList", "Policy"}
 """Classes that take no additions. Gateways must encode a quarantine list again to the same bytes. A member accepts no
 manifest under a policy that it does not understand, so it would miss every rollback."""
 _REPLIES = {
+    *("Manifest", "Release", "BlobRef", "Revocations"),
     *("RoundEnd", "Cosign", "Decline", "Receipt", "Proposal", "Commit", "Reveal", "Results", "RoundResult"),
     *("Presence", "DeviceCount", "DeviceList", "DeviceSummary", "Telemetry", "Need"),
 }
-"""Classes that take no must-understand fields, because their readers cannot decline. The plan takes them instead."""
+"""Classes that take no must-understand fields, because their readers cannot decline, or would miss a rollback. The plan
+and the card take them instead."""
 _VIEWS = {"_AnyPresence"}
 """Classes that are never encoded. They only read a part of another class."""
 _PACKAGES = ("shared", "device", "gateway", "broker", "cloud_coordinator", "models", "sdk")

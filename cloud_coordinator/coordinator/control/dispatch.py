@@ -101,9 +101,9 @@ class Dispatcher:
             case commands.RollBackModel():
                 return await self.models.roll_back(command)
             case commands.PromoteRelease():
-                return await self.releases.promote(command)
+                return await self.rollback.promote(command)
             case commands.RollBackRelease():
-                return await self.rollback.prepare(command)
+                return await self.rollback.roll_back(command)
             case commands.HoldReleases():
                 return self.releases.hold(command)
             case commands.QuarantineDevice():

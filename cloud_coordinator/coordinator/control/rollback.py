@@ -24,8 +24,11 @@ from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistr
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ReleaseList
-from fleetfed.shared.errors import AbortCause, ConfigError, RemoteProtocolError
+from fleetfed.shared.errors import AbortCause, ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.version import VERSION, version_of
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.messages import Release
 
 _log = logging.getLogger(__name__)
 
@@ -34,7 +37,7 @@ _TOO_OLD_REASON: Final = "members that are too old for the latest model would ha
 
 @dataclass(kw_only=True)
 class ReleaseRollback:
-    """The command ``release.rollback``."""
+    """The commands ``release.rollback`` and ``release.promote``."""
 
     context: Context
     machine: CoordinatorMachine
@@ -45,16 +48,31 @@ class ReleaseRollback:
     releases: ReleaseCommands
     models: ModelCommands
 
-    async def prepare(self, command: commands.RollBackRelease) -> Callable[[], ReleaseList]:
-        """Return the function that applies the rollback. A model that cannot be restored does not prevent it."""
-        roll_back_release = self.releases.roll_back(command)
-        if not self._would_be_missed():
-            return roll_back_release
-        await self._stop_rounds()
+    async def roll_back(self, command: commands.RollBackRelease) -> Callable[[], ReleaseList]:
+        """Return the function that withdraws the latest release."""
+        change_releases = self.releases.roll_back(command)
         rolled_back = self.registry.releases.roll_back(ReleaseStage.WITHDRAWN, "", self.context.clock())
-        assert rolled_back is not None
-        assert rolled_back.active is not None
-        version = rolled_back.active.release.version
+        restored = None if rolled_back is None else rolled_back.active
+        if restored is None or not self._would_be_missed():
+            return change_releases
+        return await self._with_model(restored.release.version, lambda: self.releases.roll_back(command))
+
+    async def promote(self, command: commands.PromoteRelease) -> Callable[[], ReleaseList]:
+        """Return the function that releases a version. An older version for all devices is a rollback too."""
+        change_releases = await self.releases.promote(command)
+        is_for_all = command.percent >= 100 and not command.labels and not command.site
+        if is_for_all and 0 < (command.version or 0) < self.registry.released_version and self._would_be_missed():
+            return await self._with_model(command.version or 0, lambda: change_releases)
+        return change_releases
+
+    async def _with_model(
+        self, version: int, prepare_releases: Callable[[], Callable[[], ReleaseList]]
+    ) -> Callable[[], ReleaseList]:
+        """Also restore the model. If that is impossible, the releases change all the same."""
+        named = self.registry.releases.named
+        await self.executor.background.idle()
+        self._check_unchanged(named, "Nothing was rolled back")
+        self._stop_rounds()
         try:
             roll_back_model = await self.models.roll_back(commands.RollBackModel(version=version))
             note = (
@@ -67,11 +85,11 @@ class ReleaseRollback:
                 "Members that are too old for the latest model miss this rollback until you upgrade them. Training is "
                 f"paused, but cannot return to version {version}: {error}"
             )
-        # The releases may have changed during the waits.
-        roll_back_release = self.releases.roll_back(command)
+        self._check_unchanged(named, "Nothing was rolled back, and training is paused")
+        change_releases = prepare_releases()
 
         def apply() -> ReleaseList:
-            roll_back_release()
+            change_releases()
             if roll_back_model is not None:
                 roll_back_model()
             _log.warning("%s", note)
@@ -79,19 +97,37 @@ class ReleaseRollback:
 
         return apply
 
+    def _check_unchanged(self, named: tuple[Release, ...], outcome: str) -> None:
+        """Reject the command if a round or a trial period has changed the releases, since it could hit another one."""
+        if self.registry.releases.named != named:
+            raise CommandError(
+                "releases_changed",
+                f"the releases changed while the command waited. {outcome}. See "
+                f"`{self.registry.command('release list')}`, and promote the version that applications should use.",
+            )
+
     def _would_be_missed(self) -> bool:
-        """Return whether a member may serve the release that is withdrawn, and cannot follow the latest model."""
-        log = self.registry.releases
-        withdrawn = log.last(ReleaseStage.CANARY) or log.active
+        """Return whether a member may serve a current release, and cannot follow the latest model."""
         latest = self.registry.versions.latest
-        if withdrawn is None or latest is None or withdrawn.release.card.digest == latest.card_ref.digest:
+        named = self.registry.releases.named
+        if latest is None or not named or named[0].card.digest == latest.card_ref.digest:
             return False
         gateways = (site.presence for site in self.sites.observe(self.context.clock()))
         devices = (device for device_list in self.fleet.lists.values() for device in device_list.devices)
-        return any(member and member.too_old.startswith(ModelCard.__name__) for member in (*gateways, *devices))
+        if any(member and member.too_old.startswith(ModelCard.__name__) for member in (*gateways, *devices)):
+            return True
+        if self.fleet.oldest_version() >= version_of(VERSION):
+            return False
+        # An older member that is switched off has reported nothing.
+        try:
+            released_card = self.registry.unpack(named[0])[1]
+            return not codec.required_fields(self.registry.versions.card(latest)) <= codec.required_fields(
+                released_card
+            )
+        except (ConfigError, RemoteProtocolError, StorageError):
+            return True
 
-    async def _stop_rounds(self) -> None:
-        await self.executor.background.idle()
+    def _stop_rounds(self) -> None:
         with self.context.outbox.transaction():
             if self.machine.round is not None:
                 self.executor.handle(events.AbortRequested(AbortCause.OPERATOR, _TOO_OLD_REASON))
