@@ -72,6 +72,7 @@ def describe(row: RoundRow) -> list[str]:
         lines.append(
             f"{scores.metric} on the same examples: {scores.candidate:.4g} for version {row.evaluates}, "
             f"{scores.release:.4g} for release {scores.release_version}"
+            + ("" if scores.original is None else f", {scores.original:.4g} for the original")
         )
     if drift := row.drift:
         distances = f"labels {drift.labels:.2f}, inputs {drift.inputs:.2f}"

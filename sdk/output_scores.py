@@ -11,13 +11,14 @@ from typing import Any
 import numpy as np
 
 from fleetfed.shared.data.dataset import Dataset
-from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.balanced import Tally, tally_targets, total_of
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.chance import MAX_SCORE_ON_MISTAKES, ONLY_MISTAKES_ADVICE
 from fleetfed.shared.model.detection_scores import Matches, match, measure_matches
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
-from fleetfed.shared.model.scores import answers_of, compare_outputs, score_output
+from fleetfed.shared.model.scores import OutputComparison, answers_of, compare_outputs, score_output
 from fleetfed.shared.model.write_back import write_back
 from fleetfed.shared.system.console import printable
 from fleetfed.shared.wire.metric import Metric, Score
@@ -65,7 +66,7 @@ def score_outputs(model: Model | OrdinaryModel, parts: Iterable[Dataset]) -> lis
     """Return the scores of each output that has a target, over all examples of ``parts``.
 
     Classes get their accuracy, numbers their mean absolute error, and boxes their F1. Accuracy hides a rare class, so
-    single labels also get their balanced accuracy, and several labels their recall. A custom loss is scored too.
+    classes also get their balanced accuracy, and several labels their recall. A custom loss is scored too.
 
     Raises:
         ConfigError: The examples do not fit the model.
@@ -75,26 +76,23 @@ def score_outputs(model: Model | OrdinaryModel, parts: Iterable[Dataset]) -> lis
     if card.objects:
         return [_score_boxes(model, batches)]
     values: defaultdict[tuple[str, Metric], list[float]] = defaultdict(list)
-    labels: defaultdict[str, list[int]] = defaultdict(list)
+    tallies: dict[str, Tally] = {}
     for x, y, w in batches:
-        for output, metric, batch_values in _score_batch(model, x, y, w):
+        comparisons = list(compare_outputs(card, model.infer(x), x, y))
+        for output, metric, batch_values in _score_batch(model, comparisons, (x, y, w)):
             values[output, metric] += batch_values.tolist()
-        for described in card.outputs:
-            if described.task is Task.CLASSIFICATION and not described.target_shape:
-                labels[described.name] += part_of(y, described.name).tolist()
+        for comparison in comparisons:
+            if comparison.output.classes:
+                name, tally = comparison.output.name, tally_targets(comparison)
+                tallies[name] = total_of([tallies[name], tally]) if name in tallies else tally
     scores = []
     for (output, metric), all_values in values.items():
         if all_values:
             in_percent = metric is Metric.ERROR and card.has_error_in_percent
             scores.append(OutputScore(output, Score(metric, float(np.mean(all_values)), in_percent=in_percent)))
-        if metric is Metric.ACCURACY and output in labels:
-            scores.append(OutputScore(output, _balanced_accuracy(np.array(all_values), np.array(labels[output]))))
+        if metric is Metric.ACCURACY and output in tallies:
+            scores.append(OutputScore(output, Score(Metric.BALANCED_ACCURACY, tallies[output].balanced_accuracy)))
     return scores
-
-
-def _balanced_accuracy(is_right: Array, labels: Array) -> Score:
-    recalls = [is_right[labels == label].mean() for label in np.unique(labels)]
-    return Score(Metric.BALANCED_ACCURACY, float(np.mean(recalls)))
 
 
 def warn_of_labeled_mistakes(original_scores: Iterable[OutputScore]) -> list[str]:
@@ -124,11 +122,12 @@ def _score_boxes(model: Model | OrdinaryModel, batches: Iterable[_Batch]) -> Out
 
 
 def _score_batch(
-    model: Model | OrdinaryModel, x: Array, y: Array, w: Array | None
+    model: Model | OrdinaryModel, comparisons: Iterable[OutputComparison], batch: _Batch
 ) -> Iterator[tuple[str, Metric, Array]]:
     """Yield an output's name, a metric, and the values whose mean is that metric."""
     card = model.card
-    for comparison in compare_outputs(card, model.infer(x), x, y):
+    x, y, w = batch
+    for comparison in comparisons:
         output = comparison.output
         if output.task is not Task.CUSTOM:
             yield output.name, Metric.for_classes(output.classes), score_output(card, comparison)

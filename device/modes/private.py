@@ -56,7 +56,8 @@ class DifferentialPrivacy(PrivacyRules):
     def check(self) -> None:
         """Reject a plan whose settings cannot give the differential privacy that it promises."""
         # Reject this before any scoring, because a failure to score would be revealed without noise.
-        if self._plan.compare is not None:
+        analytics = self._plan.analytics
+        if analytics is not None and (analytics.compare is not None or analytics.chance):
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "a DP round cannot compare its model with the release")
         try:
             check_privacy(self._plan)

@@ -142,7 +142,8 @@ class Trained:
         holdout_score, holdout_loss: The trained model's mean metric and loss on the held-out examples; 0 without any.
         before_score, before_loss: The held-out metric and loss before training, which the update reports to the fleet.
             If ``before_loss`` is None, the update reports the trained model's scores instead.
-        holdout_baseline, comparison, profile, counts, release_counts: The analytics, filled in by the device.
+        holdout_baseline, comparison, profile, counts, release_counts, original_counts: The analytics, filled in by
+            the device.
         weight: The update's weight, filled in by the device. If it is 0, ``examples`` is used.
     """
 
@@ -162,6 +163,7 @@ class Trained:
     profile: tuple[float, ...] = ()
     counts: tuple[float, ...] = ()
     release_counts: tuple[float, ...] = ()
+    original_counts: tuple[float, ...] = ()
     weight: int = 0
 
     @classmethod

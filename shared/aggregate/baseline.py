@@ -14,7 +14,7 @@ import numpy as np
 
 from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, part_of
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.counts import Counts
+from fleetfed.shared.model.counts import Counts, class_query
 from fleetfed.shared.model.scores import counted_mask, last_row, score_examples
 from fleetfed.shared.wire.analytics import MAX_COUNTED_CLASSES, CountQuery
 from fleetfed.shared.wire.metric import Metric
@@ -52,8 +52,8 @@ def has_majority(card: ModelCard) -> bool:
 
 def baseline_query(card: ModelCard) -> CountQuery | None:
     """Return what to count for a classifier's baseline; None for other models, and for a large vocabulary."""
-    is_countable = has_majority(card) and (card.is_single_label or card.classes <= MAX_COUNTED_CLASSES)
-    return CountQuery(classes=card.classes, multi_label=card.task is Task.MULTI_LABEL) if is_countable else None
+    is_vocabulary = card.task is Task.CLASSIFICATION and not card.is_single_label and card.classes > MAX_COUNTED_CLASSES
+    return class_query(card) if has_majority(card) and not is_vocabulary else None
 
 
 def majority_accuracy(card: ModelCard, data: Dataset) -> float:

@@ -16,8 +16,10 @@ clipped  (T words)    per tensor, clipped coordinates
 log2_rms (T words)    per tensor, log2 of the weighted delta's rms plus 24, in units of 2**-8, within 0..32
 baseline (2 words)    if the plan's query asks for them: holdout_examples and holdout_score of the trivial baseline
 comparison (3 words)  if requested: holdout_examples, and the summed scores of the plan's model and the release
+original (2 words)    if requested: holdout_examples, and the summed score of the imported model's original
 profile               the data profile, if requested (`fleetfed.shared.aggregate.profile`)
 release_counts        the release's counts of predictions, instead of ``comparison`` if the metric needs them
+original_counts       the same for the original, if requested
 counts                the counts of predictions, if the query asks for them (`fleetfed.shared.aggregate.counts`)
 answer                the answer to a data query (`fleetfed.shared.aggregate.answers`)
 ====================  =========================================================================================
@@ -65,6 +67,7 @@ _SCALAR_UINT64_COUNT: Final = 8
 _MAX_LOG2_WEIGHTED_EXAMPLES: Final = 64
 BASELINE_UINT64_COUNT: Final = 2
 COMPARISON_UINT64_COUNT: Final = 3
+_ORIGINAL_UINT64_COUNT: Final = 2
 DP_META_UINT64_COUNT: Final = 1
 
 
@@ -75,11 +78,13 @@ class Comparison:
     Attributes:
         examples: The number of these examples.
         candidate, release: The mean of the compared metric for each version.
+        original: The same for the file that the model was imported from; None unless it was scored on all examples.
     """
 
     examples: int
     candidate: float
     release: float
+    original: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,8 +104,8 @@ class Contribution:
         comparison: both scores of the plan's comparison; None if the device has neither.
         profile: the data profile, as `encode_profile` takes it.
         answer: the words that answer a data query.
-        counts, release_counts: the counts of predictions of the plan's model and of the release, as
-            `encode_counts` takes them.
+        counts, release_counts, original_counts: the counts of predictions of the plan's model, of the release and of
+            the original, as `encode_counts` takes them.
     """
 
     weight: int = 1
@@ -117,6 +122,7 @@ class Contribution:
     answer: tuple[int, ...] = ()
     counts: tuple[float, ...] = ()
     release_counts: tuple[float, ...] = ()
+    original_counts: tuple[float, ...] = ()
 
 
 class Report(Enum):
@@ -143,7 +149,8 @@ class MetaSum:
         clipped: per tensor, the fraction of the coordinates of all contributions that were clipped.
         log2_rms: per tensor, mean over the contributions.
         work: geometric mean of ``examples * weight / weight_cap``.
-        comparison, profile, counts, release_counts: answers to the plan's analytics query; None if no device gave one.
+        comparison, profile, counts, release_counts, original_counts: answers to the plan's analytics query; None if no
+            device gave one.
         answer: the summed answers to a data query.
         unconfirmed: the parts that come from so few masked sums that one device may have forged them.
     """
@@ -164,6 +171,7 @@ class MetaSum:
     answer: tuple[int, ...] = ()
     counts: Counts | None = None
     release_counts: Counts | None = None
+    original_counts: Counts | None = None
     unconfirmed: frozenset[Report] = frozenset()
 
 
@@ -172,8 +180,10 @@ class _Sections(NamedTuple):
 
     baseline: slice
     comparison: slice
+    original: slice
     profile: slice
     release_counts: slice
+    original_counts: slice
     counts: slice
     answer: slice
 
@@ -229,11 +239,12 @@ class MetaLayout:
         if self.private:
             return []
         sections = self._sections
-        return [
-            group
-            for group in (_HOLDOUT_WORDS_SLICE, sections.baseline, sections.comparison)
-            if group.stop > group.start
-        ]
+        return _present(_HOLDOUT_WORDS_SLICE, sections.baseline, sections.comparison, sections.original)
+
+    @property
+    def _blinded_groups(self) -> list[slice]:
+        """The groups of words that a device may lack without declining. Each begins with a count."""
+        return [] if self.private else [*self._holdout_groups, *_present(self._sections.original_counts)]
 
     def encode(self, contribution: Contribution) -> Words:
         """Return one contribution's meta words: uint64 of shape (words,).
@@ -279,10 +290,11 @@ class MetaLayout:
             round(min(math.log2(max(c.weight * c.examples, 1)), _MAX_LOG2_WEIGHTED_EXAMPLES) * _LOG2_FIXED_POINT_SCALE),
             *c.clipped,
             *(_encode_log2_rms(value) for value in c.log2_rms),
-            *(_encode_baseline(c) if requested.baseline else ()),
+            *(_encode_mean(c.holdout_baseline, c.holdout_examples) if requested.baseline else ()),
             *_encode_comparison(requested, c.comparison),
             *encode_profile(requested, c.profile),
             *encode_counts(requested.release_counts, c.release_counts),
+            *encode_counts(requested.original_counts, c.original_counts),
             *encode_counts(requested.counts, c.counts),
             *c.answer,
         ]
@@ -336,17 +348,18 @@ class MetaLayout:
             holdout_examples=holdout_examples,
             holdout_score=score / _FIXED_POINT_SCALE / holdout_examples if holdout_examples else None,
             holdout_loss=loss / _FIXED_POINT_SCALE / holdout_examples if holdout_examples else None,
-            holdout_baseline=_decode_baseline(values[sections.baseline], holdout_examples, n)
+            holdout_baseline=_decode_mean("baseline", values[sections.baseline], holdout_examples, n)
             if requested.baseline
             else None,
             clipped=tuple(value / (n * size) for value, size in zip(clipped, self.sizes, strict=True)),
             log2_rms=tuple(log / _LOG2_FIXED_POINT_SCALE / n + _MIN_LOG2_RMS for log in logs),
             work=2.0 ** (work / _LOG2_FIXED_POINT_SCALE / n) / self.weight_cap,
-            comparison=_decode_comparison(requested, values[sections.comparison], n),
+            comparison=_decode_comparison(requested, values[sections.comparison], values[sections.original], n),
             profile=decode_profile(requested, values[sections.profile], count=n),
             answer=answer,
             counts=decode_counts(requested.counts, values[sections.counts], count=n),
             release_counts=decode_counts(requested.release_counts, values[sections.release_counts], count=n),
+            original_counts=decode_counts(requested.original_counts, values[sections.original_counts], count=n),
         )
 
     def blind_missing_holdout(self, words: Words, randomness: Callable[[int], bytes]) -> Words:
@@ -354,22 +367,22 @@ class MetaLayout:
 
         If such a device sent zeros, the sum would expose the scores of the remaining devices, which may be fewer than
         the minimum cohort. One random word makes that word of the sum random, so a sum shows held-out scores only if
-        all of its devices contributed. The baseline and the comparison are blinded separately, because some trainers
-        report scores but no baseline or comparison.
+        all of its devices contributed. The baseline, the comparison and the original's score are blinded separately,
+        because some trainers report scores but none of these.
 
         Args:
             words: uint64 of shape (words,). Not changed.
             randomness: returns the given number of unpredictable bytes.
         """
         blinded = words.copy()
-        for group in self._holdout_groups:
+        for group in self._blinded_groups:
             if not words[group.start]:
                 blinded[group] = np.frombuffer(randomness(words[group].nbytes), dtype=np.uint64)
         return blinded
 
     def clear_blinded_holdout(self, words: Words) -> None:
         """Zero the held-out words of an unmasked sum in place, if a device has blinded them."""
-        for group in self._holdout_groups:
+        for group in self._blinded_groups:
             if words[group.start] >= _MIN_BLINDED_HOLDOUT_COUNT:
                 words[group] = 0
 
@@ -384,9 +397,9 @@ class MetaLayout:
             device_words: the words of every contribution in ``total``.
         """
         capped = total.copy()
-        for group in (self._sections.release_counts, self._sections.counts):
-            if group.stop > group.start:
-                capped[group] = sum_capped_counts([words[group] for words in device_words])
+        sections = self._sections
+        for group in _present(sections.release_counts, sections.original_counts, sections.counts):
+            capped[group] = sum_capped_counts([words[group] for words in device_words])
         for group in self._holdout_groups:
             capped[group] = _cap_group(total[group], [words[group] for words in device_words])
         return capped
@@ -424,10 +437,16 @@ def _analytics_lengths(analytics: AnalyticsQuery) -> tuple[int, ...]:
     return (
         BASELINE_UINT64_COUNT * analytics.baseline,
         COMPARISON_UINT64_COUNT * analytics.compares_means,
+        _ORIGINAL_UINT64_COUNT * analytics.has_original_mean,
         profile_words(analytics),
         count_words(analytics.release_counts),
+        count_words(analytics.original_counts),
         count_words(analytics.counts),
     )
+
+
+def _present(*groups: slice) -> list[slice]:
+    return [group for group in groups if group.stop > group.start]
 
 
 def _cap_group(total: Words, device_words: Sequence[Words]) -> Words:
@@ -446,48 +465,53 @@ def _cap_group(total: Words, device_words: Sequence[Words]) -> Words:
     return np.array(sums, dtype=np.uint64)
 
 
-def _encode_baseline(contribution: Contribution) -> tuple[int, int]:
-    if contribution.holdout_baseline is None:
-        return 0, 0
-    examples = contribution.holdout_examples
-    return examples, _to_fixed_point(contribution.holdout_baseline * examples)
+def _encode_mean(mean: float | None, examples: int) -> tuple[int, int]:
+    return (0, 0) if mean is None else (examples, _to_fixed_point(mean * examples))
 
 
-def _decode_baseline(words: Sequence[int], holdout_examples: int, count: int) -> float | None:
-    examples, error = words
-    _check_range("baseline_examples", examples, 0, count * _MAX_UINT64_VALUE_PER_DEVICE)
-    _check_range("baseline_error", error, 0, count * _MAX_UINT64_VALUE_PER_DEVICE)
-    # A baseline on different examples than the model's would not be comparable.
-    return error / _FIXED_POINT_SCALE / examples if 0 < examples == holdout_examples else None
+def _decode_mean(
+    name: str, words: Sequence[int], expected_examples: int, count: int, *, max_sum: int | None = None
+) -> float | None:
+    examples, total = words
+    _check_range(f"{name}_examples", examples, 0, count * _MAX_UINT64_VALUE_PER_DEVICE)
+    _check_range(f"{name}_score", total, 0, count * _MAX_UINT64_VALUE_PER_DEVICE if max_sum is None else max_sum)
+    # A mean over different examples than the model's would not be comparable.
+    return total / _FIXED_POINT_SCALE / examples if 0 < examples == expected_examples else None
 
 
 def _encode_comparison(analytics: AnalyticsQuery, comparison: Comparison | None) -> tuple[int, ...]:
+    """Return the words of the comparison, followed by those of the original."""
     if not analytics.compares_means:
         return ()
-    if comparison is None:
-        return (0,) * COMPARISON_UINT64_COUNT
-    examples = comparison.examples
-    return examples, _to_fixed_point(comparison.candidate * examples), _to_fixed_point(comparison.release * examples)
+    c = comparison or Comparison(examples=0, candidate=0.0, release=0.0)
+    original = _encode_mean(c.original, c.examples) if analytics.has_original_mean else ()
+    return c.examples, _to_fixed_point(c.candidate * c.examples), _to_fixed_point(c.release * c.examples), *original
 
 
-def _decode_comparison(analytics: AnalyticsQuery, words: Sequence[int], count: int) -> Comparison | None:
-    if analytics.compare is None or not words:
+def _decode_comparison(
+    analytics: AnalyticsQuery, words: Sequence[int], original_words: Sequence[int], count: int
+) -> Comparison | None:
+    if not words:
         return None
+    is_fraction = analytics.compare is None or not analytics.compare.metric.lower_is_better
+
+    def max_score(examples: int) -> int:
+        return examples * _FIXED_POINT_SCALE if is_fraction else min(count, examples) * _MAX_UINT64_VALUE_PER_DEVICE
+
     examples, candidate, release = words
     _check_range("compared_examples", examples, 0, count * _MAX_UINT64_VALUE_PER_DEVICE)
-    max_score = (
-        min(count, examples) * _MAX_UINT64_VALUE_PER_DEVICE
-        if analytics.compare.metric.lower_is_better
-        else examples * _FIXED_POINT_SCALE
-    )
-    _check_range("candidate_score", candidate, 0, max_score)
-    _check_range("release_score", release, 0, max_score)
+    _check_range("candidate_score", candidate, 0, max_score(examples))
+    _check_range("release_score", release, 0, max_score(examples))
+    original = None
+    if original_words:
+        original = _decode_mean("original", original_words, examples, count, max_sum=max_score(original_words[0]))
     if not examples:
         return None
     return Comparison(
         examples=examples,
         candidate=candidate / _FIXED_POINT_SCALE / examples,
         release=release / _FIXED_POINT_SCALE / examples,
+        original=original,
     )
 
 

@@ -78,8 +78,7 @@ def countable(output: Output) -> tuple[Metric, ...]:
     is_single_label = output.task is Task.CLASSIFICATION
     return (
         *((Metric.ACCURACY,) if is_single_label and classes <= MAX_CONFUSION_MATRIX_CLASSES else ()),
-        *((Metric.BALANCED_ACCURACY,) if is_single_label and classes <= MAX_COUNTED_CLASSES else ()),
-        *(PER_CLASS_METRICS if 0 < classes <= MAX_COUNTED_CLASSES else ()),
+        *((Metric.BALANCED_ACCURACY, *PER_CLASS_METRICS) if 0 < classes <= MAX_COUNTED_CLASSES else ()),
         *((Metric.PERPLEXITY,) if is_single_label else ()),
     )
 
@@ -102,6 +101,11 @@ def check_metrics(card: ModelCard, metrics: Iterable[Metric]) -> None:
             raise ConfigError(
                 f"model {card.name} ({card.task}{classes}) has no metric {metric}. Use one of: {', '.join(available)}"
             )
+
+
+def class_query(card: ModelCard) -> CountQuery:
+    """Return the query for a classifier's balanced accuracy. With many classes, it does not fit into a plan."""
+    return CountQuery(classes=card.classes, multi_label=card.task is Task.MULTI_LABEL)
 
 
 def count_query(card: ModelCard, metrics: Collection[Metric], *, bins: int = 0) -> CountQuery | None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from fleetfed.shared.model.balanced import Tally
 from fleetfed.shared.model.counts import MAX_LOG_LOSS, Counts, Numbers
 from fleetfed.shared.wire.metric import Metric
 
@@ -84,8 +85,12 @@ def _measure_classes(counts: Counts) -> Measurement:
             values[Metric.AUC] = np.nanmean(areas)
     if query.has_matrix and actual.any():
         values[Metric.ACCURACY] = min(correct.sum() / actual.sum(), 1.0)
-    if not query.multi_label and actual.any():
-        values |= _balanced_accuracy(columns[Metric.RECALL])
+    tally = Tally(correct[None], actual[None])
+    if query.multi_label:
+        tally = Tally(*np.maximum([cells.diagonal(axis1=1, axis2=2).T, cells.sum(axis=2).T], 0))
+    if tally.targets.any():
+        values[Metric.BALANCED_ACCURACY] = tally.balanced_accuracy
+        values[Metric.BALANCED_ACCURACY.of_baseline] = tally.baseline
     unit = max(actual.sum(), counts.noise) if counts.noise else 1.0
     per_class = {"support": _nan_as_none(actual / unit)}
     for name, column in columns.items():
@@ -98,13 +103,6 @@ def _measure_classes(counts: Counts) -> Measurement:
         per_class=per_class,
         matrix=tuple(map(tuple, matrix)),
     )
-
-
-def _balanced_accuracy(recalls: Numbers) -> dict[str, float]:
-    """Return the balanced accuracy and its baseline by name. The recall is NaN for a class that does not occur."""
-    known_recalls = recalls[~np.isnan(recalls)]
-    metric = Metric.BALANCED_ACCURACY
-    return {metric: known_recalls.mean(), metric.of_baseline: 1 / len(known_recalls)}
 
 
 def _nan_as_none(column: Numbers) -> tuple[float | None, ...]:

@@ -41,7 +41,7 @@ class Metric(StrEnum):
     ACCURACY = "accuracy"
     """The fraction of predictions that are right, 0 to 1; higher is better."""
     BALANCED_ACCURACY = "balanced_accuracy"
-    """The mean recall over the classes that occur. A rare class counts as much as a frequent one."""
+    """The mean recall over the classes that occur, or over the ones and the zeros of several labels."""
     ERROR = "error"
     """Mean absolute error, in the target's unit unless `IN_PERCENT_KEY` is set. Lower is better."""
     LOSS = "loss"

@@ -112,6 +112,7 @@ class Mix:
 
 BOTH = (OLD, NEW, OLD, NEW, OLD)
 FLEETS = {
+    "upgraded_with_old_model": Mix(servers=NEW, devices=(NEW,) * 5, builder=OLD),
     "old_devices": Mix(servers=NEW, devices=(OLD,) * 5, builder=NEW),
     "old_servers": Mix(servers=OLD, devices=(NEW,) * 5, builder=OLD),
     "one_cohort_and_old_model": Mix(servers=NEW, devices=BOTH, builder=OLD),
@@ -161,6 +162,8 @@ async def test_mixed_fleet_trains_releases_and_rolls_back(mix, job, fleet, build
 
     latest, earlier, *_ = (await fleet.ask(Command.RELEASE_LIST))["releases"]
     assert (latest["comparison"]["held_out"], latest["comparison"]["release_version"]) == (True, earlier["version"])
+    # An older member would decline a round that asks for the original's score.
+    assert ("original" in latest["comparison"]) == (OLD not in (mix.servers, mix.gateway, *mix.devices))
     newer = await application_file(fleet, latest["version"])
     assert job.accuracy(release_directory(fleet, "d-01")) > job.least_accuracy
 

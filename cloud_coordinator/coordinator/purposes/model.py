@@ -73,12 +73,18 @@ class LatestModel:
         metrics = RunMetrics(closed.config, self.card)
         agreed = consensus(pooled, votes or (), minimum=closed.config.aggregation.minimum_sums)
         measured = metrics.of_devices(agreed, votes)
+        comparison = metrics.comparison(agreed, votes or ())
+        if comparison is not None and closed.plan.compare is None:
+            # The devices have compared the version with chance.
+            balanced = Metric.BALANCED_ACCURACY
+            scores = {balanced.of_holdout: comparison.candidate, balanced.of_holdout_baseline: comparison.release}
+            measured, comparison = scores | measured, None
         return Reports(
             base=replace(self.version, metrics=self.version.metrics | measured),
             metrics=metrics,
             pooled=pooled,
             agreed=agreed,
             measured=measured,
-            comparison=metrics.comparison(agreed, votes or ()),
+            comparison=comparison,
             of_fleet=closed.plan.eligibility.labels == self.machine.run.config.selection.labels,
         )

@@ -127,7 +127,10 @@ class RunMetrics:
         release = measure(meta.release_counts).values.get(self.monitor)
         if candidate is None or release is None:
             return None
-        return Comparison(examples=meta.holdout_examples, candidate=candidate, release=release)
+        original = None
+        if meta.original_counts is not None and meta.original_counts.devices == meta.counts.devices:
+            original = measure(meta.original_counts).values.get(self.monitor)
+        return Comparison(examples=meta.holdout_examples, candidate=candidate, release=release, original=original)
 
     def row(self, metrics: Mapping[str, float], *, custom: bool = False) -> dict[str, object]:
         """Return a round's metrics for its row of the history.

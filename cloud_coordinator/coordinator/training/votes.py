@@ -76,10 +76,14 @@ def trim(total: float, votes: Sequence[float]) -> float:
 
 
 def trim_comparison(total: Comparison, votes: Sequence[Comparison]) -> Comparison:
-    """Apply `trim` to the release's score and to the candidate's gain."""
+    """Apply `trim` to the release's score, and to the differences of the other scores from it."""
     release = trim(total.release, [vote.release for vote in votes])
     gain = trim(total.candidate - total.release, [vote.candidate - vote.release for vote in votes])
-    return replace(total, candidate=max(0.0, release + gain), release=release)
+    original = None
+    if total.original is not None:
+        leads = [vote.release - vote.original for vote in votes if vote.original is not None]
+        original = max(0.0, release - trim(total.release - total.original, leads))
+    return replace(total, candidate=max(0.0, release + gain), release=release, original=original)
 
 
 def _capped_examples(sums: Sequence[tuple[int, int]]) -> list[int]:
@@ -115,10 +119,12 @@ def _comparison_consensus(votes: Sequence[MetaSum]) -> Comparison | None:
         return None
     comparisons = [comparison for comparison, _ in compared]
     weights = _capped_examples([(comparison.examples, devices) for comparison, devices in compared])
+    originals = [comparison.original for comparison in comparisons if comparison.original is not None]
     total = Comparison(
         examples=sum(weights),
         candidate=statistics.fmean([comparison.candidate for comparison in comparisons], weights),
         release=statistics.fmean([comparison.release for comparison in comparisons], weights),
+        original=statistics.fmean(originals, weights) if len(originals) == len(comparisons) else None,
     )
     return trim_comparison(total, comparisons)
 

@@ -33,7 +33,7 @@ from fleetfed.device.training.trainer import (
 from fleetfed.device.update import TrainingJob
 from fleetfed.models import zoo
 from fleetfed.shared import config
-from fleetfed.shared.aggregate.meta import Comparison, MetaSum
+from fleetfed.shared.aggregate.meta import Comparison, Contribution, MetaLayout, MetaSum
 from fleetfed.shared.errors import DataError, DataProblem, RemoteProtocolError
 from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.analytics import AnalyticsQuery, ComparisonQuery, CountQuery
@@ -268,3 +268,23 @@ def test_any_classifier_reports_its_mean_recall_over_the_present_classes_if_the_
 def test_trainer_without_predictions_reports_its_plain_accuracy_in_place_of_the_balanced_one() -> None:
     result = comparing(Metric.BALANCED_ACCURACY).work()(Scoring(replace(SCORES, score=0.25)), Signals())
     assert result.comparison == Comparison(examples=SCORES.examples, candidate=SCORES.score, release=0.25)
+
+
+@pytest.mark.parametrize("metric", [Metric.ACCURACY, Metric.F1])
+@pytest.mark.parametrize("lacking", [0, 1])
+def test_a_masked_sum_has_the_originals_score_only_if_every_device_measured_it(metric, lacking) -> None:
+    query = replace(comparing(metric).plan.plan.analytics, original=True)
+    meta = MetaLayout((), analytics=query)
+    counts = (4, 0, 4, *[0] * 99)
+    comparison = Comparison(examples=4, candidate=1.0, release=0.75, original=0.25)
+    full = Contribution(holdout_examples=4, comparison=comparison, counts=counts, release_counts=counts)
+    parts = [replace(full, comparison=replace(comparison, original=None))] * lacking
+    parts += [replace(full, original_counts=counts)] * (3 - lacking)
+    randomness = np.random.default_rng(1).bytes
+    total = np.sum([meta.blind_missing_holdout(meta.encode(each), randomness) for each in parts], axis=0)
+    meta.clear_blinded_holdout(total)
+    summed = meta.decode(total, count=3)
+    if metric is Metric.F1:
+        assert (summed.release_counts.devices, summed.original_counts is None) == (3, lacking)
+    else:
+        assert summed.comparison == replace(comparison, examples=12, original=None if lacking else 0.25)

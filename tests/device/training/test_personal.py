@@ -61,7 +61,7 @@ def test_applications_get_the_tuned_last_layer_and_a_restart_does_not_tune_again
     assert set(CurrentModel(tmp_path / "release").predict(SEVENS.x).argmax(axis=1)) == {7}
     assert device.offer(1).directory == released.directory
     assert device.states[0] == device.states[1]
-    assert device.states[0].personal.startswith("in use: accuracy 1 on 20 held-out examples")
+    assert device.states[0].personal.startswith("in use: balanced_accuracy 1 on 20 held-out examples")
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
 from fleetfed_testing.replies import reply
 
 from fleetfed.sdk.client.dashboard.view import NO_RELEASES, View
@@ -53,14 +52,14 @@ async def test_reason_that_a_warning_gives_is_not_repeated() -> None:
     assert (text.count("no comparison"), "rejected" in text) == (1, False)
 
 
-@pytest.mark.parametrize(("accuracy", "is_shown"), [(0.88, True), (0.99, False)])
-async def test_balanced_accuracy_is_shown_if_the_accuracy_misses_its_baseline(accuracy: float, is_shown: bool) -> None:
+async def test_a_release_is_announced_with_the_score_that_the_gate_has_judged() -> None:
     class Coordinator:
         async def ask(self, _: object) -> VersionRow:
-            metrics = {"accuracy": accuracy, "baseline_accuracy": 0.97, "balanced_accuracy": 0.78}
-            return reply(VersionRow, metrics=metrics)
+            return reply(VersionRow, metrics={"holdout_accuracy": 0.99})
 
-    release = reply(ReleaseRow, version=5, state="active", metric="accuracy", score=accuracy, comparison=None)
+    release = reply(
+        ReleaseRow, version=5, state="active", metric="holdout_balanced_accuracy", score=0.78, comparison=None
+    )
     view = replace(LATEST_IS_5, releases=replace(NO_RELEASES, releases=(release,)))
     (line,) = await describe_release(Coordinator(), view, {})  # type: ignore[arg-type]
-    assert ("the mean recall of the classes, is 0.78" in line) == is_shown
+    assert line.endswith("balanced_accuracy 0.7800 on the devices' held-out examples. Its plain accuracy is 0.9900.")

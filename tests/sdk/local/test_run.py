@@ -94,7 +94,8 @@ def test_small_fleet_learns_and_all_devices_end_with_the_same_model(
     assert '"state": "finished"' in page
     assert '"received": 3' in page
     (note,) = report["release_notes"]
-    assert note.startswith(f"Version 3 is released to applications, with accuracy {report['final_accuracy']:.4f}")
+    assert note.startswith("Version 3 is released to applications, with balanced_accuracy ")
+    assert f"Its plain accuracy is {report['final_accuracy']:.4f}" in note
     assert not survivors(directory)
     # This hash is computed from the file itself, not taken from the device's status.
     for name in report["device_model_sha256"]:

@@ -15,19 +15,35 @@ function figure(name, value, ...explanation) {
 }
 
 function scoreFigure() {
+  const release = releaseIn("active");
+  if (release?.comparison) return releaseFigure(release);
   const [latest, before] = shown.versions.map((version) => scoreOf(version.metrics));
   if (!latest) return earlierScoreFigure();
   const name = capital(latest.metric);
   if (!isComparable(latest, before)) {
     return figure(name, valueText(latest), "of the latest version", baselineText(latest));
   }
-  const step = latest.value - before.value;
-  const better = isFraction(latest.metric) ? step >= 0 : step <= 0;
-  const change = isFraction(latest.metric)
-    ? `${Math.abs(100 * step).toFixed(1)} points`
-    : Math.abs(step).toPrecision(2);
-  const arrow = element("span", { class: better ? "better" : "worse" }, `${step >= 0 ? "▲" : "▼"} ${change}`);
+  const arrow = changeArrow(latest.metric, latest.value - before.value);
   return figure(name, valueText(latest), arrow, " since the previous version", baselineText(latest));
+}
+
+/** The examples change over time, so only scores from one comparison show a gain. */
+function releaseFigure({ version, comparison }) {
+  const { metric, candidate, release, release_version, original } = comparison;
+  const text = (value) => valueText({ metric, value, inPercent: scoreOf(shown.versions[0]?.metrics ?? {})?.inPercent });
+  const [name, value] = original == null ? [`release ${release_version}`, release] : ["the original", original];
+  return figure(
+    capital(metric.replace("_", " ")),
+    text(candidate),
+    changeArrow(metric, candidate - value),
+    ` for the release, version ${version}; ${name} has ${text(value)} on the same examples`,
+  );
+}
+
+function changeArrow(metric, step) {
+  const better = isFraction(metric) ? step >= 0 : step <= 0;
+  const change = isFraction(metric) ? `${Math.abs(100 * step).toFixed(1)} points` : Math.abs(step).toPrecision(2);
+  return element("span", { class: better ? "better" : "worse" }, `${step >= 0 ? "▲" : "▼"} ${change}`);
 }
 
 /** Without a validation set, a version gets its score only in the next round. */

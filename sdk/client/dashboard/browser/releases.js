@@ -46,9 +46,10 @@ function drawReleases() {
 
 function gateResult({ comparison }) {
   if (!comparison) return "";
-  const [own, other] = [comparison.candidate, comparison.release].map((score) => Number(score.toPrecision(4)));
-  const release = `release ${comparison.release_version}`;
-  return `Its ${comparison.metric} was ${own}, and ${release} scored ${other} on the same examples.`;
+  const text = (score) => Number(score.toPrecision(4));
+  const release = `release ${comparison.release_version} scored ${text(comparison.release)}`;
+  const original = comparison.original == null ? "" : ` The original file scored ${text(comparison.original)}.`;
+  return `Its ${comparison.metric} was ${text(comparison.candidate)}, and ${release} on the same examples.${original}`;
 }
 
 function releaseSchedule(every) {

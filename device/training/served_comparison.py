@@ -1,0 +1,100 @@
+"""Compare versions of an imported model by the files that applications get, and score the user's original too.
+
+Writing the weights back rounds them, which can undo a gain of the trainable file.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from fleetfed.device.training.trainer import HeldBackError, TrainingCancelledError, TrainingTask
+from fleetfed.device.training.written_back import written_back
+from fleetfed.shared.aggregate.meta import Comparison
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.counts import class_query
+from fleetfed.shared.model.measurement import measure
+from fleetfed.shared.model.ordinary import OrdinaryModel
+from fleetfed.shared.model.ordinary_scores import OrdinaryScores, score_ordinary
+from fleetfed.shared.model.tensors import map_file
+from fleetfed.shared.model.write_back import original_of
+from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery
+from fleetfed.shared.wire.metric import Metric
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServedComparison:
+    """The answers to a plan's comparison. All but ``score``, the plan's model's own metric, are as in `Trained`."""
+
+    score: float
+    comparison: Comparison | None
+    counts: tuple[float, ...]
+    release_counts: tuple[float, ...]
+    original_counts: tuple[float, ...]
+
+
+def compare_served(
+    task: TrainingTask, release: Path, holdout: Dataset, query: AnalyticsQuery, *, threads: int
+) -> ServedComparison | None:
+    """Score the written-back files of the task's model and of the release, and the original if the query asks for it.
+
+    Returns:
+        None if the trainable files must be compared instead: there are no such files, or one does not run here.
+
+    Raises:
+        TrainingCancelledError: ``task.cancelled`` returned true.
+    """
+    assert query.compare is not None
+    card, metric = task.card, query.compare.metric
+    # Only the trainable file computes the loss that training lowers.
+    if not card.runs_written_back or not len(holdout) or (metric is Metric.LOSS and card.metric is not metric):
+        return None
+    own_query = class_query(card) if query.compares_means and metric is not card.metric else None
+    queries = [each for each in (own_query, query.counts) if each is not None]
+
+    def batches() -> Iterator[tuple[Array, Array, Array | None]]:
+        for indices in np.split(np.arange(len(holdout)), range(card.batch, len(holdout), card.batch)):
+            if task.cancelled():
+                raise TrainingCancelledError
+            yield *holdout.batch(indices), holdout.weights(indices)
+
+    def score(file: bytes) -> OrdinaryScores:
+        return score_ordinary(OrdinaryModel(file, card, num_threads=threads), batches(), queries)
+
+    def compared(scores: OrdinaryScores) -> float:
+        return scores.score if own_query is None else measure(scores.counts[own_query]).values[metric]
+
+    try:
+        new, old = (score(written_back(path, card)) for path in (task.model, release))
+        original = score(original_of(map_file(task.model), card)) if query.original else None
+    # The runtimes raise ValueError and RuntimeError for a file that they cannot run.
+    except (HeldBackError, ConfigError, ValueError, RuntimeError) as error:
+        _log.warning("the trainable files are compared, because a file for applications cannot be scored: %s", error)
+        return None
+    comparison = None
+    if query.compares_means:
+        comparison = Comparison(
+            examples=len(holdout),
+            candidate=compared(new),
+            release=compared(old),
+            original=None if original is None else compared(original),
+        )
+    return ServedComparison(
+        score=new.score,
+        comparison=comparison,
+        counts=_counts(new, query.counts),
+        release_counts=_counts(old, query.release_counts),
+        original_counts=_counts(original, query.original_counts),
+    )
+
+
+def _counts(scores: OrdinaryScores | None, query: CountQuery | None) -> tuple[float, ...]:
+    return () if scores is None or query is None else tuple(scores.counts[query].values.tolist())

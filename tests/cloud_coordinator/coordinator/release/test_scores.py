@@ -1,0 +1,117 @@
+"""The gate's scores: balanced ones, of the files that applications get, beside the original's."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from fleetfed_testing import coordinator_harness
+from fleetfed_testing.deployed import DIGITS_INT8, changed, digits, imported, run_as_application
+from fleetfed_testing.small_models import with_output, write_model
+
+from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate, validate_original
+from fleetfed.shared.aggregate.meta import Comparison
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.table import write_weights
+from fleetfed.shared.model.write_back import write_back
+from fleetfed.shared.wire.analytics import AnalyticsQuery
+from fleetfed.shared.wire.messages import Command
+from fleetfed.shared.wire.metric import Metric
+from fleetfed.shared.wire.topics import Verb
+from tests.cloud_coordinator.coordinator.releasing import named
+from tests.cloud_coordinator.coordinator.round.test_guard import judged_by
+from tests.cloud_coordinator.coordinator.training import test_votes
+
+NEW, OLD = (0, 5), (0, 4)
+
+
+@pytest.fixture(scope="module")
+def built():
+    return imported(DIGITS_INT8.read_bytes())
+
+
+@pytest.fixture
+async def fleet(tmp_path):
+    made = test_votes.Fleet(tmp_path, 1, no_model=True, stop_at_divergence=False)
+    yield made
+    await made.world.close()
+
+
+async def begin(fleet, path, oldest):
+    world, (site,) = fleet.world, fleet.sites
+    await world.hear(site.name, Verb.STATE, site.presence())
+    await world.hear(site.name, Verb.DEVICE_COUNT, site.device_count(now=world.clock.now, oldest_version=oldest))
+    await world.hear(site.name, Verb.DEVICES, site.listed(now=world.clock.now))
+    assert (await world.publish(path)).error == ""
+    await world.pass_time(1_000)
+
+
+def write_tagger(directory, *, has_weights):
+    path = write_model(directory / "tagger")
+    card = with_output(ModelCard.decode(path.with_suffix(".card").read_bytes()), task=Task.MULTI_LABEL)
+    path.with_suffix(".card").write_bytes(card.encode())
+    if not has_weights:
+        write_weights(file := bytearray(path.read_bytes()), card.table, np.zeros(card.parameters, np.float32))
+        path.write_bytes(file)
+    return path
+
+
+@pytest.fixture
+def import_path(tmp_path, built, monkeypatch):
+    monkeypatch.setattr(coordinator_harness, "small_model", lambda: (built.data, built.card))
+    tensors = len(built.card.tensors)
+    monkeypatch.setattr(
+        test_votes, "HONEST", replace(test_votes.HONEST, clipped=(0,) * tensors, log2_rms=(-8.0,) * tensors)
+    )
+    (tmp_path / "digits.card").write_bytes(built.card.encode())
+    (tmp_path / "digits.tflite").write_bytes(built.data)
+    return tmp_path / "digits.tflite"
+
+
+async def test_a_tagger_gets_its_first_release_only_once_it_beats_silence(fleet, tmp_path):
+    await begin(fleet, write_tagger(tmp_path, has_weights=False), NEW)
+    assert fleet.world.plan()[0].analytics == AnalyticsQuery(chance=True)
+    await fleet.rounds(3, holdout_score=0.99, comparison=Comparison(examples=10, candidate=0.5, release=0.5))
+    assert named(fleet.world) == []
+    assert "its balanced_accuracy of 0.5 is about that of guessing" in await fleet.warnings()
+    await fleet.rounds(1, holdout_score=0.98, comparison=Comparison(examples=10, candidate=0.75, release=0.5))
+    (row,) = (await fleet.world.ask(Command.RELEASE_LIST)).result["releases"]
+    assert (row["version"], row["metric"], row["score"]) == (4, "holdout_balanced_accuracy", 0.75)
+
+
+@pytest.mark.parametrize(("oldest", "metric"), [(NEW, Metric.BALANCED_ACCURACY), (OLD, Metric.ACCURACY)])
+async def test_a_taggers_balanced_score_is_asked_only_of_a_fleet_that_knows_it(fleet, tmp_path, oldest, metric):
+    await begin(fleet, write_tagger(tmp_path, has_weights=True), oldest)
+    assert fleet.world.plan()[0].compare.metric is metric
+    assert ("older than 0.5.0" in await fleet.warnings()) == (oldest == OLD)
+
+
+@pytest.mark.parametrize(("oldest", "original"), [(NEW, 0.5), (OLD, None), ((), None)])
+async def test_a_release_of_an_import_is_listed_beside_its_original(fleet, import_path, oldest, original):
+    await begin(fleet, import_path, oldest)
+    await fleet.rounds(2, comparison=Comparison(examples=10, candidate=0.875, release=0.75, original=0.5))
+    await fleet.world.restart()
+    row = (await fleet.world.ask(Command.RELEASE_LIST)).result["releases"][0]
+    assert (row["version"], row["score"], row["comparison"].get("original")) == (2, 0.875, original)
+
+
+async def test_the_validation_set_scores_the_written_back_file_and_the_original(fleet, import_path, built):
+    x, y = digits(0, 300, shift=1)
+    evaluator = Evaluator(DataConfig(), arrays=(x, y), as_served=True)
+    file = changed(built, lambda weights: weights * np.random.default_rng(1).normal(1, 0.4, weights.size).astype("f4"))
+    accuracy, original = (
+        np.mean(run_as_application(each, x).argmax(1) == y)
+        for each in (write_back(file, built.card).data, DIGITS_INT8.read_bytes())
+    )
+    assert validate(evaluator, file, built.card).values["accuracy"] == pytest.approx(accuracy)
+    original_scores = validate_original(evaluator, file, built.card)
+    assert original_scores["accuracy"] == pytest.approx(original)
+
+    judged_by(fleet.world, evaluator)
+    await begin(fleet, import_path, OLD)
+    await fleet.rounds(1)
+    listed = (await fleet.world.ask(Command.RELEASE_LIST)).result
+    comparison = [*listed["rejected"], *listed["releases"]][0]["comparison"]
+    assert comparison["original"] == comparison["release"] == original_scores["balanced_accuracy"]
