@@ -44,7 +44,7 @@ def calibrate_detector(
 ) -> dict[str, Any] | None:
     """Return the ``anomaly`` entry for one machine's held-out examples, or None as `describe_threshold` does.
 
-    A detector of channels uses all of the machine's windows, because the held-out ones overlap the others anyway.
+    A detector of channels uses all of the machine's windows, because a few held-out blocks would miss some states.
     ``machine`` is the source of the examples, if they come from timed readings.
 
     Raises:

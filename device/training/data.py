@@ -105,14 +105,16 @@ class TrainingData:
             self._features.reset()
             try:
                 examples = drop_outliers(dataset.load(config, card, arrays=self._arrays), card)
-                _check_can_hold_out(examples, config)
+                parts = dataset.split(examples, holdout=config.holdout, seed=config.seed)
+                if config.holdout and not len(parts[1]) and not (card and card.is_local_detector):
+                    raise _too_few_error(examples)
             except ConfigError as error:
                 # The problem is kept, so that a bad file is not read again and again. It is kept as text, because the
                 # traceback would keep the arrays in memory.
                 problem = error.problem if isinstance(error, DataError) else DataProblem.UNREADABLE
                 self._problem = problem, str(error)
                 raise DataError(*self._problem) from error
-            self._parts = dataset.split(examples, holdout=config.holdout, seed=config.seed)
+            self._parts = parts
             if (notes := (*examples.notes, *note_unnamed(examples.columns, card))) != self._notes:
                 self._notes = notes
                 for note in notes:
@@ -195,14 +197,15 @@ class TrainingData:
         return "\n".join([*lines, *(f"note       {note}" for note in self._notes)])
 
 
-def _check_can_hold_out(examples: Dataset, config: DataConfig) -> None:
-    """Reject a single example. A device that holds none out would hide the scores of its whole secure sum."""
-    if config.holdout and len(examples) == 1:
-        raise DataError(
-            DataProblem.TOO_FEW,
-            "the data has a single example, but needs two: one to train on, and one to hold out for comparing "
-            "releases. Add another example, or set holdout to 0",
-        )
+def _too_few_error(examples: Dataset) -> DataError:
+    """Return why nothing is held out. Such a device would hide the scores of its whole secure sum."""
+    problem = "the data has a single example, but needs two"
+    remedy = "Add another example"
+    if examples.places is not None and examples.places["cut"].all():
+        problem = "all windows overlap, but the device needs two that share no row"
+        remedy = "Wait for more readings, label a longer or a second stretch"
+    purpose = "one to train on, and one to hold out for comparing releases"
+    return DataError(DataProblem.TOO_FEW, f"{problem}: {purpose}. {remedy}, or set holdout to 0")
 
 
 def _describe_labels(data: Dataset, card: ModelCard | None, name: str) -> list[str]:

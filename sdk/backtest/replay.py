@@ -22,7 +22,9 @@ from fleetfed.sdk.backtest.playback import MachineLog, ReplayedMachine, class_na
 from fleetfed.sdk.caller import DataNoteWarning, PoorResultWarning
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.simulate import simulate
+from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.readings.examples import MachineExamples
 from fleetfed.shared.data.readings.recording import Recording
 from fleetfed.shared.data.sensor_config import MAX_MACHINES_PER_DEVICE
 from fleetfed.shared.data.text_table import first_names
@@ -110,7 +112,10 @@ def replay(
     logs, problems = _usable_logs(recordings, series, options.data)
     problems += _check_capacity(logs) + _check_period(logs)
     spans = {name: log.span for name, log in logs.items()}
-    min_rows = card.window + series.horizon + (MIN_NORMAL_WINDOWS if has_alarms(card) else MIN_THRESHOLD_EXAMPLES)
+    window_rows = card.window + series.horizon
+    min_rows = window_rows + (MIN_NORMAL_WINDOWS if has_alarms(card) else MIN_THRESHOLD_EXAMPLES)
+    if options.data.holdout and not card.is_local_detector:
+        min_rows = max(min_rows, 2 * window_rows)
     times = timeline.plan(spans, series.period, card.window, options.learn, options.renew, min_rows=min_rows)
     has_alone = options.alone and len(logs) > 1 and not card.is_local_detector
     row_count = _count_rows(logs, times, times.releases[0], times.end)
@@ -178,9 +183,7 @@ class _Fleet:
     def _train(self, since: float) -> None:
         """Train with default settings. The first release, and any release with a new class, gets more rounds."""
         stored = (machine.examples(self._times.starts[name] + since) for name, machine in self.machines.items())
-        examples = [
-            machine_examples for machine_examples in stored if len(machine_examples.x) >= MIN_THRESHOLD_EXAMPLES
-        ]
+        examples = [machine_examples for machine_examples in stored if self._can_train(machine_examples)]
         if not examples:
             return
         taught = Counter[int]()
@@ -201,6 +204,12 @@ class _Fleet:
         self.warnings += (str(warning.message) for warning in caught)
         self.taught |= taught
         self._version += 1
+
+    def _can_train(self, examples: MachineExamples) -> bool:
+        """Return whether a device with these windows would be ready."""
+        if len(examples.x) < MIN_THRESHOLD_EXAMPLES:
+            return False
+        return not self._options.data.holdout or dataset.can_hold_out(dataset.of_machines([examples], self.run.card))
 
 
 def _usable_logs(

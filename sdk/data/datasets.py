@@ -6,8 +6,9 @@ import gzip
 import importlib.util
 import re
 import zipfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
@@ -15,11 +16,12 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.sdk.data import schemes
+from fleetfed.sdk.data import pieces, schemes
 from fleetfed.sdk.data.schemes import Indices
-from fleetfed.shared.data import box_rows, dataset, media, sources, store
+from fleetfed.shared.data import box_rows, dataset, media, places, sources, store
 from fleetfed.shared.data.box_layout import is_export
 from fleetfed.shared.data.config import SAMPLE_WEIGHT_NAME, DataConfig
+from fleetfed.shared.data.holdout import HELD_OUT, TRAINING
 from fleetfed.shared.data.readings.examples import has_readings
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
@@ -50,23 +52,26 @@ class Examples:
         x: shape (n, ...).
         y: shape (n, ...); class indices are int32 of shape (n,).
         w: sample weights, or None.
+        places: the `PLACE_DTYPE` of each example; None if FleetFed has cut none of them.
     """
 
     x: NDArray[Any]
     y: NDArray[Any]
     w: NDArray[Any] | None = None
+    places: NDArray[Any] | None = None
 
     def __len__(self) -> int:
         return int(self.y.shape[0])
 
     def take(self, indices: Indices) -> Examples:
         """Return the examples at ``indices``."""
-        return Examples(self.x[indices], self.y[indices], None if self.w is None else self.w[indices])
+        optional = (None if values is None else values[indices] for values in (self.w, self.places))
+        return Examples(self.x[indices], self.y[indices], *optional)
 
     @property
-    def arrays(self) -> tuple[Any, Any, Any]:
-        """The examples as ``(x, y, sample_weight)``, with None for what is missing."""
-        return self.x, self.y if self.y.size else None, self.w
+    def arrays(self) -> tuple[Any, ...]:
+        """The examples as ``(x, y, sample_weight)``, with None for what is missing. They keep their places."""
+        return places.attach((self.x, self.y if self.y.size else None, self.w), self.places)
 
     def save(self, path: Path) -> None:
         """Write an ``.npz`` that devices and the coordinator can read."""
@@ -75,6 +80,8 @@ class Examples:
         for stem, values in (("y", self.y), (SAMPLE_WEIGHT_NAME, self.w)):
             if values is not None and values.size:
                 arrays |= {f"{stem}_{name}": values[name] for name in values.dtype.names or ()} or {stem: values}
+        if self.places is not None:
+            arrays[places.PLACES_ARRAY_NAME] = self.places
         np.savez(path, **arrays)
 
     @property
@@ -170,10 +177,13 @@ def load(
         examples = digits()
     else:
         [examples] = _read_files([path], card, data_config, notes)
-    order = rng.permutation(len(examples))
-    validation_size = int(len(order) * _VALIDATION_FRACTION)
-    training = examples.take(order[validation_size:])
-    validation = examples.take(order[:validation_size])
+    if examples.places is None:
+        order = rng.permutation(len(examples))
+        validation_size = int(len(order) * _VALIDATION_FRACTION)
+        training = examples.take(order[validation_size:])
+        validation = examples.take(order[:validation_size])
+    else:
+        training, validation = _split_off_validation(examples, rng)
     return replace(
         _partition(path.stem, training, validation, partitioning, rng, max_examples=partitioning.per_device),
         notes=tuple(notes),
@@ -267,12 +277,7 @@ def _load_directory(
         return Partition(directory.name, tuple(devices), validation, "one file per device")
     if rng is None:
         return Partition(directory.name, tuple(parts), parts[0].take(np.arange(0)), "one file per device")
-    held_out = []
-    training_parts = []
-    for part in parts:
-        is_held_out = rng.permutation(len(part)) < int(len(part) * _VALIDATION_FRACTION)
-        held_out.append(part.take(np.flatnonzero(is_held_out)))
-        training_parts.append(part.take(np.flatnonzero(~is_held_out)))
+    training_parts, held_out = zip(*(_split_off_validation(part, rng) for part in parts), strict=True)
     if not any(map(len, held_out)):
         raise ConfigError(
             f"{directory} has too few examples. Each device needs at least {round(1 / _VALIDATION_FRACTION)} examples"
@@ -287,6 +292,17 @@ def _load_directory(
     y = np.concatenate([part.y for part in held_out])
     validation = Examples(x, y, np.concatenate(weights) if weights else None)
     return Partition(directory.name, tuple(training_parts), validation, "one file per device")
+
+
+def _split_off_validation(examples: Examples, rng: np.random.Generator) -> tuple[Examples, Examples]:
+    """Return the examples for devices, and about a fifth for validation. Cut ones are split as a device would."""
+    count = int(len(examples) * _VALIDATION_FRACTION)
+    if examples.places is None or not count:
+        sides = np.where(rng.permutation(len(examples)) < count, HELD_OUT, TRAINING)
+    else:
+        data = dataset.Dataset(examples.x, examples.y, places=examples.places)
+        sides = dataset.draw_sides(data, _VALIDATION_FRACTION, int(rng.integers(2**32)))
+    return examples.take(np.flatnonzero(sides == TRAINING)), examples.take(np.flatnonzero(sides == HELD_OUT))
 
 
 def _target_form(examples: Examples) -> tuple[object, ...]:
@@ -308,7 +324,7 @@ def _read_files(
         except ConfigError as error:
             errors.append(str(error))
         else:
-            parts.append(Examples(data.x, data.y, data.weights()))
+            parts.append(Examples(data.x, data.y, data.weights(), data.places))
             notes += (f"{path}: {note}" for note in data.notes)
     if not errors:
         return parts
@@ -369,20 +385,22 @@ def _partition(
     *,
     max_examples: int,
 ) -> Partition:
+    scheme: Callable[..., list[Indices]]
     match partitioning.scheme:
         case "dirichlet":
-            parts = schemes.dirichlet(
-                training.strata, partitioning.devices, rng, alpha=partitioning.alpha, minimum=MIN_EXAMPLES_PER_DEVICE
-            )
+            scheme = partial(schemes.dirichlet, alpha=partitioning.alpha)
             method = f"partitioned non-IID by Dirichlet({partitioning.alpha:g})"
         case "shards":
-            parts = schemes.shards(training.strata, partitioning.devices, rng, minimum=MIN_EXAMPLES_PER_DEVICE)
+            scheme = schemes.shards
             method = "two label shards per device"
         case "iid":
-            parts = schemes.iid(training.strata, partitioning.devices, rng, minimum=MIN_EXAMPLES_PER_DEVICE)
+            scheme = schemes.iid
             method = "partitioned IID"
         case _:
             raise ConfigError(f"unknown partitioning scheme {partitioning.scheme!r}: use dirichlet, shards or iid")
+    parts = pieces.partition(
+        scheme, training.strata, training.places, partitioning.devices, rng, minimum=MIN_EXAMPLES_PER_DEVICE
+    )
     if max_examples:
         parts = schemes.limit(parts, max(max_examples, MIN_EXAMPLES_PER_DEVICE), rng)
     return Partition(source, tuple(training.take(part) for part in parts), validation, method)
@@ -405,14 +423,16 @@ def partition_by_volunteer(
     ends = np.cumsum(arrays["lengths"])
     starts = ends - arrays["lengths"]
     names = [str(name) for name in arrays.get("volunteers", np.arange(int(arrays["volunteer"].max()) + 1))]
-    training: dict[int, list[tuple[NDArray[np.float32], int]]] = {number: [] for number in range(len(names))}
-    held_out: list[tuple[NDArray[np.float32], int]] = []
+    training: dict[int, list[Examples]] = {number: [] for number in range(len(names))}
+    held_out: list[Examples] = []
     for recording in rng.permutation(len(starts)):
         samples = arrays["samples"][starts[recording] : ends[recording]]
         windows = _windows(samples)
         if not len(windows):
             continue
-        entry = (windows, int(arrays["activity"][recording]))
+        y = np.full(len(windows), arrays["activity"][recording], np.int32)
+        last_samples = starts[recording] + WINDOW_SAMPLES - 1 + _STRIDE_SAMPLES * np.arange(len(windows))
+        entry = Examples(windows, y, places=places.of_windows(last_samples, WINDOW_SAMPLES, label=y, stretch=recording))
         if rng.random() < _VALIDATION_FRACTION:
             held_out.append(entry)
         else:
@@ -448,7 +468,8 @@ def _windows(samples: NDArray[np.uint8]) -> NDArray[np.float32]:
     return Windows(WINDOW_SAMPLES, _STRIDE_SAMPLES).push(g)
 
 
-def _join(entries: list[tuple[NDArray[np.float32], int]]) -> Examples:
-    x = np.concatenate([windows for windows, _ in entries])
-    y = np.concatenate([np.full(len(windows), label, np.int32) for windows, label in entries])
-    return Examples(x, y)
+def _join(recordings: list[Examples]) -> Examples:
+    x = np.concatenate([recording.x for recording in recordings])
+    y = np.concatenate([recording.y for recording in recordings])
+    cut_at = np.concatenate([recording.places for recording in recordings if recording.places is not None])
+    return Examples(x, y, places=cut_at)

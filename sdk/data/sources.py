@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from fleetfed.sdk.caller import DataNoteWarning, warn
-from fleetfed.sdk.data import datasets, schemes
+from fleetfed.sdk.data import datasets, pieces, schemes
 from fleetfed.sdk.settings import as_toml
 from fleetfed.shared.config import build
 from fleetfed.shared.data import box_rows, dataset, files, functions, input_lists, keras_data
@@ -20,6 +21,7 @@ from fleetfed.shared.data.box_layout import is_export
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.functions import is_dataset
 from fleetfed.shared.data.intake import Intake
+from fleetfed.shared.data.places import PlacedArrays, attach
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, by_position, join
@@ -132,6 +134,9 @@ def partition(
 ) -> dict[str, tuple[Any, ...]]:
     """Partition a dataset across devices, so that each example goes to exactly one device.
 
+    If ``x`` is the path of a log or of sound recordings, devices get whole stretches of time, and windows that span two
+    of them are dropped. Pass each device's tuple on as it is, so that its held-out examples share no row with training.
+
     Args:
         x: The examples, with shape (n, ...) and any numeric dtype, or a list or dictionary of such arrays for several
             inputs. Alternatively, a dataset or loader that `simulate` takes, which also supplies ``y``, or the path of
@@ -166,8 +171,11 @@ def partition(
         >>> {name: examples.shape for name, (examples, labels) in devices.items()}
         {'d-01': (50, 4), 'd-02': (50, 4)}
     """
+    places = None
     if isinstance(x, str | Path) or is_dataset(x):
-        x, y, weights = _read_all_examples(x, model)
+        examples = _read_all_examples(x, model)
+        places = examples.places if isinstance(examples, PlacedArrays) else None
+        x, y, weights = examples
         if sample_weight is None:
             sample_weight = weights
     card = getattr(model, "card", None)
@@ -186,7 +194,8 @@ def partition(
         arrays.append(_per_example_array(xs, sample_weight, "sample_weight"))
 
     def take(rows: Array) -> tuple[Any, ...]:
-        return tuple(None if array is None else array[rows] for array in arrays)
+        chosen = tuple(None if array is None else array[rows] for array in arrays)
+        return attach(chosen, None if places is None else places[rows])
 
     if not isinstance(by, str):
         column = np.asarray(by)
@@ -203,19 +212,21 @@ def partition(
         return {str(name): take(column == name) for name in names}
     targets = np.empty((len(xs), 0)) if ys is None else ys
     classes = datasets.Examples(xs, targets).strata
+    scheme: Callable[..., list[schemes.Indices]]
     match by:
         case "dirichlet":
-            parts = schemes.dirichlet(classes, devices, rng, alpha=alpha)
+            scheme = partial(schemes.dirichlet, alpha=alpha)
         case "shards":
-            parts = schemes.shards(classes, devices, rng)
+            scheme = schemes.shards
         case "iid":
-            parts = schemes.iid(classes, devices, rng)
+            scheme = schemes.iid
         case _:
             raise ConfigError(f"by = {by!r}: expected 'dirichlet', 'shards', 'iid', or the values of a column")
+    parts = pieces.partition(scheme, classes, places, devices, rng)
     return {name: take(part) for name, part in zip(_device_ids(devices), parts, strict=True)}
 
 
-def _read_all_examples(source: Any, model: Any) -> tuple[Any, Any, Any]:
+def _read_all_examples(source: Any, model: Any) -> tuple[Any, ...]:
     """Return the examples at a path or in a dataset as ``(x, y, sample_weight)``."""
     # One device's memory limit does not apply to the data of a whole fleet.
     config = DataConfig(max_mib=1 << 20)
@@ -227,7 +238,7 @@ def _read_all_examples(source: Any, model: Any) -> tuple[Any, Any, Any]:
     data = dataset.load(replace(config, path=Path(source)), card)
     for note in data.notes:
         warn(f"{source}: {note}")
-    return datasets.Examples(data.x, data.y, data.weights()).arrays
+    return datasets.Examples(data.x, data.y, data.weights(), data.places).arrays
 
 
 def _per_example_array(x: Array, values: ArrayLike | Mapping[str, ArrayLike], argument: str) -> Array:

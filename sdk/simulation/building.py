@@ -136,12 +136,12 @@ def _build_config(
 
 
 def _ready_devices(devices: list[SimulatedDevice], card: ModelCard) -> list[SimulatedDevice]:
-    """Leave out the devices with a single example, which a real fleet would not ask either, and warn of them."""
+    """Leave out the devices that can hold out nothing, which a real fleet would not ask either, and warn of them."""
     too_small = {device.id for device in devices if _has_too_few_examples(device.data, card)}
     if too_small:
         warn(
             f"{len(too_small):,} of the devices, such as {min(too_small)}, cannot take part, because each has a single "
-            "example. A device needs two, unless `holdout` is 0"
+            "example, or only windows that overlap. A device needs two separate ones, unless `holdout` is 0"
         )
     return [device for device in devices if device.id not in too_small]
 

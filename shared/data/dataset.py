@@ -1,4 +1,4 @@
-"""Load examples from files or a sensor, fit them to the model and split them by content.
+"""Load examples from files or a sensor, fit them to the model and split them.
 
 `docs/how-to/data.md` describes the data formats. Examples stay in their stored dtype, such as one byte per pixel. Each
 batch is converted to float32 and multiplied by `Dataset.scales` when it is read. So a device holds one compact copy.
@@ -23,6 +23,7 @@ from fleetfed.shared.data import files, fingerprints, functions, inputs, machine
 from fleetfed.shared.data.columns import with_columns
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.data.holdout import HELD_OUT, TRAINING, Sides, by_content, by_place
 from fleetfed.shared.data.intake import Intake
 from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.data.machine_statistics import MachineStatistics
@@ -34,6 +35,7 @@ from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, ExamplesError, blocks, join
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.pixels import Pixels
+from fleetfed.shared.model.series import find_normal_class
 
 Indices = NDArray[np.integer[Any]]
 
@@ -51,13 +53,13 @@ class Dataset:
         columns: names of the table columns that the inputs were read from, in order.
         target_dtype: the dtype in which a model takes ``y``; by default ``y.dtype``.
         w: sample weights as `Model` takes them, float32 of shape (n, ...), or None.
-        origins: as in `Content`.
+        origins, places: as in `Content`.
         pixels: for each input that holds the bytes of pictures, the mapping that is used instead of its scale. The
             mapping also adds an offset, so only `batch` returns the values that a model takes.
 
     Attributes:
         all_inputs, all_targets, all_weights: the arrays of the whole data set as they were stored, the inputs by name.
-        all_origins: the origins of the whole data set.
+        all_origins, all_places: the origins and the places of the whole data set.
         scales, pixels, names, notes, columns: as given.
         statistics: each machine's statistics, which `batch` uses to standardize; empty if it does not standardize.
     """
@@ -74,12 +76,14 @@ class Dataset:
         target_dtype: DTypeLike | None = None,
         w: Array | None = None,
         origins: Fingerprints | None = None,
+        places: Array | None = None,
         pixels: Mapping[str, Pixels] | None = None,
     ) -> None:
         self.all_inputs = _by_name(x)
         self.all_targets = y
         self.all_weights = w
         self.all_origins = origins
+        self.all_places = places
         self.scales = scales
         self.pixels = pixels or {}
         self.names = names
@@ -109,6 +113,11 @@ class Dataset:
     def y(self) -> Array:
         """All targets: int32 class indices or float32 numbers, shape (n, ...). It may be a copy."""
         return self._targets(slice(None) if self._rows is None else self._rows)
+
+    @property
+    def places(self) -> Array | None:
+        """The `PLACE_DTYPE` of each example, shape (n,); None if FleetFed has cut none of them."""
+        return self.all_places if self.all_places is None or self._rows is None else self.all_places[self._rows]
 
     def batch(self, indices: Indices) -> tuple[Array, Array]:
         """Copies of the chosen examples as a model takes them, and their targets.
@@ -180,6 +189,7 @@ class Dataset:
             target_dtype=self._target_dtype,
             w=self.all_weights,
             origins=self.all_origins,
+            places=self.all_places,
             pixels=self.pixels,
         )
         subset.statistics = self.statistics
@@ -301,7 +311,8 @@ def of_machines(machines: Sequence[readings.MachineExamples], card: ModelCard) -
     """Join the examples of several machines. Each must have at least one."""
     x = np.concatenate([machine.x for machine in machines])
     y = np.concatenate([machine.y for machine in machines])
-    dataset = Dataset({card.inputs[0].name: x}, y, names=card.class_names)
+    places = np.concatenate([machine.places for machine in machines])
+    dataset = Dataset({card.inputs[0].name: x}, y, names=card.class_names, places=places)
     if card.names_faults:
         dataset.use_statistics([season for machine in machines for season in machine.seasons])
     elif card.scales_on_device:
@@ -364,6 +375,7 @@ def _fit(content: files.Content, intake: Intake, targets: Targets) -> Dataset:
         target_dtype=targets.dtype_of(y),
         w=w,
         origins=content.origins,
+        places=content.places,
     )
 
 
@@ -425,10 +437,12 @@ def name_columns(card: ModelCard, config: DataConfig, *, arrays: object = None) 
 
 
 def split(dataset: Dataset, *, holdout: float, seed: int) -> tuple[Dataset, Dataset]:
-    """Split into training and held-out examples by their content, without copying them.
+    """Split into training and held-out examples, without copying them.
 
-    An example's split depends only on the seed and its input values. So it is stable when others are added, removed or
-    reordered, and when its label is corrected. The held-out share is ``holdout`` on average, not exactly.
+    The side of an example that the user supplied whole depends only on the seed and its input values. So it is stable
+    when others are added, removed or reordered, and when its label is corrected. Windows and clips that FleetFed has
+    cut are split as `fleetfed.shared.data.holdout` describes, and some are on neither side. The held-out share is about
+    ``holdout``, not exactly.
 
     Args:
         dataset: at least one example.
@@ -437,14 +451,23 @@ def split(dataset: Dataset, *, holdout: float, seed: int) -> tuple[Dataset, Data
 
     Returns:
         Training and held-out data. The training data is never empty. The held-out data is empty only if ``holdout`` is
-        0, or if there is a single example.
+        0, if there is a single example, or if all windows share a row.
     """
-    is_held_out = np.zeros(len(dataset), dtype=np.bool_)
-    if holdout:
-        draws = fingerprints.draw(dataset.fingerprints(), seed)
-        is_held_out = draws < np.uint32(holdout * 2**32)
-        # In a secure round, one device without a held-out example hides the scores of its whole sum.
-        is_held_out[draws.argmin()] = True
-        if is_held_out.all():
-            is_held_out[draws.argmax()] = False
-    return dataset.take(np.flatnonzero(~is_held_out)), dataset.take(np.flatnonzero(is_held_out))
+    sides = draw_sides(dataset, holdout, seed)
+    return dataset.take(np.flatnonzero(sides == TRAINING)), dataset.take(np.flatnonzero(sides == HELD_OUT))
+
+
+def can_hold_out(dataset: Dataset) -> bool:
+    """Return whether `split` holds out anything. That is the same for every seed, and every fraction above 0."""
+    return HELD_OUT in draw_sides(dataset, DataConfig().holdout, 0)
+
+
+def draw_sides(dataset: Dataset, holdout: float, seed: int) -> Sides:
+    """Return the side on which `split` puts each example."""
+    if not holdout:
+        return np.full(len(dataset), TRAINING, np.int8)
+    places = dataset.places
+    if places is None:
+        return by_content(dataset.fingerprints(), holdout, seed)
+    contents = np.empty(0, np.uint32) if places["cut"].all() else dataset.fingerprints()[~places["cut"]]
+    return by_place(places, contents, holdout, seed, find_normal_class(dataset.names))

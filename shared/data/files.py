@@ -27,6 +27,7 @@ from fleetfed.shared.data.config import SAMPLE_WEIGHT_NAME, DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.gzip_log import GzipLog
 from fleetfed.shared.data.intake import MIB, Intake
+from fleetfed.shared.data.places import PLACE_DTYPE, PLACES_ARRAY_NAME
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import TextTable, first_names, open_text, read_lines
 from fleetfed.shared.data.tokens import TOKENS_INPUT_NAME
@@ -65,6 +66,7 @@ class Content(NamedTuple):
         columns: names of the table columns that the examples were read from, in order; empty for arrays.
         w: their sample weights; a structured array for weights by output; None for none.
         origins: for each example, the entry of `sources.read_fingerprints` that it comes from; None if unknown.
+        places: the `PLACE_DTYPE` of each example; None if FleetFed has cut none of them.
     """
 
     x: dict[str, Array]
@@ -72,6 +74,7 @@ class Content(NamedTuple):
     columns: tuple[str, ...] = ()
     w: Array | None = None
     origins: Fingerprints | None = None
+    places: Array | None = None
 
     @property
     def nbytes(self) -> int:
@@ -83,8 +86,9 @@ class Content(NamedTuple):
         y = None if self.y is None else change(self.y)
         w = None if self.w is None else change(self.w)
         origins = None if self.origins is None else change(self.origins)
+        places = None if self.places is None else change(self.places)
         x = {name: change(part) for name, part in self.x.items()}
-        return Content(x, y, self.columns, w, origins)
+        return Content(x, y, self.columns, w, origins, places)
 
     def newest(self, intake: Intake) -> Content:
         """Return the last examples that fit in memory. Raises like `count`."""
@@ -267,6 +271,8 @@ def from_arrays(
     Raises:
         ConfigError: a required array is missing.
     """
+    places = get(PLACES_ARRAY_NAME) if PLACES_ARRAY_NAME in names else None
+    names = [name for name in names if name != PLACES_ARRAY_NAME]
     y = _arrays_with_stem(names, config.y)
     w = _arrays_with_stem(names, config.sample_weight)
     if targets.is_multi_output and targets.outputs and (y or targets.needed):
@@ -293,7 +299,9 @@ def from_arrays(
     if "" in w and len(w) > 1:
         raise ConfigError(f"{where}: {first_names(list(w.values()))} overlap; provide one array, or one per output")
     x = {input_name: get(name) for input_name, name in inputs.items()}
-    return Content(x, _read_by_output(y, get, where), w=_read_by_output(w, get, where))
+    if places is not None and (places.shape != (_count(x, where),) or (places.size and places.dtype != PLACE_DTYPE)):
+        raise ConfigError(f"{where}: the array {PLACES_ARRAY_NAME} does not match the examples. Remove it")
+    return Content(x, _read_by_output(y, get, where), w=_read_by_output(w, get, where), places=places)
 
 
 def _arrays_with_stem(names: Sequence[str], stem: str) -> dict[str, str]:

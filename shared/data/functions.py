@@ -21,6 +21,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content, count, from_arrays, objects_as_text
 from fleetfed.shared.data.fingerprints import SourcedBatch
 from fleetfed.shared.data.intake import MIB, Intake
+from fleetfed.shared.data.places import PlacedArrays
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.arrays import Array, by_position
@@ -88,15 +89,18 @@ def _single_examples(parts: tuple[Any, ...]) -> Iterator[tuple[Any, ...]]:
         yield tuple([part] for part in example)
 
 
-def join(values: Iterable[Any], intake: Intake, targets: Targets) -> Content:
+def join(values: Iterable[Any], intake: Intake, targets: Targets, *, keeps_origins: bool = False) -> Content:
     """Concatenate the latest batches, in any form that a function returns. Skip those with an unusual shape.
+
+    The origins of a `SourcedBatch` are kept with ``keeps_origins``, or for a model whose features are cached.
 
     Raises:
         DataError: there are no examples, or too many of them are unusable.
     """
     windows: dict[object, _Window] = {}
     largest = None
-    for batch in _batches(values, intake, targets):
+    keeps_origins = keeps_origins or bool(targets.card and targets.card.features)
+    for batch in _batches(values, intake, targets, keeps_origins=keeps_origins):
         window = windows.setdefault(_form_of(batch), _Window(batch.columns))
         window.append(batch, intake)
         if largest is None or window.appended_count > largest.appended_count:
@@ -144,7 +148,10 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
     if content.w is not None:
         arguments.append(content.w)
     value = _call(config.processing, *arguments)
-    return as_content(value, config, targets, config.processing)._replace(columns=content.columns)
+    processed = as_content(value, config, targets, config.processing)
+    # If the function adds or removes examples, it is not known where the results were cut.
+    keeps_examples = content.places is not None and len(content.places) == _first_length(processed.x.values())
+    return processed._replace(columns=content.columns, places=content.places if keeps_examples else None)
 
 
 def _wrap_errors(values: Iterator[Any], reference: str) -> Iterator[Any]:
@@ -156,7 +163,7 @@ def _wrap_errors(values: Iterator[Any], reference: str) -> Iterator[Any]:
         raise _failure(reference, error) from error
 
 
-def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterator[Content]:
+def _batches(values: Iterable[Any], intake: Intake, targets: Targets, *, keeps_origins: bool) -> Iterator[Content]:
     config = intake.config
     where = intake.where
     total_bytes = empty_streak = examples = 0
@@ -166,7 +173,7 @@ def _batches(values: Iterable[Any], intake: Intake, targets: Targets) -> Iterato
         try:
             arrays, origins = item if isinstance(item, SourcedBatch) else (item, None)
             batch = as_content(arrays, config, targets, where)
-            if targets.card and targets.card.features:
+            if keeps_origins:
                 batch = batch._replace(origins=origins)
             examples = count(batch, where)
         except DataError as error:
@@ -309,6 +316,8 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
         content = from_arrays(where, list(arrays), arrays.__getitem__, config, targets)
     except ConfigError as error:
         raise DataError(DataProblem.UNREADABLE, str(error)) from error
+    if isinstance(value, PlacedArrays):
+        content = content._replace(places=value.places)
     return content._replace(x=numeric_inputs if keeps_all_inputs else content.x, columns=columns)
 
 

@@ -15,7 +15,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.shared.data import functions
+from fleetfed.shared.data import functions, places
 from fleetfed.shared.data.cache import Cache, key_of
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
@@ -100,8 +100,13 @@ def read_entries(
 ) -> Content:
     """Like `read`, for these files, listed oldest first. ``labels`` supplies targets instead of subdirectory names."""
     reader = _Reader(directory, entries, intake, targets, labels)
-    content = functions.join(reader.newest_first(), intake, targets)
-    return content.map(lambda part: part[::-1])
+    content = functions.join(reader.newest_first(), intake, targets, keeps_origins=reader.cuts_clips)
+    content = content.map(lambda part: part[::-1])
+    if not reader.cuts_clips:
+        return content
+    assert content.origins is not None
+    (clips,) = content.x.values()
+    return content._replace(places=places.of_clips(clips, content.y, content.origins))
 
 
 class _Reader:
@@ -121,6 +126,11 @@ class _Reader:
         self._is_labeled = labels is not None or targets.needed or (targets.card is None and most_have_labels)
         longest_label = max(map(len, classes), default=1)
         self._label_dtype = f"U{longest_label}"
+
+    @property
+    def cuts_clips(self) -> bool:
+        """Whether a file can give several examples."""
+        return isinstance(self._decoder, _Audio)
 
     def newest_first(self) -> Iterator[SourcedBatch]:
         """Yield examples until the memory is full, and count the files that cannot be used."""

@@ -10,7 +10,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data import fingerprints
+from fleetfed.shared.data import fingerprints, places
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.machine_statistics import MachineStatistics, measure_for_classes
 from fleetfed.shared.data.readings import logs, store
@@ -49,6 +49,7 @@ class MachineExamples:
         x: the chosen windows in order of time, float32 of shape (n, window, channels).
         y: the targets. A forecaster has later rows of shape (n, channels), a classifier has int32 classes of shape
             (n,), and a detector has shape (n, 0).
+        places: the `PLACE_DTYPE` of each window.
         available: the number of complete windows from which ``x`` was chosen.
         rows: the number of recorded rows.
         since, before: the Unix times at which the recorded rows begin and end.
@@ -66,6 +67,7 @@ class MachineExamples:
 
     x: Array
     y: Array
+    places: Array
     available: int
     rows: int
     since: float
@@ -158,11 +160,10 @@ def choose_windows(
     if includes_alarms:
         stretches = labels
     if card.classes:
-        groups = _assign_groups(rows, classify_stretches(stretches, card, skipped), series, _EXCLUDED_GROUP)
+        marks = classify_stretches(stretches, card, skipped)
     else:
-        groups = _assign_groups(
-            rows, [(stretch, _group_of_label(stretch.is_normal)) for stretch in stretches], series, _UNLABELED_GROUP
-        )
+        marks = [(stretch, _group_of_label(stretch.is_normal)) for stretch in stretches]
+    groups = _assign_groups(rows, marks, series, _EXCLUDED_GROUP if card.classes else _UNLABELED_GROUP)
     lowest_declared = 0 if card.classes else _DECLARED_NORMAL_GROUP
     is_declared = groups >= lowest_declared
     stuck_after = []
@@ -180,8 +181,11 @@ def choose_windows(
     ends = _complete_spans(rows, groups, size + series.horizon, same_group=bool(card.classes)) - series.horizon
     chosen = ends[_sample(rows[ends], groups[ends], max_windows)]
     y: Array = np.empty((len(chosen), 0), np.float32)
+    window_places = places.of_windows(rows[chosen] + series.horizon, size + series.horizon)
     if card.classes:
         y = groups[chosen]
+        window_places["label"] = y
+        window_places["stretch"] = _stretch_starts(rows[chosen], marks, series).astype(np.uint32)
     elif series.horizon:
         y = values[chosen + series.horizon]
     x = grid.windows(rows[chosen], card.input_shape[0])
@@ -189,6 +193,7 @@ def choose_windows(
     examples = MachineExamples(
         x=x,
         y=y,
+        places=window_places,
         available=len(ends),
         rows=len(rows),
         since=since,
@@ -205,7 +210,7 @@ def choose_windows(
         return examples
     normal = _NormalWindows(grid, rows[~is_broken], stretches, card, max_windows)
     if not len(normal.ends):
-        return replace(examples, x=examples.x[:0], y=y[:0])
+        return replace(examples, x=examples.x[:0], y=y[:0], places=window_places[:0])
     statistics, count = normal.measure(rows[-1])
     return replace(examples, statistics=statistics, normal=count, seasons=normal.seasons(rows[chosen]))
 
@@ -364,6 +369,18 @@ def _assign_groups(rows: Rows, marks: list[tuple[Stretch, int]], series: Series,
         first, end = np.searchsorted(rows, bounds)
         groups[first:end] = group
     return groups
+
+
+def _stretch_starts(labeled: Rows, marks: list[tuple[Stretch, int]], series: Series) -> Rows:
+    """Return the row in which the class of each labeled row began. Adjoining labels of one class are one stretch.
+
+    This uses only the labels, so a gap in the readings or their expiry changes nothing.
+    """
+    bounds = [row_of(time, series.period) for stretch, _ in marks for time in (stretch.since, stretch.before)]
+    edges = np.unique(np.array(bounds, np.int64))
+    groups = _assign_groups(edges, marks, series, _EXCLUDED_GROUP)
+    starts: Rows = edges[np.diff(groups, prepend=_EXCLUDED_GROUP) != 0]
+    return starts[np.searchsorted(starts, labeled, side="right") - 1]
 
 
 def _complete_spans(rows: Rows, groups: NDArray[np.int32], span: int, *, same_group: bool) -> NDArray[np.intp]:

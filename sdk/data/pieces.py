@@ -1,0 +1,59 @@
+"""Partition windows or clips among devices so that no device trains on a row that another one holds out."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+import numpy as np
+
+from fleetfed.sdk.data.schemes import Indices, Labels
+from fleetfed.shared.data.places import stretches
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
+
+_PIECES_PER_DEVICE: Final = 2
+"""With two pieces, a device can always hold out one."""
+
+
+def partition(
+    scheme: Callable[..., list[Indices]],
+    labels: Labels,
+    places: Array | None,
+    devices: int,
+    rng: np.random.Generator,
+    *,
+    minimum: int = 1,
+) -> list[Indices]:
+    """Apply a function of `schemes` to whole stretches and recordings, or to single examples if ``places`` is None.
+
+    A stretch with more than half of a device's share is divided in time. Windows that span such a cut are dropped.
+
+    Raises:
+        ConfigError: there are not enough examples.
+    """
+    if places is None or devices < 1:
+        return scheme(labels, devices, rng, minimum=minimum)
+    max_size = max(len(places) // (_PIECES_PER_DEVICE * devices), 1)
+    pieces = list(np.flatnonzero(~places["cut"])[:, None])
+    for stretch in stretches(places):
+        pieces += _divide(stretch, places, max_size)
+    if len(pieces) < _PIECES_PER_DEVICE * devices:
+        raise ConfigError(
+            f"the data is too short to give {devices} devices two parts each that do not overlap. Use fewer devices"
+        )
+    enough = max(math.ceil(minimum / np.median([len(piece) for piece in pieces])), _PIECES_PER_DEVICE)
+    parts = scheme(labels[[piece[0] for piece in pieces]], devices, rng, minimum=min(enough, len(pieces) // devices))
+    return [np.sort(np.concatenate([pieces[number] for number in part])) for part in parts]
+
+
+def _divide(stretch: Indices, places: Array, max_size: int) -> list[Indices]:
+    """Return consecutive pieces of at most ``max_size`` examples that share no row."""
+    in_time = stretch[np.argsort(places["last"][stretch], kind="stable")]
+    pieces: list[Indices] = []
+    for part in np.array_split(in_time, math.ceil(len(stretch) / max_size)):
+        piece = part[places["first"][part] > places["last"][pieces[-1][-1]]] if pieces else part
+        if len(piece):
+            pieces.append(piece)
+    return pieces
