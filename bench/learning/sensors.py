@@ -19,7 +19,7 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -36,6 +36,7 @@ from fleetfed.sdk.backtest.playback import is_answered
 from fleetfed.sdk.backtest.replay import FLEET, Backtest, Options, replay, series_of
 from fleetfed.sdk.backtest.timeline import WEEK_SECONDS
 from fleetfed.sdk.models import as_run
+from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings.recording import Recording
 
 Scores = dict[str, float]
@@ -249,12 +250,12 @@ def score_forecasters(backtest: Backtest) -> Columns:
     }
 
 
-def compare(part: Part, logs: Logs, score: Callable[[Backtest], Columns], seeds: list[int], *, alone: bool) -> bool:
+def compare(part: Part, logs: Logs, score: Callable[[Backtest], Columns], seeds: list[int], base: Options) -> bool:
     print(f"\n{part.title}")
     machines = read(logs)
     columns: dict[str, list[Scores]] = {}
     for seed in seeds:
-        options = Options(learn=logs.learn, renew=part.renew, seed=seed, alone=alone)
+        options = replace(base, learn=logs.learn, renew=part.renew, seed=seed)
         for kind, scores in score(replay(as_run(logs.description, seed=seed), machines, options)).items():
             columns.setdefault(kind, []).append(scores)
     return show(columns, part.least, part.most)
@@ -284,6 +285,7 @@ def main() -> int:
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
     parser.add_argument("--fleet-only", action="store_true")
+    parser.add_argument("--holdout", type=float, default=DataConfig().holdout)
     options = parser.parse_args()
     met = []
     warnings.simplefilter("ignore")
@@ -295,9 +297,10 @@ def main() -> int:
             else:
                 part, score = known[name]
                 alone = part.has_alone and not options.fleet_only
+                base = Options(alone=alone, data=DataConfig(holdout=options.holdout))
                 # Nothing in the detector is random.
                 seeds = options.seeds[:1] if name in DETECTORS else options.seeds
-                met.append(compare(part, part.write(*places), score, seeds, alone=alone))
+                met.append(compare(part, part.write(*places), score, seeds, base))
     print("\nAll limits are met." if all(met) else "\nA limit is missed.")
     return 0 if all(met) else 1
 
