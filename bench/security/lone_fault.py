@@ -12,7 +12,7 @@ from __future__ import annotations
 import argparse
 import tempfile
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -79,7 +79,7 @@ def measure(source: Path, *, faulty: int, seed: int) -> list[dict[str, float]]:
         devices = [read_machines(DataConfig(path=log), start.card, Skipped())[""] for log in logs]
     simulate(
         start,
-        [(each.x, each.y) for each in devices],
+        cast(Any, devices),
         max(ROUNDS),
         combine=average,
         seed=seed,

@@ -37,7 +37,7 @@ class DataConfig:
             files' usual shape if ``processing`` is set.
         sample_rate: The sample rate that audio files must have, in Hz. 0 selects the rate that most of them have.
         holdout: The fraction of examples that is held out for evaluation and never used for training.
-        seed: The random seed for the holdout split. With the same seed, an example always goes into the same set.
+        seed: The random seed for the holdout split. With the same seed, the same data is split the same way.
         scale: The scale factor for inputs. With 0, pictures get the model's pixel range. Other uint8 data is then
             divided by 255, unless the model takes raw values.
         processing: A preprocessing function ``(x, y) -> (x, y)``, as ``module:name``. It is applied once, after
