@@ -22,7 +22,7 @@ from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.version import format_mismatch_message
+from fleetfed.shared.version import VERSION, format_mismatch_message
 from fleetfed.shared.wire import codec
 
 FIRST_MODEL_PART: Final = "first model"
@@ -74,12 +74,15 @@ class Checkpoint:
         call: the `fingerprint` of each part of the call, such as "data". Error messages use these keys.
         rounds: the number of rounds requested. The next call may request more.
         earlier_call: the parts that the same call had when its server optimizer was FedAvg by default.
+        has_cut_examples: whether FleetFed has cut the arrays from a log or from recordings. Releases before 0.5.0
+            divided those differently, so their checkpoints have another fingerprint of the same files.
     """
 
     path: Path
     call: Mapping[str, bytes]
     rounds: int
     earlier_call: Mapping[str, bytes]
+    has_cut_examples: bool
 
     def store(self, run: Run, *, finished: bool) -> None:
         """Replace the file atomically, so that a crash leaves the old one intact.
@@ -91,6 +94,7 @@ class Checkpoint:
         content = msgpack.packb(
             {
                 "format": _FORMAT_VERSION,
+                "software": VERSION,
                 "call": dict(self.call),
                 "rounds": self.rounds,
                 "finished": finished,
@@ -127,6 +131,8 @@ class Checkpoint:
         is_earlier = not any("server_optimizer" in row for row in stored["history"])
         calls = (self.call, self.earlier_call) if is_earlier else (self.call,)
         changed = [name for name in self.call if all(stored["call"].get(name) != call[name] for call in calls)]
+        if "data" in changed and self.has_cut_examples and "software" not in stored:
+            changed.remove("data")
         has_other_file = FIRST_MODEL_PART in changed
         if has_other_file and is_rebuilt(start, stored["model"], card):
             changed.remove(FIRST_MODEL_PART)

@@ -28,6 +28,7 @@ from fleetfed.sdk.simulation.rounds import SimulatedRounds
 from fleetfed.sdk.simulation.server import PlannedRound, SimulatedServer, recorded_rounds
 from fleetfed.sdk.simulation.worker import SimulatedDevice
 from fleetfed.shared.control.limits import limit_warnings
+from fleetfed.shared.data.places import PlacedArrays
 from fleetfed.shared.data.rehearsal import agreement_warnings
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.blobstore import BlobStore
@@ -127,7 +128,8 @@ def _checkpoint_of(simulation: Simulation) -> Checkpoint | None:
         "settings": fingerprint([tables, *other_settings]),
     }
     earlier_call = call | {"settings": fingerprint([{"optimizer": {"name": "fedavg"}} | tables, *other_settings])}
-    return Checkpoint(Path(arguments.checkpoint).expanduser(), call, arguments.rounds, earlier_call)
+    has_cut_examples = any(isinstance(source.arrays, PlacedArrays) for source in simulation.sources)
+    return Checkpoint(Path(arguments.checkpoint).expanduser(), call, arguments.rounds, earlier_call, has_cut_examples)
 
 
 def _open_rounds(simulation: Simulation, run: Run, evaluator: Evaluator | None, stack: ExitStack) -> SimulatedRounds:

@@ -8,12 +8,15 @@ from pathlib import Path
 from typing import Any
 
 import msgpack
+import numpy as np
 import pytest
+from fleetfed_testing.cut_examples import numbered
 from fleetfed_testing.deployed import DIGITS_INT8, changed, imported
+from fleetfed_testing.pumps import model, write_log
 from fleetfed_testing.simulated_digits import PARTS, X, Y, run
 from fleetfed_testing.trainers import HeavyBall
 
-from fleetfed import Run
+from fleetfed import Run, partition, simulate
 from fleetfed.cli import app
 from fleetfed.models.importer import build as importer
 from fleetfed.sdk.data.sources import DataSource
@@ -192,3 +195,21 @@ def test_data_setting_of_a_later_release_changes_the_fingerprint_only_if_it_is_u
     later = make_dataclass("DataConfig", added, bases=(DataConfig,), frozen=True, kw_only=True)
     stored, unused, used = (fingerprint(None, [DataSource(each)]) for each in (DataConfig(), later(), later(added=1)))
     assert stored == unused != used
+
+
+@pytest.mark.long
+def test_an_earlier_releases_checkpoint_continues_although_a_log_is_divided_differently(tmp_path):
+    log, path = write_log(tmp_path / "log.csv", numbered(np.arange(1500))), tmp_path / "kept"
+    built = model("forecaster")
+
+    def train(rounds, seed):
+        data = partition(log, devices=5, model=built, seed=seed)
+        return simulate(Run(model=built.data, card=built.card), data, rounds, checkpoint=path, progress=False)
+
+    first = train(1, seed=1)
+    with pytest.raises(ConfigError, match="in its data"):
+        train(2, seed=2)
+    stored = msgpack.unpackb(path.read_bytes()[32:])
+    del stored["software"]
+    path.write_bytes(hashlib.sha256(content := msgpack.packb(stored)).digest() + content)
+    assert train(2, seed=2).history[0] == first.history[0]
