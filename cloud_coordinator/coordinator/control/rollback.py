@@ -53,7 +53,7 @@ class ReleaseRollback:
         change_releases = self.releases.roll_back(command)
         rolled_back = self.registry.releases.roll_back(ReleaseStage.WITHDRAWN, "", self.context.clock())
         restored = None if rolled_back is None else rolled_back.active
-        if restored is None or not self._would_be_missed():
+        if restored is None or not self._would_be_missed(self.registry.releases.named[0].version):
             return change_releases
         return await self._with_model(restored.release.version, lambda: self.releases.roll_back(command))
 
@@ -61,8 +61,9 @@ class ReleaseRollback:
         """Return the function that releases a version. An older version for all devices is a rollback too."""
         change_releases = await self.releases.promote(command)
         is_for_all = command.percent >= 100 and not command.labels and not command.site
-        if is_for_all and 0 < (command.version or 0) < self.registry.released_version and self._would_be_missed():
-            return await self._with_model(command.version or 0, lambda: change_releases)
+        version, named = command.version or 0, self.registry.releases.named
+        if is_for_all and named and 0 < version < named[0].version and self._would_be_missed(version):
+            return await self._with_model(version, lambda: change_releases)
         return change_releases
 
     async def _with_model(
@@ -106,11 +107,10 @@ class ReleaseRollback:
                 f"`{self.registry.command('release list')}`, and promote the version that applications should use.",
             )
 
-    def _would_be_missed(self) -> bool:
-        """Return whether a member may serve a current release, and cannot follow the latest model."""
-        latest = self.registry.versions.latest
-        named = self.registry.releases.named
-        if latest is None or not named or named[0].card.digest == latest.card_ref.digest:
+    def _would_be_missed(self, version: int) -> bool:
+        """Return whether a member may be able to use a version, but cannot follow the latest model."""
+        latest, usable = self.registry.versions.latest, self.context.store.version(version)
+        if latest is None or (usable is not None and usable.card_ref.digest == latest.card_ref.digest):
             return False
         gateways = (site.presence for site in self.sites.observe(self.context.clock()))
         devices = (device for device_list in self.fleet.lists.values() for device in device_list.devices)
@@ -120,10 +120,8 @@ class ReleaseRollback:
             return False
         # An older member that is switched off has reported nothing.
         try:
-            released_card = self.registry.unpack(named[0])[1]
-            return not codec.required_fields(self.registry.versions.card(latest)) <= codec.required_fields(
-                released_card
-            )
+            known = set() if usable is None else codec.required_fields(self.registry.versions.card(usable))
+            return not codec.required_fields(self.registry.versions.card(latest)) <= known
         except (ConfigError, RemoteProtocolError, StorageError):
             return True
 

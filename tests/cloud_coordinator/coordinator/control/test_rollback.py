@@ -94,3 +94,12 @@ async def test_a_rollback_does_not_hit_a_release_that_a_closing_round_makes(tmp_
         await world.inbox.message(world.topics.up(MemberKind.GATEWAY, north.name, Verb.REVEAL), frame)
     reply = await world.ask(Command.RELEASE_ROLLBACK)
     assert (reply.error, state_of(world)) == ("releases_changed", (4, 4))
+
+
+@pytest.mark.parametrize("percent", [50, 100])
+async def test_an_older_versions_promotion_reaches_members_that_are_too_old_for_the_release(tmp_path, percent):
+    world, _ = await with_another_model(tmp_path)
+    await world.ask(Command.RELEASE_PROMOTE, version=3, percent=percent)
+    await report_too_old(world)
+    await world.ask(Command.RELEASE_PROMOTE, version=1)
+    assert state_of(world) == (1, 1)
