@@ -14,6 +14,7 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
+from fleetfed.sdk.caller import warn
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.run import Run, make_row
 from fleetfed.sdk.scaffold import ControlVariates
@@ -133,6 +134,7 @@ class Checkpoint:
         changed = [name for name in self.call if all(stored["call"].get(name) != call[name] for call in calls)]
         if "data" in changed and self.has_cut_examples and "software" not in stored:
             changed.remove("data")
+            warn(f"{self.path} is from a version that divided recordings differently, so its data cannot be compared")
         has_other_file = FIRST_MODEL_PART in changed
         if has_other_file and is_rebuilt(start, stored["model"], card):
             changed.remove(FIRST_MODEL_PART)
