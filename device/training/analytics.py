@@ -6,6 +6,8 @@ A measurement that fails is left out. `contribution.check_contribution` decides 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -21,6 +23,7 @@ from fleetfed.device.training.trainer import (
 from fleetfed.shared.aggregate.baseline import baseline_error, has_baseline
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.balanced import Tally, tally_batch
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.counts import count_predictions
 from fleetfed.shared.model.table import FLOAT32
@@ -42,22 +45,33 @@ def count_holdout(trainer: Trainer, task: TrainingTask, query: CountQuery) -> tu
     Raises:
         TrainingCancelledError: ``task.cancelled`` returned true.
     """
+    total = _sum_over_holdout(trainer, task, partial(count_predictions, query, task.card))
+    return tuple(total.tolist()) if total is not None and total[0] else ()
+
+
+def tally_holdout(trainer: Trainer, task: TrainingTask) -> Tally | None:
+    """Return a classifier's tally on the held-out examples, or None if there is none. Raises as `count_holdout`."""
+    total = _sum_over_holdout(trainer, task, lambda *batch: np.array(tally_batch(task.card, *batch)))
+    return Tally(*total) if total is not None and total.any() else None
+
+
+def _sum_over_holdout(trainer: Trainer, task: TrainingTask, count: Callable[..., Array]) -> Array | None:
     if not isinstance(trainer, PredictingTrainer):
         _log.warning("there are no counts for metrics: %s has no predict_holdout()", type(trainer).__name__)
-        return ()
-    total = np.zeros(query.size)
+        return None
+    total = None
     try:
         for batch in trainer.predict_holdout(task):
             if task.cancelled():
                 raise TrainingCancelledError
-            total += count_predictions(query, task.card, *batch)
+            total = count(*batch) if total is None else total + count(*batch)
     except TrainingCancelledError:
         raise
     # The user's own trainer may raise anything.
     except Exception:  # noqa: BLE001
         _log.exception("counting the predictions for metrics failed")
-        return ()
-    return tuple(total.tolist()) if total[0] else ()
+        return None
+    return total
 
 
 def measure_baseline(trainer: Trainer, card: ModelCard) -> float | None:

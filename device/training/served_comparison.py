@@ -6,7 +6,7 @@ Writing the weights back rounds them, which can undo a gain of the trainable fil
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,8 +18,6 @@ from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
-from fleetfed.shared.model.counts import class_query
-from fleetfed.shared.model.measurement import measure
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.ordinary_scores import OrdinaryScores, score_ordinary
 from fleetfed.shared.model.tensors import map_file
@@ -57,8 +55,7 @@ def compare_served(
     # Only the trainable file computes the loss that training lowers.
     if not card.runs_written_back or not len(holdout) or (metric is Metric.LOSS and card.metric is not metric):
         return None
-    own_query = class_query(card) if query.compares_means and metric is not card.metric else None
-    queries = [each for each in (own_query, query.counts) if each is not None]
+    queries = [] if query.counts is None else [query.counts]
 
     def batches() -> Iterator[tuple[Array, Array, Array | None]]:
         for indices in np.split(np.arange(len(holdout)), range(card.batch, len(holdout), card.batch)):
@@ -66,19 +63,22 @@ def compare_served(
                 raise TrainingCancelledError
             yield *holdout.batch(indices), holdout.weights(indices)
 
-    def score(file: bytes) -> OrdinaryScores:
-        return score_ordinary(OrdinaryModel(file, card, num_threads=threads), batches(), queries)
+    def score(name: str, file: Callable[[], bytes]) -> OrdinaryScores | None:
+        try:
+            return score_ordinary(OrdinaryModel(file(), card, num_threads=threads), batches(), queries)
+        # The runtimes raise ValueError and RuntimeError for a file that they cannot run.
+        except (HeldBackError, ConfigError, ValueError, RuntimeError) as error:
+            _log.warning("%s cannot be scored as an application runs it: %s", name, error)
+            return None
 
     def compared(scores: OrdinaryScores) -> float:
-        return scores.score if own_query is None else measure(scores.counts[own_query]).values[metric]
+        return scores.score if metric is card.metric or scores.tally is None else scores.tally.score(metric)
 
-    try:
-        new, old = (score(written_back(path, card)) for path in (task.model, release))
-        original = score(original_of(map_file(task.model), card)) if query.original else None
-    # The runtimes raise ValueError and RuntimeError for a file that they cannot run.
-    except (HeldBackError, ConfigError, ValueError, RuntimeError) as error:
-        _log.warning("the trainable files are compared, because a file for applications cannot be scored: %s", error)
+    new = score("the round's model", lambda: written_back(task.model, card))
+    old = new and score("the release", lambda: written_back(release, card))
+    if new is None or old is None:
         return None
+    original = score("the original", lambda: original_of(map_file(task.model), card)) if query.original else None
     comparison = None
     if query.compares_means:
         comparison = Comparison(

@@ -67,7 +67,7 @@ _SCALAR_UINT64_COUNT: Final = 8
 _MAX_LOG2_WEIGHTED_EXAMPLES: Final = 64
 BASELINE_UINT64_COUNT: Final = 2
 COMPARISON_UINT64_COUNT: Final = 3
-_ORIGINAL_UINT64_COUNT: Final = 2
+ORIGINAL_UINT64_COUNT: Final = 2
 DP_META_UINT64_COUNT: Final = 1
 
 
@@ -437,7 +437,7 @@ def _analytics_lengths(analytics: AnalyticsQuery) -> tuple[int, ...]:
     return (
         BASELINE_UINT64_COUNT * analytics.baseline,
         COMPARISON_UINT64_COUNT * analytics.compares_means,
-        _ORIGINAL_UINT64_COUNT * analytics.has_original_mean,
+        ORIGINAL_UINT64_COUNT * analytics.has_original_mean,
         profile_words(analytics),
         count_words(analytics.release_counts),
         count_words(analytics.original_counts),

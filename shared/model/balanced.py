@@ -12,8 +12,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.model.card import Task
-from fleetfed.shared.model.scores import OutputComparison, answers_of
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.scores import OutputComparison, answers_of, compare_outputs
+from fleetfed.shared.wire.metric import Metric
 
 Numbers = NDArray[np.float64]
 
@@ -39,9 +41,29 @@ class Tally(NamedTuple):
 
     @property
     def baseline(self) -> float:
-        """The balanced accuracy of always giving the same class, or of never giving a label."""
-        occurs = self.targets > 0
-        return 1 / int((occurs if len(occurs) == 1 else occurs.any(axis=1)).sum())
+        """The balanced accuracy of ignoring the input. With several labels, each is given as often as by the model."""
+        if len(self.targets) == 1:
+            return 1 / int(np.count_nonzero(self.targets))
+        given = self.right[1] + self.targets[0] - self.right[0]
+        rates = (given / np.maximum(self.targets.sum(axis=0), 1e-9)).clip(0, 1)
+        return Tally(self.targets * [1 - rates, rates], self.targets).balanced_accuracy
+
+    def score(self, metric: Metric) -> float:
+        """Return the balanced accuracy, or else the plain one."""
+        is_balanced = metric is Metric.BALANCED_ACCURACY
+        return self.balanced_accuracy if is_balanced else float(self.right.sum() / self.targets.sum())
+
+
+def tally_batch(card: ModelCard, outputs: Array, x: Array, y: Array) -> Tally:
+    """Tally the answers of a classifier's main output. The arguments are those of `compare_outputs`.
+
+    Raises:
+        ValueError: An output is not finite.
+    """
+    main = next(each for each in compare_outputs(card, outputs, x, y) if each.output is card.output)
+    if not np.isfinite(main.predicted).all():
+        raise ValueError("the model's output is not finite")
+    return tally_targets(main)
 
 
 def tally_targets(comparison: OutputComparison) -> Tally:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.balanced import Tally, tally_batch, total_of
 from fleetfed.shared.model.counts import Counts, count_predictions
 from fleetfed.shared.model.detection_scores import count_boxes, f1_score
 from fleetfed.shared.model.ordinary import OrdinaryModel
@@ -18,9 +19,10 @@ from fleetfed.shared.wire.metric import Metric
 
 @dataclass(frozen=True, slots=True)
 class OrdinaryScores:
-    """The model's own metric as ``score``, and the ``counts`` of its predictions for each query."""
+    """The model's own metric as ``score``, a classifier's ``tally``, and the ``counts`` for each query."""
 
     score: float
+    tally: Tally | None
     counts: dict[CountQuery, Counts]
 
 
@@ -34,7 +36,7 @@ def score_ordinary(
     """
     card = model.card
     counts = {query: Counts(query, np.zeros(query.size)) for query in queries}
-    parts = []
+    parts, tallies = [], list[Tally]()
     for x, y, w in batches:
         outputs = model.infer(x)
         if card.objects:
@@ -43,9 +45,12 @@ def score_ordinary(
             parts.append(imported_losses(card, outputs, x, y) * (1 if w is None else w))
         else:
             parts.append(score_examples(card, outputs, x, y))
+        if card.classes:
+            tallies = [total_of([*tallies, tally_batch(card, outputs, x, y)])]
         for query, total in counts.items():
             total.values[:] += count_predictions(query, card, outputs, x, y)
     scores = np.concatenate(parts)
     if not np.isfinite(scores).all():
         raise ValueError("the model's output is not finite")
-    return OrdinaryScores(f1_score(scores) if card.objects else float(scores.mean()), counts)
+    score = f1_score(scores) if card.objects else float(scores.mean())
+    return OrdinaryScores(score, tallies[0] if tallies else None, counts)

@@ -11,6 +11,8 @@ from fleetfed.shared.wire import codec, limits
 
 HISTORY_ROUNDS: Final = 50
 """This many finished rounds are kept in memory, and returned by `Command.ROUND_STATUS`."""
+ORIGINAL_SCORE_KEY: Final = "original_score"
+"""In a round's report, this stands beside the comparison, in which 0.4.0 would reject it after a downgrade."""
 _MAX_REASONS_PER_REFUSAL_KIND: Final = 8
 """Any further reasons in a row of the history are counted together."""
 
@@ -44,6 +46,8 @@ def history_table(record: RoundRecord) -> dict[str, object]:
     # Show only the cost from the privacy statement, because the rest is the same in every round.
     shown = {name: value for name, value in record.report.items() if name != PRIVACY_KEY}
     shown |= {name: _top_reasons(shown[name]) for name in ("declined", "rejected", "excluded") if name in shown}
+    if (original := shown.pop(ORIGINAL_SCORE_KEY, None)) is not None:
+        shown["comparison"] = shown["comparison"] | {"original": original}
     return row | shown | record.privacy_cost
 
 

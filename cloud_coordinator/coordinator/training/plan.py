@@ -17,7 +17,12 @@ from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots,
 from fleetfed.shared.aggregate.baseline import has_baseline
 from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
-from fleetfed.shared.aggregate.meta import BASELINE_UINT64_COUNT, COMPARISON_UINT64_COUNT, meta_words
+from fleetfed.shared.aggregate.meta import (
+    BASELINE_UINT64_COUNT,
+    COMPARISON_UINT64_COUNT,
+    ORIGINAL_UINT64_COUNT,
+    meta_words,
+)
 from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.data.class_weights import class_weights
 from fleetfed.shared.errors import ConfigError
@@ -138,8 +143,9 @@ def training_purpose(
         else:
             counts = count_words(analytics.counts) if analytics else 0
             if config.monitor in COUNTED_METRICS:
-                # A comparison counts the release's predictions too.
-                counts *= 2
+                # A comparison counts the predictions of the release too, and of an imported model's original.
+                counts *= 2 + card.runs_written_back
+            words += ORIGINAL_UINT64_COUNT * card.runs_written_back
             sketch = slots(budget=budget, meta_words=words + counts, strict=True)
     return TrainPurpose(
         model_version=base.version,

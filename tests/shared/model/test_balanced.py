@@ -42,10 +42,12 @@ def test_classes_get_their_mean_recall_without_ignored_labels(cells, classes):
     assert scores_of(card, outputs, y) == pytest.approx((expected, 1 / 3))
 
 
-def test_a_tagger_that_finds_nothing_scores_its_baseline():
+def test_a_tagger_that_ignores_its_input_does_not_beat_its_baseline():
     y = np.eye(300, dtype=np.float32)[:20]
     assert scores_of(TAGGER, 0 * y, y) == pytest.approx((0.5, 0.5))
-    assert scores_of(TAGGER, y, y) == pytest.approx((1.0, 0.5))
+    assert scores_of(TAGGER, y, y) == pytest.approx((1.0, 0.523), abs=0.001)
+    constant = np.broadcast_to(y.max(axis=0), y.shape)
+    assert scores_of(TAGGER, constant, y) == pytest.approx((1 - 10 / 300,) * 2)
 
 
 def test_a_taggers_rare_label_counts_as_much_as_a_frequent_one_and_so_does_a_false_alarm():

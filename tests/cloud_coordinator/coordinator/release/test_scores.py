@@ -81,6 +81,13 @@ async def test_a_tagger_gets_its_first_release_only_once_it_beats_silence(fleet,
     assert (row["version"], row["metric"], row["score"]) == (4, "holdout_balanced_accuracy", 0.75)
 
 
+async def test_a_taggers_first_release_waits_if_the_devices_send_no_balanced_score(fleet, tmp_path):
+    await begin(fleet, write_tagger(tmp_path, has_weights=False), NEW)
+    await fleet.rounds(3, holdout_score=0.99)
+    assert named(fleet.world) == []
+    assert "the devices sent no balanced accuracy" in await fleet.warnings()
+
+
 @pytest.mark.parametrize(("oldest", "metric"), [(NEW, Metric.BALANCED_ACCURACY), (OLD, Metric.ACCURACY)])
 async def test_a_taggers_balanced_score_is_asked_only_of_a_fleet_that_knows_it(fleet, tmp_path, oldest, metric):
     await begin(fleet, write_tagger(tmp_path, has_weights=True), oldest)
@@ -95,6 +102,9 @@ async def test_a_release_of_an_import_is_listed_beside_its_original(fleet, impor
     await fleet.world.restart()
     row = (await fleet.world.ask(Command.RELEASE_LIST)).result["releases"][0]
     assert (row["version"], row["score"], row["comparison"].get("original")) == (2, 0.875, original)
+    assert (await fleet.world.ask(Command.ROUND_LIST)).result["rounds"][0]["comparison"].get("original") == original
+    # After a downgrade, the previous release reads the stored comparison, and takes no other key.
+    assert "original" not in fleet.world.coordinator.history[-1].report["comparison"]
 
 
 async def test_the_validation_set_scores_the_written_back_file_and_the_original(fleet, import_path, built):
