@@ -9,6 +9,7 @@ from typing import Annotated, Final
 from fleetfed.shared.data.sensor_config import SensorConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import INTERNAL_METADATA, Length, Range
+from fleetfed.shared.wire import codec
 
 _Name = Annotated[str, Length(1, 100)]
 SAMPLE_WEIGHT_NAME: Final = "sample_weight"
@@ -42,6 +43,7 @@ class DataConfig:
             divided by 255, unless the model takes raw values.
         processing: A preprocessing function ``(x, y) -> (x, y)``, as ``module:name``. It is applied once, after
             reading. For data with sample weights, it is ``(x, y, w) -> (x, y, w)``.
+        trusted: Whether to train even if the data seems to have wrong labels, a wrong unit or a wrong column order.
         max_examples: The maximum number of examples. This is a constant, not a setting.
         allow_missing: Whether inputs may be NaN or empty. Statistics count those. This is not a setting.
         cache: The directory for decoded files. This is not a setting.
@@ -66,6 +68,7 @@ class DataConfig:
     seed: Annotated[int, Range(0, 2**32 - 1)] = 0
     scale: Annotated[float, Range(0.0, 1e9)] = 0.0
     processing: Annotated[str, Length(0, 200)] = ""
+    trusted: bool = field(default=False, metadata=codec.SPARSE)
     max_examples: int = field(default=10_000_000, metadata=INTERNAL_METADATA)
     allow_missing: bool = field(default=False, metadata=INTERNAL_METADATA)
     cache: Path | None = field(default=None, metadata=INTERNAL_METADATA)

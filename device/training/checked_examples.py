@@ -1,0 +1,75 @@
+"""Keep the built-in trainer from using examples that have a mistake. This runs in the training process."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from fleetfed.device.training.mistakes import Mistake, can_find_mistakes, find_mistake
+from fleetfed.device.training.tflite import TfliteTrainer
+from fleetfed.device.training.trainer import Trainer
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.load_stats import LOAD_STATS
+from fleetfed.shared.errors import ConfigError, DataError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.tensors import map_file
+from fleetfed.shared.model.untrained import is_untrained
+from fleetfed.shared.system import memory
+
+_log = logging.getLogger(__name__)
+
+_findings: Final[WeakKeyDictionary[Dataset, tuple[Path, Mistake | None]]] = WeakKeyDictionary()
+"""The last judge of each set of training examples, and what it found. A judge's file never changes."""
+
+
+@contextmanager
+def checked_examples(
+    trainer: Trainer, card: ModelCard, judge: Path | None, cancelled: Callable[[], bool] = bool
+) -> Iterator[None]:
+    """Check the training examples, and let the block use exactly those.
+
+    Args:
+        trainer: only the built-in one is checked, because another may treat its examples in any way.
+        card: the card of the model in training.
+        judge: a trusted file with that card; None skips the check.
+        cancelled: returns whether to stop.
+
+    Raises:
+        DataError: the data cannot be read, or has a mistake. The message names the correction.
+        TrainingCancelledError: ``cancelled`` returned true.
+    """
+    is_built_in = isinstance(trainer, TfliteTrainer) and type(trainer) is TfliteTrainer
+    if judge is None or not is_built_in or not can_find_mistakes(card):
+        yield
+        return
+    assert isinstance(trainer, TfliteTrainer)
+    with trainer.data.read_once():
+        if not trainer.data.config.trusted and (mistake := _find(trainer, card, judge, cancelled)):
+            remedy = "Correct the data. If it is right, set `trusted = true` in the table [data]"
+            raise DataError(mistake.problem, f"{mistake}. {remedy}")
+        yield
+
+
+def _find(trainer: TfliteTrainer, card: ModelCard, judge: Path, cancelled: Callable[[], bool]) -> Mistake | None:
+    trainer.check_runtime(card)
+    training, _ = trainer.data.read(card)
+    if training in _findings and _findings[training][0] == judge:
+        return _findings[training][1]
+    mistake = None
+    try:
+        if not is_untrained(map_file(judge), card):
+            # Like reading the examples, this does not count as training time.
+            with LOAD_STATS.timed(), Model(judge, card, module=trainer.module) as model:
+                mistake = find_mistake(model, training, batches=trainer.data.batches(card), cancelled=cancelled)
+    # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
+    except (ConfigError, OSError, ValueError, RuntimeError) as error:
+        _log.warning("the data is not checked for mistakes, because %s does not run: %s", judge, error)
+    finally:
+        memory.trim(card.parameters)
+    _findings[training] = judge, mistake
+    return mistake

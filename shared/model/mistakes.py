@@ -1,0 +1,183 @@
+"""Find a mistake in a device's data by trying its correction on a trained model. Pure.
+
+A low score proves nothing, because a new class or a real shift lowers it too, and those must teach the fleet. So data
+counts as mistaken only if a simple correction makes it fit the model.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.card import Output
+from fleetfed.shared.system.console import printable
+
+MIN_CONTRADICTED_EXAMPLES: Final = 10
+MIN_EXAMPLES_FOR_UNIT: Final = 50
+"""With fewer, single examples decide the loss."""
+_MIN_CONTRADICTED_EXAMPLES_PER_CLASS: Final = 3
+_MIN_ACCURACY_AFTER_SWAP: Final = 0.75
+_UNIT_FACTORS: Final = tuple(10 ** (exponent / 2) for exponent in (-2, 2, -3, 3, -4, 4, -5, 5, -6, 6))
+_GAIN_FACTORS: Final = (10**-0.5, 10**0.5)
+"""A sensor's gain can really change this much. If such a factor fits best, the unit is not wrong."""
+_MAX_REORDERED_COLUMNS: Final = 8
+_HIGH_LOSS_RANGE: Final = (0.1, 0.6)
+"""A loss is high if it exceeds a constant answer's, limited to this range."""
+_MIN_LOSS_RATIO: Final = 3.0
+"""A correction must divide the loss by at least this much."""
+
+
+# --- Labels -----------------------------------------------------------------------------------------------------------
+
+
+def find_label_mistake(output: Output, labels: Array, answers: Array) -> str:
+    """Return the correction that makes the labels fit a model's answers, or an empty string.
+
+    Args:
+        output: the model's output.
+        labels, answers: class indices of shape (n,).
+    """
+    if np.count_nonzero(labels != answers) < MIN_CONTRADICTED_EXAMPLES:
+        return ""
+    if output.classes == 2:
+        return _describe_swaps(output, {0: 1, 1: 0}) if _are_inverted(labels, answers) else ""
+    for offset, word in ((1, "lowered"), (-1, "raised")):
+        if _are_offset(labels, (answers + offset) % output.classes):
+            return f"every label is {word} by one"
+    return _describe_swaps(output, _find_swaps(labels, answers, output.classes))
+
+
+def _are_inverted(labels: Array, answers: Array) -> bool:
+    """Return whether two labels are swapped. A device with only a new fault contradicts the model in one class."""
+    right_0, wrong_0, wrong_1, right_1 = np.bincount(2 * labels + answers, minlength=4).tolist()
+    if min(wrong_0, wrong_1) < _MIN_CONTRADICTED_EXAMPLES_PER_CLASS:
+        return False
+    # The model may miss most examples of a rare class. So the odds decide, and not each label's majority.
+    is_anticorrelated = wrong_0 * wrong_1 > right_0 * right_1
+    return bool(is_anticorrelated and wrong_0 + wrong_1 > _MIN_ACCURACY_AFTER_SWAP * len(labels))
+
+
+def _are_offset(labels: Array, offset_answers: Array) -> bool:
+    """Each label counts alike, because the model may answer one frequent new class with its neighbor."""
+    fits = [np.mean(offset_answers[labels == label] == label) > 0.5 for label in np.unique(labels)]
+    return len(fits) > 1 and bool(np.mean(fits) > 0.5)
+
+
+def _find_swaps(labels: Array, answers: Array, classes: int) -> dict[int, int]:
+    """Return the correct class of each label that is swapped with another, or is part of a longer cycle."""
+    usual_answers = {}
+    for label in np.unique(labels).tolist():
+        votes = np.bincount(answers[labels == label])
+        is_usual = votes.max() >= _MIN_CONTRADICTED_EXAMPLES_PER_CLASS and 2 * votes.max() > votes.sum()
+        if is_usual and votes.argmax() != label:
+            usual_answers[label] = int(votes.argmax())
+    swaps = {label: answer for label, answer in usual_answers.items() if _is_on_cycle(label, usual_answers)}
+    corrected = np.arange(classes)
+    corrected[list(swaps)] = list(swaps.values())
+    return swaps if np.mean(corrected[labels] == answers) > _MIN_ACCURACY_AFTER_SWAP else {}
+
+
+def _is_on_cycle(start: int, successors: dict[int, int]) -> bool:
+    label = start
+    for _ in successors:
+        label = successors.get(label, -1)
+        if label == start:
+            return True
+    return False
+
+
+def _describe_swaps(output: Output, swaps: dict[int, int]) -> str:
+    def name(label: int) -> str:
+        return printable(output.class_names[label]) if output.class_names else str(label)
+
+    changes = []
+    for label, correct in swaps.items():
+        if swaps[correct] != label:
+            changes.append(f"the label {name(label)} becomes {name(correct)}")
+        elif label < correct:
+            changes.append(f"the labels {name(label)} and {name(correct)} are swapped")
+    return ", and ".join(changes)
+
+
+# --- Units and column order -------------------------------------------------------------------------------------------
+
+
+class Correction(NamedTuple):
+    """Changed values.
+
+    Attributes:
+        values: the values after the change.
+        text: the change in words. It is empty for a change that can really happen to a sensor, and is no mistake.
+        factor: the number by which all values were multiplied.
+    """
+
+    values: Array
+    text: str = ""
+    factor: float = 1.0
+
+
+def find_unit_mistake(
+    loss_of: Callable[[Correction, float], float],
+    values: Array,
+    *,
+    loss: float,
+    constant_loss: float,
+    columns: Sequence[str] = (),
+) -> str:
+    """Return the correction that makes the values fit a model, or an empty string.
+
+    Args:
+        loss_of: returns the mean loss after a correction. It may return infinity once that must exceed the number.
+        values: inputs or targets of shape (n, ..., columns).
+        loss: the mean loss with these values: a cross-entropy, or a squared error over the targets' variance.
+        constant_loss: the loss of the best constant answer.
+        columns: the names of the columns, if they have any.
+    """
+    if not (loss > np.clip(constant_loss, *_HIGH_LOSS_RANGE) and constant_loss > 0):
+        return ""
+    limit = min(loss / _MIN_LOSS_RATIO, constant_loss / 2)
+    best = ""
+    for correction in itertools.chain(_rescaled(values), _by_column(values, columns)):
+        if (corrected_loss := loss_of(correction, limit)) < limit:
+            limit = corrected_loss
+            best = correction.text
+    return best
+
+
+def _rescaled(values: Array) -> Iterator[Correction]:
+    for factor in _GAIN_FACTORS:
+        yield Correction(values * factor, factor=factor)
+    for factor in _UNIT_FACTORS:
+        verb = "multiplied" if factor > 1 else "divided"
+        rounded = float(f"{max(factor, 1 / factor):.1g}")
+        yield Correction(values * factor, f"all values are {verb} by about {rounded:,.0f}", factor)
+
+
+def _by_column(values: Array, names: Sequence[str]) -> Iterator[Correction]:
+    count = values.shape[-1]
+    if values.ndim < 2 or not 1 < count <= _MAX_REORDERED_COLUMNS:
+        return
+    columns = np.arange(count)
+
+    def listed(chosen: Sequence[int] | Array, separator: str = ", ") -> str:
+        return separator.join(printable(names[i]) if len(names) == count else str(i) for i in chosen)
+
+    sizes = np.sqrt(np.square(values.reshape(-1, count), dtype=np.float64).mean(axis=0))
+    is_large = sizes > max(_GAIN_FACTORS)
+    if is_large.any() and not is_large.all():
+        text = f"these columns are scaled to about 1: {listed(columns[is_large])}"
+        yield Correction(values / np.where(is_large, sizes, 1), text)
+    for pair in map(list, itertools.combinations(range(count), 2)):
+        swapped = values.copy()
+        swapped[..., pair] = values[..., pair[::-1]]
+        # A sensor that was turned by a right angle also swaps two columns, but negates one of them.
+        for column in pair:
+            yield Correction(np.where(columns == column, -swapped, swapped))
+        yield Correction(swapped, f"the columns {listed(pair, ' and ')} are swapped")
+    for shift in range(1, count):
+        text = f"the columns are put in the order {listed(np.roll(columns, shift))}"
+        yield Correction(np.roll(values, shift, axis=-1), text)
