@@ -18,9 +18,11 @@ from fleetfed.device.reporting.status import privacy_line, privacy_status
 from fleetfed.device.sensors.listen import listen_to_sensors
 from fleetfed.device.sensors.supervisor import Setup
 from fleetfed.device.serving.directory import ReleaseDirectory
+from fleetfed.device.serving.judge import Judge
 from fleetfed.device.storage.ledger import Ledger
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.analytics import measure_baseline
+from fleetfed.device.training.checked_examples import checked_examples
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.personal import personal_tensors
@@ -89,7 +91,7 @@ def check(
             yield _without_model(config)
             return
         version, card, file = latest
-        yield from _test_training(config, trainer, card, file, f"version {version}")
+        yield from _test_training(config, trainer, card, file, f"version {version}", Judge(config.state).file_for(card))
 
 
 def _describe_levels(config: DeviceConfig) -> Iterator[str]:
@@ -150,15 +152,19 @@ def check_model(config: DeviceConfig, path: Path, *, listen: float = 0.0) -> Ite
             yield from _describe_runtime(trainer, card)
             yield f"data       {trainer.prepare(card)}"
         else:
-            yield from _test_training(config, trainer, card, model_file if path == card_file else path, f"of {path}")
+            file = model_file if path == card_file else path
+            yield from _test_training(config, trainer, card, file, f"of {path}", file)
 
 
-def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file: Path, origin: str) -> Iterator[str]:
-    """Read the data, train one step and describe the update; yield a line for each."""
+def _test_training(
+    config: DeviceConfig, trainer: Trainer, card: ModelCard, file: Path, origin: str, judge: Path | None
+) -> Iterator[str]:
+    """Read and check the data, train one step and describe the update; yield a line for each."""
     yield f"model      {card.name} {origin}, {card.parameters} parameters, {card.file_bytes} bytes"
     yield from _describe_runtime(trainer, card)
     try:
-        yield f"data       {trainer.prepare(card)}"
+        with checked_examples(trainer, card, judge):
+            yield f"data       {trainer.prepare(card)}"
     except DataError as error:
         if not config.data.listens or error.problem not in (DataProblem.MISSING, DataProblem.TOO_FEW):
             raise

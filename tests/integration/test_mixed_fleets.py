@@ -16,6 +16,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing.linear_models import class_examples, classifier
 from fleetfed_testing.local_fleet import prepared
 from fleetfed_testing.mixed_fleet import (
     GATEWAY,
@@ -24,9 +25,10 @@ from fleetfed_testing.mixed_fleet import (
     assert_all_was_understood,
     release_directory,
     released,
+    restart,
     start,
 )
-from fleetfed_testing.waiting import PATIENCE
+from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.device import CurrentModel
 from fleetfed.sdk.data import datasets
@@ -179,3 +181,31 @@ async def test_mixed_fleet_trains_releases_and_rolls_back(mix, job, fleet, build
     assert (await fleet.finished(ROUNDS + 1))["contributors"] == 5
     await fleet.held_by_all(restored + 1)
     assert_all_was_understood(fleet)
+
+
+async def test_upgraded_device_reports_its_mistake_to_old_servers_and_the_others_train(builds, tmp_path):
+    model = classifier()
+    (tmp_path / "linear.tflite").write_bytes(model.data)
+    (tmp_path / "linear.card").write_bytes(model.card.encode())
+    x, y = class_examples()
+    np.savez(tmp_path / "good.npz", x=x, y=y)
+    np.savez(tmp_path / "bad.npz", x=x, y=(y + 1) % 5)
+    async with prepared(tmp_path / "fleet", devices=3, cohort=2) as fleet:
+        files = dict.fromkeys(fleet.devices, "good.npz") | {"d-01": "bad.npz"}
+        fleet.settings = replace(
+            fleet.settings,
+            model=tmp_path / "linear.tflite",
+            data={name: {"path": str(tmp_path / file)} for name, file in files.items()},
+            rounds=PATIENT | {"start_when": 2, "minimum_cohort": 3},
+            tables={"autostart": False},
+            device={},
+        )
+        await start(fleet, builds[OLD])
+        await application_file(fleet, 1)
+        await restart(fleet, builds[NEW], "d-01")
+        await eventually(lambda: "every label is lowered by one" in fleet.directory.status("d-01")["not_ready"])
+        await fleet.until(lambda status: any(site.reasons for site in status.below_cohort))
+        assert (await fleet.ask(Command.ROUND_STATUS))["devices_not_ready"] == {"data_wrong_labels": 1}
+        await builds[OLD].operate(fleet, "round", "start", "--rounds", 1, "--minimum-cohort", 2)
+        assert (await fleet.finished(1))["contributors"] == 2
+        assert_all_was_understood(fleet)

@@ -1,0 +1,195 @@
+"""Choose and keep the judge: the release on which a device tries its examples, to find mistakes in them.
+
+The judge is the latest release that the device has accepted on its own evidence: its first release, or one that passed
+a comparison on its examples. A withdrawn release is no judge, because it may have learned the mistake. Nor is a file
+that only a rollback has brought, because an operator could craft it to find out which devices have a class.
+
+::
+
+    state/judge/
+      record     a `JudgeRecord`
+      HASH       the judge's file, as a hard link. It stays after a withdrawal, as the bar for the next judge.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated, Final
+
+from fleetfed.device.serving.directory import ReleasedVersion, file_sha256, link_or_copy
+from fleetfed.device.training.mistakes import can_find_mistakes
+from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.schema import Length
+from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.fields import Bytes32, Positive
+from fleetfed.shared.wire.messages import Release
+
+_log = logging.getLogger(__name__)
+
+_MAX_ACCEPTED_RELEASES: Final = 50
+"""A rollback to an older release leaves the device without a judge."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AcceptedRelease:
+    """A release that has qualified as a judge, with its file's hash."""
+
+    version: Positive
+    sha256: Bytes32
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JudgeRecord:
+    """The releases that have qualified as a judge on this device; durable.
+
+    Attributes:
+        sha256, card: the hash and the encoded card of the latest one, even if it is withdrawn; empty before the first.
+        accepted: those that are not withdrawn, latest first. A rollback to one of them makes it the judge again.
+        signer: the key of the coordinator that has released them.
+    """
+
+    sha256: Annotated[bytes, Length(0, 32)] = b""
+    card: Annotated[bytes, Length(0, limits.MAX_BLOB_BYTES)] = b""
+    accepted: Annotated[tuple[AcceptedRelease, ...], Length(0, _MAX_ACCEPTED_RELEASES)] = ()
+    signer: Annotated[bytes, Length(0, 32)] = b""
+
+    def has_accepted(self, sha256: bytes) -> bool:
+        """Return whether a file has qualified, and is not withdrawn."""
+        return any(release.sha256 == sha256 for release in self.accepted)
+
+    def accept(self, release: AcceptedRelease, card: bytes, signer: bytes = b"") -> JudgeRecord:
+        """Make a release the judge."""
+        others = [other for other in self.accepted if other.sha256 != release.sha256 and signer == self.signer]
+        accepted = (release, *others)[:_MAX_ACCEPTED_RELEASES]
+        return JudgeRecord(sha256=release.sha256, card=card, accepted=accepted, signer=signer)
+
+    def follow(self, decision: Release, signer: bytes = b"") -> JudgeRecord:
+        """Drop the releases that a decision withdraws. A new key withdraws all others: the old one may be stolen."""
+        accepted = []
+        for release in self.accepted:
+            if release.sha256 == decision.sha256 or (
+                signer == self.signer and not decision.rolls_back(release.version)
+            ):
+                accepted.append(release)
+        return replace(self, accepted=tuple(accepted), signer=signer) if self.sha256 else self
+
+
+class Judge:
+    """The judge of one task. Any thread may call its methods.
+
+    Opening it writes nothing, so a command may do that while the device runs. A failed write is only logged, because it
+    must not keep a release from applications.
+
+    Args:
+        state: the task's state directory.
+    """
+
+    def __init__(self, state: Path) -> None:
+        self._directory = state / "judge"
+        self._lock = threading.Lock()
+        self._decision: tuple[Release, bytes] | None = None
+        self._record, self._card = self._read()
+
+    def file_for(self, card: ModelCard) -> Path | None:
+        """Return the judge's file, or None if the model with this card has no judge."""
+        with self._lock:
+            return self._latest_file(card) if self._record.has_accepted(self._record.sha256) else None
+
+    def follow(self, decision: Release, signer: bytes) -> None:
+        """Apply the fleet's latest decision at once, whether or not its release ever reaches applications."""
+        with self._lock:
+            self._decision = decision, signer
+            self._store(self._record)
+
+    def adopt(self, served: ReleasedVersion | None) -> None:
+        """Accept a release from before there was a record, if it is the first. Any later one may have been forced."""
+        if served is not None and not self._record.sha256 and served.previous() is None:
+            release = AcceptedRelease(version=served.version, sha256=bytes.fromhex(served.fleet_sha256))
+            card = ModelCard.decode(served.card.read_bytes())
+            if can_find_mistakes(card):
+                self._accept(release, card, served.fleet_model, bytes.fromhex(served.about.get("signer", "")))
+
+    def consider(
+        self,
+        release: AcceptedRelease,
+        card: ModelCard,
+        path: Path,
+        *,
+        signer: bytes,
+        served: ReleasedVersion | None,
+        was_compared: bool,
+        passes_against: Callable[[Path], bool],
+    ) -> None:
+        """Make a release the judge if it qualifies. Call this just before applications get it.
+
+        Args:
+            release, card, path: the release, its card and its file.
+            signer: the key of the coordinator that has released it.
+            served: the release that it replaces, or None.
+            was_compared: whether it has passed a comparison with that release.
+            passes_against: compares it with another file that has the same card.
+        """
+        if not can_find_mistakes(card):
+            return
+        with self._lock:
+            record = self._record
+            bar = self._latest_file(card)
+        if served is not None and not record.has_accepted(release.sha256):
+            if not was_compared:
+                return
+            # The served release may have been forced. Its near copy would pass a comparison with it.
+            if bar is not None and served.fleet_sha256 != record.sha256.hex() and not passes_against(bar):
+                return
+        self._accept(release, card, path, signer)
+
+    def _latest_file(self, card: ModelCard) -> Path | None:
+        return self._directory / self._record.sha256.hex() if card == self._card else None
+
+    def _accept(self, release: AcceptedRelease, card: ModelCard, path: Path, signer: bytes) -> None:
+        file = self._directory / release.sha256.hex()
+        with self._lock:
+            try:
+                self._directory.mkdir(mode=0o700, exist_ok=True)
+                if release.sha256 != self._record.sha256:
+                    file.unlink(missing_ok=True)
+                    link_or_copy(path, file)
+                self._card = card
+                if self._store(self._record.accept(release, card.encode(), signer)):
+                    for old in set(self._directory.iterdir()) - {file, self._directory / "record"}:
+                        old.unlink()
+            except OSError as error:
+                _log.warning("version %d cannot be kept for checking the data: %s", release.version, error)
+
+    def _store(self, record: JudgeRecord) -> bool:
+        """Replace the record; return whether a change was written."""
+        # A newer decision may have arrived while a release was being checked.
+        record = record.follow(*self._decision) if self._decision else record
+        if record == self._record:
+            return False
+        self._record = record
+        try:
+            write_atomic(self._directory / "record", add_checksum(codec.encode(record)), mode=0o600)
+        except OSError as error:
+            _log.warning("the release for checking the data cannot be recorded: %s", error)
+            return False
+        return True
+
+    def _read(self) -> tuple[JudgeRecord, ModelCard | None]:
+        path = self._directory / "record"
+        try:
+            raw = strip_checksum(path.read_bytes()) or b""
+            record = codec.decode(JudgeRecord, raw, limit=len(raw))
+            if file_sha256(self._directory / record.sha256.hex()) == record.sha256.hex():
+                return record, ModelCard.decode(record.card)
+            problem = "its model file is corrupt"
+        except (OSError, RemoteProtocolError) as error:
+            problem = str(error)
+        if path.exists():
+            _log.warning("cannot use %s (%s). The data is checked again with a later release", path, problem)
+        return JudgeRecord(), None

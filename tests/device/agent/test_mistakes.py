@@ -1,0 +1,114 @@
+"""A whole device stops at a mistake in its data, says why, and resumes by itself."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from fleetfed_testing.device_site import Site, digest
+from fleetfed_testing.linear_models import class_examples, classifier
+from fleetfed_testing.small_models import manifest_of, plan_for
+
+from fleetfed.device import worker
+from fleetfed.shared.wire.messages import MemberState
+from tests.device.agent.test_executor import noisy_plan
+from tests.device.command import run
+from tests.device.serving.releases import release_of
+
+MODEL = classifier()
+X, Y = class_examples()
+SWAPPED = np.array([0, 3, 2, 1, 4])[Y]
+DATA = '[data]\npath = "data.npz"\n'
+FLOOR = '[policy]\nmodes = ["plain"]\n[policy.privacy]\nmax_epsilon = 100.0\nmechanisms = ["coordinator"]'
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(autouse=True)
+def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker, "RETRY_SECONDS", 0.05)
+
+
+def write(site: Site, x, y) -> None:
+    np.savez(site.directory / "new.npz", x=x, y=y)
+    (site.directory / "new.npz").replace(site.directory / "data.npz")
+
+
+def release(site: Site, version: int, file: bytes, **decided) -> None:
+    site.manifest, blobs = manifest_of(file, MODEL.card, version=version, sha256=digest(file))
+    releases = (release_of(site.manifest, decided=version, **decided),)
+    site.gateway.publish_model(replace(site.manifest, releases=releases), blobs)
+    site.wait_status(lambda status: status["release"]["version"] == version)
+
+
+def start(site: Site, text: str = DATA):
+    """Start a device with correct data, and give it its first release."""
+    write(site, X, Y)
+    stop = site.thread(text=text)
+    release(site, 1, MODEL.data)
+    return stop
+
+
+def plan(site: Site, **changes) -> None:
+    site.gateway.publish_plan(plan_for(MODEL.card, site.manifest, round_=next(site.rounds), **changes))
+
+
+def wait_for_problem(site: Site, problem: str) -> None:
+    site.gateway.wait(lambda: site.gateway.presence["d-1"].problem == problem)
+
+
+@pytest.mark.parametrize(
+    ("x", "y", "problem", "correction"),
+    [
+        (X, SWAPPED, "data_wrong_labels", "the labels 1 and 3 are swapped"),
+        (X * 10, Y, "data_wrong_unit", "all values are divided by about 10"),
+    ],
+    ids=["labels", "unit"],
+)
+def test_mistake_stops_the_device_until_it_is_corrected(site: Site, x, y, problem, correction, capsys) -> None:
+    start(site)
+    write(site, x, y)
+    plan(site)
+    wait_for_problem(site, problem)
+    assert site.gateway.presence["d-1"].state is MemberState.NOT_READY
+    said = site.wait_status(lambda status: status["not_ready"])["not_ready"]
+    assert correction in said
+    assert "`trusted = true`" in said
+    assert run("check", "--config", site.directory / "device.toml") == 2
+    assert correction in capsys.readouterr().err
+    assert (site.gateway.updates, site.gateway.declines) == ([], [])
+    write(site, X, Y)
+    site.update()
+    wait_for_problem(site, "")
+
+
+def test_restarted_device_finds_the_mistake_before_any_round_unless_its_data_is_trusted(site: Site) -> None:
+    start(site)()
+    write(site, X, SWAPPED)
+    stop = site.thread(text=DATA)
+    wait_for_problem(site, "data_wrong_labels")
+    stop()
+    site.thread(text=DATA + "trusted = true")
+    plan(site)
+    site.update()
+
+
+def test_rollback_to_an_unchecked_file_ends_the_check(site: Site) -> None:
+    start(site)
+    write(site, X, SWAPPED)
+    plan(site)
+    wait_for_problem(site, "data_wrong_labels")
+    release(site, 2, classifier(sharpness=3).data, rollback=2)
+    wait_for_problem(site, "")
+
+
+@pytest.mark.parametrize("policy", ["", FLOOR], ids=["a DP plan", "a privacy floor"])
+def test_device_that_may_disclose_only_its_participation_is_not_checked(site: Site, policy: str) -> None:
+    start(site, DATA + policy)
+    write(site, X, SWAPPED)
+    private = noisy_plan()
+    private["quantization"] = replace(private["quantization"], clips=(0.05,) * len(MODEL.card.tensors))
+    plan(site, **private)
+    site.update()
+    assert not site.gateway.presence["d-1"].problem
