@@ -1,0 +1,98 @@
+"""What the coordinator says and does when devices report a mistake in their data."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from fleetfed.shared.control.cohorts import describe_shortage
+from fleetfed.shared.wire.messages import Command
+from fleetfed.shared.wire.topics import Verb
+from tests.cloud_coordinator.coordinator.releasing import named
+from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by
+from tests.cloud_coordinator.coordinator.training.test_votes import WORSE, Fleet
+
+UNIT, LABELS = "data_wrong_unit", "data_wrong_labels"
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
+    """Five devices that train, after their first releases."""
+    made = Fleet(tmp_path, 1)
+    await made.rounds(3)
+    yield made
+    await made.world.close()
+
+
+async def report(fleet: Fleet, *problems: str, healthy: int = 0) -> None:
+    """List further devices at the site: one with each of the problems, and some without any."""
+    (site,) = fleet.sites
+    training = site.devices
+    stopped = {f"x{number}": problem for number, problem in enumerate(problems)}
+    site.devices = [*training, *stopped, *(f"y{number}" for number in range(healthy))]
+    await fleet.world.hear(site.name, Verb.DEVICES, site.listed(now=fleet.world.clock.now, problems=stopped))
+    site.devices = training
+
+
+async def releases_advance(fleet: Fleet) -> bool:
+    before = named(fleet.world)
+    await fleet.rounds(2)
+    return named(fleet.world) != before
+
+
+@pytest.mark.parametrize(
+    ("problems", "healthy", "waits"),
+    [((UNIT, UNIT), 13, True), ((UNIT, UNIT), 14, False), ((UNIT, LABELS, LABELS), 0, False)],
+    ids=["a tenth", "less than a tenth", "one wrong unit"],
+)
+async def test_releases_wait_while_two_devices_and_a_tenth_report_a_wrong_unit(fleet, problems, healthy, waits) -> None:
+    await report(fleet, *problems, healthy=healthy)
+    assert await releases_advance(fleet) != waits
+    warnings = await fleet.warnings()
+    assert ("releases wait, because several devices report a wrong unit" in warnings) == waits
+    assert f"seems to have a wrong unit or column order ({UNIT}): x0" in warnings
+    await report(fleet)
+    assert await releases_advance(fleet)
+    assert await fleet.warnings() == ""
+
+
+async def test_other_problems_do_not_hide_a_wrong_unit_but_a_quarantine_does(fleet: Fleet) -> None:
+    await report(fleet, UNIT, UNIT, *[f"problem_{number % 5}" for number in range(13)])
+    assert not await releases_advance(fleet)
+    await fleet.world.ask(Command.FLEET_QUARANTINE, id="x0")
+    assert await releases_advance(fleet)
+
+
+async def test_validation_set_decides_in_spite_of_a_wrong_unit(fleet: Fleet) -> None:
+    judged_by(fleet.world, ScriptedEvaluator(0.9, 0.9))
+    await report(fleet, UNIT, UNIT)
+    assert await releases_advance(fleet)
+    assert "releases wait" not in await fleet.warnings()
+
+
+@pytest.mark.parametrize("problems", [(LABELS,), (UNIT, UNIT)])
+@pytest.mark.parametrize("compares", [True, False], ids=["blocked", "not compared"])
+async def test_status_advises_no_promotion_while_a_device_reports_a_mistake(fleet: Fleet, problems, compares) -> None:
+    fleet.sites[0].compares = compares
+    await fleet.rounds(3, comparison=replace(WORSE, candidate=0.9))
+    assert "release promote" in await fleet.warnings()
+    await report(fleet, *problems)
+    warnings = await fleet.warnings()
+    assert "release promote" not in warnings
+    assert "releases wait" in warnings or "releases are blocked" in warnings
+
+
+async def test_status_says_that_a_site_is_too_small_because_of_a_mistake(fleet: Fleet) -> None:
+    (site,) = fleet.sites
+    listed = site.listed(now=fleet.world.clock.now, problems={"d0-3": LABELS})
+    await fleet.world.hear(site.name, Verb.DEVICES, listed)
+    (short_site,) = fleet.world.coordinator.status.current().below_cohort
+    assert describe_shortage(short_site).endswith("so it is excluded (data wrong labels: 1)")
+    assert f"1 device does not train, because the data seems to have wrong labels ({LABELS}): d0-3" in (
+        await fleet.warnings()
+    )
