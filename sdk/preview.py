@@ -1,4 +1,4 @@
-"""Show what a model will see of the user's data before it trains, and stop if a trained head only guesses."""
+"""Show what a model will see of the user's data before it trains, and stop if the data does not fit it."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from fleetfed.sdk.box_drawing import Sample
 from fleetfed.sdk.data import datasets
 from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.missing_classes import ClassCounts, list_classes, warn_of_missing_classes
+from fleetfed.sdk.mistake_trial import MistakeTrial
 from fleetfed.sdk.output_scores import OutputScore, open_for_applications, score_outputs, warn_of_labeled_mistakes
 from fleetfed.sdk.pixel_trial import PixelTrial
 from fleetfed.shared.data import dataset
@@ -76,29 +77,38 @@ class Preview:
             )
 
 
-def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> Preview:
-    """Read each device's data as the device would, and score a trained head on about 400 examples.
+def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource], *, only_mistakes: bool = False) -> Preview:
+    """Read each device's data as the device would, look for mistakes, and score a trained head on about 400 examples.
 
-    The result is empty for a model that has neither pictures nor a trained head.
+    Args:
+        file, card: the model.
+        sources: each device's data.
+        only_mistakes: whether to skip everything else, as for a model that has been previewed before.
 
     Raises:
         ConfigError: the data cannot be read or does not fit the model, or the model cannot be written back.
     """
+    notes: list[str] = []
+    trial = MistakeTrial(file, card, sources, _read(sources, card, notes))
+    result = Preview() if only_mistakes else _describe(file, card, trial.parts, list(sources))
+    if problem := trial.find_problem():
+        result = _with_stop_reason(result, problem)
+    return replace(result, notes=notes)
+
+
+def _describe(file: bytes, card: ModelCard, parts: Iterator[Dataset], devices: Sequence[str]) -> Preview:
+    """The result is empty for a model that has neither pictures nor a trained head."""
     is_trained = has_trained_head(file, card)
     takes_pictures = card.series is None and any(model_input.pixel_rule for model_input in card.inputs)
-    if not sources or not (is_trained or takes_pictures or tags_sound(card)):
+    if not devices or not (is_trained or takes_pictures or tags_sound(card)):
         return Preview()
-    notes: list[str] = []
-    parts = _read(sources, card, notes)
     if card.objects:
-        return replace(
-            _preview_objects(open_for_applications(file, card), card.objects, parts, list(sources)), notes=notes
-        )
+        return _preview_objects(open_for_applications(file, card), card.objects, parts, devices)
     if tags_sound(card):
-        return replace(_preview_sound(open_for_applications(file, card), parts, len(sources)), notes=notes)
+        return _preview_sound(open_for_applications(file, card), parts, len(devices))
     if not is_trained:
         lines = list(_describe_pictures(card, next(parts)))
-        return Preview(lines + _describe_classes(card) if lines else [], notes=notes)
+        return Preview(lines + _describe_classes(card) if lines else [])
 
     model = open_for_applications(file, card)
     trial = PixelTrial(model)
@@ -112,7 +122,7 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
         classes = part_of(data.y, card.output.name)
         counts.update(classes.tolist())
         is_learned = classes < card.classes - card.added_classes
-        for index in rng.permutation(np.flatnonzero(is_learned))[: math.ceil(_MAX_SCORED_EXAMPLES / len(sources))]:
+        for index in rng.permutation(np.flatnonzero(is_learned))[: math.ceil(_MAX_SCORED_EXAMPLES / len(devices))]:
             x, y = data.batch(index[None])
             trial.add(data, index)
             labels.append(part_of(y, card.output.name)[0])
@@ -120,14 +130,14 @@ def preview(file: bytes, card: ModelCard, sources: Mapping[str, DataSource]) -> 
     present = [number for number in range(card.classes) if counts[number]]
     lines.append(f"The data has {len(present):,} of {card.classes:,} classes: {list_classes(card.output, present)}.")
     scored = _preview_accuracy(card, np.array(labels), np.array(answers)) if labels else Preview()
-    warnings = scored.warnings + warn_of_missing_classes(card, card.output, counts)
-    return _with_trial(replace(scored, lines=lines + scored.lines, warnings=warnings, notes=notes), trial, card)
+    warnings = warn_of_missing_classes(card, card.output, counts)
+    return _with_trial(replace(scored, lines=lines + scored.lines, warnings=warnings), trial, card)
 
 
 def of_path(file: bytes, card: ModelCard, path: Path) -> Preview:
     """Run `preview` on one device's data, or on a directory with the data of each device.
 
-    Any other kind of model that arrived trained is scored too. That score never stops anything.
+    Any other kind of model that arrived trained is scored too. That score alone never stops anything.
     """
     card = datasets.name_columns(file, card, str(path), None)
     sources = {name: DataSource(DataConfig(path=device_path)) for name, device_path in datasets.paths_of(path).items()}
@@ -228,11 +238,14 @@ def _with_trial(result: Preview, trial: PixelTrial, card: ModelCard) -> Preview:
     problem = trial.find_problem()
     if not problem:
         return result
-    if result.stop_reason:
-        return replace(result, stop_reason=f"{result.stop_reason}. In particular, {problem}")
-    if card.inputs[0].infers_pixels:
-        return replace(result, stop_reason=problem)
+    if result.stop_reason or card.inputs[0].infers_pixels:
+        return _with_stop_reason(result, problem)
     return replace(result, warnings=[*result.warnings, problem])
+
+
+def _with_stop_reason(result: Preview, problem: str) -> Preview:
+    reason = f"{result.stop_reason}. In particular, {problem}" if result.stop_reason else problem
+    return replace(result, stop_reason=reason)
 
 
 def _preview_sound(model: Model | OrdinaryModel, parts: Iterator[Dataset], device_count: int) -> Preview:
@@ -289,8 +302,7 @@ def _preview_accuracy(card: ModelCard, labels: Array, answers: Array) -> Preview
         stop_reason = f"model {card.name} is trained, but scores near chance: {shuffled}. {causes}"
     lines = [f"Before training, the model scores {score}."]
     scores = [_main_score(card, Metric.ACCURACY, accuracy)]
-    warnings = _warn_of_swaps(card, labels, answers)
-    return Preview(lines, warnings, accuracy=accuracy, scores=scores, stop_reason=stop_reason)
+    return Preview(lines, accuracy=accuracy, scores=scores, stop_reason=stop_reason)
 
 
 def _ignores_input(labels: Array, answers: Array) -> bool:
@@ -301,17 +313,3 @@ def _ignores_input(labels: Array, answers: Array) -> bool:
         counts.max() < _DOMINANT_CLASS_FRACTION * len(labels)
         and np.mean(labels == answers) < shuffled + _CHANCE_ACCURACY_MARGIN
     )
-
-
-def _warn_of_swaps(card: ModelCard, labels: Array, answers: Array) -> list[str]:
-    usual_answer = {}
-    for label in np.unique(labels).tolist():
-        label_answers = answers[labels == label].tolist()
-        ((answer, count),) = Counter(label_answers).most_common(1)
-        if answer != label and count > max(len(label_answers), _MIN_EXAMPLES_TO_JUDGE) / 2:
-            usual_answer[label] = answer
-    swapped = [label for label, answer in usual_answer.items() if usual_answer.get(answer) == label]
-    if not swapped:
-        return []
-    listed = list_classes(card.output, swapped)
-    return [f"the model mostly mistakes some classes for each other ({listed}). Check their order"]

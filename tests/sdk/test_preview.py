@@ -87,10 +87,11 @@ def test_data_that_lacks_classes_gives_a_warning() -> None:
 
 
 @pytest.mark.long
-def test_check_warns_of_two_swapped_classes_and_of_a_corrupt_picture(cameras, capsys) -> None:
+def test_check_stops_at_two_swapped_classes_and_warns_of_a_corrupt_picture(cameras, capsys) -> None:
     (cameras / "camera-0/zero/bad.png").write_text("x")
     names = [f"--class-name={each}" for each in ("one", "zero", *NAMES[2:])]
     code, said = call(capsys, "model", "check", DIGITS_INT8, "--data", cameras, *names)
+    assert (code, "the labels one and zero are swapped" in said["detail"]) == (2, True)
+    code, said = call(capsys, "model", "check", DIGITS_INT8, "--data", cameras, *names, "--allow-low-score")
     assert code == 0
-    assert "for each other (one = 0, zero = 1)" in said["warnings"][0]
-    assert "bad.png cannot be decoded" in said["warnings"][1]
+    assert "bad.png cannot be decoded" in said["warnings"][0]
