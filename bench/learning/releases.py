@@ -17,7 +17,8 @@ by mean recall. With *two teachers*, only two of the ten devices have ventricula
 
 A run is *bad* if applications end over five points below the better of the other two columns. It is *blocked* if it
 ends with a warning that releases are blocked. For the seasons, each run of the year counts. A run that keeps pausing
-is stopped ten rounds after its planned end.
+is stopped ten rounds after its planned end. *Found* counts the devices that end with a report of wrong labels or a
+wrong unit, and *in error* those that have ever reported one although their data was right.
 
 DIRECTORY has ``beats.npz``, ``mnist.npz``, ``skab.npz`` and ``air.npz``.
 
@@ -74,6 +75,8 @@ class Outcome:
     keep: float
     pauses: int
     blocked: int
+    found: int
+    in_error: int
 
     @property
     def is_bad(self) -> bool:
@@ -102,7 +105,9 @@ async def play(scenario: Scenario, seed: int, directory: Path) -> Outcome:
     if scenario.start.card.metric.lower_is_better:
         means = 100 * (1 - means / means[-1])
     applications, everything, keep = means
-    return Outcome(applications, everything, keep, fleet.pauses, blocked)
+    found = sum(bool(device.problem) for device in fleet.devices.values())
+    in_error = sum(device.was_stopped_in_error for device in fleet.devices.values())
+    return Outcome(applications, everything, keep, fleet.pauses, blocked, found, in_error)
 
 
 def show(name: str, outcomes: Sequence[Outcome]) -> None:
@@ -115,6 +120,8 @@ def show(name: str, outcomes: Sequence[Outcome]) -> None:
         f"{sum(outcome.is_bad for outcome in outcomes):>4}",
         f"{sum(outcome.pauses for outcome in outcomes):>7}",
         f"{sum(outcome.blocked for outcome in outcomes):>8}",
+        f"{sum(outcome.found for outcome in outcomes):>6}",
+        f"{sum(outcome.in_error for outcome in outcomes):>9}",
         flush=True,
     )
 
@@ -130,7 +137,7 @@ def main() -> None:
     if not names:
         parser.error("--rows matches no row. See --help for their names")
     logging.disable()
-    print(f"{'':<28} applications everything   keep  runs  bad  pauses  blocked")
+    print(f"{'':<28} applications everything   keep  runs  bad  pauses  blocked  found  in error")
     for name in names:
         outcomes = []
         for seed in options.seeds:
