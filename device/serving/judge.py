@@ -22,8 +22,10 @@ from typing import Annotated, Final
 
 from fleetfed.device.serving.directory import ReleasedVersion, file_sha256, link_or_copy
 from fleetfed.device.training.mistakes import can_find_mistakes
-from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.device.training.trainer import Scores, overall_score
+from fleetfed.shared.errors import DataProblem, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.mistakes import MIN_ACCURACY_TO_FIT
 from fleetfed.shared.schema import Length
 from fleetfed.shared.system.files import add_checksum, strip_checksum, write_atomic
 from fleetfed.shared.wire import codec, limits
@@ -32,6 +34,8 @@ from fleetfed.shared.wire.messages import Release
 
 _log = logging.getLogger(__name__)
 
+_MAX_INCONCLUSIVE_EXAMPLES: Final = 10
+"""No difference is significant on so few examples, so any release passes a comparison on them."""
 _MAX_ACCEPTED_RELEASES: Final = 50
 """A rollback to an older release leaves the device without a judge."""
 
@@ -80,6 +84,14 @@ class JudgeRecord:
         return replace(self, accepted=tuple(accepted), signer=signer) if self.sha256 else self
 
 
+def may_replace_judge(problem: str, scores: Scores) -> bool:
+    """Return whether a release that has passed a comparison with these scores may judge a device with this problem."""
+    if len(scores) <= _MAX_INCONCLUSIVE_EXAMPLES:
+        return False
+    # On wrong labels, a weaker release scores better. It must not acquit them merely by being unsure.
+    return problem != DataProblem.WRONG_LABELS or overall_score(scores) > MIN_ACCURACY_TO_FIT
+
+
 class Judge:
     """The judge of one task. Any thread may call its methods.
 
@@ -123,7 +135,7 @@ class Judge:
         *,
         signer: bytes,
         served: ReleasedVersion | None,
-        was_compared: bool,
+        has_passed: bool,
         passes_against: Callable[[Path], bool],
     ) -> None:
         """Make a release the judge if it qualifies. Call this just before applications get it.
@@ -132,7 +144,7 @@ class Judge:
             release, card, path: the release, its card and its file.
             signer: the key of the coordinator that has released it.
             served: the release that it replaces, or None.
-            was_compared: whether it has passed a comparison with that release.
+            has_passed: whether it has passed a comparison with that release, and `may_replace_judge`.
             passes_against: compares it with another file that has the same card.
         """
         if not can_find_mistakes(card):
@@ -141,7 +153,7 @@ class Judge:
             record = self._record
             bar = self._latest_file(card)
         if served is not None and not record.has_accepted(release.sha256):
-            if not was_compared:
+            if not has_passed:
                 return
             # The served release may have been forced. Its near copy would pass a comparison with it.
             if bar is not None and served.fleet_sha256 != record.sha256.hex() and not passes_against(bar):

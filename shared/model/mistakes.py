@@ -19,8 +19,10 @@ from fleetfed.shared.system.console import printable
 MIN_CONTRADICTED_EXAMPLES: Final = 10
 MIN_EXAMPLES_FOR_UNIT: Final = 50
 """With fewer, single examples decide the loss."""
+MIN_ACCURACY_TO_FIT: Final = 0.75
 _MIN_CONTRADICTED_EXAMPLES_PER_CLASS: Final = 3
-_MIN_ACCURACY_AFTER_SWAP: Final = 0.75
+_MIN_CONTRADICTED_FRACTION_OF_TWO_CLASSES: Final = 0.25
+"""It is below a half, because a model may miss most examples of a rare class. Usual false alarms are rarer still."""
 _UNIT_FACTORS: Final = tuple(10 ** (exponent / 2) for exponent in (-2, 2, -3, 3, -4, 4, -5, 5, -6, 6))
 _GAIN_FACTORS: Final = (10**-0.5, 10**0.5)
 """A sensor's gain can really change this much. If such a factor fits best, the unit is not wrong."""
@@ -54,11 +56,11 @@ def find_label_mistake(output: Output, labels: Array, answers: Array) -> str:
 def _are_inverted(labels: Array, answers: Array) -> bool:
     """Return whether two labels are swapped. A device with only a new fault contradicts the model in one class."""
     right_0, wrong_0, wrong_1, right_1 = np.bincount(2 * labels + answers, minlength=4).tolist()
-    if min(wrong_0, wrong_1) < _MIN_CONTRADICTED_EXAMPLES_PER_CLASS:
-        return False
-    # The model may miss most examples of a rare class. So the odds decide, and not each label's majority.
+    for wrong, count in ((wrong_0, wrong_0 + right_0), (wrong_1, wrong_1 + right_1)):
+        if wrong < max(_MIN_CONTRADICTED_EXAMPLES_PER_CLASS, _MIN_CONTRADICTED_FRACTION_OF_TWO_CLASSES * count):
+            return False
     is_anticorrelated = wrong_0 * wrong_1 > right_0 * right_1
-    return bool(is_anticorrelated and wrong_0 + wrong_1 > _MIN_ACCURACY_AFTER_SWAP * len(labels))
+    return bool(is_anticorrelated and wrong_0 + wrong_1 > MIN_ACCURACY_TO_FIT * len(labels))
 
 
 def _are_offset(labels: Array, offset_answers: Array) -> bool:
@@ -78,7 +80,7 @@ def _find_swaps(labels: Array, answers: Array, classes: int) -> dict[int, int]:
     swaps = {label: answer for label, answer in usual_answers.items() if _is_on_cycle(label, usual_answers)}
     corrected = np.arange(classes)
     corrected[list(swaps)] = list(swaps.values())
-    return swaps if np.mean(corrected[labels] == answers) > _MIN_ACCURACY_AFTER_SWAP else {}
+    return swaps if np.mean(corrected[labels] == answers) > MIN_ACCURACY_TO_FIT else {}
 
 
 def _is_on_cycle(start: int, successors: dict[int, int]) -> bool:

@@ -20,6 +20,7 @@ CARD = classifier().card
 class Device:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.problem = ""
         self.write_data()
         self.restart()
 
@@ -28,7 +29,7 @@ class Device:
         np.savez(self.directory / "data.npz", x=x, y=y)
 
     def restart(self) -> None:
-        self.harness = ReleaseHarness(self.directory)
+        self.harness = ReleaseHarness(self.directory, options={"data_problem": lambda: self.problem})
 
     def announce(self, version: int, file: bytes, *, signer: bytes = b"key", card=CARD, **decided):
         """Tell the device of a release. Return the work that gives it to applications."""
@@ -72,6 +73,15 @@ def test_release_that_meets_too_few_examples_does_not_replace_the_judge(device: 
     device.write_data()
     device.release(5, THIRD)
     assert device.judge == THIRD
+
+
+def test_only_a_release_that_fits_the_labels_replaces_a_judge_that_rejects_them(device: Device) -> None:
+    device.release(1, CRAFTED)
+    device.problem = "data_wrong_labels"
+    device.release(2, classifier((1, 0, 2, 3, 4)).data)
+    assert (device.harness.about["version"], device.judge) == (2, CRAFTED)
+    device.release(3, FIRST)
+    assert device.judge == FIRST
 
 
 def test_withdrawn_release_stops_judging_before_its_replacement_arrives(device: Device) -> None:

@@ -90,6 +90,11 @@ def test_device_whose_examples_are_mostly_a_new_fault_trains(normal) -> None:
     assert found(TWO, x, np.arange(200) >= normal) is None
 
 
+def test_new_fault_and_a_few_false_alarms_are_no_swap() -> None:
+    looks_like = np.repeat([0, 0, 1], [100, 24, 4])
+    assert found(TWO, CENTERS[looks_like], np.repeat([1, 0], [100, 28])) is None
+
+
 def test_alternating_labels_are_both_sampled() -> None:
     y = np.arange(255) % 2
     assert found(TWO, CENTERS[y], 1 - y)[0] is DataProblem.WRONG_LABELS
