@@ -38,11 +38,10 @@ def test_continued_run_is_checked_too() -> None:
         simulate(run, [(X, Y), (X * 100, Y)])
 
 
-@pytest.mark.filterwarnings("ignore:.*looks like raw units")
 def test_regression_is_checked_except_on_a_device_with_trusted_data(tmp_path) -> None:
     x, y = regression_examples()
-    np.savez(tmp_path / "milli.npz", x=x * 1000, y=y)
-    table = {"path": tmp_path / "milli.npz"}
+    np.savez(tmp_path / "small.npz", x=x / 100, y=y)
+    table = {"path": tmp_path / "small.npz"}
     with pytest.raises(ConfigError, match="wrong unit"):
         simulate(run_of(regression()), [(x, y), table])
     assert simulate(run_of(regression()), [(x, y), table | {"trusted": True}]).history
