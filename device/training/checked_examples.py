@@ -17,7 +17,6 @@ from fleetfed.shared.data.load_stats import LOAD_STATS
 from fleetfed.shared.errors import ConfigError, DataError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.tensors import map_file
 from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.system import memory
 
@@ -62,7 +61,7 @@ def _find(trainer: TfliteTrainer, card: ModelCard, judge: Path, cancelled: Calla
         return _findings[training][1]
     mistake = None
     try:
-        if not is_untrained(map_file(judge), card):
+        if not is_untrained(judge.read_bytes(), card):
             # Like reading the examples, this does not count as training time.
             with LOAD_STATS.timed(), Model(judge, card, module=trainer.module) as model:
                 mistake = find_mistake(model, training, batches=trainer.data.batches(card), cancelled=cancelled)

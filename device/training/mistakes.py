@@ -191,7 +191,9 @@ def _search_regression(runner: _Runner, x: Array, y: Array, outputs: Array, colu
         variances = [_variance(targets) for targets in choices]
 
         def losses_of(outputs: Array, rows: Indices) -> Array:
-            return np.stack([_squared_errors(outputs, targets[rows]) for targets in choices], axis=1) / variances
+            errors = np.stack([_squared_errors(outputs, targets[rows]) for targets in choices], axis=1)
+            losses: Array = errors / variances
+            return losses
 
         return runner.mean_loss(correction.values, losses_of, limit)
 
