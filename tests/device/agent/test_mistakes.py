@@ -1,4 +1,4 @@
-"""A whole device stops at a mistake in its data, says why, and resumes by itself."""
+"""Covers a whole device that stops at a mistake in its data, says why, and resumes by itself."""
 
 from __future__ import annotations
 
