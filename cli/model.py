@@ -330,8 +330,8 @@ def check(
 
     SOURCE is a Keras model, a .tflite file or a description, as in `fleetfed model build`. The check takes seconds.
     With --data, it also shows what the model sees of that data, and a trained model's score for each output. That
-    requires building a Keras model. The exit code is 2 if the model cannot be built, or an imported or picture
-    classifier scores near chance.
+    requires building a Keras model. The exit code is 2 if the model cannot be built, an imported or picture
+    classifier scores near chance, or the data seems to have wrong labels or a wrong unit.
 
     For an object detector, it draws labels and detections into a new file in the current directory.
     """

@@ -63,7 +63,9 @@ batch_size_option = click.option(
     "[default: 16, or 4 for an object detector]",
 )
 low_score_option = click.option(
-    "--allow-low-score", is_flag=True, help="Continue even if a trained model scores near chance on the data."
+    "--allow-low-score",
+    is_flag=True,
+    help="Continue even if a trained model scores near chance, or the data seems to have wrong labels or a wrong unit.",
 )
 
 

@@ -56,7 +56,7 @@ _MAX_PROBLEM_CHARACTERS: Final = 1000
 _MAX_COPIED_TRAINER_FILES_BYTES: Final = 64 << 20
 """A trial copies only this much of a custom trainer's files, because the temporary directory may be in memory."""
 _EXCLUDED_STATE_ENTRIES: Final = frozenset(
-    {"answers", "decoded", "features.db", "hedge", "models", "parts", "release", "tasks"}
+    {"answers", "decoded", "features.db", "hedge", "judge", "models", "parts", "release", "tasks"}
 )
 """The large and the secret entries of a state directory, which no trainer needs."""
 

@@ -118,6 +118,7 @@ class TrainingWorker:
         trainer: the trainer, in this process or in a child process.
         on_result: called in the worker's thread when a job ended, and when `data` or `fault` changes.
         probes: finds files that crash the runtime; None to skip that search.
+        judge_for: returns the file that checks the data for a model's card, or None. It is called for every attempt.
 
     Attributes:
         data: whether the device can train.
@@ -129,7 +130,10 @@ class TrainingWorker:
         trainer: AnyTrainer,
         on_result: Callable[[TrainingEnd | DataState | RoundLost], None],
         probes: Probes | None = None,
+        *,
+        judge_for: Callable[[ModelCard], Path | None] = lambda _: None,
     ) -> None:
+        self._judge_for = judge_for
         self._probes = probes or Probes()
         self._trainer = trainer
         self._process = trainer if isinstance(trainer, TrainerProcess) else None
@@ -353,6 +357,8 @@ class TrainingWorker:
         try:
             if isinstance(job, ModelJob) and (crash := self._probes.known_crash(job.card)):
                 return TrainingDeclined(job.plan, DeclineReason.NO_MODEL, f"model {job.card.name}: {crash}")
+            if isinstance(job, ModelJob | work.CheckData) and job.card is not None:
+                job = replace(job, judge=self._judge_for(job.card))
             if isinstance(job, RoundJob):
                 return TrainingDone(job.plan, job.make_update(self._trainer, cancel.is_set))
             run_on(self._trainer, job, self._cancel_when_overdue())

@@ -32,6 +32,7 @@ class Event(StrEnum):
     NEW_CLASS = "new-class"
     HARDER_DATA = "harder-data"
     WRONG_LABELS = "wrong-labels"
+    WRONG_UNIT = "wrong-unit"
     HIGH_RATE = "high-rate"
     SIGN_FLIP = "sign-flip"
 
@@ -136,12 +137,16 @@ def _scenario(
     elif event is Event.WRONG_LABELS:
         x, y = before[0]
         after[0] = x, last_class - y
+    elif event is Event.WRONG_UNIT:
+        after = [(x / 10, y) for x, y in before]
     elif event is Event.HIGH_RATE:
         settings["training"] = {"learning_rate": HIGH_LEARNING_RATE}
 
     config = DataConfig(holdout=held_out / DEVICE_EXAMPLES)
     old_data = [DeviceData(examples, config) for examples in before]
-    new_data = [DeviceData(examples, config) for examples in after]
+    new_data = [DeviceData(examples, config, has_mistake=event is Event.WRONG_UNIT) for examples in after]
+    if event is Event.WRONG_LABELS:
+        new_data[0] = DeviceData(after[0], config, has_mistake=True)
     if event is Event.SIGN_FLIP:
         new_data[0] = DeviceData(after[0], config, flips_signs=True)
     score = partial(class_score, metric, (test_x, test_y))

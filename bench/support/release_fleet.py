@@ -49,6 +49,7 @@ class Fleet:
         self.pauses = 0
         self._seed = seed
         self._runs = 0
+        self._problems: dict[str, str] = {}
         members = SignedFleet(predictable=True)
         self._gateway = ScriptedGateway(members, "site", list(self.devices))
         self._world = World(directory, fleet=members, rounds=RoundConfig(), autostart=False, start=False)
@@ -126,6 +127,7 @@ class Fleet:
         plan, header = world.opened(Plan, self._retained(Broadcast.PLAN))
         signed = SignedPlan(plan, header.hash)
         ring = derive_ring(plan, tuple(tensor.size for tensor in self.versions.card.tensors))
+        await self._report_problems()
         answers = self._collect(signed, ring, position)
         if len(answers) < plan.fewest_per_site:
             await world.pass_time(plan.expires - world.clock.now)
@@ -138,12 +140,21 @@ class Fleet:
         world.sent.packets.clear()
         gateway.updates.clear()
 
+    async def _report_problems(self) -> None:
+        """Send the gateway's list of devices if the mistakes that they report have changed."""
+        problems = {name: device.problem for name, device in self.devices.items() if device.problem}
+        if problems != self._problems:
+            self._problems = problems
+            listed = self._gateway.listed(now=self._world.clock.now, problems=problems)
+            await self._world.hear(self._gateway.name, Verb.DEVICES, listed)
+
     def _collect(self, signed: SignedPlan, ring: Ring, position: int) -> dict[str, Words]:
         """Let the devices answer in random order until the plan's quorum is reached."""
         plan = signed.plan
         names = list(self.devices)
         quarantined = quarantined_by(plan, self._retained(Broadcast.QUARANTINE))
-        quorum = max(math.ceil(plan.quorum.fraction * (len(names) - len(quarantined))), plan.fewest_per_site)
+        invited = len(set(names) - set(quarantined) - self._problems.keys())
+        quorum = max(math.ceil(plan.quorum.fraction * invited), plan.fewest_per_site)
         round_seed = (self._seed, self._runs, position)
         answers: dict[str, Words] = {}
         for number in np.random.default_rng(round_seed).permutation(len(names)):

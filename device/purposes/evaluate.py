@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from fleetfed.device.training.checked_examples import checked_examples
 from fleetfed.device.training.trainer import (
     Evaluated,
     EvaluatingTrainer,
@@ -26,7 +27,7 @@ class Evaluate(ModelWork):
     def __call__(self, trainer: Trainer, signals: Signals) -> Contribution:
         """Return the measurements, or raise as `Trainer.train`."""
         task = self.task(Training(), signals)
-        with self.same_examples(trainer):
+        with checked_examples(trainer, self.card, self.judge, signals.cancelled), self.same_examples(trainer):
             scores = evaluate_model(trainer, task)
             contribution = Contribution(
                 holdout_examples=scores.examples, holdout_score=scores.score, holdout_loss=scores.loss

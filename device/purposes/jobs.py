@@ -40,6 +40,7 @@ class EvaluationJob(ModelJob):
             until=time.monotonic() + self.seconds,
             latest=self.latest,
             release=self.release,
+            judge=self.judge,
             counted=self.counted,
         )
 

@@ -42,7 +42,7 @@ def check_simulation(simulation: Simulation) -> None:
     """Check that the settings, the devices and the model fit together, and show what the model sees of the data.
 
     Raises:
-        ConfigError: A setting cannot be simulated with this fleet, or a trained head scores near chance.
+        ConfigError: A setting cannot be simulated with this fleet, or the data does not fit a trained model.
     """
     arguments = simulation.arguments
     config = simulation.config.rounds
@@ -63,7 +63,7 @@ def check_simulation(simulation: Simulation) -> None:
         with Model(start.model, start.card) as model:
             model.check_optimizer(RmsProp())
     # Skip the preview for a custom trainer, which reads the data in its own way.
-    if simulation.trainer is None and not start.history:
+    if simulation.trainer is None:
         _show_preview(start, simulation.devices, arguments.progress, arguments.allow_low_score)
     if arguments.progress and "minimum_cohort" not in user_rounds.get("aggregation", {}):
         warning = cohort_warning(config.aggregation.minimum_cohort)
@@ -128,9 +128,8 @@ def _check_executors(executors: Executor | Mapping[str, Executor] | None, device
 
 
 def _show_preview(start: Run, devices: list[SimulatedDevice], progress: bool, allow_low_score: bool) -> None:
-    data_preview = preview(
-        start.model, start.card, {device.id: device.data for device in devices if device.data.is_readable}
-    )
+    sources = {device.id: device.data for device in devices if device.data.is_readable}
+    data_preview = preview(start.model, start.card, sources, only_mistakes=bool(start.history))
     if progress and data_preview.lines:
         print("\n".join(data_preview.lines), flush=True)
     data_preview.check(allow_low_score=allow_low_score)

@@ -77,7 +77,8 @@ def required_fields(value: Any) -> set[str]:
         return set().union(*map(required_fields, value))
     if not dataclasses.is_dataclass(value):
         return set()
-    cls, written = type(value), written_fields(value)
+    cls: type = type(value)
+    written = written_fields(value)
     own = {f"{cls.__name__}.{name}" for name in _must_understand(cls) if name in written}
     return own | required_fields(list(written.values()))
 

@@ -15,6 +15,7 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet, is_available
 from fleetfed.cloud_coordinator.coordinator.settings.rounds import RoundConfig
 from fleetfed.shared.clock import Milliseconds
+from fleetfed.shared.errors import DATA_MISTAKES
 from fleetfed.shared.node.absence import max_absence_ms, may_return
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.messages import MemberState, Mode, ShortSite
@@ -92,7 +93,7 @@ def _check_list(
         elif inputs.is_away:
             state = MemberState.LOST.value
         elif not is_available(device, 1000 * inputs.config.deadline, now):
-            state = device.state.value
+            state = device.problem if device.problem in DATA_MISTAKES else device.state.value
         elif device.id in inputs.absent and (
             device.state is MemberState.READY or not may_return(now - device.since, 1000 * inputs.config.deadline)
         ):

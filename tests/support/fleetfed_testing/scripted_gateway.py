@@ -155,10 +155,12 @@ class ScriptedGateway:
         )
         return self.signer.sign(MessageKind.DEVICE_COUNT, body, now=now).encode()
 
-    def listed(self, *, now: int = T0, **changes: Any) -> bytes:
-        """The list of its devices, signed; ``changes`` are of every device."""
+    def listed(self, *, now: int = T0, problems: dict[str, str] | None = None, **changes: Any) -> bytes:
+        """The list of its devices, signed; ``changes`` are of every device. Those with ``problems`` are not ready."""
         known: dict[str, Any] = {"site": self.name, "state": MemberState.READY} | changes
-        devices = DeviceList(at=now, devices=tuple(DeviceSummary(id=device, **known) for device in self.devices))
+        stopped = {name: {"state": MemberState.NOT_READY, "problem": label} for name, label in (problems or {}).items()}
+        summaries = (DeviceSummary(id=device, **known | stopped.get(device, {})) for device in self.devices)
+        devices = DeviceList(at=now, devices=tuple(summaries))
         return self.signer.sign(MessageKind.DEVICES, devices, now=now).encode()
 
     def update(
