@@ -11,6 +11,7 @@ from fleetfed.models.assembly.built import BuiltModel, check_same_batch_size
 from fleetfed.models.assembly.names import valid_name
 from fleetfed.models.importer.isolation import import_model
 from fleetfed.models.importer.options import ImportOptions
+from fleetfed.shared.data.rehearsal import stored_examples
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE_SIGNATURES, ModelCard
 from fleetfed.shared.model.flatbuffer import Table
@@ -102,6 +103,8 @@ def build(path: Path, **options: Any) -> BuiltModel:
         card.check_file(data)
     is_trainable = card is not None and card.signatures != INFERENCE_SIGNATURES
     if card is not None and card.origin is not None and "add_classes" in explicit_options:
+        if card.rehearsal is not None and not explicit_options.keys() >= {"examples", "rehearse"}:
+            explicit_options |= {"examples": stored_examples(data, card), "rehearse": True}
         data = write_back(data, card).data
         if card.classes:
             explicit_options = {

@@ -70,7 +70,8 @@ def warn_of_missing_classes(card: ModelCard, output: Output, counts: Counter[int
         remedy += ", or build the model with --examples and --rehearse"
     where = f" in output {printable(output.name)}" if len(card.outputs) > 1 else ""
     lacking = f"the data lacks {len(missing):,} of the model's classes{where} ({list_classes(output, missing)})"
-    return [f"{lacking}. Training can ruin them, and the fleet's scores will not show that. {remedy}"]
+    risk = "The model rehearses blends, but training can still harm them" if card.blends else "Training can ruin them"
+    return [f"{lacking}. {risk}, and the fleet's scores will not show that. {remedy}"]
 
 
 def list_classes(output: Output, numbers: Sequence[int]) -> str:

@@ -1,10 +1,13 @@
 """What does the released file keep of the classes that no device has, after a long run?
 
 Five cameras see three of ten digits, shifted by one pixel. They train the int8 file in ``examples/deployed`` with
-default settings and without rehearsal. A plain runtime scores each file on pictures that no camera had.
+default settings, so they rehearse blends. A plain runtime scores each file on pictures that no camera had.
 
 - released: the file that applications have after `fleetfed quickstart`.
 - no gate: the last version of `fleetfed.simulate` with as many rounds.
+- no blends: the same with a card that has none, as that of a file from before 0.5.0.
+
+It also compares the CPU time of one device's training with and without blends.
 
     python -m bench.learning.forgetting
 """
@@ -15,7 +18,11 @@ import argparse
 import subprocess
 import sys
 import tempfile
+import time
+import timeit
 import warnings
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,6 +31,11 @@ from ai_edge_litert.interpreter import Interpreter
 from sklearn.datasets import load_digits
 
 import fleetfed
+from fleetfed.device.config import DeviceConfig, DeviceEndpoint
+from fleetfed.device.training.data import TrainingData
+from fleetfed.device.training.tflite import TfliteTrainer
+from fleetfed.device.training.trainer import TrainingTask
+from fleetfed.shared.wire.messages import Eligibility, Training
 
 ORIGINAL: Final = Path(__file__).resolve().parents[2] / "examples" / "deployed" / "digits_int8.tflite"
 CAMERAS: Final = 5
@@ -32,7 +44,9 @@ FIRST_CAMERA_ROW: Final = 600
 """The original was trained on the rows before this one."""
 FIRST_TEST_ROW: Final = 1400
 MIN_GAIN_ON_SEEN_DIGITS: Final = 0.15
-MIN_ACCURACY_ON_OTHER_DIGITS: Final = 0.6
+MAX_LOSS_ON_OTHER_DIGITS: Final = 0.04
+MAX_TRAINING_TIME_RATIO: Final = 1.7
+TIMED_TRAININGS: Final = 15
 
 
 def accuracy(file: bytes, pictures: Any, labels: Any) -> float:
@@ -61,8 +75,40 @@ def train(pictures: Any, labels: Any, rounds: int) -> dict[str, bytes]:
         command = [sys.executable, "-m", "fleetfed.cli", "quickstart", str(ORIGINAL), str(data), f"--rounds={rounds}"]
         subprocess.run(command, cwd=directory, check=True, stdout=subprocess.DEVNULL)
         released = Path(directory, "fleet/camera-0/state/release/model.tflite").read_bytes()
-        run = fleetfed.simulate(ORIGINAL, data, rounds, workers=1, progress=False)
-    return {"released": released, "no gate": run.to_tflite()}
+        runs = {
+            name: fleetfed.simulate(start, data, rounds, workers=1, progress=False) for name, start in starts().items()
+        }
+    return {"released": released} | {name: run.to_tflite() for name, run in runs.items()}
+
+
+def starts() -> dict[str, fleetfed.Run]:
+    """Return the imported original with its blends, and without."""
+    start = fleetfed.build(ORIGINAL)
+    return {"no gate": start, "no blends": replace(start, card=replace(start.card, blends=None))}
+
+
+def training_time_ratio(pictures: Any, labels: Any) -> float:
+    """Return the CPU time of a device's training with blends, divided by that without."""
+    seconds = []
+    with tempfile.TemporaryDirectory(prefix="fleetfed-forgetting-") as directory:
+        for start in starts().values():
+            config = DeviceConfig(identity=Path(), state=Path(directory), broker=DeviceEndpoint(host="none"))
+            trainer = TfliteTrainer(config, data=TrainingData(config.data, arrays=(pictures, labels)))
+            task = TrainingTask(
+                training=Training(),
+                eligibility=Eligibility(),
+                card=start.card,
+                model=start.save(Path(directory, "model.tflite")),
+                rng=np.random.default_rng(1),
+                cancelled=lambda: False,
+                since=1,
+                round=1,
+            )
+            times = timeit.repeat(
+                partial(trainer.train, task), timer=time.process_time, repeat=TIMED_TRAININGS, number=1
+            )
+            seconds.append(float(np.median(times)))
+    return seconds[0] / seconds[1]
 
 
 def main() -> None:
@@ -87,10 +133,14 @@ def main() -> None:
         seen[name] = accuracy(file, shifted[is_test & is_seen], labels[is_test & is_seen])
         others[name] = accuracy(file, pictures[is_test & ~is_seen], labels[is_test & ~is_seen])
         print(f"{name:<10}{seen[name]:14.1%}{others[name]:14.1%}")
+    ratio = training_time_ratio(shifted[is_on_camera], labels[is_on_camera])
+    print(f"With blends, a device's training takes {ratio:.2f} times the CPU time.")
     if seen["released"] < seen["original"] + MIN_GAIN_ON_SEEN_DIGITS:
         sys.exit(f"The release gains less than {MIN_GAIN_ON_SEEN_DIGITS:.0%} on the seen digits")
-    if others["released"] < MIN_ACCURACY_ON_OTHER_DIGITS:
-        sys.exit(f"The release keeps less than {MIN_ACCURACY_ON_OTHER_DIGITS:.0%} of the other digits")
+    if min(others["released"], others["no gate"]) < others["original"] - MAX_LOSS_ON_OTHER_DIGITS:
+        sys.exit(f"Despite blends, the other digits lose more than {100 * MAX_LOSS_ON_OTHER_DIGITS:.0f} points")
+    if ratio > MAX_TRAINING_TIME_RATIO:
+        sys.exit(f"Blends take more than {MAX_TRAINING_TIME_RATIO} times the training time")
 
 
 if __name__ == "__main__":

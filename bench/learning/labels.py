@@ -44,11 +44,11 @@ class Row:
 ROWS: Final = (
     Row("20 random labels a device"),
     Row("All 160 labels a device", labels=160, epochs=1),
-    Row("20 random labels, one epoch, no rehearsal", rehearses=False, epochs=1),
+    Row("20 random labels, one epoch, only blends", rehearses=False, epochs=1),
     Row("The model's own answers", source="answers"),
     Row("50 random labels in one place", labels=50, devices=1),
     Row("Not shifted: 20 random labels", shift=0),
-    Row("Not shifted: only mistakes, no rehearsal", source="mistakes", rehearses=False, shift=0),
+    Row("Not shifted: only mistakes, only blends", source="mistakes", rehearses=False, shift=0),
 )
 
 

@@ -1,28 +1,37 @@
-"""Mix the model file's rehearsal examples into every training batch.
+"""Mix the model file's rehearsal examples into every training batch, or else blends of the device's own examples.
 
-They fill half of each batch, so their share does not shrink as a device's own data grows.
+They fill a fixed part of each batch, so their share does not shrink as a device's own data grows.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from typing import Final
 
 import numpy as np
 
+from fleetfed.device.training.blends import Blender
 from fleetfed.device.training.trainer import TrainingTask
 from fleetfed.shared.data.features import FeatureCache
 from fleetfed.shared.data.rehearsal import read_rehearsal
 from fleetfed.shared.model.arrays import Array, join
 from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
-from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.tensors import map_file
 
 
-def local_batch_size(card: ModelCard) -> int:
+def rehearses_blends(task: TrainingTask) -> bool:
+    """Return whether this training has blends. They would distort the statistics that batch normalization learns."""
+    return task.card.blends is not None and not (task.training.live_statistics and task.card.statistics)
+
+
+def local_batch_size(task: TrainingTask) -> int:
     """Return how many of the device's own examples are in one training step."""
-    return card.batch // 2 if card.rehearsal else card.batch
+    batch = task.card.batch
+    if rehearses_blends(task):
+        return batch - max(batch // 3, 1)
+    return batch // 2 if task.card.rehearsal else batch
 
 
 class Rehearser:
@@ -36,25 +45,35 @@ class Rehearser:
         ConfigError: the examples do not fit the model.
     """
 
+    weight: Final = 1.0
+    """The sample weight of a rehearsed example."""
+
     def __init__(self, task: TrainingTask, cache: FeatureCache) -> None:
         self._examples, _ = read_rehearsal(map_file(task.model), task.card)
         cache.reset()
         self._batches = cache.batches(self._examples, task.card)
         self._order = _epochs(len(self._examples), task.rng)
 
-    def mix(self, model: Model, x: Array, y: Array, w: Array | None) -> tuple[Array, Array, Array | None]:
-        """Return the device's own examples, targets and weights, padded to a full batch with rehearsal examples."""
-        count = model.card.batch - len(y)
-        indices = np.fromiter(itertools.islice(self._order, count), np.intp)
-        old_x, logits = self._batches(model, self._examples, indices)
-        targets = {
-            model.card.output.name: np.concatenate([y, np.zeros((count, *y.shape[1:]), y.dtype)]),
-            ORIGINAL_LOGITS_INPUT: np.concatenate([np.zeros((len(y), *logits.shape[1:]), np.float32), logits]),
-            IS_REHEARSED_INPUT: np.arange(model.card.batch) >= len(y),
-        }
-        if w is not None:
-            w = np.concatenate([w, np.ones((count, *w.shape[1:]), w.dtype)])
-        return np.concatenate([model.after_base(x), old_x]), join(targets), w
+    def draw(self, model: Model, count: int) -> tuple[Array, Array]:
+        """Return the next examples, and the original's answers."""
+        return self._batches(model, self._examples, np.fromiter(itertools.islice(self._order, count), np.intp))
+
+
+def mix(source: Rehearser | Blender, model: Model, x: Array, y: Array, w: Array | None) -> tuple[Array, Array, Array]:
+    """Return the device's own examples, targets and weights, padded to a full batch with rehearsed examples."""
+    count = model.card.batch - len(y)
+    old_x, logits = source.draw(model, count)
+    # The targets of rehearsed examples are unused, but an ignored class would mask their loss.
+    unused = np.full((count, *y.shape[1:]), model.card.output.ignore_class == 0, y.dtype)
+    targets = {
+        model.card.output.name: np.concatenate([y, unused]),
+        ORIGINAL_LOGITS_INPUT: np.concatenate([np.zeros((len(y), *logits.shape[1:]), np.float32), logits]),
+        IS_REHEARSED_INPUT: np.arange(model.card.batch) >= len(y),
+    }
+    if w is None:
+        w = np.ones(len(y), np.float32)
+    w = np.concatenate([w, np.full((count, *w.shape[1:]), source.weight, w.dtype)])
+    return np.concatenate([model.after_base(x), old_x]), join(targets), w
 
 
 def _epochs(examples: int, rng: np.random.Generator) -> Iterator[int]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final
 
 from fleetfed.models.autodiff import functions as f
 from fleetfed.models.autodiff.box_loss import box_losses
@@ -12,12 +11,9 @@ from fleetfed.models.autodiff.products import one_hot
 from fleetfed.models.autodiff.program import Program
 from fleetfed.models.autodiff.shapes import concatenate, slice_axis
 from fleetfed.models.autodiff.tensor import Tensor, reduce_sum
-from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
+from fleetfed.shared.model.attachments import DISTILLATION_TEMPERATURE, IS_REHEARSED_INPUT, ORIGINAL_LOGITS_INPUT
 from fleetfed.shared.model.card import Output, Task, metric_of, target_feeds, weight_feeds
 from fleetfed.shared.wire.metric import Metric
-
-_DISTILLATION_TEMPERATURE: Final = 4.0
-"""Softens a rehearsal's targets, so that each example also preserves the scores of the other classes."""
 
 
 class Objective:
@@ -88,22 +84,18 @@ def rehearsal_losses(output: Output, scores: Tensor) -> tuple[Tensor, Tensor]:
     is_rehearsed = Tensor.of(graph, graph.input(IS_REHEARSED_INPUT, (), batched=True))
     if output.objects:
         return box_losses(scores, original, output.objects), is_rehearsed
-    original = original * (1 / _DISTILLATION_TEMPERATURE)
-    softened = scores * (1 / _DISTILLATION_TEMPERATURE)
-    if _is_binary(output):
+    original = original * (1 / DISTILLATION_TEMPERATURE)
+    softened = scores * (1 / DISTILLATION_TEMPERATURE)
+    if output.is_binary:
         loss = f.softplus(softened) - softened * f.sigmoid(original)
     else:
         loss = -reduce_sum(f.log_softmax(softened) * f.softmax(original), [-1])
-    return _mean_per_example(loss) * _DISTILLATION_TEMPERATURE**2, is_rehearsed
+    return _mean_per_example(loss) * DISTILLATION_TEMPERATURE**2, is_rehearsed
 
 
 def scalar_sum(vector: Tensor) -> Tensor:
     """Return the sum of a vector as a tensor without axes, and without a gradient."""
     return vector.apply("SUM", vector.graph.integers([0]), shape=(), options=options("Reducer"))
-
-
-def _is_binary(output: Output) -> bool:
-    return output.task is Task.MULTI_LABEL or output.shape[-1] == 1
 
 
 def as_output(output: Output, scores: Tensor) -> Tensor:
@@ -112,11 +104,11 @@ def as_output(output: Output, scores: Tensor) -> Tensor:
         return concatenate([slice_axis(scores, 2, 0, 4), f.sigmoid(slice_axis(scores, 2, 4, None))], 2)
     if not output.probabilities:
         return scores
-    return f.sigmoid(scores) if _is_binary(output) else f.softmax(scores)
+    return f.sigmoid(scores) if output.is_binary else f.softmax(scores)
 
 
 def _cross_entropy(output: Output, scores: Tensor, target: Tensor) -> Tensor:
-    if _is_binary(output):
+    if output.is_binary:
         return f.softplus(scores) - scores * _as_float(target, scores)
     return -reduce_sum(f.log_softmax(scores) * one_hot(target, output.classes), [-1])
 
@@ -125,7 +117,7 @@ def _metric(output: Output, scores: Tensor, target: Tensor) -> Tensor:
     """Return 1 for each right answer and 0 for each wrong one, or the absolute errors."""
     if not output.classes:
         return f.absolute(scores - _as_float(target, scores))
-    if _is_binary(output):
+    if output.is_binary:
         return 1.0 - f.absolute(f.step(scores) - f.step(_as_float(target, scores) - 0.5))
     rows = scores.reshape(-1, output.classes)
     as_int32 = options("ArgMax", outputType=2)

@@ -73,7 +73,7 @@ def inference_card(data: bytes, card: ModelCard) -> ModelCard:
         data: the file from `make_inference_file`.
         card: the card of the trainable file that ``data`` was made from.
     """
-    without_training = replace(card, kinds=(), clips=False, features=None, origin=None, rehearsal=None)
+    without_training = replace(card, kinds=(), clips=False, features=None, origin=None, rehearsal=None, blends=None)
     return replace(without_training, signatures=INFERENCE_SIGNATURES, **file_fields(data, constants(data)))
 
 

@@ -9,6 +9,7 @@ from typing import Final
 
 import numpy as np
 
+from fleetfed.models.assembly.blends import needs_blends, with_blends
 from fleetfed.models.assembly.built import DEFAULT_BATCH_SIZE, BuiltModel, assemble
 from fleetfed.models.assembly.problems import CannotBuildError
 from fleetfed.models.autodiff.program import Program
@@ -39,14 +40,14 @@ from fleetfed.models.importer.trainable import Trainable
 from fleetfed.models.importer.unrolling import unroll
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array
+from fleetfed.shared.model.arrival import draft_card
 from fleetfed.shared.model.card import ModelCard, Output, Task
 from fleetfed.shared.model.compiled import OptimizerSettings
 from fleetfed.shared.model.detections import decode
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.wire.messages import Optimizer
 
-IMPORTER_VERSION: Final = 6
+IMPORTER_VERSION: Final = 7
 """Increase it whenever the importer would produce a different file from the same original."""
 _FINE_TUNING_LEARNING_RATE: Final = 1e-4
 _FROM_SCRATCH_LEARNING_RATE: Final = 1e-3
@@ -104,6 +105,9 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
     layers = without_front_end(network, find_layers(network))[-options.last_layers :]
     if not layers:
         raise ConfigError("it has no weights to train. Choose a later tensor with --output-tensor")
+    if options.add_classes and len(layers) == 1:
+        count = output_specs[0].output.shape[-1]
+        layers = [replace(layers[0], filters=tuple(range(count - options.add_classes, count)))]
     is_fine_tuned = len(layers) > 1 and is_trained
     new_tensors = range(len(original.tensors), len(network.tensors))
     gains = dict.fromkeys(new_tensors, _NEW_HEAD_WEIGHT_MULTIPLIER if is_fine_tuned else 1.0)
@@ -117,13 +121,20 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         )
     trainable = Trainable(network, inputs, output_specs, layers, normalizations=normalizations, gains=gains)
 
-    program = replace(trainable.program(), rehearses=options.rehearse)
+    program = trainable.program()
+    draft = _draft(program, original, options)
+    has_blends = needs_blends(draft) and not options.rehearse
+    program = replace(program, rehearses=options.rehearse or has_blends)
     optimizer = _adam(_FINE_TUNING_LEARNING_RATE if is_fine_tuned else _FROM_SCRATCH_LEARNING_RATE)
     if options.add_classes and len(layers) == 1:
         optimizer = _CLASS_LAYER_OPTIMIZER
     file, card = _write(program, source, options, optimizer)
-    is_pretrained = not options.classes and has_clearly_trained_head(original)
-    card = replace(card, is_pretrained=is_pretrained, added_classes=options.add_classes)
+    card = replace(
+        card,
+        arrived_trained=draft.arrived_trained,
+        is_pretrained=draft.is_pretrained,
+        added_classes=options.add_classes,
+    )
     batch = x[np.arange(options.batch_size) % len(x)]
     built = assemble(file, card, program.initial_weights(), "float32")
     with Model(built.data, card) as model:
@@ -131,7 +142,6 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         slope = verify.verify_gradient(model, batch)
     if options.frozen != "float32":
         built = assemble(file, card, program.initial_weights(), options.frozen, batch)
-    built = replace(built, card=replace(built.card, arrived_trained=_arrived_trained(built, original, options)))
     built = built.with_notes(
         *notes_on_training(network, layers, card),
         *filter(None, [trainable.caching]),
@@ -149,20 +159,32 @@ def build(data: bytes, options: ImportOptions) -> BuiltModel:
         built = attach_original(built, data, original, layers, outputs, loops=unrolled.loops)
     if options.rehearse and examples is not None:
         built = attach_examples(built, examples, unrolled.data, original)
-    elif is_trained and not options.classes:
-        built = built.with_notes(note_on_forgetting(card))
+    elif has_blends:
+        built = with_blends(built)
+    if not options.rehearse and is_trained and not options.classes:
+        built = built.with_notes(note_on_forgetting(built.card))
     built.card.check_readable()
     return built
 
 
-def _arrived_trained(built: BuiltModel, original: Network, options: ImportOptions) -> bool:
-    """Return whether the output layer was trained before FleetFed first got the model."""
-    if options.classes:
-        return False
+def _draft(program: Program, original: Network, options: ImportOptions) -> ModelCard:
+    """Return a provisional card that says whether the output layer is trained, and whether it arrived so."""
+    draft = draft_card(
+        {name: weight.values for name, weight in program.weights.items()},
+        name=options.name,
+        builder=f"fleetfed importer {IMPORTER_VERSION}",
+        inputs=program.inputs,
+        outputs=program.outputs,
+        batch=options.batch_size,
+        is_pretrained=not options.classes and has_clearly_trained_head(original),
+        added_classes=options.add_classes,
+    )
+    is_trained = draft.arrived_trained and not (options.classes or has_new_head(original))
+    if options.card is None or options.classes:
+        return replace(draft, arrived_trained=is_trained)
     # The file is an export, so FleetFed may have trained it.
-    if options.card is not None:
-        return options.card.counts_as_trained
-    return not (has_new_head(original) or is_untrained(built.data, built.card))
+    arrived_trained = options.card.counts_as_trained
+    return replace(draft, arrived_trained=arrived_trained, is_pretrained=draft.is_pretrained or is_trained)
 
 
 def _check_trainable(network: Network, options: ImportOptions) -> None:

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.models.importer.network import ABSENT_TENSOR, LSTM, Network, Node
+from fleetfed.shared.model.untrained import ConvertedLayer, have_initial_values
 from fleetfed.shared.model.write_back import BIAS_ROLE, KERNEL_ROLE, filter_gains
 
 _LSTM_GATES: Final = ("input", "forget", "cell", "output")
@@ -164,21 +165,36 @@ def gain_of(network: Network, layer: Layer, role: str) -> NDArray[np.float32]:
 def looks_untrained(network: Network, layers: Sequence[Layer]) -> bool:
     """Return whether the median kernel still looks uniformly random, as Keras and PyTorch initialize it."""
     peaks = _peak_to_rms_ratios(network, layers)
-    return bool(peaks) and bool(np.median(peaks) < _MIN_TRAINED_PEAK_TO_RMS_RATIO)
+    if peaks and np.median(peaks) < _MIN_TRAINED_PEAK_TO_RMS_RATIO:
+        return True
+    return have_initial_values(_converted_layers(network, layers))
 
 
 def has_clearly_trained_head(network: Network) -> bool:
     """Return whether the last sufficiently large kernel no longer has its initial uniform random values."""
-    return any(
-        peak >= _MIN_TRAINED_PEAK_TO_RMS_RATIO for peak in _peak_to_rms_ratios(network, find_layers(network))[-1:]
-    )
+    peaks = _peak_to_rms_ratios(network, find_layers(network))
+    return bool(peaks) and bool(peaks[-1] >= _MIN_TRAINED_PEAK_TO_RMS_RATIO) and not has_new_head(network)
 
 
 def has_new_head(network: Network) -> bool:
-    """Return whether the last layer has uniform random weights, and a bias that is zero or that a converter dropped."""
-    head = find_layers(network)[-1:]
+    """Return whether all layers are new, or the last has random weights and a bias that is zero or was dropped."""
+    layers = find_layers(network)
+    if have_initial_values(_converted_layers(network, layers)):
+        return True
+    head = layers[-1:]
     biases = [network.values(layer.weights.get(BIAS_ROLE, ABSENT_TENSOR)) for layer in head]
     return looks_untrained(network, head) and not any(bias is not None and bias.any() for bias in biases)
+
+
+def _converted_layers(network: Network, layers: Sequence[Layer]) -> list[ConvertedLayer]:
+    converted = []
+    for layer in layers:
+        kernel = network.values(layer.weights.get(KERNEL_ROLE, layer.weights.get("right", ABSENT_TENSOR)))
+        if kernel is None or kernel.ndim < 2 or layer.is_depthwise:
+            continue
+        bias = network.values(layer.weights.get(BIAS_ROLE, ABSENT_TENSOR))
+        converted.append(ConvertedLayer(kernel if KERNEL_ROLE in layer.weights else kernel.T, bias))
+    return converted
 
 
 def _peak_to_rms_ratios(network: Network, layers: Sequence[Layer]) -> list[float]:

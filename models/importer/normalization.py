@@ -42,9 +42,12 @@ def _is_picture(model_input: Input) -> bool:
     short_side, long_side = sorted((picture.height, picture.width))
     if short_side < _MIN_PICTURE_SIDE_PIXELS or long_side > _MAX_PICTURE_ASPECT_RATIO * short_side:
         return False
-    has_pixel_range = model_input.pixels is not None and model_input.pixels.is_known
-    is_square_with_channels = len(model_input.shape) == 3 and short_side == long_side
-    return has_pixel_range or is_square_with_channels or picture.channels > 1
+    if picture.channels > 1:
+        return True
+    # A spectrogram has one channel too, so only a pixel range shows a gray picture.
+    if model_input.pixels is not None:
+        return model_input.pixels.is_known
+    return bool(model_input.range) and len(model_input.shape) == 3
 
 
 def can_normalize(network: Network, layer: Layer) -> bool:

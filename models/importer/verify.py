@@ -17,6 +17,7 @@ from fleetfed.models.importer.original import Original
 from fleetfed.models.importer.replay import Replay
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, part_of
+from fleetfed.shared.model.card import Task
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Sgd
 from fleetfed.shared.model.runtime import make_interpreter
@@ -180,6 +181,9 @@ def verify_gradient(model: Model, x: Array) -> float:
     card = model.card
     start = model.get_weights()
     y = random_targets(card, len(x), np.random.default_rng(0))
+    if card.added_classes and card.task is Task.CLASSIFICATION:
+        # If only the added classes learn, other labels leave them almost no gradient.
+        y[::2] = card.classes - 1
     loss, gradient = model.gradients(x, y, np.ones(len(x), np.float32), optimizer=Sgd(live_statistics=False))
     gradient_norm = float(np.linalg.norm(gradient.astype(np.float64)))
     if not math.isfinite(loss + gradient_norm):

@@ -15,6 +15,7 @@ import numpy as np
 from fleetfed.shared.data import inputs
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.detections import agreement
 from fleetfed.shared.model.interpreter import Model
@@ -26,6 +27,12 @@ _MIN_AGREEMENT_WITH_ORIGINAL: Final = 0.6
 the original is unsure and often wrong."""
 
 
+def stored_examples(file: bytes | memoryview, card: ModelCard) -> Array:
+    """Return the inputs of all examples in a file whose card has a ``rehearsal``, as the import got them."""
+    assert card.rehearsal is not None
+    return np.frombuffer(card.rehearsal.x.read(file), card.rehearsal.dtype).reshape(-1, *card.input_shape)
+
+
 def read_rehearsal(file: bytes | memoryview, card: ModelCard) -> tuple[Dataset, Dataset]:
     """Return the training and the held-out examples of a file whose card has a ``rehearsal``. See `Rehearsal.y`.
 
@@ -34,7 +41,7 @@ def read_rehearsal(file: bytes | memoryview, card: ModelCard) -> tuple[Dataset, 
     """
     rehearsal = card.rehearsal
     assert rehearsal is not None
-    x = np.frombuffer(rehearsal.x.read(file), rehearsal.dtype).reshape(-1, *card.input_shape)
+    x = stored_examples(file, card)
     y = np.frombuffer(rehearsal.y.read(file), np.float32).reshape(-1, *card.output.rehearsed_shape)
     try:
         fitted = inputs.fit({"x": x}, card.inputs, scale=0.0, where=f"the rehearsal examples of model {card.name}")

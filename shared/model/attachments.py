@@ -1,4 +1,4 @@
-"""Model card entries for the data appended to an imported model: the original file and the rehearsal examples.
+"""Model card entries for the data that a model file carries: an original file, rehearsal examples or first weights.
 
 Runtimes ignore these bytes, and patches do not touch them. The card's `graph` hash covers every byte except the
 weights, so it covers these bytes too.
@@ -17,6 +17,11 @@ MAX_REHEARSAL_BYTES: Final = 16 * limits.MIB
 ORIGINAL_LOGITS_INPUT: Final = "original_logits"
 IS_REHEARSED_INPUT: Final = "is_rehearsed"
 """Extra inputs of a training step. For examples with ``is_rehearsed`` = 1, ``original_logits`` replaces the target."""
+DISTILLATION_TEMPERATURE: Final = 4.0
+"""Softens a rehearsal's targets, so that each example also preserves the scores of the other classes."""
+MIN_PROBABILITY: Final = 1e-30
+MIN_COMPLEMENT_PROBABILITY: Final = 1e-7
+"""Where logits are computed from probabilities, these are the floors of ``p``, and of a sigmoid's ``1 - p``."""
 
 _Tensor = Annotated[int, Range(0, 1 << 24)]
 _Scale = Annotated[float, Range(1e-6, 1e6)]
@@ -24,7 +29,7 @@ _Scale = Annotated[float, Range(1e-6, 1e6)]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Span:
-    """A byte range in the trainable file, after its last weight.
+    """A byte range in the trainable file, outside its weights.
 
     Attributes:
         offset: the position of the first byte.
@@ -102,3 +107,15 @@ class Rehearsal:
     dtype: Annotated[str, Length(1, 16)]
     training: Annotated[int, Range(1, MAX_REHEARSAL_EXAMPLES)]
     held_out: Annotated[int, Range(1, MAX_REHEARSAL_EXAMPLES)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Blends:
+    """Devices also train on blends of their own examples, with the answers of the model's first weights as targets.
+
+    Attributes:
+        teacher: the location of a copy of the first weights, or None if the `Origin` has them. See
+            `fleetfed.shared.model.teacher`.
+    """
+
+    teacher: Span | None = None

@@ -37,7 +37,7 @@ def original() -> Run:
 @pytest.fixture(scope="module")
 def without_file(original) -> Run:
     """A trained model that carries no ordinary file, like one from Keras."""
-    return replace(original, card=replace(original.card, origin=None))
+    return replace(original, card=replace(original.card, origin=None, blends=None))
 
 
 def accuracy(file: bytes, x, y) -> float:

@@ -4,7 +4,14 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from fleetfed_testing.deployed import DIGITS_INT8, digit_pictures, imported, perceptron, run_as_application
+from fleetfed_testing.deployed import (
+    DIGITS_INT8,
+    digit_pictures,
+    imported,
+    perceptron,
+    run_as_application,
+    without_blends,
+)
 from fleetfed_testing.small_graphs import numbers
 
 import fleetfed
@@ -32,11 +39,12 @@ def train(built, rounds, data=None, **settings) -> Run:
 
 @pytest.mark.parametrize("last_layers", [0, 1])
 @pytest.mark.long
-def test_fleet_with_two_classes_learns_them_and_keeps_the_others_only_with_rehearsal(last_layers) -> None:
+def test_fleet_with_two_classes_learns_them_and_keeps_the_others_only_if_it_rehearses(last_layers) -> None:
     (clean, y), (shifted, _) = digit_pictures(1400, 1797), digit_pictures(1400, 1797, shift=1)
     is_seen, kept = np.isin(y, (3, 8)), {}
     for rehearse in (False, True):
-        file = train(model(rehearse=rehearse, last_layers=last_layers), 8, learning_rate=5e-3).to_tflite()
+        built = without_blends(model(rehearse=rehearse, last_layers=last_layers))
+        file = train(built, 8, learning_rate=5e-3).to_tflite()
         assert np.mean(run_as_application(file, shifted[is_seen] / 255).argmax(1) == y[is_seen]) > 0.6
         kept[rehearse] = np.mean(run_as_application(file, clean[~is_seen] / 255).argmax(1) == y[~is_seen])
     assert kept[True] > max(0.85, kept[False] + 0.1)
@@ -75,10 +83,10 @@ def test_examples_are_only_in_a_trainable_file_that_was_built_to_rehearse() -> N
 
 
 @pytest.mark.long
-def test_import_names_the_size_and_the_readers_or_else_what_can_be_forgotten() -> None:
-    rehearsing, forgetting = (" ".join(model(rehearse=each).notes) for each in (True, False))
+def test_import_names_the_size_and_the_readers_or_else_the_blends() -> None:
+    rehearsing, blending = (" ".join(model(rehearse=each).notes) for each in (True, False))
     assert "64 of the examples (6.7 kB). Everyone who gets it can read them" in rehearsing
-    assert (rehearsing.count("can forget"), forgetting.count("can forget")) == (0, 1)
+    assert (rehearsing.count("rehearse blends"), blending.count("rehearse blends")) == (0, 1)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +100,7 @@ def test_import_names_the_size_and_the_readers_or_else_what_can_be_forgotten() -
 @pytest.mark.long
 def test_sigmoids_added_classes_and_sample_weights_can_be_rehearsed(units, ending, options, y) -> None:
     built = imported(perceptron(5, units, ending=ending), examples=numbers(40, 5), rehearse=True, **options)
-    history = train(built, 2, [(numbers(30, 5), y, np.full(30, 2.0))] * 2).history
+    history = train(built, 2, [(numbers(30, 5) + 3, y, np.full(30, 2.0))] * 2).history
     assert history[1]["holdout_loss"] < history[0]["holdout_loss"]
     assert history[1]["agreement"] > 0.7
 

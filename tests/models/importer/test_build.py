@@ -43,7 +43,8 @@ def test_examples_restore_a_normalization_that_changes_no_answer() -> None:
     [
         ((32, 32, 3), UNKNOWN_PIXEL_RANGE, True),
         ((3, 120, 160), UNKNOWN_PIXEL_RANGE, True),
-        ((28, 28, 1), UNKNOWN_PIXEL_RANGE, True),
+        ((28, 28, 1), UNIT_PIXEL_RANGE, True),
+        ((28, 28, 1), UNKNOWN_PIXEL_RANGE, False),
         ((48, 64), UNIT_PIXEL_RANGE, True),
         ((100, 6), None, False),
         ((32, 32), UNKNOWN_PIXEL_RANGE, False),

@@ -3,14 +3,17 @@ import zipfile
 
 import numpy as np
 import pytest
-from fleetfed_testing.deployed import DIGITS_INT8, digits, imported, perceptron, run_as_application
+from fleetfed_testing.deployed import DIGITS_INT8, changed, digits, imported, perceptron, run_as_application
 from fleetfed_testing.picture_models import classifier, metadata_with, packed
 from fleetfed_testing.small_graphs import Writer, append, numbers
 
 import fleetfed
 from fleetfed.models.export.graph import Operator, encode, interpreter_of
+from fleetfed.models.loader import load_model
 from fleetfed.sdk.run import Run
+from fleetfed.shared.data.rehearsal import stored_examples
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.untrained import is_untrained
 from fleetfed.shared.model.write_back import write_back
 
 ORIGINAL = DIGITS_INT8.read_bytes()
@@ -91,3 +94,26 @@ def test_nearby_label_file_that_fits_neither_class_count_is_reported(tmp_path, n
     built = imported(classifier(), add_classes=1, nearby_labels=tmp_path / "labels.txt")
     assert any("labels.txt is ignored" in note for note in built.notes) == is_ignored
     assert bool(built.card.class_names) != is_ignored
+
+
+def test_only_the_new_filters_learn_and_the_old_ones_stay_as_they_are() -> None:
+    built = imported(perceptron(6, 5, 3), add_classes=2)
+    assert [slot.shape for slot in built.card.tensors] == [(2, 5), (2,)]
+    assert (built.card.arrived_trained, is_untrained(built.data, built.card)) == (True, False)
+    x = numbers(8, 6)
+    before, after = (
+        run_as_application(write_back(changed(built, lambda weights, step=step: weights + step), built.card).data, x)
+        for step in (0, 1)
+    )
+    assert np.array_equal(before[:, :3], after[:, :3])
+    assert (after[:, 3:] > before[:, 3:]).all()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("gives_other_examples", [False, True])
+def test_added_classes_keep_the_rehearsal_examples_and_ship_no_others(tmp_path, gives_other_examples) -> None:
+    built = imported(ORIGINAL, examples=digits(0, 20)[0], rehearse=True)
+    options = {"examples": digits(20, 40)[0]} if gives_other_examples else {}
+    grown = load_model(built.save(tmp_path), add_classes=1, **options)
+    old, new = ({each.tobytes() for each in stored_examples(model.data, model.card)} for model in (built, grown))
+    assert (grown.card.classes, new) == (11, old)

@@ -76,15 +76,15 @@ def test_continued_run_keeps_its_momentum() -> None:
 
 
 def test_coarse_patch_with_momentum_is_not_measured_as_the_sketchs_noise() -> None:
-    first = approach(5, 0.002, update_bytes=4000)
+    first = approach(5, 0.002, update_bytes=4000, server="nesterov")
     assert not first.state.is_residual_random
-    second = approach(1, 0.002, first, update_bytes=4000)
+    second = approach(1, 0.002, first, update_bytes=4000, server="nesterov")
     assert first.clips is not None
     assert second.clips is not None
     assert second.clips.undone == first.clips.undone
 
 
 def test_momentum_never_makes_a_patch_exceed_its_budget() -> None:
-    result = run(5, update_bytes=300)
+    result = run(5, update_bytes=300, server="nesterov")
     assert not any("patch" in row["limits"] for row in result.history)
     assert max(row["bytes_down"] / row["contributors"] for row in result.history) <= 300

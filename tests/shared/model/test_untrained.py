@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
-from fleetfed_testing.deployed import DIGITS_INT8, imported, perceptron
+from fleetfed_testing.deployed import DIGITS_INT8, changed, imported, perceptron
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_graphs import append, graph_of
 from fleetfed_testing.small_models import small_model, write_model
@@ -85,6 +85,57 @@ def test_an_imported_model_with_initial_weights_and_no_bias_is_untrained() -> No
     append(graph, Operator.FULLY_CONNECTED, 0, kernel, -1, shape=(1, 10), options="FullyConnected")
     built = imported(graph)
     assert is_untrained(built.data, built.card)
+
+
+def keras_kernel(rng, outputs: int, inputs: int):
+    return rng.uniform(-1, 1, (outputs, inputs)) * np.sqrt(6 / (inputs + outputs)), None
+
+
+def he_normal_kernel(rng, outputs: int, inputs: int):
+    values = rng.normal(size=20 * outputs * inputs)
+    return values[np.abs(values) < 2][: outputs * inputs].reshape(outputs, -1) * np.sqrt(2 / inputs) / 0.8796, None
+
+
+def pytorch_layer(rng, outputs: int, inputs: int):
+    return rng.uniform(-1, 1, (outputs, inputs)) / np.sqrt(inputs), rng.uniform(-1, 1, outputs) / np.sqrt(inputs)
+
+
+def trained_layer(rng, outputs: int, inputs: int):
+    return rng.normal(size=(outputs, inputs)), rng.normal(size=outputs)
+
+
+def trained_kernel(rng, outputs: int, inputs: int):
+    return rng.normal(size=(outputs, inputs)), None
+
+
+@pytest.mark.parametrize("units", [(4, 16, 2), (40, 30, 3)])
+@pytest.mark.parametrize(
+    ("base", "head", "untrained"),
+    [
+        (keras_kernel, keras_kernel, True),
+        (he_normal_kernel, he_normal_kernel, True),
+        (pytorch_layer, pytorch_layer, True),
+        (trained_layer, keras_kernel, True),
+        (trained_layer, trained_layer, False),
+        (trained_kernel, trained_kernel, False),
+    ],
+)
+def test_the_first_release_and_the_card_agree_on_a_small_import(units, base, head, untrained: bool) -> None:
+    graph, last, rng = graph_of(1, units[0]), 0, np.random.default_rng(1)
+    for make, inputs, outputs in zip((base, head), units, units[1:], strict=False):
+        kernel, bias = make(rng, outputs, inputs)
+        weights = kernel.astype(np.float32), -1 if bias is None else bias.astype(np.float32)
+        last = append(graph, Operator.FULLY_CONNECTED, last, *weights, shape=(1, outputs), options="FullyConnected")
+    built = imported(graph, objective="classification")
+    assert is_untrained(built.data, built.card) is untrained
+    assert built.card.arrived_trained is not untrained
+    learned = changed(built, lambda weights: weights + rng.normal(size=weights.size).astype(np.float32))
+    assert not is_untrained(learned, built.card)
+
+
+def test_named_tensors_that_arrive_untrained_are_not_released_either() -> None:
+    file, card = build_from_tensors({"w": np.eye(4), "b": np.zeros(4)}, name="custom", classes=4)
+    assert (card.arrived_trained, is_untrained(file, card)) == (False, True)
 
 
 async def test_the_first_release_is_a_trained_version(world: World, north: ScriptedGateway) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,6 +31,11 @@ def loop_model(name: str) -> bytes:
 def imported(file: bytes | Graph, **options: Any) -> BuiltModel:
     """Import a file in this process."""
     return build(file if isinstance(file, bytes) else encode(file.model), ImportOptions(name="model", **options))
+
+
+def without_blends(built: BuiltModel) -> BuiltModel:
+    """Return a model as it trains if it was built before there were blends."""
+    return replace(built, card=replace(built.card, blends=None))
 
 
 def changed(built: BuiltModel, change: Callable[[Any], Any]) -> bytes:

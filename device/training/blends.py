@@ -1,0 +1,170 @@
+"""Make rehearsal examples from the device's own examples, with the first weights' logits as their targets.
+
+A blend is one example, plus another one that is rolled along its axes. It has the scale and the texture of real inputs,
+but the original model sees all kinds of classes in it. Training that keeps those answers also keeps most answers for
+the classes that the device lacks. Blends never leave the training process.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from typing import Final
+
+import numpy as np
+
+from fleetfed.device.training.trainer import TrainingCancelledError, TrainingTask
+from fleetfed.shared.data.dataset import Dataset, Indices
+from fleetfed.shared.data.features import Batches
+from fleetfed.shared.model.arrays import Array, join, part_of
+from fleetfed.shared.model.attachments import MIN_COMPLEMENT_PROBABILITY, MIN_PROBABILITY
+from fleetfed.shared.model.card import FEATURES_NAME, Output, Task
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.scores import answers_of
+from fleetfed.shared.model.teacher import read_teacher
+from fleetfed.shared.model.tensors import map_file
+
+_log = logging.getLogger(__name__)
+
+_MAX_SOURCE_EXAMPLES: Final = 32
+_ROLLED_PART_GAIN: Final = 2.0
+"""Spreads the blends beyond the device's examples, toward the classes that it lacks."""
+_MIN_WEIGHT: Final = 0.5
+_MAX_WEIGHT: Final = 3.0
+"""A blend weighs more if more classes are missing. A high weight would slow a fleet that has all classes."""
+_MAX_BLENDS: Final = 512
+_MAX_LOGITS_BYTES: Final = 16 << 20
+"""A training that needs more blends than these two limits allow repeats them."""
+_TRAINING_TO_TEACHING_TIME_RATIO: Final = 8
+_MIN_DEVIATION: Final = 1e-12
+
+
+class Blender:
+    """The blends of one training. A model with a frozen base gets blends of its features.
+
+    The first weights answer all blends before the training starts, so that it needs no second interpreter. Only the
+    answers are stored. A blend itself is computed again when it is drawn.
+
+    Args:
+        task: the training task. Its card must have ``blends``.
+        teacher: the model. It gets the first weights, and keeps them.
+        data, batches: the device's training examples, and their reader.
+        count: how many blends the training will draw.
+        reserved_seconds: the time that must be left after the training.
+
+    Attributes:
+        weight: the sample weight of a blend.
+
+    Raises:
+        ConfigError: the file does not hold the first weights.
+    """
+
+    def __init__(
+        self, task: TrainingTask, teacher: Model, data: Dataset, batches: Batches, count: int, reserved_seconds: float
+    ) -> None:
+        card = task.card
+        teacher.set_weights(read_teacher(map_file(task.model), card))
+        # If the head also takes the input, features and input must fit each other, so the base runs on each blend.
+        self._blends_features = card.features is not None and not card.features.inputs
+        chosen = task.rng.permutation(len(data))[:_MAX_SOURCE_EXAMPLES]
+        if self._blends_features:
+            x, y = batches(teacher, data, chosen)
+            x = teacher.after_base(x)
+        else:
+            x, y = data.batch(chosen)
+        answers = answers_of(card.output, teacher.infer(x))
+        shares_right = (answers == y.reshape(answers.shape)).reshape(len(y), -1).mean(axis=1)
+        # A blend of an example that the original gets wrong would rehearse that mistake.
+        bases = np.flatnonzero(shares_right >= min(shares_right.mean(), shares_right.max()))
+        self.weight = _MIN_WEIGHT + (_MAX_WEIGHT - _MIN_WEIGHT) * _share_of_missing_classes(card.output, y)
+        self._mean, self._deviation, self._sources = _standardize(part_of(x, FEATURES_NAME))
+
+        count = min(count, _MAX_BLENDS, max(_MAX_LOGITS_BYTES // (4 * math.prod(card.output.shape)), card.batch))
+        shape = self._sources.shape[1:]
+        self._bases = task.rng.choice(bases, count)
+        self._partners = task.rng.integers(len(y), size=count)
+        distances = task.rng.integers(shape, size=(count, len(shape)))
+        self._shifts = distances * task.rng.integers(2, size=distances.shape)
+        self._angles = task.rng.uniform(-np.pi / 2, np.pi / 2, count).astype(np.float32)
+        self._logits = self._answer(task, teacher, reserved_seconds)
+        # A blend may leave the domain of a logarithm or a root in the model.
+        self._usable = np.flatnonzero(np.isfinite(self._logits).all(axis=tuple(range(1, self._logits.ndim))))
+        self._drawn = 0
+
+    def __len__(self) -> int:
+        return len(self._usable)
+
+    def draw(self, model: Model, count: int) -> tuple[Array, Array]:
+        """Return the next blends, and the first weights' logits for them."""
+        numbers = self._usable[np.arange(self._drawn, self._drawn + count) % len(self)]
+        self._drawn += count
+        return model.after_base(self._blend(numbers)), self._logits[numbers]
+
+    def _answer(self, task: TrainingTask, teacher: Model, reserved_seconds: float) -> Array:
+        """Return the logits of the blends, or of the first ones if the round leaves little time."""
+        output = task.card.output
+        count = len(self._angles)
+        logits = np.full((count, *output.shape), np.nan, np.float32)
+        started_at = time.monotonic()
+        for start in range(0, count, task.card.batch):
+            if task.cancelled():
+                raise TrainingCancelledError
+            training_seconds = _TRAINING_TO_TEACHING_TIME_RATIO * (time.monotonic() - started_at)
+            if start and time.monotonic() + training_seconds + reserved_seconds >= task.until:
+                break
+            numbers = np.arange(start, min(start + task.card.batch, count))
+            try:
+                logits[numbers] = _as_logits(output, teacher.infer(self._blend(numbers)))
+            # The model may reject values that real examples never have, as when a column is an index into a table.
+            except (ValueError, RuntimeError, IndexError) as error:
+                _log.warning("model %s fails on blends, so it may forget classes: %s", task.card.name, error)
+                break
+        return logits
+
+    def _blend(self, numbers: Indices) -> Array:
+        """Return blends as the model takes them."""
+        blends = self._sources[self._bases[numbers]]
+        axes = tuple(range(blends.ndim - 1))
+        for blend, number in zip(blends, numbers, strict=True):
+            rolled = np.roll(self._sources[self._partners[number]], self._shifts[number], axes)
+            blend *= np.cos(self._angles[number])
+            blend += np.sin(self._angles[number]) * _ROLLED_PART_GAIN * rolled
+        blends *= self._deviation
+        blends += self._mean
+        return join({FEATURES_NAME: blends}) if self._blends_features else blends
+
+
+def _share_of_missing_classes(output: Output, y: Array) -> float:
+    labels = np.nonzero(y)[-1] if output.task is Task.MULTI_LABEL else y
+    return 1 - float(np.isin(np.arange(output.classes), labels).mean())
+
+
+def _as_logits(output: Output, scores: Array) -> Array:
+    if not output.probabilities:
+        return scores
+    logits: Array = np.log(np.maximum(scores, MIN_PROBABILITY))
+    if output.is_binary:
+        logits -= np.log(np.maximum(1 - scores, MIN_COMPLEMENT_PROBABILITY))
+    return logits
+
+
+def _standardize(x: Array) -> tuple[Array, Array, Array]:
+    """Return a mean, a deviation and the standardized examples. Each position of each axis gets its own share of both.
+
+    So rolling can exchange columns or channels that have different units.
+    """
+    other_axes = [tuple(other for other in range(x.ndim) if other != axis) for axis in range(1, x.ndim)]
+    mean = np.zeros(x.shape[1:], np.float32)
+    deviation = np.ones(x.shape[1:], np.float32)
+    values = np.array(x, np.float32)
+    for axes in other_axes:
+        offsets = values.mean(axes, np.float64, keepdims=True)[0].astype(np.float32)
+        values -= offsets
+        mean += offsets
+    for axes in other_axes:
+        squares = np.square(values).mean(axes, np.float64, keepdims=True)[0]
+        factors = np.maximum(np.sqrt(squares), _MIN_DEVIATION).astype(np.float32)
+        values /= factors
+        deviation *= factors
+    return mean, deviation, values
