@@ -14,7 +14,9 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import small_model, write_model
 
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, OptimizerConfig, OptimizerName
+from fleetfed.cloud_coordinator.coordinator.settings.aggregation import SecureConfig
 from fleetfed.cloud_coordinator.coordinator.training.optimizer_choice import choose_optimizer
+from fleetfed.shared.model.attachments import Blends
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.messages import Command
@@ -27,11 +29,14 @@ EXCEPTIONS = [
     {"is_private": True},
     {"is_robust": True},
     {"uses_scaffold": True},
+    {"card": replace(CARD, arrived_trained=True, blends=Blends())},
+    {"aggregation": SecureConfig(update_bytes=39_999)},
 ]
 
 
-def test_default_is_nesterov() -> None:
-    choice = choose_optimizer(OptimizerConfig(), **ORDINARY)
+@pytest.mark.parametrize("update_bytes", [None, 0, 40_000])
+def test_default_is_nesterov(update_bytes: int | None) -> None:
+    choice = choose_optimizer(OptimizerConfig(), **ORDINARY, aggregation=SecureConfig(update_bytes=update_bytes))
     assert (choice.name, choice.reason) == ("nesterov", "")
 
 
