@@ -30,9 +30,8 @@ _log = logging.getLogger(__name__)
 _MAX_SOURCE_EXAMPLES: Final = 32
 _ROLLED_PART_GAIN: Final = 2.0
 """Spreads the blends beyond the device's examples, toward the classes that it lacks."""
-_MIN_WEIGHT: Final = 0.5
+_MIN_WEIGHT: Final = 0.3
 _MAX_WEIGHT: Final = 3.0
-"""A blend weighs more if more classes are missing. A high weight would slow a fleet that has all classes."""
 _MAX_BLENDS: Final = 512
 _MAX_LOGITS_BYTES: Final = 16 << 20
 """A training that needs more blends than these two limits allow repeats them."""
@@ -77,11 +76,12 @@ class Blender:
         shares_right = (answers == y.reshape(answers.shape)).reshape(len(y), -1).mean(axis=1)
         # A blend of an example that the original gets wrong would rehearse that mistake.
         bases = np.flatnonzero(shares_right >= min(shares_right.mean(), shares_right.max()))
-        self.weight = _MIN_WEIGHT + (_MAX_WEIGHT - _MIN_WEIGHT) * _share_of_missing_classes(card.output, y)
+        self.weight = _weight_of_blends(card.output, y, float(shares_right.mean()))
         self._mean, self._deviation, self._sources = _standardize(part_of(x, FEATURES_NAME))
 
         count = min(count, _MAX_BLENDS, max(_MAX_LOGITS_BYTES // (4 * math.prod(card.output.shape)), card.batch))
         shape = self._sources.shape[1:]
+        self._grids = np.indices(shape, sparse=True)
         self._bases = task.rng.choice(bases, count)
         self._partners = task.rng.integers(len(y), size=count)
         distances = task.rng.integers(shape, size=(count, len(shape)))
@@ -124,20 +124,31 @@ class Blender:
 
     def _blend(self, numbers: Indices) -> Array:
         """Return blends as the model takes them."""
-        blends = self._sources[self._bases[numbers]]
-        axes = tuple(range(blends.ndim - 1))
-        for blend, number in zip(blends, numbers, strict=True):
-            rolled = np.roll(self._sources[self._partners[number]], self._shifts[number], axes)
-            blend *= np.cos(self._angles[number])
-            blend += np.sin(self._angles[number]) * _ROLLED_PART_GAIN * rolled
+        shape = self._sources.shape[1:]
+        per_blend = (-1, *[1] * len(shape))
+        positions = [
+            (grid - shifts.reshape(per_blend)) % size
+            for grid, shifts, size in zip(self._grids, self._shifts[numbers].T, shape, strict=True)
+        ]
+        angles = self._angles[numbers].reshape(per_blend)
+        blends = self._sources[(self._partners[numbers].reshape(per_blend), *positions)]
+        blends *= np.sin(angles) * _ROLLED_PART_GAIN
+        blends += np.cos(angles) * self._sources[self._bases[numbers]]
         blends *= self._deviation
         blends += self._mean
         return join({FEATURES_NAME: blends}) if self._blends_features else blends
 
 
-def _share_of_missing_classes(output: Output, y: Array) -> float:
+def _weight_of_blends(output: Output, y: Array, share_right: float) -> float:
+    """Return a weight that rises with the missing classes, and with the original's accuracy on the device's examples.
+
+    A high weight would slow a fleet that has all classes and much to learn. If there is little to learn, Adam still
+    takes full steps, and only the blends keep those from harming the model.
+    """
     labels = np.nonzero(y)[-1] if output.task is Task.MULTI_LABEL else y
-    return 1 - float(np.isin(np.arange(output.classes), labels).mean())
+    share_missing = 1 - float(np.isin(np.arange(output.classes), labels).mean())
+    lowest = max(share_right**2, _MIN_WEIGHT)
+    return lowest + (_MAX_WEIGHT - lowest) * share_missing
 
 
 def _as_logits(output: Output, scores: Array) -> Array:

@@ -78,7 +78,12 @@ def test_targets_are_the_answers_of_the_first_weights_whatever_the_version(tmp_p
 def test_blends_weigh_more_if_more_classes_are_missing(tmp_path) -> None:
     x, y = digits(0, 30)
     weights = [blender_of(MODEL, tmp_path, x[y < classes], y[y < classes])[0].weight for classes in (10, 5, 1)]
-    assert weights[0] < 1 < weights[1] < weights[2] <= 3
+    assert weights[0] <= 1 < weights[1] < weights[2] <= 3
+
+
+def test_blends_weigh_less_if_the_original_has_much_to_learn(tmp_path) -> None:
+    right, wrong = (blender_of(MODEL, tmp_path, *digits(0, 30, shift))[0].weight for shift in (0, 2))
+    assert wrong < right / 2
 
 
 def test_columns_keep_their_units_and_a_constant_column_its_value(tmp_path) -> None:
