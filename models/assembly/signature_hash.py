@@ -12,7 +12,7 @@ from fleetfed.models.assembly.flatfile import content_of, kind_of
 
 
 def signature_hash(data: bytes, name: str) -> bytes:
-    """Return the SHA-256 of the operators and constants of a signature that reads no variables."""
+    """Return the SHA-256 of the operators and constants of a signature. A variable counts by its name."""
     model = schema.ModelT.InitFromObj(schema.Model.GetRootAsModel(data, 0))
     (signature,) = (candidate for candidate in model.signatureDefs if candidate.signatureKey.decode() == name)
     return _subgraph_hash(model, signature.subgraphIndex, {end.tensorIndex: end.name for end in signature.inputs})

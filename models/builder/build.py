@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fleetfed.models.assembly.blends import needs_blends, with_blends
 from fleetfed.models.assembly.built import (
     DEFAULT_BATCH_SIZE,
     BuiltModel,
@@ -32,7 +33,7 @@ from fleetfed.models.builder import cache
 from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import gc_disabled, keras_settings, quiet, require_tensorflow
 from fleetfed.models.builder.metrics import read_metrics
-from fleetfed.shared.model.arrival import with_arrival
+from fleetfed.shared.model.arrival import draft_card
 from fleetfed.shared.model.card import (
     FileFields,
     ModelCard,
@@ -50,7 +51,8 @@ if TYPE_CHECKING:
     from fleetfed.shared.aggregate.statistics import Statistics
 
 BUILDER_VERSION = 10
-"""Increase it whenever the builder would produce a different file from the same model."""
+"""Increase it whenever the builder would produce a different file from the same model, and no
+other field of the card says so."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +117,7 @@ def build(
     from fleetfed.models.builder.notes import notes_on
     from fleetfed.models.builder.optimizer import read_optimizer
     from fleetfed.models.builder.precision import computing_in
-    from fleetfed.models.builder.programs import trace_model
+    from fleetfed.models.builder.programs import Programs, trace_model
     from fleetfed.models.builder.standardize import choose_standardization
     from fleetfed.models.builder.statistics import with_device_momentum
     from fleetfed.models.builder.verify import verify
@@ -134,6 +136,19 @@ def build(
         check_names(name, class_names, main_output(programs.objective.outputs).classes)
         for note in (notes := tuple(notes_on(programs))):
             on_progress(f"Note: {note}")
+        values = [np.asarray(variable) for variable in model.weights]
+        weights = {piece.name: piece_values(values, piece).reshape(piece.shape) for piece in programs.pieces}
+        draft = draft_card(
+            weights,
+            name=name,
+            builder="",
+            inputs=programs.interface.inputs,
+            outputs=programs.objective.outputs,
+            batch=batch_size,
+            may_have_trained_base=_may_have_trained_base(model),
+        )
+        if needs_blends(draft) and not any(programs.takes_integers()):
+            programs = Programs(replace(programs.objective, rehearses=True), programs.infer, batch_size)
         base, verdict = find_base(programs)
         if verdict:
             on_progress(f"The frozen base {verdict}.")
@@ -157,14 +172,18 @@ def build(
         card = replace(
             card,
             inputs=describe_input(card.inputs, input_range, input_unit, columns),
-            may_have_trained_base=_may_have_trained_base(model),
+            arrived_trained=draft.arrived_trained,
+            may_have_trained_base=draft.may_have_trained_base,
             optimizer=optimizer,
             metrics=read_metrics(model, card.outputs)[0],
         )
-        values = [np.asarray(variable) for variable in model.weights]
-    flat = np.concatenate([piece_values(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
+    flat = np.concatenate([tensor.astype(np.float32).reshape(-1) for tensor in weights.values()])
     built = assemble(data, card, flat, frozen)
-    built = replace(built, card=with_arrival(built.data, built.card), notes=notes)
+    if programs.objective.rehearses:
+        built = with_blends(built)
+    for note in built.notes:
+        on_progress(f"Note: {note}")
+    built = replace(built, notes=(*notes, *built.notes))
     for model_input in card.inputs:
         if model_input.pixel_rule == UNKNOWN_PIXEL_RANGE and len(model_input.shape) == 3:
             on_progress(f"Note: {describe_pixels(model_input, 'the model is trained and has no rescaling layer')}")

@@ -17,6 +17,8 @@ import keras
 import tensorflow as tf
 
 from fleetfed.models.builder.interface import Interface
+from fleetfed.models.builder.rehearsal import rehearsal_specs, with_rehearsal_losses
+from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT
 from fleetfed.shared.model.card import Output, Task, main_output, metric_of, target_feeds, weight_feeds
 from fleetfed.shared.wire.metric import Metric
 
@@ -64,11 +66,13 @@ class Objective:
         interface: the model.
         heads: one for each output, in the order of `keras.tree.flatten`.
         overridden: whether the model's own ``compute_loss`` replaces the losses of the heads.
+        rehearses: whether a training batch can have the original's logits as targets.
     """
 
     interface: Interface
     heads: tuple[Head, ...]
     overridden: bool = False
+    rehearses: bool = False
 
     @property
     def outputs(self) -> tuple[Output, ...]:
@@ -76,7 +80,7 @@ class Objective:
         return tuple(head.output for head in self.heads)
 
     def specs(self, batch: int | None) -> list[Any]:
-        """Return the named specs of a batch: inputs, targets and weights."""
+        """Return the named specs of a batch: inputs, targets and weights. Only a training batch has a fixed size."""
         targets = target_feeds(self.outputs).items()
         weights = weight_feeds(self.outputs).items()
         return [
@@ -87,11 +91,12 @@ class Objective:
             ),
             *(tf.TensorSpec((batch, *output.steps), name=name) for name, output in weights),
             tf.TensorSpec((batch,), name="w"),
+            *(rehearsal_specs(self.outputs[0], batch) if self.rehearses and batch else ()),
         ]
 
-    def as_batch(self, feeds: Sequence[Tensor]) -> Batch:
+    def as_batch(self, feeds: Sequence[Tensor], size: int | None = None) -> Batch:
         """Return a batch by name, given one tensor for each of the `specs`."""
-        return {spec.name: feed for spec, feed in zip(self.specs(None), feeds, strict=True)}
+        return {spec.name: feed for spec, feed in zip(self.specs(size), feeds, strict=True)}
 
     def terms(self, batch: Batch, *, training: bool) -> tuple[list[Tensor], list[Tensor]]:
         """Run the model, and return its outputs and the terms of its loss.
@@ -126,6 +131,8 @@ class Objective:
             if head.function:
                 shape = [] if head.batchwise else [-1, math.prod(head.output.steps)]
                 terms.append(tf.reshape(head.function(target, output), shape))
+        if IS_REHEARSED_INPUT in batch:
+            terms[0] = with_rehearsal_losses(terms[0], self.outputs[0], outputs[0], batch)
         penalties = [tf.reduce_sum(penalty) if penalty.shape.rank else penalty for penalty in model.losses]
         if penalties:
             terms.append(tf.add_n(penalties))

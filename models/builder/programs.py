@@ -81,7 +81,7 @@ class Programs:
         return Program(function, self._variables, specs, self._trained if batch else ())
 
     def _train(self, *feeds: Tensor) -> list[Tensor]:
-        batch = self.objective.as_batch(feeds[:-1] if self.live else feeds)
+        batch = self.objective.as_batch(feeds[:-1] if self.live else feeds, self.batch)
         model = self.interface.model
         with (
             statistics.switchable_statistics(feeds[-1]) if self.live else contextlib.nullcontext(),

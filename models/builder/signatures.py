@@ -17,7 +17,7 @@ A model with a frozen `Base` has two more signatures. Its ``head``, ``evaluate``
 `fleetfed.shared.model.feeds` names the targets and weights. `fleetfed.shared.model.optimizers` defines the update rule
 and its hyperparameters. ``live`` exists only with batch normalization, and ``clip`` only on request. Each
 hyperparameter has the shape (1,). No input is a scalar, because LiteRT's aarch64 wheels corrupt the heap when they
-resize one.
+resize one. The training signatures of a model that rehearses also take ``original_logits`` and ``is_rehearsed``.
 
 The optimizer's slots and the FedProx anchor start as copies of the weights. In the file they all share one constant, so
 the weights appear exactly once and the slots take no space. The first step multiplies the slots by 0. `set_weights`
@@ -40,6 +40,7 @@ from fleetfed.models.builder.objective import batch_loss, real_examples
 from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.replay import Replay
 from fleetfed.models.builder.trace import Program
+from fleetfed.shared.model.attachments import IS_REHEARSED_INPUT
 from fleetfed.shared.model.card import FEATURES_NAME, TensorKind
 from fleetfed.shared.model.optimizers import ADAM_CONSTANT_NAMES, COMMON_CONSTANT_NAMES
 
@@ -173,7 +174,7 @@ class Signatures:
     def _train(self, *arguments: Tensor, **hyperparameters: Tensor) -> dict[str, Tensor]:
         objective = self._programs.objective
         program, feeds, features = self._head(self._programs.train, arguments)
-        batch = objective.as_batch(feeds)
+        batch = objective.as_batch(feeds, self._programs.batch)
         hyperparameters = {name: tf.reshape(value, []) for name, value in hyperparameters.items()}
         real = real_examples(batch)
         mask = tf.reshape(real / tf.maximum(tf.reduce_sum(real), 1.0), [1, -1])
@@ -197,6 +198,9 @@ class Signatures:
         terms = replay.forward(*feeds, *([hyperparameters["live"]] if self._programs.live else []), *features)
         shares = objective.shares(batch, terms)
         replay.backward(shares, update)
+        if objective.rehearses:
+            # The reported loss covers only the device's own examples.
+            shares = objective.shares({**batch, "w": batch["w"] * (1.0 - batch[IS_REHEARSED_INPUT])}, terms)
         return {"loss": batch_loss(terms, shares)}
 
     def _update(self, index: int, gradient: Tensor, hyperparameters: dict[str, Tensor]) -> Any:

@@ -12,6 +12,8 @@ import numpy as np
 import torch
 from torch import nn
 
+from fleetfed.models.assembly.blends import needs_blends, with_blends
+from fleetfed.models.assembly.built import BuiltModel
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.tokens import IGNORED_LABEL, MASK_INPUT_NAME, repeats_tokens, token_input
@@ -88,9 +90,13 @@ def build_from_module(
         card, builder="PyTorch", inputs=inputs, outputs=outputs, batch=batch_size, clips=True, local_base=base_hash
     )
     # Decide again, because only this card has the shape of the output.
-    card = with_arrival(file, card)
-    card.check_readable()
-    return file, ModelCard.decode(card.encode())
+    built = BuiltModel(data=file, card=with_arrival(file, card))
+    if needs_blends(built.card):
+        built = with_blends(built)
+    for note in built.notes:
+        warnings.warn(note, stacklevel=2)
+    built.card.check_readable()
+    return built.data, ModelCard.decode(built.card.encode())
 
 
 def _default_name(module: Any) -> str:

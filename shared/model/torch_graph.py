@@ -18,6 +18,13 @@ from torch.nn import functional
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import optimizers
 from fleetfed.shared.model.arrays import Array, join
+from fleetfed.shared.model.attachments import (
+    DISTILLATION_TEMPERATURE,
+    IS_REHEARSED_INPUT,
+    MIN_COMPLEMENT_PROBABILITY,
+    MIN_PROBABILITY,
+    ORIGINAL_LOGITS_INPUT,
+)
 from fleetfed.shared.model.card import TRAINABLE_SIGNATURES, Input, ModelCard, Task, TensorKind
 from fleetfed.shared.model.scores import counted_mask, score_examples
 from fleetfed.shared.model.torch_outputs import main_tensor, select_example
@@ -156,9 +163,17 @@ class TorchGraph:
         for norm in self._frozen_norms if live else self._norms:
             norm.eval()
         with torch.enable_grad():
-            loss = self._loss(forward(self._module, self._card.inputs, batch), batch)
+            raw = forward(self._module, self._card.inputs, batch)
+            if IS_REHEARSED_INPUT in batch:
+                is_local = 1 - batch[IS_REHEARSED_INPUT]
+                local_loss = self._loss(raw, batch | {"w": batch["w"] * is_local})
+                objective = local_loss + self._rehearsal_loss(raw, batch)
+                # The reported loss covers only the device's own examples.
+                loss = local_loss / float(is_local.mean())
+            else:
+                loss = objective = self._loss(raw, batch)
             weights = [self._tensors[index] for index in self._trained]
-            gradients = torch.autograd.grad(loss, weights, allow_unused=True)
+            gradients = torch.autograd.grad(objective, weights, allow_unused=True)
         constants = {name: value.item() for name, value in feeds.items() if name not in batch}
         for index, gradient in zip(self._trained, gradients, strict=True):
             if gradient is not None:
@@ -205,7 +220,8 @@ class TorchGraph:
 
     def _without_padding(self, feeds: Mapping[str, Array]) -> dict[str, Array]:
         """Return the real examples of a batch. Padding has the weight 0, and would distort batch statistics."""
-        names = (*(model_input.name for model_input in self._card.inputs), "y", "w", "w_y")
+        inputs = (model_input.name for model_input in self._card.inputs)
+        names = (*inputs, "y", "w", "w_y", ORIGINAL_LOGITS_INPUT, IS_REHEARSED_INPUT)
         return {name: feeds[name][feeds["w"] > 0] for name in names if name in feeds}
 
     def _to_card_shape(self, raw: Any) -> Any:
@@ -220,6 +236,25 @@ class TorchGraph:
         ):
             raw = raw.movedim(1, -1)
         return raw.reshape(-1, *output.shape)
+
+    def _rehearsal_loss(self, raw: Any, feeds: Mapping[str, Array]) -> Any:
+        """Return the rehearsed examples' part of a batch's loss, as `autodiff.objective.rehearsal_losses` has it."""
+        output = self._card.output
+        logits = scores = self._to_card_shape(raw)
+        if output.probabilities:
+            logits = scores.clamp(min=MIN_PROBABILITY).log()
+            if output.is_binary:
+                logits = logits - (1 - scores).clamp(min=MIN_COMPLEMENT_PROBABILITY).log()
+        softened = logits / DISTILLATION_TEMPERATURE
+        original = torch.tensor(feeds[ORIGINAL_LOGITS_INPUT], device=scores.device) / DISTILLATION_TEMPERATURE
+        if output.is_binary:
+            losses = (functional.softplus(softened) - softened * original.sigmoid()).mean(-1)
+        else:
+            losses = -(softened.log_softmax(-1) * original.softmax(-1)).sum(-1)
+        if "w_y" in feeds:
+            losses = losses * torch.tensor(feeds["w_y"], device=scores.device)
+        w = torch.tensor(feeds["w"] * feeds[IS_REHEARSED_INPUT], device=scores.device)
+        return (losses.reshape(len(w), -1).mean(1) * w).mean() * DISTILLATION_TEMPERATURE**2
 
     def _loss(self, raw: Any, feeds: Mapping[str, Array]) -> Any:
         """Return a batch's loss: the weighted sum over its examples, divided by their number."""

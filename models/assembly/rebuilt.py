@@ -1,0 +1,65 @@
+"""Put the weights of a new build into a fleet's own file, if blends are all that would make it another architecture.
+
+Only a trained classifier gets blends, and their teacher is a copy of its weights. So two builds of one Keras or PyTorch
+model differ in more than the weight table.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import replace
+
+from fleetfed.models.assembly.blends import TEACHER_METADATA_KEY, read_header
+from fleetfed.models.assembly.built import BuiltModel
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.table import read_weights, write_weights
+
+
+def differs_only_by_blends(card: ModelCard, fleets_card: ModelCard) -> bool:
+    """Return whether two different cards may be of one model. `in_fleets_file` compares the files too."""
+    if card == fleets_card or card.is_imported or (card.blends is None and fleets_card.blends is None):
+        return False
+    return _without_file(card) == _without_file(fleets_card)
+
+
+def in_fleets_file(built: BuiltModel, fleets: BuiltModel) -> bytes | None:
+    """Return the fleet's file with the weights of a build, or None if that would compute something else.
+
+    The two cards must pass `differs_only_by_blends`.
+    """
+    file = bytearray(fleets.data)
+    write_weights(file, fleets.card.table, read_weights(built.data, built.card.table))
+    try:
+        if not built.card.signatures:
+            is_same = _without_teacher(built.data) == _without_teacher(bytes(file))
+        elif built.card.blends and fleets.card.blends:
+            is_same = _before_teacher(built.data, built.card) == _before_teacher(bytes(file), fleets.card)
+        else:
+            # Only one of the training steps has the rehearsal's loss, so they cannot be compared.
+            is_same = _hash_evaluation(built.data) == _hash_evaluation(bytes(file))
+    # A file that cannot be parsed keeps its own card, and the usual checks reject it.
+    except (ImportError, ValueError, IndexError, TypeError, AttributeError, RecursionError, struct.error):
+        return None
+    return bytes(file) if is_same else None
+
+
+def _without_file(card: ModelCard) -> ModelCard:
+    tensors = tuple(replace(slot, offset=0) for slot in card.tensors)
+    return replace(card, arrived_trained=False, blends=None, file_bytes=0, tensors=tensors, layout=b"", graph=b"")
+
+
+def _before_teacher(file: bytes, card: ModelCard) -> bytes:
+    return file[: card.blends.teacher.offset] if card.blends and card.blends.teacher else file
+
+
+def _hash_evaluation(file: bytes) -> list[bytes]:
+    from fleetfed.models.assembly.signature_hash import signature_hash
+
+    return [signature_hash(file, name) for name in ("infer", "evaluate")]
+
+
+def _without_teacher(file: bytes) -> tuple[object, ...]:
+    header, start = read_header(file)
+    metadata = header.pop("__metadata__", {})
+    metadata.pop(TEACHER_METADATA_KEY, None)
+    return header, metadata, file[start:]
