@@ -52,7 +52,7 @@ class Job:
     least_accuracy: float
 
 
-async def imported_int8(build, directory):
+async def imported_int8(build, directory, options=("--examples", "samples", "--rehearse")):
     """README's deployed example. Its application gets half of the pictures right with the original file."""
     shutil.copytree(build.root / "examples" / "deployed", directory)
 
@@ -67,8 +67,7 @@ async def imported_int8(build, directory):
         return int(right) / int(total)
 
     await asyncio.to_thread(python, "make_data.py", 60)
-    options = ("--examples", "samples", "--rehearse", "--out", "built")
-    await build.run("model", "build", "digits_int8.tflite", *options, cwd=directory)
+    await build.run("model", "build", "digits_int8.tflite", *options, "--out", "built", cwd=directory)
     cameras = [directory / "cameras" / f"camera-{number}" for number in range(1, 6)]
     return Job(directory / "built" / "digits_int8.tflite", cameras, ("--epochs", 8), accuracy, 0.7)
 
@@ -88,7 +87,12 @@ async def untrained_cnn(build, directory):
     return Job(directory / "digits.tflite", files, ("--epochs", 2), accuracy, 0.6)
 
 
-MODELS = {"int8": imported_int8, "cnn": untrained_cnn}
+async def default_int8(build, directory):
+    """The same file without options. Today's version gives it blends, which only today's members understand."""
+    return replace(await imported_int8(build, directory, ()), least_accuracy=0.6)
+
+
+MODELS = {"int8": imported_int8, "default_int8": default_int8, "cnn": untrained_cnn}
 
 
 @dataclass(frozen=True)
@@ -119,6 +123,8 @@ FLEETS = {
     "old_servers": Mix(servers=OLD, devices=(NEW,) * 5, builder=OLD),
     "one_cohort_and_old_model": Mix(servers=NEW, devices=BOTH, builder=OLD),
     "one_cohort_and_new_model": Mix(servers=OLD, devices=BOTH, builder=NEW),
+    "one_cohort_and_old_model_without_blends": Mix(servers=NEW, devices=BOTH, builder=OLD, model="default_int8"),
+    "upgraded_fleet_with_blends": Mix(servers=NEW, devices=(NEW,) * 5, builder=NEW, model="default_int8"),
     "cnn_and_old_gateway": Mix(servers=NEW, gateway=OLD, devices=BOTH, builder=NEW, model="cnn"),
     "cnn_and_new_gateway": Mix(servers=OLD, gateway=NEW, devices=BOTH, builder=OLD, model="cnn"),
 }
