@@ -81,7 +81,7 @@ class Blender:
 
         count = min(count, _MAX_BLENDS, max(_MAX_LOGITS_BYTES // (4 * math.prod(card.output.shape)), card.batch))
         shape = self._sources.shape[1:]
-        self._grids = np.indices(shape, sparse=True)
+        self._grids: tuple[Array, ...] = np.indices(shape, sparse=True)
         self._bases = task.rng.choice(bases, count)
         self._partners = task.rng.integers(len(y), size=count)
         distances = task.rng.integers(shape, size=(count, len(shape)))
