@@ -18,7 +18,8 @@ def is_rebuilt(start: Run, file: bytes, card: ModelCard) -> bool:
     """
     if start.history or _interface(start.card) != _interface(card):
         return False
-    has_other_builder = start.card.builder != card.builder
+    # An older version built the same model without blends.
+    has_other_builder = start.card.builder != card.builder or (start.card.blends is not None and card.blends is None)
     if not (card.is_imported and start.card.is_imported):
         return has_other_builder and _shapes(start.card) == _shapes(card)
     if import_hash(start.model) != import_hash(file) or differs_from_import(start.model, start.card):

@@ -88,3 +88,7 @@ def test_momentum_never_makes_a_patch_exceed_its_budget() -> None:
     result = run(5, update_bytes=300, server="nesterov")
     assert not any("patch" in row["limits"] for row in result.history)
     assert max(row["bytes_down"] / row["contributors"] for row in result.history) <= 300
+
+
+def test_budget_below_the_default_sketch_gets_plain_fedavg() -> None:
+    assert approach(1, 0.02, update_bytes=4000).history[0]["server_optimizer"] == "fedavg"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -10,15 +11,20 @@ from typing import Any
 import numpy as np
 import pytest
 from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.deployed import changed
 from fleetfed_testing.small_models import small_model, with_output
 
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
+from fleetfed.models import zoo
+from fleetfed.models.assembly.blends import with_blends
 from fleetfed.shared.aggregate.meta import Comparison
 from fleetfed.shared.control.limits import Limit
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY, OtherCards
+from fleetfed.shared.wire.blobs import publishable_card
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.releasing import named
 from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by
@@ -171,3 +177,24 @@ async def test_a_model_that_is_built_and_published_again_keeps_the_fleets_card(
     versions = world.coordinator.versions
     assert world.manifest().card.digest == digest
     assert versions.card(versions.recent[0]) == first
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fleet_has_blends", [False, True])
+@pytest.mark.parametrize("is_allowed_by_name", [False, True])
+async def test_a_new_build_with_blends_gets_the_fleets_file_unless_the_owners_allow_its_card(
+    fleet: Fleet, fleet_has_blends: bool, is_allowed_by_name: bool
+) -> None:
+    world = fleet.world
+    first, second = (zoo.load("digits", seed) for seed in (1, 2))
+    first, second = with_blends(first) if fleet_has_blends else first, with_blends(second)
+    assert (await world.publish(first.save(world.directory))).error == ""
+    if is_allowed_by_name:
+        cards = (publishable_card(second.card.encode()).ref.digest,)
+        world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, cards=cards)
+    assert (await world.publish(second.save(world.directory))).error == ""
+    versions = world.coordinator.versions
+    expected = second if is_allowed_by_name else first
+    assert versions.card(versions.recent[0]) == expected.card
+    file = changed(expected, lambda _: read_weights(second.data, second.card.table))
+    assert versions.recent[0].sha256 == hashlib.sha256(file).digest()
