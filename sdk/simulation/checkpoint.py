@@ -75,7 +75,7 @@ class Checkpoint:
         call: the `fingerprint` of each part of the call, such as "data". Error messages use these keys.
         rounds: the number of rounds requested. The next call may request more.
         earlier_call: the parts that the same call had when its server optimizer was FedAvg by default.
-        has_cut_examples: whether FleetFed has cut the arrays from a log or from recordings. Releases before 0.5.0
+        has_cut_examples: whether FleetFed has cut the arrays from a log or from recordings. Releases before 0.5
             divided those differently, so their checkpoints have another fingerprint of the same files.
     """
 

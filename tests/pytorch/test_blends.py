@@ -1,4 +1,4 @@
-"""A trained PyTorch classifier rehearses blends, and its file still holds only the module's tensors."""
+"""Covers the blends of trained PyTorch classifiers."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""The gate's scores: balanced ones, of the files that applications get, beside the original's."""
+"""Covers the gate's scores: balanced ones, of the files that applications get, beside the original's."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def test_a_taggers_first_release_waits_if_the_devices_send_no_balanced_sco
 async def test_a_taggers_balanced_score_is_asked_only_of_a_fleet_that_knows_it(fleet, tmp_path, oldest, metric):
     await begin(fleet, write_tagger(tmp_path, has_weights=True), oldest)
     assert fleet.world.plan()[0].compare.metric is metric
-    assert ("older than 0.5.0" in await fleet.warnings()) == (oldest == OLD)
+    assert ("older than version 0.5" in await fleet.warnings()) == (oldest == OLD)
 
 
 @pytest.mark.parametrize(("oldest", "original"), [(NEW, 0.5), (OLD, None), ((), None)])
