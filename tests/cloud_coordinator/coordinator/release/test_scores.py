@@ -1,4 +1,4 @@
-"""Covers the gate's scores: balanced ones, of the files that applications get, beside the original's."""
+"""Covers the gate's scores: balanced, of the files that applications get, and beside the original's."""
 
 from __future__ import annotations
 
