@@ -32,11 +32,13 @@ function releaseFigure({ version, comparison }) {
   const { metric, candidate, release, release_version, original } = comparison;
   const text = (value) => valueText({ metric, value, inPercent: scoreOf(shown.versions[0]?.metrics ?? {})?.inPercent });
   const [name, value] = original == null ? [`release ${release_version}`, release] : ["the original", original];
+  const latest = shown.versions.find((each) => scoreOf(each.metrics));
   return figure(
     capital(metric.replace("_", " ")),
     text(candidate),
     changeArrow(metric, candidate - value),
     ` for the release, version ${version}; ${name} has ${text(value)} on the same examples`,
+    latest && latest.version !== version ? `; version ${latest.version} has ${scoreText(scoreOf(latest.metrics))}` : "",
   );
 }
 

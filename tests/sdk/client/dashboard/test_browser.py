@@ -239,7 +239,8 @@ async def test_a_bad_run_without_a_validation_set_is_visible(shown: Shown, tmp_p
     page = await shown.browser.new_page(viewport=DESKTOP)
     await page.goto(copy.as_uri())
     tile = await page.locator("#figures .card").first.locator("dd").all_inner_texts()
-    assert tile == ["96.0 %", "of the release, version 1; version 2 has 9.0 %"]
+    gain = "▲ 6.0 points for the release, version 1; release 0 has 90.0 % on the same examples"
+    assert tile == ["96.0 %", f"{gain}; version 2 has 9.0 %"]
     decisions = await page.locator("#releases").inner_text()
     assert "Its accuracy was 0.96, and release 0 scored 0.9" in decisions
     assert "Version 2 was rejected, because it guesses." in decisions
