@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os
 import secrets
+import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
@@ -59,6 +61,15 @@ def outside(loop: VirtualLoop, randomness: Callable[[int], bytes]) -> Iterator[P
     yield os, "urandom", randomness
     yield secrets, "token_bytes", randomness
     yield secrets, "randbits", randbits
+    # Real threads name temporary files. If they drew from the world's stream, their timing would change its keys.
+    token_hex, names = secrets.token_hex, itertools.count()
+
+    def name_in_threads(size: int) -> str:
+        return (
+            token_hex(size) if threading.current_thread() is threading.main_thread() else f"{next(names):0{2 * size}x}"
+        )
+
+    yield secrets, "token_hex", name_in_threads
     yield sqlalchemy, "create_engine", engines()
     yield keys, "_SodiumVerifyKey", RememberingVerifyKey
 
