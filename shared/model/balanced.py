@@ -44,8 +44,8 @@ class Tally(NamedTuple):
         """The balanced accuracy of ignoring the input. With several labels, each is given as often as by the model."""
         if len(self.targets) == 1:
             return 1 / int(np.count_nonzero(self.targets))
-        given = self.right[1] + self.targets[0] - self.right[0]
-        rates = (given / np.maximum(self.targets.sum(axis=0), 1e-9)).clip(0, 1)
+        times_predicted = self.right[1] + self.targets[0] - self.right[0]
+        rates = (times_predicted / np.maximum(self.targets.sum(axis=0), 1e-9)).clip(0, 1)
         return Tally(self.targets * [1 - rates, rates], self.targets).balanced_accuracy
 
     def score(self, metric: Metric) -> float:
