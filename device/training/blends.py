@@ -17,6 +17,7 @@ import numpy as np
 from fleetfed.device.training.trainer import TrainingCancelledError, TrainingTask
 from fleetfed.shared.data.dataset import Dataset, Indices
 from fleetfed.shared.data.features import Batches
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.attachments import MIN_COMPLEMENT_PROBABILITY, MIN_PROBABILITY
 from fleetfed.shared.model.card import FEATURES_NAME, Output, Task
@@ -56,7 +57,7 @@ class Blender:
         weight: the sample weight of a blend.
 
     Raises:
-        ConfigError: the file does not hold the first weights.
+        ConfigError: the file does not hold the first weights, or they answer no blend.
     """
 
     def __init__(
@@ -79,18 +80,21 @@ class Blender:
         self.weight = _weight_of_blends(card.output, y, float(shares_right.mean()))
         self._mean, self._deviation, self._sources = _standardize(part_of(x, FEATURES_NAME))
 
-        count = min(count, _MAX_BLENDS, max(_MAX_LOGITS_BYTES // (4 * math.prod(card.output.shape)), card.batch))
-        shape = self._sources.shape[1:]
-        self._grids: tuple[Array, ...] = np.indices(shape, sparse=True)
-        self._bases = task.rng.choice(bases, count)
-        self._partners = task.rng.integers(len(y), size=count)
-        distances = task.rng.integers(shape, size=(count, len(shape)))
-        self._shifts = distances * task.rng.integers(2, size=distances.shape)
-        self._angles = task.rng.uniform(-np.pi / 2, np.pi / 2, count).astype(np.float32)
-        self._logits = self._answer(task, teacher, reserved_seconds)
-        # A blend may leave the domain of a logarithm or a root in the model.
-        self._usable = np.flatnonzero(np.isfinite(self._logits).all(axis=tuple(range(1, self._logits.ndim))))
+        self._grids: tuple[Array, ...] = np.indices(self._sources.shape[1:], sparse=True)
         self._drawn = 0
+
+        limit = min(_MAX_BLENDS, max(_MAX_LOGITS_BYTES // (4 * math.prod(card.output.shape)), card.batch))
+        # The few blends of a short training can all fail by chance.
+        for attempted in (min(count, limit), limit):
+            self._choose(task.rng, bases, attempted)
+            self._logits = self._answer(task, teacher, reserved_seconds)
+            self._usable = np.flatnonzero(_are_finite(self._logits))
+            if len(self._usable):
+                return
+        raise ConfigError(
+            f"model {card.name} has no finite answer to any of {limit} blends, and would forget classes without them. "
+            "See docs/how-to/tflite.md#blends"
+        )
 
     def __len__(self) -> int:
         return len(self._usable)
@@ -101,25 +105,30 @@ class Blender:
         self._drawn += count
         return model.after_base(self._blend(numbers)), self._logits[numbers]
 
+    def _choose(self, rng: np.random.Generator, bases: Indices, count: int) -> None:
+        shape = self._sources.shape[1:]
+        self._bases = rng.choice(bases, count)
+        self._partners = rng.integers(len(self._sources), size=count)
+        distances = rng.integers(shape, size=(count, len(shape)))
+        self._shifts = distances * rng.integers(2, size=distances.shape)
+        self._angles = rng.uniform(-np.pi / 2, np.pi / 2, count).astype(np.float32)
+
     def _answer(self, task: TrainingTask, teacher: Model, reserved_seconds: float) -> Array:
-        """Return the logits of the blends, or of the first ones if the round leaves little time."""
+        """Return the logits of the blends. If time is short, it stops after a usable one, and the rest are NaN."""
         output = task.card.output
         count = len(self._angles)
         logits = np.full((count, *output.shape), np.nan, np.float32)
+        has_usable = False
         started_at = time.monotonic()
         for start in range(0, count, task.card.batch):
             if task.cancelled():
                 raise TrainingCancelledError
             training_seconds = _TRAINING_TO_TEACHING_TIME_RATIO * (time.monotonic() - started_at)
-            if start and time.monotonic() + training_seconds + reserved_seconds >= task.until:
+            if has_usable and time.monotonic() + training_seconds + reserved_seconds >= task.until:
                 break
             numbers = np.arange(start, min(start + task.card.batch, count))
-            try:
-                logits[numbers] = _as_logits(output, teacher.infer(self._blend(numbers)))
-            # The model may reject values that real examples never have, as when a column is an index into a table.
-            except (ValueError, RuntimeError, IndexError) as error:
-                _log.warning("model %s fails on blends, so it may forget classes: %s", task.card.name, error)
-                break
+            logits[numbers] = _as_logits(output, _infer_or_nan(teacher, self._blend(numbers)))
+            has_usable = has_usable or bool(_are_finite(logits[numbers]).any())
         return logits
 
     def _blend(self, numbers: Indices) -> Array:
@@ -137,6 +146,24 @@ class Blender:
         blends *= self._deviation
         blends += self._mean
         return join({FEATURES_NAME: blends}) if self._blends_features else blends
+
+
+def _infer_or_nan(teacher: Model, blends: Array) -> Array:
+    """Return the model's scores, with NaN for each blend that it rejects."""
+    try:
+        return teacher.infer(blends)
+    # The model may reject values that real examples never have, as when a column is an index into a table.
+    except (ValueError, RuntimeError, IndexError) as error:
+        if len(blends) > 1:
+            return np.concatenate([_infer_or_nan(teacher, blend[None]) for blend in blends])
+        _log.debug("model %s rejects a blend: %s", teacher.card.name, error)
+        return np.full((1, *teacher.card.output.shape), np.nan, np.float32)
+
+
+def _are_finite(logits: Array) -> Array:
+    """Return for each blend whether it has an answer. It may leave the domain of a logarithm or a root in the model."""
+    are_finite: Array = np.isfinite(logits).reshape(len(logits), -1).all(axis=1)
+    return are_finite
 
 
 def _weight_of_blends(output: Output, y: Array, share_right: float) -> float:

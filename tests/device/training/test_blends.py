@@ -5,20 +5,32 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from fleetfed_testing.deployed import DIGITS_INT8, digits, imported, perceptron, run_as_application, without_blends
-from fleetfed_testing.small_graphs import append, numbers
+from ai_edge_litert import schema_py_generated as schema
+from fleetfed_testing.deployed import (
+    DIGITS_INT8,
+    dense,
+    digits,
+    imported,
+    perceptron,
+    run_as_application,
+    without_blends,
+)
+from fleetfed_testing.small_graphs import append, graph_of, numbers
 
 import fleetfed
+from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.training.blends import Blender
+from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.rehearsal import local_batch_size
-from fleetfed.device.training.trainer import TrainingCancelledError, TrainingTask
+from fleetfed.device.training.tflite import TfliteTrainer
+from fleetfed.device.training.trainer import TrainingCancelledError, TrainingTask, UnfitPlanError
 from fleetfed.models.export.graph import Operator
 from fleetfed.sdk.run import Run
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.features import uncached
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.wire.messages import Eligibility, Training
+from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 
 pytestmark = pytest.mark.filterwarnings("ignore:the data lacks")
 
@@ -105,16 +117,58 @@ def test_one_wrong_example_is_enough_and_a_long_training_repeats_the_blends(tmp_
     assert np.array_equal(blender.draw(model, 5)[0], first[:5])
 
 
-def test_blends_that_the_model_cannot_compute_are_left_out(tmp_path) -> None:
-    graph = perceptron(2, 3)
+def with_roots(columns):
+    """Import a classifier whose answer is not finite if an input is negative."""
+    graph = perceptron(columns, 3)
     last = graph.body.operators[0]
-    last.inputs[0] = append(graph, Operator.SQRT, 0, shape=(1, 2))
+    last.inputs[0] = append(graph, Operator.SQRT, 0, shape=(1, columns))
     graph.body.operators.reverse()
     graph.body.outputs = list(last.outputs)
-    built = imported(graph, objective="classification")
-    blender, model = blender_of(built, tmp_path, np.abs(numbers(30, 2)), np.arange(30) % 3)
+    return imported(graph, objective="classification")
+
+
+def test_blends_that_the_model_cannot_compute_are_left_out(tmp_path) -> None:
+    blender, model = blender_of(with_roots(2), tmp_path, np.abs(numbers(30, 2)), np.arange(30) % 3)
     assert 0 < len(blender) < 40
     assert np.isfinite(blender.draw(model, 80)[1]).all()
+
+
+def test_blend_that_the_model_rejects_does_not_cost_the_others_of_its_batch(tmp_path) -> None:
+    graph = graph_of(1, 2)
+    doubled = append(graph, Operator.ADD, 0, 0, shape=(1, 2), options="Add")
+    indices = append(graph, Operator.CAST, doubled, shape=(1, 2))
+    graph.body.tensors[indices].type = schema.TensorType.INT32
+    looked_up = append(graph, Operator.GATHER, numbers(4), indices, shape=(1, 2), options="Gather")
+    dense(graph, looked_up, 3)
+    x = np.random.default_rng(0).uniform(0, 2, (30, 2)).astype(np.float32)
+    built = imported(graph, objective="classification", examples=x)
+    blender, model = blender_of(built, tmp_path, x, np.arange(30) % 3)
+    assert 10 < len(blender) < 40
+    blends, logits = blender.draw(model, 40)
+    assert logits == pytest.approx(model.infer(blends), abs=1e-5)
+
+
+def test_short_and_hurried_training_still_finds_a_usable_blend(tmp_path) -> None:
+    built, x, y = with_roots(12), np.abs(numbers(30, 12)), np.arange(30) % 3
+    for seed in range(5):
+        assert len(blender_of(built, tmp_path, x, y, count=1, until=-math.inf, rng=np.random.default_rng(seed))[0])
+
+
+def test_device_declines_instead_of_training_without_blends(tmp_path, monkeypatch) -> None:
+    infer = Model.infer
+    x, y = digits(0, 30)
+
+    def only_real_examples(self, batch, **options):
+        if not np.isin(batch, x).all():
+            raise RuntimeError("gather index out of bounds")
+        return infer(self, batch, **options)
+
+    monkeypatch.setattr(Model, "infer", only_real_examples)
+    config = DeviceConfig(identity=tmp_path, state=tmp_path, broker=DeviceEndpoint(host="none"))
+    trainer = TfliteTrainer(config, data=TrainingData(config.data, arrays=(x, y)))
+    with pytest.raises(UnfitPlanError, match="no finite answer to any of 512 blends") as raised:
+        trainer.train(task_of(MODEL, tmp_path))
+    assert raised.value.reason is DeclineReason.TRAINING_FAILED
 
 
 def test_device_without_time_answers_one_batch_and_a_cancelled_one_none(tmp_path) -> None:
