@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
-from fleetfed.cloud_coordinator.coordinator.observers.gate import GateObserver
+from fleetfed.cloud_coordinator.coordinator.observers.gate_warnings import GateWarnings
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
@@ -28,7 +28,7 @@ class LimitObserver(Observer):
 
     history: Sequence[RoundRecord]
     quarantine: QuarantineList
-    gate: GateObserver
+    gate: GateWarnings
     versions: Versions
 
     def record(self, result: ClosedRound) -> Findings:
