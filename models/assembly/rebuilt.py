@@ -1,7 +1,7 @@
-"""Put the weights of a new build into a fleet's own file, if blends are all that would make it another architecture.
+"""Put the weights of a new build into a fleet's own file, if both are builds of one model.
 
-Only a trained classifier gets blends, and their teacher is a copy of its weights. So two builds of one Keras or PyTorch
-model differ in more than the weight table.
+The weights decide whether a model counts as having arrived trained. Only a trained classifier gets blends, and their
+teacher is a copy of its weights. So two builds of one model can differ in more than the weight table.
 """
 
 from __future__ import annotations
@@ -15,18 +15,13 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights, write_weights
 
 
-def differs_only_by_blends(card: ModelCard, fleets_card: ModelCard) -> bool:
-    """Return whether two different cards may be of one model. `in_fleets_file` compares the files too."""
-    if card == fleets_card or card.is_imported or (card.blends is None and fleets_card.blends is None):
-        return False
-    return _without_file(card) == _without_file(fleets_card)
-
-
 def in_fleets_file(built: BuiltModel, fleets: BuiltModel) -> bytes | None:
-    """Return the fleet's file with the weights of a build, or None if that would compute something else.
-
-    The two cards must pass `differs_only_by_blends`.
-    """
+    """Return the fleet's file with the weights of a build, or None if that is another model."""
+    if replace(built.card, arrived_trained=fleets.card.arrived_trained) == fleets.card:
+        return built.data
+    has_teacher = not built.card.is_imported and (built.card.blends or fleets.card.blends)
+    if not has_teacher or _without_file(built.card) != _without_file(fleets.card):
+        return None
     file = bytearray(fleets.data)
     write_weights(file, fleets.card.table, read_weights(built.data, built.card.table))
     try:

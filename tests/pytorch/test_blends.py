@@ -6,7 +6,7 @@ from fleetfed_testing.forgetting import check_rehearsal_loss, check_unseen_digit
 
 import fleetfed
 from fleetfed.models.assembly.built import BuiltModel
-from fleetfed.models.assembly.rebuilt import differs_only_by_blends, in_fleets_file
+from fleetfed.models.assembly.rebuilt import in_fleets_file
 from fleetfed.shared.model.interpreter import Model
 
 torch = pytest.importorskip("torch")
@@ -73,7 +73,6 @@ def test_new_build_fits_the_fleets_file_unless_a_frozen_tensor_differs() -> None
     )
     assert new.card.blends is None
     for fleets in (new, first):
-        assert differs_only_by_blends(second.card, fleets.card)
         fleets.card.check_file(in_fleets_file(second, fleets))
     modules = [trained(nn.Linear(5, 5).requires_grad_(False), nn.Linear(5, 3), seed=seed) for seed in (1, 2)]
     assert in_fleets_file(*(built(module, send_base=True) for module in modules)) is None

@@ -7,7 +7,7 @@ import pytest
 from fleetfed_testing.forgetting import check_rehearsal_loss, check_unseen_digits_are_kept, rows
 
 import fleetfed
-from fleetfed.models.assembly.rebuilt import differs_only_by_blends, in_fleets_file
+from fleetfed.models.assembly.rebuilt import in_fleets_file
 from fleetfed.models.builder import build
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.table import read_weights
@@ -66,9 +66,8 @@ def test_new_build_fits_the_fleets_file_unless_more_than_its_weights_differ() ->
 
     new, first, second, other = built(trained=False), built(), built(seed=2), built("tanh", seed=2)
     for fleets, published in ((new, second), (first, second), (first, new)):
-        assert differs_only_by_blends(published.card, fleets.card)
         file = in_fleets_file(published, fleets)
         fleets.card.check_file(file)
         assert np.array_equal(read_weights(file, fleets.card.table), read_weights(published.data, published.card.table))
     assert (in_fleets_file(other, new), in_fleets_file(other, first)) == (None, None)
-    assert not differs_only_by_blends(replace(second.card, batch=2), first.card)
+    assert in_fleets_file(replace(second, card=replace(second.card, batch=2)), first) is None

@@ -179,6 +179,23 @@ async def test_a_model_that_is_built_and_published_again_keeps_the_fleets_card(
     assert versions.card(versions.recent[0]) == first
 
 
+@pytest.mark.parametrize("is_first", [False, True])
+@pytest.mark.parametrize("is_allowed_by_name", [False, True])
+async def test_a_build_that_only_looks_trained_gets_the_pinned_card_unless_the_owners_allow_its_own(
+    fleet: Fleet, is_first: bool, is_allowed_by_name: bool
+) -> None:
+    world = fleet.world
+    untrained = replace(TRAINED, arrived_trained=False)
+    allowed = [untrained, TRAINED] if is_allowed_by_name else [untrained]
+    cards = tuple(publishable_card(card.encode()).ref.digest for card in allowed)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED_POLICY, other_cards=OtherCards.NONE, cards=cards)
+    if not is_first:
+        await publish(world, untrained)
+    await publish(world, TRAINED, seed=2)
+    versions = world.coordinator.versions
+    assert versions.card(versions.recent[0]) == allowed[-1]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("fleet_has_blends", [False, True])
 @pytest.mark.parametrize("is_allowed_by_name", [False, True])
