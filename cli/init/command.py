@@ -51,7 +51,8 @@ _DETECTOR_MESSAGE = """\
 The detector needs no rounds. A machine gets scores as soon as it has enough readings."""
 _NO_VALIDATION_MESSAGE = """
 This fleet has no validation set (--validation). Devices compare each release candidate with the active release.
-Only a validation set protects releases from wrong labels or an attacker, or under differential privacy."""
+Only a validation set protects releases from an attacker or wrong labels that devices miss,
+or under differential privacy."""
 
 
 @click.command(

@@ -1,7 +1,7 @@
 """Warn when a classifier's error rate on the devices' held-out examples has doubled.
 
-Wrong labels at one device cannot be told apart from a real new class, which the model must be allowed to learn. So this
-observer only warns, and never pauses a run or blocks a release.
+Wrong labels that a device does not find itself look like a real new class, which the model must be allowed to learn. So
+this observer only warns, and never pauses a run or blocks a release.
 """
 
 from __future__ import annotations
@@ -97,6 +97,6 @@ class ErrorRateObserver(Observer):
             yield (
                 f"the held-out error rate rose from {rates.reference:.0%} to {rates.latest:.0%} during this "
                 "run. Possible causes are wrong labels or a faulty sensor at a device, a hostile device, a high "
-                "learning rate, or new data. Only a [validation] set keeps wrong labels out of releases, and a few "
-                "hundred examples are enough. See docs/runbooks/poisoning.md"
+                "learning rate, or new data. Devices find only simple mistakes. A [validation] set keeps other wrong "
+                "labels out of releases, and a few hundred examples are enough. See docs/runbooks/poisoning.md"
             )

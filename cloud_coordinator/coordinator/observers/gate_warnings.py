@@ -47,7 +47,7 @@ class GateWarnings(Observer):
             yield _PLAIN_ACCURACY_WARNING
         if warning := self.rejection_warning():
             yield warning
-        if not self.mistakes.are_reported and (note := self._no_gain_note()):
+        if note := self._no_gain_note():
             yield note
 
     def _lacks_balanced_score(self) -> bool:
@@ -69,9 +69,10 @@ class GateWarnings(Observer):
         if log.held or not log.rejected or not log.rejected[-1].lacks_gain:
             return ""
         latest = log.rejected[-1]
+        advice = self.mistakes.promotion_advice(latest.version, "If the version has learned one")
         return (
             f"version {latest.version} is not released, because {latest.rejection}. The scores may miss a rare or "
-            f"added class. If the version has learned one, run `{self.registry.promote_command(latest.version)}`"
+            f"added class. {advice}"
         )
 
     def rejection_warning(self) -> str:
@@ -81,9 +82,7 @@ class GateWarnings(Observer):
             return ""
         latest = log.failed[-1]
         if latest.lacks_comparison:
-            advice = f"To release it without a comparison, run `{self.registry.promote_command(latest.version)}`"
-            if self.mistakes.are_reported:
-                advice = "Correct the devices' data first"
+            advice = self.mistakes.promotion_advice(latest.version, "To release it without a comparison")
             # One device can hide the comparison. That must not turn a rejection into advice to release.
             if worse := [decision for decision in log.failed if not decision.lacks_comparison]:
                 advice = f"Version {worse[-1].version} before it was rejected, because {worse[-1].rejection}"
@@ -131,6 +130,6 @@ class GateWarnings(Observer):
                 "A device without a rare class scores only its false alarms. If few devices have that class, set "
                 "`monitor` to a metric of the whole fleet, such as auc"
             )
-        if may_be_better and not self.mistakes.are_reported:
-            sentences.append(f"To release the version anyway, run `{self.registry.promote_command(rejected.version)}`")
+        if may_be_better:
+            sentences.append(self.mistakes.promotion_advice(rejected.version, "To release the version anyway"))
         return ". ".join(sentences)

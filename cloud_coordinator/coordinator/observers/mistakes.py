@@ -41,10 +41,11 @@ class MistakeObserver(Observer):
         """Do nothing, because a device with a mistake takes no part in rounds."""
         return Findings()
 
-    @property
-    def are_reported(self) -> bool:
-        """Whether any device reports a mistake. Recent versions may have learned it, so nobody should promote them."""
-        return any(map(self._count, DATA_MISTAKES))
+    def promotion_advice(self, version: int, purpose: str) -> str:
+        """Return the sentence that tells how to promote a version, unless that may have learned a reported mistake."""
+        if any(map(self._count, DATA_MISTAKES)):
+            return "Correct the devices' data first"
+        return f"{purpose}, run `{self.registry.promote_command(version)}`"
 
     @property
     def holds_releases(self) -> bool:

@@ -11,8 +11,10 @@ import pytest
 from fleetfed.shared.control.cohorts import describe_shortage
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
-from tests.cloud_coordinator.coordinator.releasing import named
-from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by
+from tests.cloud_coordinator.coordinator.release.test_forgetting import TRAINED, compare, release
+from tests.cloud_coordinator.coordinator.release.test_log import warnings as warnings_of
+from tests.cloud_coordinator.coordinator.releasing import named, started
+from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by, rounds
 from tests.cloud_coordinator.coordinator.training.test_votes import WORSE, Fleet
 
 UNIT, LABELS = "data_wrong_unit", "data_wrong_labels"
@@ -85,6 +87,30 @@ async def test_status_advises_no_promotion_while_a_device_reports_a_mistake(flee
     warnings = await fleet.warnings()
     assert "release promote" not in warnings
     assert "releases wait" in warnings or "releases are blocked" in warnings
+
+
+async def test_status_still_says_why_a_tie_is_not_released(tmp_path: Path) -> None:
+    fleet = Fleet(tmp_path, 1)
+    await release(fleet, TRAINED)
+    await compare(fleet, 0.9, 0.9)
+    await report(fleet, LABELS)
+    warnings = await fleet.warnings()
+    assert "must score better" in warnings
+    assert "release promote" not in warnings
+    await fleet.world.close()
+
+
+async def test_status_advises_no_promotion_of_an_untested_canary(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1, sites=("mars",), seconds=60.0)
+    judged_by(world, ScriptedEvaluator(0.9))
+    await rounds(world, north, 1)
+    await world.pass_time(61_000)
+    assert "release promote" in await warnings_of(world)
+    await world.hear(north.name, Verb.DEVICES, north.listed(now=world.clock.now, problems={"a": LABELS}))
+    warnings = await warnings_of(world)
+    assert "was skipped" in warnings
+    assert "release promote" not in warnings
+    await world.close()
 
 
 async def test_status_says_that_a_site_is_too_small_because_of_a_mistake(fleet: Fleet) -> None:
