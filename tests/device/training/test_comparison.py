@@ -265,9 +265,10 @@ def test_any_classifier_reports_its_mean_recall_over_the_present_classes_if_the_
     assert not result.counts
 
 
-def test_trainer_without_predictions_reports_its_plain_accuracy_in_place_of_the_balanced_one() -> None:
+def test_trainer_without_predictions_reports_its_plain_accuracy_in_place_of_the_balanced_one(caplog) -> None:
     result = comparing(Metric.BALANCED_ACCURACY).work()(Scoring(replace(SCORES, score=0.25)), Signals())
     assert result.comparison == Comparison(examples=SCORES.examples, candidate=SCORES.score, release=0.25)
+    assert "reports its accuracy in place of the balanced_accuracy" in caplog.text
 
 
 @pytest.mark.parametrize("metric", [Metric.ACCURACY, Metric.F1])
