@@ -221,7 +221,18 @@ async def test_the_confusion_matrix_and_the_monitored_metric_are_shown(shown: Sh
     await page.close()
 
 
-async def test_a_bad_run_without_a_validation_set_is_visible(shown: Shown, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("original", "gain"),
+    [
+        (None, "▲ 6.0 points for the release, version 1; release 0 has 90.0 %"),
+        (0.695, "▲ 26.5 points for the release, version 1; the original has 69.5 %"),
+        (0.98, "▼ 2.0 points for the release, version 1; the original has 98.0 %"),
+    ],
+    ids=["no import", "better than the original", "worse than the original"],
+)
+async def test_a_bad_run_without_a_validation_set_is_visible(
+    shown: Shown, tmp_path: Path, original: float | None, gain: str
+) -> None:
     rounds = (
         reply(RoundRow, round=1, holdout_loss=0.2),
         reply(RoundRow, round=2, holdout_loss=2.5, changed_settings=["learning_rate = 50"]),
@@ -229,6 +240,7 @@ async def test_a_bad_run_without_a_validation_set_is_visible(shown: Shown, tmp_p
     scores = {3: {}, 2: {"holdout_accuracy": 0.09}, 1: {"holdout_accuracy": 0.96}}
     versions = tuple(reply(VersionRow, version=number, metrics=each) for number, each in scores.items())
     comparison = {"metric": "accuracy", "candidate": 0.96, "release": 0.9, "release_version": 0, "held_out": True}
+    comparison["original"] = original
     active = reply(ReleaseRow, version=1, state="active", score=None, comparison=comparison, held_back={})
     rejected = RejectedCandidate(version=2, comparison=None, reason="it guesses")
     releases = ReleaseList(releases=(active,), rejected=(rejected,), held=False)
@@ -239,8 +251,7 @@ async def test_a_bad_run_without_a_validation_set_is_visible(shown: Shown, tmp_p
     page = await shown.browser.new_page(viewport=DESKTOP)
     await page.goto(copy.as_uri())
     tile = await page.locator("#figures .card").first.locator("dd").all_inner_texts()
-    gain = "▲ 6.0 points for the release, version 1; release 0 has 90.0 % on the same examples"
-    assert tile == ["96.0 %", f"{gain}; version 2 has 9.0 %"]
+    assert tile == ["96.0 %", f"{gain} on the same examples; version 2 has 9.0 %"]
     decisions = await page.locator("#releases").inner_text()
     assert "Its accuracy was 0.96, and release 0 scored 0.9" in decisions
     assert "Version 2 was rejected, because it guesses." in decisions
