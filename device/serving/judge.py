@@ -152,8 +152,10 @@ class Judge:
         with self._lock:
             record = self._record
             bar = self._latest_file(card)
-        if served is not None and not record.has_accepted(release.sha256):
-            if not has_passed:
+        # The served release may have been lost, so its absence alone does not make this one the first.
+        is_first = served is None and not record.sha256
+        if not (is_first or record.has_accepted(release.sha256)):
+            if served is None or not has_passed:
                 return
             # The served release may have been forced. Its near copy would pass a comparison with it.
             if bar is not None and served.fleet_sha256 != record.sha256.hex() and not passes_against(bar):

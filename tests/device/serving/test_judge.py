@@ -154,6 +154,20 @@ def test_corrupt_judge_is_dropped_and_a_later_release_replaces_it(device: Device
     assert device.judge == THIRD
 
 
+def test_file_is_no_first_release_because_the_served_one_was_lost(device: Device) -> None:
+    device.release(1, FIRST)
+    device.release(2, SECOND)
+    served = device.harness.releases.directory.current()
+    served.card.unlink()
+    served.card.write_bytes(b"rubbish")
+    device.restart()
+    assert device.harness.releases.directory.current() is None
+    device.release(6, CRAFTED, rollback=6)
+    assert (device.harness.about["version"], device.judge) == (6, None)
+    device.release(7, THIRD)
+    assert device.judge == THIRD
+
+
 def test_judge_that_cannot_be_stored_does_not_hold_back_the_release(device: Device) -> None:
     (device.directory / "judge").touch()
     device.release(1, FIRST)
