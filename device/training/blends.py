@@ -162,8 +162,7 @@ def _infer_or_nan(teacher: Model, blends: Array) -> Array:
 
 def _are_finite(logits: Array) -> Array:
     """Return for each blend whether it has an answer. It may leave the domain of a logarithm or a root in the model."""
-    are_finite: Array = np.isfinite(logits).reshape(len(logits), -1).all(axis=1)
-    return are_finite
+    return np.asarray(np.isfinite(logits).reshape(len(logits), -1).all(axis=1))
 
 
 def _weight_of_blends(output: Output, y: Array, share_right: float) -> float:
