@@ -31,6 +31,8 @@ _HIGH_LOSS_RANGE: Final = (0.1, 0.6)
 """A loss is high if it exceeds a constant answer's, limited to this range."""
 _MIN_LOSS_RATIO: Final = 3.0
 """A correction must divide the loss by at least this much."""
+_MIN_LOSS_RATIO_TO_OFFSET: Final = 1.5
+"""A correction of single columns must also fit this much better than an offset with the same means."""
 
 
 # --- Labels -----------------------------------------------------------------------------------------------------------
@@ -142,12 +144,20 @@ def find_unit_mistake(
     if not (loss > np.clip(constant_loss, *_HIGH_LOSS_RANGE) and constant_loss > 0):
         return ""
     limit = min(loss / _MIN_LOSS_RATIO, constant_loss / 2)
-    best = ""
+    best = Correction(values)
     for correction in itertools.chain(_rescaled(values), _by_column(values, columns)):
         if (corrected_loss := loss_of(correction, limit)) < limit:
             limit = corrected_loss
-            best = correction.text
-    return best
+            best = correction
+    if best.text and best.factor == 1:
+        # A change of single columns also moves their means, which may happen to undo a sensor's drift. That move alone
+        # then fits as well. After a real mistake it does not, because the columns still have the wrong variation.
+        moved = values + (best.values - values).reshape(-1, values.shape[-1]).mean(axis=0)
+        limit *= _MIN_LOSS_RATIO_TO_OFFSET
+        if loss_of(Correction(moved), limit) < limit:
+            return ""
+    has_numbers = best.text and best.factor == 1 and len(columns) != values.shape[-1]
+    return f"{best.text} (counted from 0)" if has_numbers else best.text
 
 
 def _rescaled(values: Array) -> Iterator[Correction]:

@@ -66,6 +66,8 @@ def test_wrong_unit_or_order_is_found_with_its_correction(x, correction) -> None
         pytest.param(X, Y, id="healthy"),
         pytest.param(X * 3, Y, id="a sensor's gain"),
         pytest.param(X + np.array([1.5, 0, 0]), Y, id="drift"),
+        pytest.param(X[Y < 2] + np.array([0, -1, -2]), Y[Y < 2], id="drift that a swap happens to undo"),
+        pytest.param(X[Y < 2] + np.array([0, -1, 2]), Y[Y < 2], id="drift that a column's scale happens to undo"),
         pytest.param(X[:, [1, 0, 2]] * [1, -1, 1], Y, id="a turned sensor"),
         pytest.param(X, np.where(Y == 0, 1, Y), id="a new class that looks like its neighbor"),
         pytest.param(X, np.zeros_like(Y), id="stuck labels"),
@@ -109,7 +111,7 @@ def test_regression_finds_a_unit_in_its_inputs_or_its_targets_but_not_a_shift() 
     x, y = regression_examples()
     assert found(REGRESSION, x * 100, y)[1] == "all values are divided by about 100"
     assert found(REGRESSION, x, y * 1000)[1] == "all values are divided by about 1,000, in the targets only"
-    assert found(REGRESSION, x * [1, 1000, 1], y)[1] == "these columns are scaled to about 1: 1"
+    assert found(REGRESSION, x * [1, 1000, 1], y)[1] == "these columns are scaled to about 1: 1 (counted from 0)"
     for targets in (y, y + 10, y * 2, np.ones_like(y)):
         assert found(REGRESSION, x, targets) is None
 
