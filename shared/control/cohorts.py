@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterable
 from typing import Final
 
+from fleetfed.shared.errors import DATA_MISTAKES
 from fleetfed.shared.wire.messages import ShortSite
 
 _MIN_MASKED_DEVICES: Final = 2
@@ -37,13 +38,17 @@ def remedy(site: ShortSite) -> str:
 
     >>> remedy(ShortSite(site="north", devices=1, needed=5, quarantined=("d-03",)))
     '`fleetfed fleet unquarantine d-03` lifts the quarantine'
+    >>> remedy(ShortSite(site="north", devices=4, needed=5, reasons={"data_wrong_unit": 1}))
+    '`fleetfed fleet devices --site north` shows the missing devices, or correct their data'
     """
     remedies = []
     if site.quarantined:
         remedies.append(f"`fleetfed fleet unquarantine {shlex.quote(site.quarantined[0])}` lifts the quarantine")
     elif site.reasons:
         remedies.append(f"`fleetfed fleet devices --site {shlex.quote(site.site)}` shows the missing devices")
-    if site.devices >= site.needed:
+    if not DATA_MISTAKES.keys().isdisjoint(site.reasons):
+        remedies.append("correct their data")
+    elif site.devices >= site.needed:
         remedies.append(f"`fleetfed round start --minimum-owners {site.owners}` lowers the minimum{_POLICY_HINT}")
     elif site.devices >= _MIN_MASKED_DEVICES:
         remedies.append(f"`fleetfed round start --minimum-cohort {site.devices}` lowers the minimum{_POLICY_HINT}")

@@ -46,6 +46,8 @@ def _causes_in_the_input(card: ModelCard) -> str:
             "For sound, the likely causes are a wrong sample rate or a wrong class order (--label-file). FleetFed does "
             "not resample, so convert the recordings to the model's rate, such as 16 kHz for YAMNet"
         )
+    if all(len(model_input.shape) == 1 and not model_input.pixel_rule for model_input in card.inputs):
+        return "The likely causes are another unit, scaling or column order, or a wrong class order (--label-file)"
     return (
         "The likely causes are a wrong pixel range (--input-range), a wrong class order (--label-file), or an "
         "application that crops, uses BGR or computes features (data.processing)"

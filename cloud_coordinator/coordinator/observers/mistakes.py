@@ -78,7 +78,7 @@ class MistakeObserver(Observer):
             yield (
                 "releases wait, because several devices report a wrong unit or column order. Other devices may have "
                 "the same mistake without the labels to notice it, and teach it to new versions. Correct the data. "
-                f"Then run `{rollback}` while no round is open, to train from the release again"
+                f"If versions were trained on it, run `{rollback}` while no round is open"
             )
 
     def _count(self, problem: DataProblem) -> int:
