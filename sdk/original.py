@@ -23,6 +23,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.ordinary import OrdinaryModel
 from fleetfed.shared.model.write_back import differs_from_import, original_of
+from fleetfed.shared.wire.metric import Metric
 
 _UNITS_ADVICE: Final = (
     "If the original scores better in your application than below, check the data's units. Training on another unit "
@@ -136,8 +137,16 @@ def compare_with_original(
         return replace(comparison, problem=str(error).rstrip(".") or type(error).__name__)
     if not pairs:
         return replace(comparison, problem="the file cannot compute a score for any of its outputs")
+    if data.validation is None and len(held_out_sizes) > 1:
+        pairs = [_as_pooled(pair) for pair in pairs]
     warnings += warn_of_labeled_mistakes(before)
     return replace(comparison, original=original_name, examples=examples, scores=pairs, warnings=warnings)
+
+
+def _as_pooled(pair: ScorePair) -> ScorePair:
+    """Tell a balanced accuracy from the release's score, which is the mean of each device's own."""
+    is_balanced = pair.result.score.metric is Metric.BALANCED_ACCURACY
+    return replace(pair, title=f"{pair.title} of the pooled examples") if is_balanced else pair
 
 
 def _count_examples(devices: Mapping[str, DataSource], card: ModelCard) -> tuple[dict[str, int], list[str]]:

@@ -33,12 +33,15 @@ function releaseFigure({ version, comparison }) {
   const text = (value) => valueText({ metric, value, inPercent: scoreOf(shown.versions[0]?.metrics ?? {})?.inPercent });
   const [name, value] = original == null ? [`release ${release_version}`, release] : ["the original", original];
   const latest = shown.versions.find((each) => scoreOf(each.metrics));
+  const score = latest && scoreOf(latest.metrics);
   return figure(
     capital(metric.replace("_", " ")),
     text(candidate),
     changeArrow(metric, candidate - value),
     ` for the release, version ${version}; ${name} has ${text(value)} on the same examples`,
-    latest && latest.version !== version ? `; version ${latest.version} has ${scoreText(scoreOf(latest.metrics))}` : "",
+    latest && latest.version !== version
+      ? `. Measured separately, version ${latest.version} has ${score.metric.replace("_", " ")} ${scoreText(score)}`
+      : "",
   );
 }
 

@@ -251,7 +251,7 @@ async def test_a_bad_run_without_a_validation_set_is_visible(
     page = await shown.browser.new_page(viewport=DESKTOP)
     await page.goto(copy.as_uri())
     tile = await page.locator("#figures .card").first.locator("dd").all_inner_texts()
-    assert tile == ["96.0 %", f"{gain} on the same examples; version 2 has 9.0 %"]
+    assert tile == ["96.0 %", f"{gain} on the same examples. Measured separately, version 2 has accuracy 9.0 %"]
     decisions = await page.locator("#releases").inner_text()
     assert "Its accuracy was 0.96, and release 0 scored 0.9" in decisions
     assert "Version 2 was rejected, because it guesses." in decisions
