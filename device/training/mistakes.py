@@ -30,6 +30,8 @@ from fleetfed.shared.model.scores import answers_of, target_of
 from fleetfed.shared.model.table import FLOAT32
 
 _SAMPLE_EXAMPLES: Final = 128
+_CONFIRMATION_EXAMPLES: Final = 512
+"""Wrong labels must show in this larger sample too, because the first can pass a limit by chance."""
 _MIN_SAMPLE_EXAMPLES_OF_TWO_CLASSES: Final = 10
 """A swap of two labels must show in both. So a rare class gets more than its share of the sample."""
 _MAX_CHUNK_EXAMPLES: Final = 16
@@ -80,14 +82,21 @@ def find_mistake(
         TrainingCancelledError: ``cancelled`` returned true.
     """
     card = model.card
-    rows = _sample(card, data)
+    rows = _sample(card, data, _SAMPLE_EXAMPLES)
     # The bytes of a picture have no unit.
     checks_unit = _has_free_unit(card) and not data.pixels and len(rows) >= MIN_EXAMPLES_FOR_UNIT
     if len(rows) < MIN_CONTRADICTED_EXAMPLES or not (checks_unit or card.is_single_label):
         return None
     runner = _Runner(model, cancelled)
-    labeled_rows = _with_rare_class(rows, data) if card.classes - card.added_classes == 2 else rows
-    outputs = np.concatenate([runner.infer(batches(model, data, part)[0]) for part in runner.split(labeled_rows)])
+
+    def score(rows: Indices) -> tuple[Indices, Array]:
+        rows = _with_rare_class(rows, data) if card.classes - card.added_classes == 2 else rows
+        return rows, np.concatenate([runner.infer(batches(model, data, part)[0]) for part in runner.split(rows)])
+
+    def find_wrong_labels(rows: Indices, outputs: Array) -> str:
+        return find_label_mistake(card.output, data.y[rows], answers_of(card.output, outputs))
+
+    labeled_rows, outputs = score(rows)
     # A wrong unit comes first, because it can make correct labels look wrong.
     if checks_unit:
         x, y = data.batch(rows)
@@ -99,18 +108,20 @@ def find_mistake(
             return Mistake(DataProblem.WRONG_UNIT, correction)
     if not card.is_single_label:
         return None
-    correction = find_label_mistake(card.output, data.y[labeled_rows], answers_of(card.output, outputs))
+    correction = find_wrong_labels(labeled_rows, outputs)
+    if correction and len(more := _sample(card, data, _CONFIRMATION_EXAMPLES)) > len(rows):
+        correction = find_wrong_labels(*score(more))
     return Mistake(DataProblem.WRONG_LABELS, correction) if correction else None
 
 
-def _sample(card: ModelCard, data: Dataset) -> Indices:
+def _sample(card: ModelCard, data: Dataset, count: int) -> Indices:
     """Choose examples that are evenly spread over each class, in an order in which any part is representative."""
     rows = np.arange(len(data))
     if card.is_single_label:
         rows = np.argsort(data.y, kind="stable")
         # The model may not have learned a class that was added to it.
         rows = rows[data.y[rows] < card.classes - card.added_classes]
-    return np.random.default_rng(0).permutation(_spread(rows, _SAMPLE_EXAMPLES))
+    return np.random.default_rng(0).permutation(_spread(rows, count))
 
 
 def _with_rare_class(rows: Indices, data: Dataset) -> Indices:

@@ -92,6 +92,18 @@ def test_device_whose_examples_are_mostly_a_new_fault_trains(normal) -> None:
     assert found(TWO, x, np.arange(200) >= normal) is None
 
 
+def test_swap_that_only_the_first_sample_shows_is_no_mistake() -> None:
+    x, y = class_examples((191, 191))
+    # The first sample has every third example of the 382, in the order of their labels.
+    labels = np.sort(y)
+    is_sampled = np.arange(len(y)) % 3 == 0
+    pool = {label: x[y == label] for label in (0, 1)}
+    answered = np.where(is_sampled, 1 - labels, labels)
+    x = np.array([pool[label][row % 191] for row, label in enumerate(answered)])
+    assert found(TWO, x[is_sampled], labels[is_sampled])[0] == DataProblem.WRONG_LABELS
+    assert found(TWO, x, labels) is None
+
+
 def test_new_fault_and_a_few_false_alarms_are_no_swap() -> None:
     looks_like = np.repeat([0, 0, 1], [100, 24, 4])
     assert found(TWO, CENTERS[looks_like], np.repeat([1, 0], [100, 28])) is None
