@@ -73,6 +73,8 @@ MAX_REPORTED_SITES: Final = 1000
 MAX_SITE_REPORT_BYTES: Final = 56 * KIB
 """A gateway's reports on the sites below it take at most this much before compression. Every broker retains that."""
 MAX_REVOCATION_ENTRIES: Final = 100_000
+MAX_WITHDRAWN_VERSIONS: Final = 32
+"""The withdrawn versions that a release lists."""
 MAX_QUARANTINED_DEVICES: Final = 1000
 
 MAX_LISTED_MISSING_MEMBERS: Final = 20

@@ -66,7 +66,7 @@ class GateWarnings(Observer):
     def _no_gain_note(self) -> str:
         """Explain why a candidate within the tolerance is not released. That is healthy, so it fires no alert."""
         log = self.registry.releases
-        if log.held or not log.rejected or not log.rejected[-1].lacks_gain:
+        if log.is_held or not log.rejected or not log.rejected[-1].lacks_gain:
             return ""
         latest = log.rejected[-1]
         advice = self.mistakes.promotion_advice(latest.version, "If the version has learned one")
@@ -78,7 +78,7 @@ class GateWarnings(Observer):
     def rejection_warning(self) -> str:
         """Return why applications do not get the latest candidate, or an empty string if that needs no attention."""
         log = self.registry.releases
-        if log.held or not log.failed or self.mistakes.holds_releases:
+        if log.is_held or not log.failed or self.mistakes.holds_releases:
             return ""
         latest = log.failed[-1]
         if latest.lacks_comparison:
@@ -98,7 +98,7 @@ class GateWarnings(Observer):
         """Return why the next release will not be compared, or an empty string."""
         latest = self.registry.versions.latest
         config = self.machine.run.config
-        if latest is None or self.registry.releases.active is None or self.registry.releases.held:
+        if latest is None or self.registry.releases.active is None or self.registry.releases.is_held:
             return ""
         is_validated = any(metric in latest.metrics for metric in ([config.monitor] if config.monitor else Metric))
         if self.registry.versions.evaluator is not None and is_validated:

@@ -456,6 +456,27 @@ def test_rollback_replaces_a_better_version_that_predates_it(
     assert harness.offer(9, DIGITS.data, rollback=rollback).version == used
 
 
+@pytest.mark.parametrize("fraction", [0.5, 1.0])
+@pytest.mark.parametrize(("withdrawn", "used"), [((6, 8), 7), ((7,), 9)])
+def test_later_release_replaces_a_better_version_only_if_it_lists_it_as_withdrawn(
+    tmp_path: Path, trained: Any, withdrawn: tuple[int, ...], used: int, fraction: float
+) -> None:
+    weights, x, y = trained
+    np.savez(tmp_path / "data.npz", x=x, y=y)
+    harness = ReleaseHarness(tmp_path)
+    harness.offer(7, with_weights(weights))
+    assert harness.offer(9, DIGITS.data, withdrawn=withdrawn, fraction=fraction).version == used
+
+
+def test_withdrawn_release_stays_until_its_replacement_runs(tmp_path: Path, trained: Any) -> None:
+    weights, x, y = trained
+    np.savez(tmp_path / "data.npz", x=x, y=y)
+    harness = ReleaseHarness(tmp_path)
+    harness.offer(7, with_weights(weights))
+    state = harness.offer(9, with_weights(weights * np.nan), withdrawn=(7,))
+    assert (state.version, state.held_back) == (7, HeldBack.NOT_FINITE)
+
+
 def test_release_is_settled_only_if_it_was_not_held_back(tmp_path: Path, trained: Any) -> None:
     weights, x, y = trained
     np.savez(tmp_path / "data.npz", x=x, y=y)

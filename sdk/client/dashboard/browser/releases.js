@@ -3,7 +3,7 @@
 const releaseIn = (state) => shown.releases.releases?.find((release) => release.state === state);
 
 function drawReleases() {
-  const { releases, held, every, rejected } = shown.releases;
+  const { releases, held, every, rejected, rollback_hold: rollbackHold } = shown.releases;
   const [current, canary, before] = ["active", "canary", "replaced"].map(releaseIn);
   const section = byId("releases");
   section.hidden = !releases;
@@ -14,7 +14,8 @@ function drawReleases() {
     canary && `Version ${canary.version} is a canary on ${plural(canary.devices, "device")}${heldBack(canary)}.`,
     canary && gateResult(canary),
     rejected?.length && `Version ${rejected[0].version} was rejected, because ${rejected[0].reason}.`,
-    held ? "Automatic releases are on hold." : releaseSchedule(every),
+    rollbackHold && "Automatic releases are held after a rollback.",
+    held ? "Automatic releases are on hold." : !rollbackHold && releaseSchedule(every),
   ].filter(Boolean).join(" ");
   fill(byId("rollouts"), [current, canary].filter((release) => release?.rollout).map(rolloutItem));
   const previous = canary ? current : before;
@@ -30,7 +31,7 @@ function drawReleases() {
       label: "Roll back the release",
       line: "fleetfed release rollback",
       command: "release.rollback",
-      done: `Devices get version ${previous.version} again.`,
+      done: `Devices get version ${previous.version} again, and automatic releases are held.`,
       sure: `Roll back to release ${previous.version}?`,
     }),
     commandButton({
@@ -38,7 +39,7 @@ function drawReleases() {
       line: `fleetfed release hold${held ? " --off" : ""}`,
       command: "release.hold",
       given: () => ({ held: held ? 0 : 1 }),
-      done: held ? "Automatic releases have resumed." : "Only operators release versions now.",
+      done: held ? "This hold has ended." : "Only operators release versions now.",
     }),
   ];
   fill(section.querySelector(".buttons"), mayAct() ? buttons.filter(Boolean) : []);

@@ -1,0 +1,131 @@
+"""A rollback lasts: it holds automatic releases, and every later release carries it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.scripted_gateway import ScriptedGateway
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseStage
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.messages import Command
+from fleetfed.shared.wire.topics import Verb
+from tests.cloud_coordinator.coordinator.release.test_log import release
+from tests.cloud_coordinator.coordinator.releasing import named, started
+from tests.cloud_coordinator.coordinator.round.test_guard import ScriptedEvaluator, judged_by, rounds
+
+
+async def rolled_back(directory: Path) -> tuple[World, ScriptedGateway]:
+    """Release version 2, and roll it back to version 1."""
+    world, north = await started(directory, every=1)
+    await improve(world, north)
+    assert named(world) == [2]
+    assert "version 2 was rolled back" in (await world.ask(Command.RELEASE_ROLLBACK)).result["rollback_hold"]
+    return world, north
+
+
+async def improve(world: World, north: ScriptedGateway) -> None:
+    judged_by(world, ScriptedEvaluator(0.9))
+    await rounds(world, north, 1)
+
+
+async def hold_warnings(world: World) -> list[str]:
+    return [each for each in (await world.ask(Command.ROUND_STATUS)).result["warnings"] if "are held" in each]
+
+
+async def test_descendant_of_a_withdrawn_release_is_not_released(tmp_path: Path) -> None:
+    world, north = await rolled_back(tmp_path)
+    await world.restart()
+    await world.join(north)
+    assert not (await world.ask(Command.RELEASE_HOLD, held=0)).result["held"]
+    await improve(world, north)
+    assert (world.manifest().version, named(world)) == (3, [1])
+    (warning,) = await hold_warnings(world)
+    assert "`fleetfed model rollback 1`" in warning
+    assert "`fleetfed release promote VERSION`" in warning
+    await world.close()
+
+
+@pytest.mark.parametrize("held", [0, 1])
+@pytest.mark.parametrize("command", [Command.MODEL_ROLLBACK, Command.RELEASE_PROMOTE])
+async def test_operator_ends_only_the_rollbacks_hold(tmp_path: Path, command: Command, held: int) -> None:
+    world, north = await rolled_back(tmp_path)
+    await world.ask(Command.RELEASE_HOLD, held=held)
+    assert not (await world.ask(command, version=1)).error
+    assert not await hold_warnings(world)
+    await improve(world, north)
+    assert named(world) == [1 if held else world.manifest().version]
+    assert world.manifest().releases[0].withdrawn == (2,)
+    await world.close()
+
+
+async def test_model_rollback_ends_the_hold_if_training_has_already_returned(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1)
+    await improve(world, north)
+    world.coordinator.versions.evaluator = None
+    assert not (await world.ask(Command.MODEL_ROLLBACK, version=1)).error
+    assert (await world.ask(Command.RELEASE_ROLLBACK)).result["rollback_hold"]
+    assert not (await world.ask(Command.MODEL_ROLLBACK, version=1)).error
+    assert not await hold_warnings(world)
+    await world.close()
+
+
+async def test_promotion_of_a_canary_ends_no_hold(tmp_path: Path) -> None:
+    world, north = await rolled_back(tmp_path)
+    await improve(world, north)
+    await world.ask(Command.RELEASE_PROMOTE, version=3, site="north")
+    await world.hear("north", Verb.DEVICES, north.listed(now=world.clock.now, release=3))
+    await world.ask(Command.RELEASE_PROMOTE)
+    assert named(world) == [3]
+    assert await hold_warnings(world)
+    await world.close()
+
+
+def test_automatic_rollback_of_a_canary_holds_nothing_and_lists_nothing() -> None:
+    log = ReleaseLog().add(release(1), now=1).add(release(2, fraction=0.1), now=2)
+    log = log.end_canary(ReleaseStage.WORSE, "held back", 3)
+    assert (log.is_held, log.named[0].withdrawn) == (False, ())
+
+
+def test_only_a_promotion_for_all_devices_unlists_a_version() -> None:
+    log = ReleaseLog().add(release(1), now=1).add(release(2), now=2).withdraw("", 3)
+    log = log.add(release(2, fraction=0.1), now=4)
+    assert [each.withdrawn for each in log.named] == [(), (2,)]
+    assert log.end_canary(ReleaseStage.SKIPPED, "", 5).add(release(3), now=6).named[0].withdrawn == (2,)
+    assert log.promote(5).add(release(3), now=6).named[0].withdrawn == ()
+
+
+def test_no_rollback_after_a_restore_returns_to_a_version_that_was_withdrawn_meanwhile() -> None:
+    backup = ReleaseLog().add(release(1), now=1).add(release(2), now=2)
+    fleet = backup.withdraw("", 3).add(release(3), now=4)
+    restored = backup.adopt(fleet.named)
+    assert restored.named == fleet.named
+    assert restored.withdraw("", 5).named[0].version == 1
+
+
+STEPS = st.lists(st.sampled_from(["release", "canary", "promote", "withdraw", "older"]), max_size=40)
+
+
+@given(STEPS, st.sampled_from([0, limits.MAX_WITHDRAWN_VERSIONS + 30]))
+def test_active_release_rolls_back_every_withdrawn_version(steps: list[str], earlier: int) -> None:
+    log, withdrawn = ReleaseLog().add(release(1), now=1), set()
+    for version, step in enumerate([*["release", "withdraw"] * earlier, *steps], start=2):
+        active = log.named[-1].version
+        if step in ("release", "canary"):
+            log = log.add(release(version, fraction=0.1 if step == "canary" else 1.0), now=1)
+        elif step == "promote" and len(log.named) == 2:
+            log = log.promote(1)
+        elif step == "older" and active > 1:
+            withdrawn.add(active)
+            log = log.add(release(active - 1), now=1)
+        elif step == "withdraw" and (changed := log.withdraw("", 1)):
+            withdrawn.add(log.named[0].version)
+            log = changed
+        withdrawn.discard(log.named[-1].version)
+    assert all(map(log.named[-1].rolls_back, withdrawn))
+    assert not log.named[-1].rolls_back(log.named[-1].version)
+    assert codec.decode(ReleaseLog, codec.encode(log), limit=1 << 20) == log
