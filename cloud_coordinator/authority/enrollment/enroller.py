@@ -16,6 +16,7 @@ from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from fleetfed.cloud_coordinator.authority.enrollment import replay
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
 from fleetfed.cloud_coordinator.authority.enrollment.decisions import DecisionFiles
 from fleetfed.cloud_coordinator.authority.enrollment.store import (
@@ -121,6 +122,15 @@ class Enroller:
             raise registry_error(ValueError("it is empty"), registry_path)
         self.decisions = DecisionFiles(settings.authority, self.identity)
         self._store = EnrollmentStore(registry_path)
+        self._logged = replay.LoggedDecisions()
+
+    def replay_decisions(self) -> None:
+        """Give a restored registry the later lockouts, deleted names and canceled invitations from the audit log."""
+        with self._transaction():
+            self._logged = replay.LoggedDecisions.read(self.settings.state, self.identity.key.public)
+            self._logged.apply(self._store)
+        with self._lock:
+            self._store.erase_deleted()
 
     def close(self) -> None:
         """Close the registry."""
@@ -331,6 +341,8 @@ class Enroller:
             raise RemoteProtocolError(
                 RejectReason.NOT_ENROLLED, "this key did not enroll here; join with an invitation"
             )
+        if self._logged.lockouts.get(admitted.id):
+            raise RemoteProtocolError(RejectReason.REVOKED, f"an operator has locked {admitted.id} out")
         self._check_unique(admitted, tls_key)
         hardware = enrollment.hardware_hash(admitted.owner, request.body.hardware)
         device = Device(
@@ -339,7 +351,7 @@ class Enroller:
             hardware=hardware,
             spent_rounds=0,
             enrolled=now,
-            name=safe_name(request.body.name),
+            name="" if admitted.id in self._logged.nameless else safe_name(request.body.name),
         )
         self._store.add(device)
         return device
@@ -437,11 +449,11 @@ class Enroller:
                 if not device.locked_out:
                     self._store.lock_out(device.id, now)
                     self._record(
-                        operator_id, "device.lock_out", now, id=device.id, owner=device.owner, site=device.site
+                        operator_id, replay.LOCK_OUT_EVENT, now, id=device.id, owner=device.owner, site=device.site
                     )
             for label, number in invitations.items():
                 self._store.revoke_token(number, now)
-                self._record(operator_id, "token.revoke", now, token=label)
+                self._record(operator_id, replay.CANCEL_INVITATION_EVENT, now, token=label)
 
     def unlock(self, names: Sequence[str], *, operator_id: str, now: Milliseconds) -> None:
         """Undo `lock_out` for devices.
@@ -457,7 +469,9 @@ class Enroller:
             for device in devices:
                 if device.locked_out:
                     self._store.lock_out(device.id, 0)
-                    self._record(operator_id, "device.unlock", now, id=device.id, owner=device.owner, site=device.site)
+                    self._record(
+                        operator_id, replay.UNLOCK_EVENT, now, id=device.id, owner=device.owner, site=device.site
+                    )
 
     def find(self, names: Sequence[str]) -> list[Device]:
         """Return the devices with these ids; raise `ConfigError` if one is unknown."""
@@ -512,7 +526,7 @@ class Enroller:
         """Delete a device's name, if it has one. The audit log gets only the ID."""
         with self._transaction():
             if self._store.delete_name(device):
-                self._record(operator_id, "device.delete_name", now, id=device)
+                self._record(operator_id, replay.DELETE_NAME_EVENT, now, id=device)
         with self._lock:
             self._store.erase_deleted()
 

@@ -87,6 +87,7 @@ class EnrollService(Service):
     ) -> None:
         super().__init__("enroller", enroller.identity.certificate, settings.state, settings.monitoring)
         self.enroller = enroller
+        enroller.replay_decisions()
         self._settings = settings
         self._clock = clock
         self._monotonic = monotonic

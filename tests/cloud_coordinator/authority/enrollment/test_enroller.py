@@ -368,6 +368,26 @@ def test_revoking_a_device_revokes_all_its_certificates(enrollment: EnrollmentHa
     assert len(list(x509.load_pem_x509_crl(enrollment.enroller.crl(now=NOW + 17 * DAY_MS)))) == 2
 
 
+def test_restored_registry_gets_the_later_decisions_from_the_audit_log(enrollment: EnrollmentHarness) -> None:
+    locked, unlocked = (enrollment.enroll(name, url="https://localhost").certificate.id for name in ("d1", "d2"))
+    unused = enrollment.new_token()
+    enrollment.lock_out([unlocked])
+    enrollment.reopen()
+    registry = enrollment.settings.state / "enroll.sqlite"
+    backup = registry.read_bytes()
+    later = enrollment.enroll("d3", url="https://localhost").certificate.id
+    enrollment.lock_out([locked, later, unused.token.label])
+    enrollment.enroller.unlock([unlocked], operator_id="bob", now=NOW)
+    enrollment.enroller.close()
+    registry.write_bytes(backup)
+    enrollment.reopen()
+    enrollment.enroller.replay_decisions()
+    for name in ("d1", "d3"):
+        assert enrollment.rejection(enroll.renewal_request(enrollment.path / name, now=NOW)) is RejectReason.REVOKED
+    assert enrollment.renew("d2", now=NOW).certificate.id == unlocked
+    assert enrollment.rejection(enrollment.request("d4", unused.text)) is RejectReason.BAD_TOKEN
+
+
 def test_lockout_bars_renewal_and_the_broker_until_it_is_undone(enrollment: EnrollmentHarness) -> None:
     name = enrollment.enroll("d1", url="https://localhost").certificate.id
     enrollment.lock_out([name])
