@@ -41,6 +41,7 @@ from fleetfed.shared.schema import tag_of
 from fleetfed.shared.trust.verifier import ALLOWED_SENDERS
 from fleetfed.shared.wire import (
     analytics,
+    decisions,
     devices,
     masking,
     messages,
@@ -132,7 +133,7 @@ def broadcast_topics() -> str:
     rows = []
     for what in topics.Broadcast:
         site = "{site}"
-        if what is topics.Broadcast.STATUS:
+        if what in (topics.Broadcast.STATUS, topics.Broadcast.DECISIONS):
             site = topics.CLOUD_SITE
             publisher = "coordinator"
         elif what in topics.UPSTREAM_BROADCASTS:
@@ -211,7 +212,7 @@ def message_tables() -> str:
     for cls in (
         each
         for module in dict.fromkeys(
-            (messages, devices, sites, results, masking, privacy, analytics, trust, telemetry, *purposes)
+            (messages, devices, sites, decisions, results, masking, privacy, analytics, trust, telemetry, *purposes)
         )
         for each in _own_dataclasses(module)
     ):

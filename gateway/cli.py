@@ -28,7 +28,7 @@ EXIT_FAILED: Final = 1
 EXIT_BAD_CONFIG: Final = 2
 EXIT_BAD_STORAGE: Final = 3
 
-REPLACEABLE_FILES: Final = ("journal.db*", "relay", "plan.bin")
+REPLACEABLE_FILES: Final = ("journal.db*", "relay", "plan.bin", "decisions.bin")
 """The state files that a gateway can start without."""
 
 _PROGRAM_NAME: Final = "fleetfed-gateway"

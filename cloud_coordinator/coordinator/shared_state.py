@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -15,6 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import Fleet
 from fleetfed.cloud_coordinator.coordinator.members.site_list import AuthoritySites
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
+from fleetfed.cloud_coordinator.coordinator.recovery.decisions import DecisionLog
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import open_audit_log
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, decode_stored_message
@@ -38,6 +39,7 @@ class RunningTask:
         name: The task's name, which is empty for the default task.
         refresh: Applies the current policy, revocations and quarantine to the task.
         announce: Schedules the publication of the task's status, which contains the audit log's anchor.
+        apply_decisions: Brings adopted decisions into the task's own database.
     """
 
     name: str
@@ -47,6 +49,7 @@ class RunningTask:
     registry: ModelRegistry
     refresh: Callable[[], None]
     announce: Callable[[], None]
+    apply_decisions: Callable[[], Awaitable[None]]
 
 
 class SharedState:
@@ -93,6 +96,9 @@ class SharedState:
         self._list_copy = config.state / "revoked.bin"
         self._adopt_newer_revocations()
         self.sites = AuthoritySites(store, self.verifier, identity.sites)
+        self.decisions = DecisionLog(
+            store=store, quarantine=self.quarantine, sites=self.sites, configured_tasks=config.tasks, clock=clock
+        )
 
     def _adopt_newer_revocations(self) -> None:
         copied = self._list_copy.read_bytes() if self._list_copy.exists() else b""
@@ -152,6 +158,11 @@ class SharedState:
         self.audit.append(*entries, now=self._clock(), anchor=anchor)
         for task in self.tasks if self.audit.anchor != previous_anchor else ():
             task.announce()
+
+    def record_decisions(self, registry: ModelRegistry, *, by_operator: bool = False) -> None:
+        """Update the record of decisions with a task's holds. The default task publishes it with its next status."""
+        if self.decisions.update(registry.context.task, registry.releases, by_operator=by_operator):
+            self.tasks[0].announce()
 
     def refresh_tasks(self) -> None:
         """Apply one task's change of the trust metadata, the revocations or the quarantine to the others."""

@@ -32,6 +32,7 @@ from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.trust.waiting import PendingBroadcasts, with_unverified
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.chunks import Assembler, parse_chunk, parse_inquiry
+from fleetfed.shared.wire.decisions import Decisions
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, decode_signed, parse_header
 from fleetfed.shared.wire.messages import (
     Commit,
@@ -544,6 +545,9 @@ class GatewayReceiver:
                 self._on_upstream_receipt(payload)
             case MemberTopic(member=self._gateway, verb=Verb.FETCH):
                 self._held_messages.fetch(codec.decode(Need, payload, limit=limits.MAX_SMALL_MESSAGE_BYTES))
+            case MemberTopic(member=self._gateway, verb=Verb.DECISIONS):
+                self._open(payload, Decisions, MessageKind.DECISIONS)
+                self._held_messages.keep_decisions(payload)
             case MemberTopic(member=self._gateway, verb=Verb.COMMIT):
                 self._on_commit_chunk(payload)
 

@@ -12,9 +12,12 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from fleetfed.gateway.publishing.relay import Relay
+from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
-from fleetfed.shared.system.files import overwrite
+from fleetfed.shared.system.files import overwrite, write_atomic
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.decisions import Decisions
+from fleetfed.shared.wire.envelope import decode_message
 from fleetfed.shared.wire.messages import Held, Need
 from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, SiteTopics
 
@@ -40,6 +43,7 @@ class HeldMessages:
         publish: Callable[[bytes], Awaitable[None]],
     ) -> None:
         self._plan_path = state / "plan.bin"
+        self._decisions_path = state / "decisions.bin"
         self._revoked_path = state / "revoked.bin"
         self._relay = relay
         self._upstream = upstream
@@ -56,6 +60,17 @@ class HeldMessages:
         """
         if self._upstream.site == CLOUD_SITE:
             overwrite(self._plan_path, message)
+
+    def keep_decisions(self, message: bytes) -> None:
+        """Store a verified record of decisions. If the stored one has more, return that instead."""
+        new, header = decode_message(Decisions, message)
+        # A coordinator accepts only its own signature, so another key's record is of no use to it.
+        with contextlib.suppress(FileNotFoundError, RemoteProtocolError):
+            held, held_header = decode_message(Decisions, self._decisions_path.read_bytes())
+            if held_header.fields.sender == header.fields.sender and not new.includes(held):
+                self.offer()
+                return
+        write_atomic(self._decisions_path, message)
 
     def offer(self) -> None:
         """Schedule sending the latest messages."""
@@ -88,10 +103,12 @@ class HeldMessages:
                     await self._publish(codec.encode(Held(topic=topic, payload=payload)))
 
     def _messages(self) -> dict[str, bytes]:
-        revoked, plan = (path.read_bytes() if path.exists() else b"" for path in (self._revoked_path, self._plan_path))
+        paths = self._revoked_path, self._decisions_path, self._plan_path
+        revoked, decisions, plan = (path.read_bytes() if path.exists() else b"" for path in paths)
         payloads = {
             Broadcast.TRUST: self._trust(),
             Broadcast.REVOKED: revoked,
+            Broadcast.DECISIONS: decisions,
             Broadcast.PLAN: plan,
             Broadcast.MODEL: self._relay.signed_manifest,
         }

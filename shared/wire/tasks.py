@@ -36,7 +36,9 @@ DEFAULT_TASK_NAME: Final = "default"
 _NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9_-]{0,23}")
 _BLOB_TOPIC_LEVEL: Final = "blob"
 _RESERVED_NAMES: Final = frozenset({DEFAULT_TASK_NAME, _BLOB_TOPIC_LEVEL, *Broadcast})
-_FLEET_WIDE_BROADCASTS: Final = frozenset({Broadcast.NODE, Broadcast.TRUST, Broadcast.REVOKED, Broadcast.REVOKED_SHORT})
+_FLEET_WIDE_BROADCASTS: Final = frozenset(
+    {Broadcast.NODE, Broadcast.TRUST, Broadcast.REVOKED, Broadcast.REVOKED_SHORT, Broadcast.DECISIONS}
+)
 _BUNDLED_VERBS: Final = frozenset(verb for verb, rule in VERB_RULES.items() if rule.retain) - _FLEET_WIDE_BROADCASTS
 # Every other payload begins with "FF" or is MessagePack, which never uses the byte 0xC1.
 _NAMED_TASK_MAGIC: Final = b"\xc1T"

@@ -11,7 +11,7 @@ from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire import devices, masking, results, sites
+from fleetfed.shared.wire import decisions, devices, masking, results, sites
 from fleetfed.shared.wire import messages as m
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import Digest, MessageKind
@@ -147,6 +147,18 @@ BODIES: dict[MessageKind, tuple[Role, Any]] = {
     MessageKind.SITES: (
         Role.AUTHORITY,
         sites.SiteList(version=3, sites=(sites.SitePlace(site="south", parent="north", gateway="g-south", serial=9),)),
+    ),
+    MessageKind.DECISIONS: (
+        Role.COORDINATOR,
+        decisions.Decisions(
+            version=4,
+            decided=1_700_000_000_000,
+            quarantined=("d-1", "d-2"),
+            withdrawn=("d-2",),
+            holds={"default": decisions.Holds(held=True, rolled_back=7, restarted=1)},
+            added_tasks=("camera",),
+            sites=b"signed list",
+        ),
     ),
     MessageKind.REVOCATIONS: (Role.AUTHORITY, m.Revocations(version=2, serials=(9, 70_000, 5_000_000_000))),
     MessageKind.COSIGN: (Role.GATEWAY, masking.Cosign(plan=PLAN, seal_key=b"k" * 32)),

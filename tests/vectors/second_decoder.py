@@ -33,6 +33,7 @@ KINDS = {
     19: "results",
     20: "devices",
     22: "sites",
+    23: "decisions",
 }
 ROLES = {1: "authority", 2: "coordinator", 3: "gateway", 4: "device", 5: "operator", 7: "enroller"}
 

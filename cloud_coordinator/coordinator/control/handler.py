@@ -151,6 +151,7 @@ class CommandHandler:
                     added["devices"] = devices
                 request = replace(request, arguments=added)
             self._log(call, request)
+            self.shared.record_decisions(self.dispatcher.releases.registry, by_operator=True)
         self.shared.refresh_tasks()
         _log.info("%s: %s", call.operator, request.command)
         call.send(response)

@@ -12,7 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.state_machine import Coordin
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine import QuarantinedDevice
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
-from fleetfed.cloud_coordinator.coordinator.members.withdrawal import withdraw
+from fleetfed.cloud_coordinator.coordinator.members.withdrawal import withdraw, withdrawal_reason
 from fleetfed.cloud_coordinator.coordinator.shared_state import RunningTask
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.control.commands import QuarantineDevice, UnquarantineDevice, WithdrawDevice
@@ -97,9 +97,7 @@ class QuarantineCommands:
             result = Withdrawals(**vars(withdraw(self.store, device)), other_tasks=others)
             for task in self.tasks:
                 task.fleet.owners.pop(device, None)
-            # The device's record is deleted, so keep the last version without its updates in the quarantine reason.
-            reason = f"withdrawn; last version without it: {result.last_version_without or 'no record'}"
-            entry = replace(self._entry(reason, operator), withdrawn=True)
+            entry = replace(self._entry(withdrawal_reason(result), operator), withdrawn=True)
             if not was_withdrawn:
                 self.quarantine.change(self.quarantine.current.remove(device).add(device, entry))
             self.membership.update()

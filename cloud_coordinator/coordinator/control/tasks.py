@@ -13,7 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.control.models import in_thread
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.storage.task_names import TASKS_DOCUMENT, added_tasks, task_names
+from fleetfed.cloud_coordinator.coordinator.storage.task_names import added_tasks, store_added_tasks, task_names
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import make_evaluator
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel, Versions, read_model
 from fleetfed.shared.control.commands import AddTask, RemoveTask
@@ -96,6 +96,6 @@ class TaskCommands:
             Versions(config, blobs, evaluator=make_evaluator(config), policy=self.policy).of_file(source, now=0)
 
     def _store(self, added: set[str]) -> Empty:
-        self.store.put_document(TASKS_DOCUMENT, " ".join(sorted(added)).encode())
+        store_added_tasks(self.store, added)
         self.restart()
         return Empty()

@@ -26,14 +26,17 @@ class AuthoritySites:
 
     Attributes:
         current: The list. It has version 0 until one arrives.
+        signed: That list as the authority has signed it; empty until one arrives.
     """
 
     def __init__(self, store: CoordinatorStore, verifier: Verifier, provisioned: bytes) -> None:
         self._store = store
         self._verifier = verifier
         self.current = SiteList(version=0)
+        self.signed = b""
         if stored := store.document(_SITE_LIST_DOCUMENT):
             self.current = self._open_copy(stored, "the database")
+            self.signed = stored if self.current.version else b""
         if provisioned:
             self.adopt(provisioned, self._open_copy(provisioned, "the identity directory"))
 
@@ -52,6 +55,7 @@ class AuthoritySites:
         if sites.version > self.current.version:
             self._store.put_document(_SITE_LIST_DOCUMENT, message)
             self.current = sites
+            self.signed = message
 
     def _open_copy(self, message: bytes, source: str) -> SiteList:
         try:

@@ -26,3 +26,8 @@ def withdraw(store: CoordinatorStore, device: str) -> Withdrawal:
         kept=base_version is not None and base_version.file is not None,
         uncertain=first_lost_round is not None and (first_round is None or first_lost_round < first_round.number),
     )
+
+
+def withdrawal_reason(withdrawal: Withdrawal) -> str:
+    """Return the reason for the device's quarantine. It keeps the one fact of the deleted record that is needed."""
+    return f"withdrawn; last version without it: {withdrawal.last_version_without or 'no record'}"

@@ -37,6 +37,9 @@ class PurposeHandler(ABC):
             RemoteProtocolError: The policy does not allow the model.
         """
 
+    def opened(self) -> None:  # noqa: B027 - optional
+        """Store what the result of the new round depends on. This runs in the transaction that opens it."""
+
     @abstractmethod
     async def finish(self, closed: ClosedRound) -> Finish:
         """Compute the result of a round that has enough contributors. After a crash, this is called again."""

@@ -26,3 +26,8 @@ def task_names(store: CoordinatorStore, configured: Collection[str]) -> tuple[st
 def added_tasks(store: CoordinatorStore) -> set[str]:
     """Return the tasks that operators added."""
     return set((store.document(TASKS_DOCUMENT) or b"").decode().split())
+
+
+def store_added_tasks(store: CoordinatorStore, names: Collection[str]) -> None:
+    """Replace the tasks that operators added."""
+    store.put_document(TASKS_DOCUMENT, " ".join(sorted(names)).encode())

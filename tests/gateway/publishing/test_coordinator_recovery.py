@@ -5,11 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+import pytest
 from fleetfed_testing.gateway_harness import GatewayHarness
+from fleetfed_testing.signed_fleet import T0, SignedFleet
 
 from fleetfed.gateway.publishing.coordinator_recovery import HeldMessages
 from fleetfed.shared.mqtt.errors import SessionLostError
+from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.decisions import Decisions
+from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Held, Need
 from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, SiteTopics
 
@@ -61,3 +66,31 @@ async def test_child_gateway_sends_no_recovery_offer(gateway: GatewayHarness) ->
 async def test_lost_recovery_offer_is_resent_only_on_request(gateway: GatewayHarness) -> None:
     assert await returned(gateway, HeldMessages.offer, lost=1) == {}
     assert await returned(gateway, HeldMessages.offer, HeldMessages.offer, lost=1) != {}
+
+
+@pytest.mark.parametrize(
+    ("signer", "version", "decided", "is_returned"),
+    [
+        pytest.param("first", 5, 50, False, id="the same"),
+        pytest.param("first", 6, 60, False, id="later"),
+        pytest.param("first", 3, 30, True, id="restored"),
+        pytest.param("first", 5, 90, True, id="restored and changed"),
+        pytest.param("second", 0, 0, False, id="another key"),
+    ],
+)
+async def test_gateway_returns_its_decisions_to_a_coordinator_that_lacks_them(
+    gateway: GatewayHarness, signer: str, version: int, decided: int, is_returned: bool
+) -> None:
+    fleet = SignedFleet()
+    held, new = (
+        fleet.signer(name, Role.COORDINATOR, CLOUD_SITE).sign(MessageKind.DECISIONS, body, now=T0).encode()
+        for name, body in (
+            ("first", Decisions(version=5, decided=50)),
+            (signer, Decisions(version=version, decided=decided)),
+        )
+    )
+    topic = CLOUD.broadcast(Broadcast.DECISIONS)
+    assert await returned(gateway, lambda messages: messages.keep_decisions(held)) == {}
+    found = await returned(gateway, lambda messages: messages.keep_decisions(new))
+    assert found.get(topic) == (held if is_returned else None)
+    assert (await returned(gateway, HeldMessages.offer))[topic] == (held if is_returned else new)

@@ -27,7 +27,7 @@ async def test_catch_up_accepts_only_the_coordinators_own_signature(start: Start
         await returns(world, Broadcast.PLAN, signer.sign(MessageKind.ROUND_END, end, now=T0, round=99).encode())
     await world.restart()
     assert (world.coordinator.machine.last_round, world.state()) == (99, State.PAUSED)
-    assert "Changes to quarantines" in world.coordinator.status.current().waiting_for
+    assert "round settings since the backup" in world.coordinator.status.current().waiting_for
 
 
 async def test_a_revocation_since_the_backup_stays_active(start: Start) -> None:

@@ -1,0 +1,61 @@
+"""The coordinator's signed record of the decisions that no other message carries, so that they survive a restore."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, Final
+
+from fleetfed.shared.schema import Length
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.fields import Count, Id, Millis
+
+DECISIONS_VERSION: Final = (0, 5)
+"""Gateways from this version on keep a copy."""
+
+_Devices = Annotated[tuple[Id, ...], Length(0, limits.MAX_QUARANTINED_DEVICES)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holds:
+    """What keeps a task's versions from being released automatically.
+
+    Attributes:
+        held: whether `fleetfed release hold` is on.
+        rolled_back: the version whose rollback holds releases, or 0.
+        restarted: the last version that an operator chose to train from. Its descendants need a comparison.
+    """
+
+    held: bool = False
+    rolled_back: Count = 0
+    restarted: Count = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decisions:
+    """The decisions of a fleet. It has no reasons and no operators' names, because gateways can read it.
+
+    Attributes:
+        version, decided: the number and the time of the last change. Both grow with every command of an operator.
+        quarantined: the quarantined devices.
+        withdrawn: those of them whose records are deleted.
+        holds: the holds of each task, by its display name.
+        added_tasks: the tasks that operators have added.
+        sites: the authority's signed list of sites; empty if there is none, or no room for it.
+    """
+
+    version: Count = 0
+    decided: Millis = 0
+    quarantined: _Devices = ()
+    withdrawn: _Devices = ()
+    holds: Annotated[dict[Id, Holds], Length(0, limits.MAX_NAMED_TASKS_PER_FLEET + 1)] = field(default_factory=dict)
+    added_tasks: Annotated[tuple[Id, ...], Length(0, limits.MAX_NAMED_TASKS_PER_FLEET)] = ()
+    sites: bytes = b""
+
+    def includes(self, other: Decisions) -> bool:
+        """Return whether this record is the other one, or a later state of it.
+
+        A coordinator that takes commands after a restore gets a later time, but not the versions that it has lost.
+        """
+        if self.version == other.version:
+            return self.decided == other.decided
+        return self.version > other.version and self.decided >= other.decided
