@@ -65,6 +65,7 @@ from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import MemberState, Need
 from fleetfed.shared.wire.presence import format_mismatch
+from fleetfed.shared.wire.readiness import NotReady, NotReadyCause
 from fleetfed.shared.wire.revocations import short_list
 from fleetfed.shared.wire.topics import CLOUD_SITE, UPSTREAM_BROADCASTS, Broadcast, MemberKind, SiteTopics, Verb
 
@@ -401,6 +402,7 @@ class Gateway(Service):
 
     async def _on_site_connected(self, session_present: bool) -> None:
         self._announcer.announce_to_site()
+        self.update_status()
         if not self._announcer.site_connected.is_set():
             self._await_members()
             self._announcer.site_connected.set()
@@ -410,6 +412,7 @@ class Gateway(Service):
             self._await_reconnects()
 
     async def _on_site_lost(self, reason: str) -> None:
+        self.update_status()
         self._await_reconnects()
         if self._below is self._above:
             await self._on_upstream_lost(reason)
@@ -496,6 +499,7 @@ class Gateway(Service):
         write_atomic(self._member_directory / "revoked.bin", raw)
         self._relay_revocations(raw)
         self._handle(self._active_revocations())
+        self.update_status()
 
     def _relay_revocations(self, raw: bytes) -> None:
         self._below.retain(self.site.broadcast(Broadcast.REVOKED), raw)
@@ -563,23 +567,30 @@ class Gateway(Service):
             connections.append(("upstream", self._above.statistics(), self._above.meter.snapshot()))
         return connections
 
-    def not_ready_reason(self) -> str:
-        """Return why this gateway cannot serve now; empty if it can."""
+    def not_ready(self) -> NotReady:
+        """Return why this gateway cannot serve now."""
         if not self._below.connected:
-            return not_connected("the site's broker", self._below.trouble.cause)
+            cause = "" if self._below is self._above else NotReadyCause.SITE_DISCONNECTED
+            return NotReady(not_connected("the site's broker", self._below.trouble.cause), cause)
         if not self._above.connected:
-            return not_connected("the upstream broker", self._above.trouble.cause)
+            return NotReady(not_connected("the upstream broker", self._above.trouble.cause))
         if mismatch := format_mismatch("the upstream node", self.receiver.node):
-            return mismatch
+            return NotReady(mismatch)
         if self._verifier.list_problem:
-            return self._verifier.list_problem
+            return NotReady(self._verifier.list_problem, NotReadyCause.REVOCATIONS_UNREADABLE)
         if self._unknown_fields.reported:
-            return TooOldError(self._unknown_fields.reported).detail
+            return NotReady(TooOldError(self._unknown_fields.reported).detail)
         if self.trust.status(self.clock())["stale"]:
-            return "it waits for the coordinator, because the trust metadata has expired or has not arrived yet"
+            reason = "it waits for the coordinator, because the trust metadata has expired or has not arrived yet"
+            return NotReady(reason, NotReadyCause.NO_TRUST)
         if self._verifier.is_revoked(self.certificate.serial):
-            return "this gateway's own certificate was revoked: issue a new identity"
-        return ""
+            return NotReady("this gateway's own certificate was revoked: issue a new identity", NotReadyCause.REVOKED)
+        return NotReady()
+
+    def announce_not_ready(self, cause: str) -> None:
+        """Tell the tier above why this gateway is not ready, or that it is again."""
+        self._announcer.presence.not_ready = cause
+        self._announcer.repeat_upstream()
 
     def status(self) -> dict[str, object]:
         """Return the content of ``status.json``."""

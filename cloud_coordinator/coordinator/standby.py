@@ -26,6 +26,7 @@ from fleetfed.shared.system.extras import how_to_install
 from fleetfed.shared.system.systemd import Notifier
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.wire.readiness import NotReady
 
 _log = logging.getLogger(__name__)
 
@@ -126,9 +127,9 @@ class Standby(Service):
     async def close(self) -> None:
         """Do nothing, because the database connection outlives the wait."""
 
-    def not_ready_reason(self) -> str:
+    def not_ready(self) -> NotReady:
         """Return why this standby could not take over now; empty if it could."""
-        return self._problem
+        return NotReady(self._problem)
 
     def status(self) -> dict[str, object]:
         """Return the standby's part of ``status.json``."""

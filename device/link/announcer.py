@@ -11,6 +11,7 @@ from fleetfed.shared.clock import Milliseconds
 from fleetfed.shared.node.presence import OwnPresence
 from fleetfed.shared.wire.messages import READING_DATA, MemberState, Presence
 from fleetfed.shared.wire.progress import Progress
+from fleetfed.shared.wire.readiness import LastingCause
 from fleetfed.shared.wire.topics import Verb
 
 _log = logging.getLogger(__name__)
@@ -40,6 +41,7 @@ class Announcer:
         self._problem = ""
         self._paused = False
         self._crash_loop = ""
+        self._cause = LastingCause()
 
     def announce(self) -> None:
         """Publish the presence, if the device is connected."""
@@ -71,6 +73,11 @@ class Announcer:
         """Record for `announce_changes` which process keeps crashing; empty if none does."""
         self._crash_loop = label
         self._update_problem()
+
+    def report_not_ready(self, cause: str, now: Milliseconds) -> None:
+        """Record a `NotReadyCause` for `announce_changes`, once it has lasted; empty for none. ``now`` is steady."""
+        self._cause.update(cause, now)
+        self._presence.not_ready = self._cause.announced
 
     def _update_problem(self) -> None:
         self._presence.problem = "" if self._paused else self._crash_loop or self._problem
@@ -118,6 +125,7 @@ class Announcer:
     def goodbye(self, stop_as: StopAs) -> bytes:
         """Return the last presence of a device that shuts down cleanly."""
         self.report_crash_loop("")
+        self._presence.not_ready = ""
         # A device that could not take part keeps reporting that. If it reported sleeping, rounds would wait.
         if self._presence.content().problem:
             return self._presence.ready()

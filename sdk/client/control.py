@@ -39,6 +39,7 @@ from fleetfed.shared.wire import codec, limits, tasks
 from fleetfed.shared.wire.envelope import MessageId, MessageKind
 from fleetfed.shared.wire.messages import Command, MemberState, Presence, Request, Response, Revocations, Status
 from fleetfed.shared.wire.presence import format_mismatch, read_presence
+from fleetfed.shared.wire.readiness import NOT_READY_CAUSES
 from fleetfed.shared.wire.topics import (
     CLOUD_SITE,
     CONTROL_BROADCASTS,
@@ -326,6 +327,8 @@ class ControlClient:
             )
         if state is not MemberState.READY:
             return f"the coordinator is {state}. Start it with `fleetfed coordinator run` and try again."
+        if self._coordinator is not None and (cause := self._coordinator.problem) in NOT_READY_CAUSES:
+            return f"the coordinator is not ready ({cause}). Run `fleetfed coordinator status` on its machine."
         return (
             f"the coordinator is connected, but did not answer {command} within {seconds:g} s. "
             f"Check its log, and compare the clocks of both machines. {hint}"

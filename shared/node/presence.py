@@ -30,6 +30,7 @@ class OwnPresence:
         certificate: the current certificate. Replace it when it is renewed.
         problem: why the member cannot take part although it is connected. Rounds do not wait for such a member.
         resting: the unmet condition that makes a device rest; empty if it is not resting.
+        not_ready: a `NotReadyCause`, or empty. It is announced unless one of the two above is.
         held_back: why applications on a device do not get its latest model.
         failure, failure_round, work_time, transfer, transfer_percent, skipped, unusable, release: as in `MemberStatus`.
         node_serial, on_demand, tasks: as in `Presence`.
@@ -48,6 +49,7 @@ class OwnPresence:
         self.certificate = certificate
         self.problem = ""
         self.resting = ""
+        self.not_ready = ""
         self.held_back = ""
         self.release = 0
         self.failure = ""
@@ -76,7 +78,7 @@ class OwnPresence:
     def ready(self) -> bytes:
         """Return the presence of a connected member; a node whose clock differs answers this payload (`FleetClock`)."""
         state = MemberState.NOT_READY if self._problem else MemberState.RESTING if self.resting else MemberState.READY
-        payload = self._encode(state, since=self._clock(), problem=self._problem or self.resting)
+        payload = self._encode(state, since=self._clock(), problem=self._problem or self.resting or self.not_ready)
         self._clock.presence_sent(payload)
         return payload
 
@@ -86,7 +88,7 @@ class OwnPresence:
 
     def content(self) -> Presence:
         """Return the presence with a fixed state and time, so that callers can compare it to detect changes."""
-        return self._build(MemberState.READY, since=0, problem=self._problem or self.resting)
+        return self._build(MemberState.READY, since=0, problem=self._problem or self.resting or self.not_ready)
 
     @property
     def _problem(self) -> str:

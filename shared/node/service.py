@@ -39,6 +39,7 @@ from fleetfed.shared.system.systemd import Condition, Notifier, run_watchdog
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.version import software_version
 from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.readiness import ANNOUNCE_AFTER_MS, LastingCause, NotReady
 
 _log = logging.getLogger(__name__)
 
@@ -157,8 +158,8 @@ class Service(ABC):
         """Release files, threads and connections after the last coroutine has ended, even if `start` failed."""
 
     @abstractmethod
-    def not_ready_reason(self) -> str:
-        """Return why this service cannot work now, in one line; empty if it can."""
+    def not_ready(self) -> NotReady:
+        """Return why this service cannot work now."""
 
     @abstractmethod
     def status(self) -> dict[str, object]:
@@ -176,7 +177,14 @@ class Service(ABC):
         """Return the service of a named task, which shares this one's connections. Roles with tasks override this."""
         raise NotImplementedError
 
+    def announce_not_ready(self, cause: str) -> None:  # noqa: B027 - optional
+        """Publish a lasting cause of `not_ready`, or its end. Roles with a presence override this."""
+
     # --- What all do --------------------------------------------------------------------------------------------------
+
+    def not_ready_reason(self) -> str:
+        """Return why this service cannot work now, in one line; empty if it can."""
+        return self.not_ready().reason
 
     def once(self, wait: float | None) -> Self:
         """Make `run` return when no work is due. ``wait`` is passed to `IdleWatch`; None changes nothing."""
@@ -287,13 +295,16 @@ class Service(ABC):
 
     async def _keep_status(self) -> None:
         """Write the status when it changed, and touch the file regularly as a sign of life."""
+        cause = LastingCause()
         while True:
             idle = not self._status_due.is_set()
             self._status_due.clear()
+            if cause.update(self.not_ready().cause, steady_ms()) and not self._stop.is_set():
+                self.announce_not_ready(cause.announced)
             await self._write_status(idle=idle)
             await asyncio.sleep(health.MIN_WRITE_INTERVAL_SECONDS)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(health.HEARTBEAT_SECONDS):
+                async with asyncio.timeout(ANNOUNCE_AFTER_MS / 1000 if cause.is_pending else health.HEARTBEAT_SECONDS):
                     await self._status_due.wait()
 
     async def _write_status(self, *, idle: bool = False) -> None:

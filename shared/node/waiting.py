@@ -33,6 +33,7 @@ from fleetfed.shared.system import health
 from fleetfed.shared.system.state_directory import make_task_directory, task_directory
 from fleetfed.shared.system.systemd import Condition
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.wire.readiness import NotReady
 
 _log = logging.getLogger(__name__)
 
@@ -139,9 +140,9 @@ class WaitingService(Service):
     async def close(self) -> None:
         """Do nothing, because no file is open."""
 
-    def not_ready_reason(self) -> str:
+    def not_ready(self) -> NotReady:
         """Return what cannot be read, and the remedy."""
-        return f"the {self._role} takes part in no round: {self._error}"
+        return NotReady(f"the {self._role} takes part in no round: {self._error}")
 
     def status(self) -> dict[str, object]:
         """Return the entries of the last run, because a device continues its history and its counts from them."""

@@ -40,7 +40,7 @@ class DeviceOutcome(StrEnum):
     SILENT = "silent"
     """It was invited and did not answer in time."""
     NONE = "none"
-    """It has neither answered nor missed a round since the gateway started."""
+    """It has had no round since the gateway started, or its last one ended before its answer was due."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -49,6 +49,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.enrollment import MAX_REQUEST_BYTES, Purpose
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.hub import MAX_COMMAND_BYTES, ImportAuthority, LockOut, Unlock
+from fleetfed.shared.wire.readiness import NotReady
 
 _log = logging.getLogger(__name__)
 
@@ -209,17 +210,17 @@ class EnrollService(Service):
             self.listener.close()
             await self._server.shutdown(self._settings.limits.seconds)
 
-    def not_ready_reason(self) -> str:
+    def not_ready(self) -> NotReady:
         """Return why the authority's decisions or TLS revocations cannot be read; empty if they can."""
         try:
             self.enroller.decisions.read()
         except (ConfigError, StorageError, OSError) as error:
-            return f"the hub rejects all requests: {error}"
+            return NotReady(f"the hub rejects all requests: {error}")
         try:
             read_tls_files(self._settings.authority)
         except ConfigError as error:
-            return f"the hub cannot update the brokers' access lists and revocations: {error}"
-        return ""
+            return NotReady(f"the hub cannot update the brokers' access lists and revocations: {error}")
+        return NotReady()
 
     def status(self) -> dict[str, object]:
         """Return this service's part of ``status.json``."""

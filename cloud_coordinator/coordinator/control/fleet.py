@@ -32,6 +32,7 @@ from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.messages import MemberState, SiteState
 from fleetfed.shared.wire.presence import format_mismatch
+from fleetfed.shared.wire.readiness import NOT_READY_CAUSES
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _MAX_DEVICES_SHOWN_PER_GATEWAY: Final = 100
@@ -61,7 +62,7 @@ class FleetCommands:
         devices_ready = 0
         for name, count in fleet.device_counts.items():
             devices += count.devices
-            if fleet.state(name) is MemberState.READY:
+            if fleet.state(name) is MemberState.READY and not fleet.presences[name].problem:
                 devices_ready += count.ready
         status = None
         if query.with_status:
@@ -187,6 +188,8 @@ def _site_notes(site: Site) -> list[str]:
         notes.append(f"its parent {site.place.parent} has no gateway")
     if site.state is SiteState.DOWN and site.presence and site.presence.state is MemberState.DISCONNECTED:
         notes.append("stopped on purpose")
+    if site.state is SiteState.NOT_READY and site.presence and site.presence.problem in NOT_READY_CAUSES:
+        notes.append(f"not ready: {site.presence.problem}")
     if site.unplaced:
         notes.append(f"reports on unknown sites ({site.unplaced}): run `fleetfed keys publish`")
     return notes

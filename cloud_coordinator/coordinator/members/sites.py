@@ -293,7 +293,7 @@ def _state(record: _Record, report: _Report, parent: Site | None) -> SiteState:
         return SiteState.UNREACHABLE
     if report.presence is None:
         return SiteState.DOWN
-    state = _STATE_BY_PRESENCE.get(report.presence.state, SiteState.DOWN)
+    state = _STATE_BY_PRESENCE.get(report.presence.shown_state, SiteState.DOWN)
     if state is SiteState.READY and record.devices and not (report.counts and report.counts.connected):
         return SiteState.NO_DEVICES
     return state

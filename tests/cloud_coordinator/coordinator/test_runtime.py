@@ -65,6 +65,7 @@ class LiveGateway:
         self.plans: dict[bytes, Plan] = {}
         self.receipts: list[Receipt] = []
         self.node: list[MemberState] = []
+        self.problem: str | None = None
         self.statuses: list[Status] = []
         self.chunks: dict[tuple[bytes, int], bytes] = {}
         self._assembler = Assembler(lambda header: None)
@@ -102,7 +103,9 @@ class LiveGateway:
             case BroadcastTopic(what=Broadcast.MODEL):
                 self.manifests.append(self.verifier.open(payload, Manifest, kind=MessageKind.MANIFEST, now=now)[0])
             case BroadcastTopic(what=Broadcast.NODE):
-                self.node.append(codec.decode(Presence, payload, limit=1000).state)
+                presence = codec.decode(Presence, payload, limit=1000)
+                self.node.append(presence.state)
+                self.problem = presence.problem
             case BroadcastTopic(what=Broadcast.STATUS):
                 self.statuses.append(self.verifier.open(payload, Status, kind=MessageKind.STATUS, now=now)[0])
             case BroadcastTopic(what=Broadcast.PLAN):
@@ -153,11 +156,11 @@ def config_of(directory: Path, broker: Any, fleet: SignedFleet, **changes: Any) 
 
 
 @contextlib.asynccontextmanager
-async def running(config: CoordinatorConfig) -> AsyncIterator[None]:
+async def running(config: CoordinatorConfig) -> AsyncIterator[Runtime]:
     runtime = Runtime(config)
     task = asyncio.create_task(runtime.run())
     try:
-        yield
+        yield runtime
     finally:
         runtime.stop()
         await task
@@ -309,6 +312,27 @@ async def test_a_coordinator_whose_first_read_of_the_broker_fails_still_continue
         async with running(config):
             await eventually(lambda: north.manifests[seen:])
     assert north.manifests[seen].version == 5
+
+
+async def test_coordinator_is_not_ready_until_it_has_read_the_broker(
+    tmp_path: Path, embedded_broker: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read_late(*arguments: Any) -> None:
+        await may_read.wait()
+        await read(*arguments)
+
+    read, may_read = catch_up.CatchUp._read_retained, asyncio.Event()
+    monkeypatch.setattr(catch_up.CatchUp, "_read_retained", read_late)
+    monkeypatch.setattr("fleetfed.shared.wire.readiness.ANNOUNCE_AFTER_MS", 0)
+    broker = embedded_broker(tls=False)
+    fleet = SignedFleet(policy=UNRESTRICTED_POLICY, predictable=True)
+    north = LiveGateway(broker, fleet, "north", [])
+    async with connected(north), running(config_of(tmp_path, broker, fleet, autostart=False)) as runtime:
+        await eventually(lambda: north.problem == "catching_up")
+        assert "waits for a connection to the broker, and its retained messages" in runtime.not_ready_reason()
+        may_read.set()
+        await eventually(lambda: north.problem == "")
+        assert not runtime.not_ready_reason()
 
 
 async def test_model_is_republished_after_broker_loses_retained_messages(

@@ -330,7 +330,10 @@ def test_revoked_coordinator_is_still_rejected_after_a_restart(site: Site) -> No
 
 
 @pytest.mark.parametrize("renewed", [False, True])
-def test_revoked_device_reports_its_revocation_and_stops_training(site: Site, renewed: bool) -> None:
+def test_revoked_device_reports_its_revocation_and_stops_training(
+    site: Site, renewed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fleetfed.shared.wire.readiness.ANNOUNCE_AFTER_MS", 0)
     stop = site.thread()
     site.publish_model()
     site.wait_status(lambda s: s["model_version"] == 1 and not s["not_ready_reason"])
@@ -343,6 +346,7 @@ def test_revoked_device_reports_its_revocation_and_stops_training(site: Site, re
     word = site.gateway.signer.sign(MessageKind.RECEIPT, body, now=unix_ms()).encode()
     site.gateway.session.publish(site.gateway.topics.down(MemberKind.DEVICE, "d-1", Verb.RECEIPT), word)
     site.wait_status(lambda s: "own certificate was revoked" in s["not_ready_reason"])
+    site.gateway.wait(lambda: site.gateway.presence["d-1"].problem == "revoked")
     site.next_plan()
     site.wait_status(lambda s: s["rejected"].get("revoked") == 1)
     if not renewed:

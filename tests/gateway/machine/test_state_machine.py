@@ -115,12 +115,13 @@ def test_aborted_round_lists_a_device_as_silent_only_if_its_deadline_has_passed(
     machine.handle(served(), T0)
     ready = Presence(state=MemberState.READY, session=1)
     machine.handle(ev.PresenceArrived(kind=MemberKind.DEVICE, member="d", presence=ready), T0)
-    event = plan_event(1)
+    machine.listing.take_outcomes(plan_event(1).plan, {"d": (DeviceOutcome.ACCEPTED, "")}, T0)
+    event = plan_event(2)
     machine.handle(event, T0)
     assert machine.round is not None
     now = machine.round.deadline - before_deadline_ms
-    machine.handle(ev.RoundEndArrived(round=1, plan=event.hash, raw=b"end"), now)
-    assert [device.outcome for device in machine.listing.build(now).devices] == [outcome]
+    machine.handle(ev.RoundEndArrived(round=2, plan=event.hash, raw=b"end"), now)
+    assert [(device.round, device.outcome) for device in machine.listing.build(now).devices] == [(2, outcome)]
 
 
 def test_duplicate_plan_and_round_end_messages_are_ignored() -> None:

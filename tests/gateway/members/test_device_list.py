@@ -113,3 +113,11 @@ def test_device_lists_of_child_gateways_are_forwarded() -> None:
     members.remove(MemberKind.GATEWAY, "g-south")
     listing.schedule(NOW + 10_000)
     assert [each.id for each in listing.build(NOW + 20_000).devices] == ["d-00000"]
+
+
+def test_connected_device_with_a_cause_is_listed_and_counted_as_not_ready() -> None:
+    members, listing = site(1, problem="no_trust")
+    (device,) = listing.build(NOW).devices
+    assert (device.state, device.problem) == (MemberState.NOT_READY, "no_trust")
+    count = members.device_count("north", model_version=1, round=0, answered=0, expected=0)
+    assert (count.ready, count.not_ready) == (0, 1)

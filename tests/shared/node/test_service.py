@@ -24,6 +24,7 @@ from fleetfed.shared.system import health
 from fleetfed.shared.system.files import lock_directory, write_unsynced
 from fleetfed.shared.system.state_directory import FORMAT_MARKER_FILE, check_format, task_directory
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.wire.readiness import NotReady
 
 
 class Idler(Service):
@@ -55,8 +56,8 @@ class Idler(Service):
     async def close(self) -> None:
         self.story.append("close")
 
-    def not_ready_reason(self) -> str:
-        return self.reason
+    def not_ready(self) -> NotReady:
+        return NotReady(self.reason)
 
     def status(self) -> dict[str, object]:
         return {"story": self.story}

@@ -272,3 +272,12 @@ async def test_status_shows_awaited_members_of_nested_sites_with_their_own_sites
         await tree.report(site, count)
     text = (await world.ask("round.status")).result["awaited"]
     assert text.startswith("g-east (east), g-ward (ward), g-west, north-1 (north), south-1 (south), at most")
+
+
+@pytest.mark.parametrize("site", ["west", "east"])
+async def test_gateway_is_listed_with_its_cause_while_it_is_not_ready(tree: SiteTree, site: str) -> None:
+    await tree.announce(site, READY, problem="no_trust")
+    assert await tree.states() == {site: "not_ready"}
+    assert "not ready: no_trust" in (await tree.rows())[site]["notes"]
+    await tree.announce(site, READY)
+    assert await tree.states() == {}
