@@ -13,6 +13,7 @@ import sqlalchemy as sa
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage import migration, statements, tables
 from fleetfed.cloud_coordinator.coordinator.storage.bucket import Bucket
+from fleetfed.cloud_coordinator.coordinator.storage.engine import make_engine
 from fleetfed.cloud_coordinator.coordinator.storage.task_names import TASKS_DOCUMENT
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import StoredOptimizer
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import make_evaluator
@@ -114,7 +115,7 @@ def check_storage(config: CoordinatorConfig) -> None:
 
 def _read_database(url: str) -> tuple[str, list[str]]:
     """Return the file name of the latest model, or an empty string, and the tasks that operators added."""
-    with sa.create_engine(url, poolclass=sa.NullPool, connect_args=DATABASE_TIMEOUTS).connect() as connection:
+    with make_engine(url, poolclass=sa.NullPool, connect_args=DATABASE_TIMEOUTS).connect() as connection:
         # An older schema is migrated at the takeover, when the active coordinator no longer uses it.
         if migration.read_schema(connection) is None:
             return "", []

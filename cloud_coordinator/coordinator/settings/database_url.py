@@ -8,6 +8,8 @@ from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
 _SQLITE_URL_PREFIX: Final = "sqlite:///"
+SCHEMA_PARAMETER: Final = "fleetfed_schema"
+"""The parameter of a PostgreSQL URL that names a task's schema. It does not reach the driver."""
 
 
 def sqlite_url(file: Path) -> str:

@@ -7,6 +7,9 @@ import os
 import shutil
 import subprocess
 import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -58,3 +61,26 @@ class PostgreSQL:
         name = f"fleet{next(self._numbers)}"
         self._run("createdb", "--host", str(self._directory), "--username", USER, name)
         return f"postgresql+psycopg://{USER}@/{name}?host={self._directory}"
+
+    @contextmanager
+    def pooled(self, url: str, settings: str = "") -> Iterator[str]:
+        """Run PgBouncer in session mode on a socket, and yield the URL that reaches a database through it."""
+        directory = self._directory
+        (directory / "users").write_text(f'"{USER}" ""\n')
+        (directory / "pooler.ini").write_text(
+            f"[databases]\n* = host={directory}\n[pgbouncer]\npool_mode = session\nlisten_port = 6432\n"
+            f"unix_socket_dir = {directory}\nauth_type = trust\nauth_file = {directory}/users\n{settings}\n"
+        )
+        command = [require("pgbouncer"), "--quiet", "pooler.ini"]
+        socket = directory / ".s.PGSQL.6432"
+        with subprocess.Popen(command, user=self._user, group=self._user, cwd=directory) as pooler:
+            try:
+                deadline = time.monotonic() + PATIENCE
+                while not socket.exists():
+                    assert pooler.poll() is None
+                    assert time.monotonic() < deadline
+                    time.sleep(0.02)
+                yield f"{url}&port=6432"
+            finally:
+                pooler.kill()
+                socket.unlink(missing_ok=True)

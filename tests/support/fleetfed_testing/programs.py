@@ -28,6 +28,7 @@ PACKAGES: Final = {
     "mosquitto": "mosquitto",
     "mosquitto_rr": "mosquitto-clients",
     "node": "nodejs",
+    "pgbouncer": "pgbouncer",
     "prometheus": "prometheus",
     "promtool": "prometheus",
     "rabbitmq-server": "rabbitmq-server",
