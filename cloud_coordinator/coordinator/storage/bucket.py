@@ -33,14 +33,12 @@ class Bucket:
         try:
             import fsspec
 
-            self._client, prefix = fsspec.core.url_to_fs(url, **arguments)
+            self._client, prefix = fsspec.core.url_to_fs(url, **arguments | {"use_listings_cache": False})
         except ImportError as error:
             raise ConfigError(f"storage.blobs: {error}: {how_to_install('s3')}") from error
         except (ValueError, TypeError) as error:
             raise ConfigError(f"storage.blobs: {url!r}: {error}") from error
         self._prefix = prefix.rstrip("/")
-        self._client.use_listings_cache = False
-        self._client.dircache.clear()
         protocol = self._client.protocol
         # Local files need a rename to be written atomically. Uploads to an object store are always atomic.
         self._needs_rename = "file" in ((protocol,) if isinstance(protocol, str) else protocol)
@@ -73,7 +71,8 @@ class Bucket:
     def names(self) -> set[bytes]:
         """Return the names of the objects, except for named tasks' objects, which are in subdirectories."""
         with self._as_storage_error(), suppress(FileNotFoundError):
-            files = (str(path).rpartition("/")[2] for path in self._client.find(self._prefix, maxdepth=1))
+            # Not `find`, which ignores errors.
+            files = (str(path).rpartition("/")[2] for path in self._client.ls(self._prefix, detail=False))
             return {bytes.fromhex(file) for file in files if OBJECT_NAME_PATTERN.fullmatch(file)}
         return set()
 

@@ -11,6 +11,7 @@ from typing import Any
 import fsspec
 import pytest
 
+from fleetfed.cloud_coordinator.coordinator.storage.bucket import Bucket
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore, open_blobs
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system.blobstore import BlobStore
@@ -89,6 +90,19 @@ def test_reading_a_missing_object_raises_storage_error(url: str, tmp_path: Path)
         store.chunk(wrap(b"x", raw_size=1).ref, 0)
 
 
+@pytest.mark.parametrize("error", [PermissionError("403"), OSError("503")])
+def test_failed_listing_is_no_empty_store(url: str, monkeypatch: pytest.MonkeyPatch, error: OSError) -> None:
+    def fail(*_: Any, **__: Any) -> None:
+        raise error
+
+    bucket = Bucket(url)
+    assert bucket.names() == set()
+    bucket.write("a" * 64, b"model")
+    monkeypatch.setattr(type(fsspec.core.url_to_fs(url)[0]), "ls", fail)
+    with pytest.raises(StorageError, match=str(error)):
+        bucket.names()
+
+
 def test_invalid_blob_url_or_options_raise_config_error(tmp_path: Path) -> None:
     assert type(open_blobs(tmp_path / "blobs", "", None)) is BlobStore
     with pytest.raises(ConfigError, match=r"storage\.blobs"):
@@ -121,6 +135,10 @@ def test_object_store_round_trips_through_an_s3_server(tmp_path: Path) -> None:
         assert other.get(names[0]) == b"model"
         assert other.chunk(wrap(b"x" * 300_000, raw_size=1, chunk=299_998).ref, 1) == b"xx"
         assert not other.has(b"y" * 32)
+        bucket = Bucket("s3://fleets/demo", options)
+        assert bucket.names() == set(names)
+        fsspec.filesystem("s3", **given).pipe_file(f"fleets/demo/{'a' * 64}", b"from another machine")
+        assert len(bucket.names()) == 3
         other.collect({names[0]})
         assert not open_blobs(tmp_path / "three", "s3://fleets/demo", options).has(names[1])
         options.write_text(json.dumps({**given, "endpoint_url": "http://127.0.0.1:9"}))
