@@ -68,6 +68,7 @@ def test_is_loopback_recognizes_only_loopback_hosts(host: str, loopback: bool) -
         ({"topic_prefix": "a/#"}, "topic_prefix"),
         ({"topic_prefix": "$SYS"}, "topic_prefix"),
         ({"client_id_prefix": "a b"}, "client_id_prefix"),
+        ({"client_id_prefix": "acme/"}, "Mosquitto denies"),
     ],
 )
 def test_invalid_network_settings_are_rejected_without_leaking_secrets(settings: dict, text: str) -> None:
