@@ -136,6 +136,8 @@ class ControlClient:
         self._timeout = timeout
         self._clock_behind_ms = 0
         self._published_list = b""
+        self._named_list_version = 0
+        self._list_arrived = asyncio.Event()
         self._verifier = self.identity.verifier()
         self._verifier.adopt(self.identity.revocations)
         # The coordinator recognizes a repeated request by its random id, so processes need no shared sequence numbers.
@@ -340,10 +342,19 @@ class ControlClient:
         Raises:
             NoAnswerError: the broker or the coordinator did not answer.
         """
-        # The list is retained, so the broker delivers it before the response to any later request. That includes
-        # the rejection that a key publisher gets.
+        # Every response names the list's version, even the rejection that a key publisher gets.
         with contextlib.suppress(RejectedError):
             await self.request(Command.ROUND_STATUS)
+        try:
+            async with asyncio.timeout(self._timeout):
+                while self._verifier.list_version < self._named_list_version:
+                    self._list_arrived.clear()
+                    await self._list_arrived.wait()
+        except TimeoutError:
+            raise NoAnswerError(
+                f"the broker has not delivered revocation list {self._named_list_version} within {self._timeout:g} s. "
+                "Run `fleetfed broker check`, and try again."
+            ) from None
         return self._verifier.revocations if self._verifier.has_list else None
 
     async def publish_revocations(self, signed: bytes) -> None:
@@ -368,6 +379,7 @@ class ControlClient:
                 case BroadcastTopic(what=Broadcast.REVOKED):
                     self._verifier.revoke(self._verifier.open_revocations(payload, now=unix_ms()))
                     self._published_list = payload
+                    self._list_arrived.set()
                 case BroadcastTopic(what=Broadcast.STATUS):
                     status, _, _ = self._verifier.open(payload, Status, kind=MessageKind.STATUS, now=unix_ms())
                     async with self._status_changed:
@@ -381,6 +393,7 @@ class ControlClient:
                     if pending is not None and not pending.answer.done():
                         if response.error == CLOCK_ERROR_LABEL:
                             self._clock_behind_ms = max(0, header.fields.issued_at - now)
+                        self._named_list_version = response.revocations
                         pending.answer.set_result(response)
                 case _:
                     pass

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
@@ -94,4 +94,5 @@ def sign_response(context: Context, request: MessageId, outcome: Reply | Command
         response = Response(request=request, error=outcome.label, detail=outcome.detail[:2000])
     else:
         response = Response(request=request, result=to_table(outcome))
+    response = replace(response, revocations=context.verifier.list_version)
     return context.signer.sign(MessageKind.RESPONSE, response, now=context.clock()).encode()

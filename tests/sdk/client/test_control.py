@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -59,6 +60,22 @@ async def test_out_of_order_responses_are_matched_to_their_requests(
     async with ControlClient(operator, timeout=PATIENCE) as client:
         results = await asyncio.gather(*(client.request(command) for command in commands))
     assert [result["command"] for result in results] == [command.value for command in commands]
+
+
+async def test_revocations_wait_for_the_list_that_the_response_names(
+    operator: OperatorConfig, coordinator: Scripted, keyring: Keyring, tmp_path: Path
+) -> None:
+    # Other tests share the key directory.
+    copy = Keyring.load(shutil.copytree(keyring.directory, tmp_path / "keys"))
+    copy.revoke(["mallory"], now=unix_ms())
+    coordinator.script = lambda _, message: [coordinator.answer(message, revocations=1)]
+    async with ControlClient(operator, timeout=PATIENCE) as client:
+        reading = asyncio.create_task(client.revocations())
+        await coordinator.asked.wait()
+        await client.request(Command.ROUND_STATUS)
+        assert not reading.done()
+        await coordinator.say(Broadcast.REVOKED, copy.revocations())
+        assert (await reading).version == 1
 
 
 async def test_rejected_error_carries_the_label_and_detail(operator: OperatorConfig, coordinator: Scripted) -> None:

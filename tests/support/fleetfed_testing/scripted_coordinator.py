@@ -66,10 +66,10 @@ class Scripted:
             await self.session.publish(where, data)
 
     def answer(
-        self, message: MessageId, *, error: str = "", detail: str = "", result: object = None
+        self, message: MessageId, *, error: str = "", detail: str = "", result: object = None, revocations: int = 0
     ) -> tuple[str, bytes]:
         """Return the topic and the signed answer to a request."""
-        body = Response(request=message, error=error, detail=detail, result=dict(result or {}))  # type: ignore[call-overload]
+        body = Response(request=message, error=error, detail=detail, result=dict(result or {}), revocations=revocations)  # type: ignore[call-overload]
         signed = self.signer.sign(MessageKind.RESPONSE, body, now=unix_ms())
         return TOPICS.down(MemberKind.OPERATOR, "operator", Verb.RESPONSE), signed.encode()
 

@@ -91,3 +91,10 @@ async def test_coordinator_signs_its_manifest_again_with_an_extended_certificate
     world._signer = world.identity.signer(sequence=lambda: 1000, randomness=world.fleet.randomness)
     await world.restart()
     assert world.identity.encoded_certificate in (world.store.document("manifest") or b"")
+
+
+async def test_every_response_names_the_revocation_list(world: World) -> None:
+    assert (await world.ask(Command.ROUND_STATUS)).revocations == 0
+    await world.ask(Command.KEYS_REVOKE, revocations=world.fleet.revocations(3, (777,)))
+    assert (await world.ask(Command.ROUND_STATUS)).revocations == 3
+    assert (await world.ask(Command.MODEL_SHOW, version=99)).revocations == 3
