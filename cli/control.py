@@ -80,4 +80,5 @@ def connected(
 
 def ask(path: Path, operation: Operation[R], *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> R:
     """Connect as `connected` does, send one command, and return the coordinator's reply."""
+    operation.check()
     return connected(path, lambda client: client.ask(operation), timeout=timeout)

@@ -25,7 +25,7 @@ from typing import Any, Final, Self, TypeVar
 from fleetfed.sdk.client.session import OperatorSession, access_list_hint
 from fleetfed.shared import config
 from fleetfed.shared.clock import format_duration, unix_ms
-from fleetfed.shared.control.commands import Operation
+from fleetfed.shared.control.commands import Operation, check_request
 from fleetfed.shared.control.errors import CLOCK_ERROR_LABEL, NoAnswerError, RejectedError
 from fleetfed.shared.control.operator_file import operator_file, user_operator_file
 from fleetfed.shared.control.tables import Table
@@ -193,9 +193,10 @@ class ControlClient:
         """Send a command of `fleetfed.shared.control.commands` to the coordinator, and return its typed reply.
 
         Raises:
-            RejectedError, NoAnswerError: As for `request`.
+            ConfigError, RejectedError, NoAnswerError: As for `request`.
             CommandFailedError: The reply is invalid.
         """
+        operation.check()
         return operation.reply(await self.request(operation.command, operation.arguments(), timeout=timeout))
 
     async def request(
@@ -209,11 +210,13 @@ class ControlClient:
             timeout: seconds, for a command that takes longer than usual.
 
         Raises:
+            ConfigError: an argument cannot be sent.
             RejectedError: the coordinator rejected the command; the exception has the label and explanation.
             NoAnswerError: no response in time. A command that has not arrived by then expires. One that has arrived may
                 have been executed.
         """
         request = Request(command=command, arguments=dict(arguments or {}))
+        check_request(request)
         response = await self._exchange(request, timeout=timeout)
         if response.error == CLOCK_ERROR_LABEL and self._clock_behind_ms:
             _log.warning(

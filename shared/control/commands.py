@@ -16,14 +16,14 @@ from fleetfed.shared import schema
 from fleetfed.shared.control import replies
 from fleetfed.shared.control.errors import CommandError, CommandFailedError
 from fleetfed.shared.control.tables import Table, to_table
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.schema import Length, Range, SchemaError
 from fleetfed.shared.trust.expiry import MAX_REPORTED_EXPIRY_DATES, Expiry
-from fleetfed.shared.wire import limits
+from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.codec import MUST_UNDERSTAND, written_fields
 from fleetfed.shared.wire.fields import Id
-from fleetfed.shared.wire.messages import Command, DataQuery
+from fleetfed.shared.wire.messages import Command, DataQuery, Request
 from fleetfed.shared.wire.metric import Metric
 
 R = TypeVar("R")
@@ -37,6 +37,23 @@ Text = Annotated[str, Length(0, 1000)]
 Labels = Annotated[dict[str, str], Length(0, 32)]
 
 
+def check_request(request: Request) -> None:
+    """Reject a request that the coordinator could not decode, and so would never answer.
+
+    Raises:
+        ConfigError: An argument is too long, or is not valid text.
+    """
+    for name, value in request.arguments.items():
+        subject = f"{request.command}: the argument `{name}`"
+        try:
+            encoded = codec.encode(Request(command=request.command, arguments={name: value}))
+            codec.decode(Request, encoded, limit=len(encoded))
+        except UnicodeEncodeError as error:
+            raise ConfigError(f"{subject} is not UTF-8. Set the terminal's encoding, or use ASCII") from error
+        except RemoteProtocolError as error:
+            raise ConfigError(f"{subject} is too long. Shorten it") from error
+
+
 @dataclass(frozen=True, kw_only=True)
 class Operation(Generic[R]):
     """A command with its arguments. The coordinator answers it with an ``R``."""
@@ -48,6 +65,18 @@ class Operation(Generic[R]):
         sent_fields = written_fields(self)
         unset = {name for name in vars(self) if sent_fields.get(name) is None}
         return {name: value for name, value in to_table(self).items() if name not in unset}
+
+    def check(self) -> None:
+        """Reject arguments that the coordinator would reject, or could not read.
+
+        Raises:
+            ConfigError: An argument is invalid.
+        """
+        check_request(Request(command=self.command, arguments=self.arguments()))
+        try:
+            self.from_arguments(self.arguments())
+        except CommandError as error:
+            raise ConfigError(error.detail) from error
 
     @classmethod
     def from_arguments(cls, arguments: Table) -> Self:

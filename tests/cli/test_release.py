@@ -13,6 +13,9 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import small_model, with_output, write_model
 
 from fleetfed.cli.app import run
+from fleetfed.cli.control import ask
+from fleetfed.shared.control import commands
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import Command, MemberState
 
@@ -93,3 +96,13 @@ async def test_a_rollout_counts_and_lists_devices_that_are_off(shell: Shell, wor
     assert "software: fleetfed-device 0.4.0 (12), fleetfed-device 0.5.0 (1)" in await shell("fleet devices")
     world.coordinator.fleet.update_devices("north", DeviceList(devices=(ready,), truncated=True))
     assert "Those are not counted" in await shell("release list")
+
+
+@pytest.mark.parametrize(
+    ("reason", "text"), [("x" * 1001, "1000"), ("x" * 70_000, "too long"), ("T\udcfcr", "not UTF-8")], ids=len
+)
+def test_unusable_reason_is_rejected_before_any_connection(tmp_path, reason: str, text: str) -> None:
+    with pytest.raises(ConfigError, match=text) as raised:
+        ask(tmp_path / "missing.toml", commands.RollBackRelease(reason=reason))
+    assert "reason" in str(raised.value)
+    assert len(str(raised.value)) < 200
