@@ -129,3 +129,11 @@ def test_active_release_rolls_back_every_withdrawn_version(steps: list[str], ear
     assert all(map(log.named[-1].rolls_back, withdrawn))
     assert not log.named[-1].rolls_back(log.named[-1].version)
     assert codec.decode(ReleaseLog, codec.encode(log), limit=1 << 20) == log
+
+
+def test_rollback_leaves_a_version_that_was_released_twice() -> None:
+    log = ReleaseLog().add(release(1), now=1).add(release(2), now=2).add(release(2), now=3)
+    assert [each.version for each in log.needed] == [2, 1]
+    log = log.withdraw("", 4)
+    assert (log.named[0].version, log.named[0].withdrawn) == (1, (2,))
+    assert log.withdraw("", 5) is None
