@@ -11,6 +11,7 @@ from fleetfed.shared.wire.fields import Count, Id, Millis
 
 DECISIONS_VERSION: Final = (0, 5)
 """Gateways from this version on keep a copy."""
+MAX_LISTED_CHANGES: Final = 64
 
 _Devices = Annotated[tuple[Id, ...], Length(0, limits.MAX_QUARANTINED_DEVICES)]
 
@@ -35,7 +36,7 @@ class Decisions:
     """The decisions of a fleet. It has no reasons and no operators' names, because gateways can read it.
 
     Attributes:
-        version, decided: the number and the time of the last change. Both grow with every command of an operator.
+        changes: the times of the latest changes, in ascending order. Every command of an operator is one.
         quarantined: the quarantined devices.
         withdrawn: those of them whose records are deleted.
         holds: the holds of each task, by its display name.
@@ -43,19 +44,22 @@ class Decisions:
         sites: the authority's signed list of sites; empty if there is none, or no room for it.
     """
 
-    version: Count = 0
-    decided: Millis = 0
+    changes: Annotated[tuple[Millis, ...], Length(0, MAX_LISTED_CHANGES)] = ()
     quarantined: _Devices = ()
     withdrawn: _Devices = ()
     holds: Annotated[dict[Id, Holds], Length(0, limits.MAX_NAMED_TASKS_PER_FLEET + 1)] = field(default_factory=dict)
     added_tasks: Annotated[tuple[Id, ...], Length(0, limits.MAX_NAMED_TASKS_PER_FLEET)] = ()
     sites: bytes = b""
 
+    @property
+    def decided(self) -> int:
+        """The time of the last change; 0 for none."""
+        return self.changes[-1] if self.changes else 0
+
     def includes(self, other: Decisions) -> bool:
         """Return whether this record is the other one, or a later state of it.
 
-        A coordinator that takes commands after a restore gets a later time, but not the versions that it has lost.
+        A later time does not show that, because a restored coordinator may take commands before it gets what it lost.
         """
-        if self.version == other.version:
-            return self.decided == other.decided
-        return self.version > other.version and self.decided >= other.decided
+        is_before_list = len(self.changes) == MAX_LISTED_CHANGES and other.decided < self.changes[0]
+        return not other.changes or other.decided in self.changes or is_before_list

@@ -11,8 +11,11 @@ from typing import Any
 
 import pytest
 from fleetfed_testing.local_fleet import LocalFleet, running
+from fleetfed_testing.waiting import eventually
 
 from fleetfed.sdk.local.layout import BROKER_ID, COORDINATOR_ID
+from fleetfed.shared.wire.decisions import Decisions
+from fleetfed.shared.wire.envelope import decode_message
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
@@ -91,6 +94,30 @@ async def test_restored_coordinator_continues_from_the_latest_model_of_the_fleet
         if "privacy" in rounds:
             assert row["epsilon"] > before["epsilon"]
             assert (await fleet.ask(Command.ROUND_STATUS))["privacy"]["rounds"] == 5
+
+
+async def test_gateway_returns_the_decisions_that_the_database_and_the_broker_have_lost(tmp_path: Path) -> None:
+    async with running(tmp_path / "fleet", devices=3, cohort=2, rounds={"start_when": 2}) as fleet:
+        (gateway,) = (each.id for each in fleet.tree.gateways)
+        copy = fleet.directory.role(gateway) / "state" / "decisions.bin"
+        await fleet.begin(1)
+        await fleet.finished(1)
+        await coordinator(fleet, "backup", tmp_path / "fleet.tar")
+        await fleet.ask(Command.RELEASE_HOLD)
+        await fleet.ask(Command.TASK_ADD, name="camera")
+        await fleet.ask(Command.FLEET_WITHDRAW, id="d-03")
+        await eventually(lambda: copy.exists() and decode_message(Decisions, copy.read_bytes())[0].withdrawn)
+        await fleet.kill(COORDINATOR_ID)
+        await fleet.kill(BROKER_ID)
+        fleet.forget_broker_state()
+        shutil.rmtree(fleet.directory.role(COORDINATOR_ID) / "state")
+        await fleet.start_again(BROKER_ID)
+        await coordinator(fleet, "restore", tmp_path / "fleet.tar")
+        await fleet.start_again(COORDINATOR_ID)
+        await eventually(lambda: fleet.directory.status(COORDINATOR_ID).get("tasks") == ["camera"])
+        assert (await fleet.ask(Command.RELEASE_LIST))["held"]
+        await fleet.begin(1)
+        assert (await fleet.finished(2))["contributors"] == 2
 
 
 async def test_catch_up_recovers_trust_metadata_and_revocations(tmp_path: Path) -> None:

@@ -151,8 +151,7 @@ BODIES: dict[MessageKind, tuple[Role, Any]] = {
     MessageKind.DECISIONS: (
         Role.COORDINATOR,
         decisions.Decisions(
-            version=4,
-            decided=1_700_000_000_000,
+            changes=(1_700_000_000_000, 1_700_000_060_000),
             quarantined=("d-1", "d-2"),
             withdrawn=("d-2",),
             holds={"default": decisions.Holds(held=True, rolled_back=7, restarted=1)},

@@ -132,8 +132,9 @@ def test_every_document_version_and_round_of_the_coordinator_decodes(tmp_path, f
 def test_tiers_have_all_kinds_of_documents_with_their_content(tmp_path, facts):
     settings, tables = databases(tmp_path)[""]
     found = decoded_documents(settings, tables, facts["now"])
-    # Only a DP fleet has a privacy account.
-    assert documents.decoders(None, 0).keys() - {name.partition("/")[0] for name in found} == {"privacy"}
+    # Only a DP fleet has a privacy account. Version 0.4.0 wrote neither of the others.
+    missing = documents.decoders(None, 0).keys() - {name.partition("/")[0] for name in found}
+    assert missing in ({"privacy"}, {"privacy", "decisions", "exclusions"})
     (revoked,) = (each for each in Keyring.load(tmp_path / "keys").members if each.revoked)
     assert (revoked.id, found["revocations"].serials) == (write_tiers.REVOKED, (revoked.serial,))
     quarantined = write_tiers.QUARANTINED

@@ -37,8 +37,7 @@ class AuthoritySites:
         if stored := store.document(_SITE_LIST_DOCUMENT):
             self.current = self._open_copy(stored, "the database")
             self.signed = stored if self.current.version else b""
-        if provisioned:
-            self.adopt(provisioned, self._open_copy(provisioned, "the identity directory"))
+        self.adopt_copy(provisioned, "the identity directory")
 
     def open(self, message: bytes) -> SiteList:
         """Verify a signed list as of its issue time, and return it.
@@ -56,6 +55,11 @@ class AuthoritySites:
             self._store.put_document(_SITE_LIST_DOCUMENT, message)
             self.current = sites
             self.signed = message
+
+    def adopt_copy(self, message: bytes, source: str) -> None:
+        """Verify and `adopt` the list in ``source``, if it has one. An invalid list is only logged."""
+        if message:
+            self.adopt(message, self._open_copy(message, source))
 
     def _open_copy(self, message: bytes, source: str) -> SiteList:
         try:

@@ -16,11 +16,13 @@ class Lag:
     Attributes:
         behind: What the catch-up waits for, if anything. Meanwhile no round opens and no manifest or plan is published.
         outdated: A warning if most gateways report a later model version than the database has.
+        has_read: Whether the broker's retained messages were read, so that they may be replaced.
         opens_rounds: False in a process that only catches up.
     """
 
     behind: str = ""
     outdated: str = ""
+    has_read: bool = True
     opens_rounds: bool = True
 
     @property

@@ -15,7 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.storage.task_names import added_tasks, store_added_tasks
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import codec, limits
-from fleetfed.shared.wire.decisions import Decisions, Holds
+from fleetfed.shared.wire.decisions import MAX_LISTED_CHANGES, Decisions, Holds
 from fleetfed.shared.wire.fields import Id
 from fleetfed.shared.wire.tasks import DEFAULT_TASK_NAME
 
@@ -81,17 +81,11 @@ class DecisionLog:
         return True
 
     def adopt(self, other: Decisions) -> None:
-        """Take over a verified record that `current` does not include. Each task then has `pending_holds`.
-
-        Raises:
-            RemoteProtocolError: The authority has not signed the record's list of sites. Nothing has changed.
-        """
-        sites = self.sites.open(other.sites) if other.sites else None
-        if other.decided < self.current.decided:
+        """Take over a verified record that `current` does not include. Each task then has `pending_holds`."""
+        if not other.includes(self.current):
             other = self._next(self._merge(other))
         with self.store.transaction():
-            if sites is not None:
-                self.sites.adopt(other.sites, sites)
+            self.sites.adopt_copy(other.sites, "the fleet's record of decisions")
             self.quarantine.change({device: self._entry(device, other) for device in other.quarantined})
             store_added_tasks(self.store, other.added_tasks)
             self._put(other, self._names(other.added_tasks))
@@ -122,7 +116,7 @@ class DecisionLog:
             )
         return replace(
             other,
-            decided=own.decided,
+            changes=tuple(sorted({*own.changes, *other.changes})),
             quarantined=tuple(sorted(quarantined[: limits.MAX_QUARANTINED_DEVICES])),
             withdrawn=tuple(withdrawn),
             holds=holds,
@@ -142,7 +136,8 @@ class DecisionLog:
 
     def _next(self, decisions: Decisions) -> Decisions:
         # The time must grow even if the clock was set back.
-        return replace(decisions, version=decisions.version + 1, decided=max(self.clock(), decisions.decided + 1))
+        now = max(self.clock(), decisions.decided + 1)
+        return replace(decisions, changes=(*decisions.changes, now)[-MAX_LISTED_CHANGES:])
 
     def _put(self, decisions: Decisions, pending: tuple[str, ...]) -> None:
         self._stored = StoredDecisions(decisions=decisions, pending=pending)

@@ -147,7 +147,7 @@ def test_protocol_has_no_message_for_seeds_or_single_masked_updates() -> None:
         Verb.HELD,
     }
     down = {verb for verb, rule in VERB_RULES.items() if MemberKind.GATEWAY in rule.kinds and rule.direction == "dn"}
-    assert down == {Verb.RECEIPT, Verb.COMMIT, Verb.FETCH}
+    assert down == {Verb.RECEIPT, Verb.COMMIT, Verb.DECISIONS, Verb.FETCH}
     assert set(MAX_BODY_BYTES_BY_KIND) == set(MessageKind)
     assert set(messages.Commit.__dataclass_fields__) == {"plan", "gateway", "proposal", "members", "excluded"}
     assert set(messages.Receipt.__dataclass_fields__) == {"message_id", "header", "reason", "detail", "held"}

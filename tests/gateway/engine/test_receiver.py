@@ -572,8 +572,9 @@ async def test_garbage_payloads_on_any_topic_leave_the_state_unchanged(gateway: 
     assert gateway.facts() == before
     # The coordinator's status, its trust metadata and what the node above cosigns for its own devices may go unread.
     # A quarantine list is read only when a plan names it, and the bulletin and the short lists only by devices.
+    # Only the coordinator reads its retained decisions.
     unread = len((Broadcast.STATUS, Broadcast.TRUST, Broadcast.COSIGN, Broadcast.QUARANTINE, Broadcast.REVOKED_SHORT))
-    unread += len((Broadcast.BULLETIN, Broadcast.RESULTS_SHORT))
+    unread += len((Broadcast.BULLETIN, Broadcast.RESULTS_SHORT, Broadcast.DECISIONS))
     assert sum(gateway.rejections.snapshot().values()) >= 4 * (len(topics) - unread)
 
 

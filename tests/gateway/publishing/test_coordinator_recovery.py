@@ -69,24 +69,25 @@ async def test_lost_recovery_offer_is_resent_only_on_request(gateway: GatewayHar
 
 
 @pytest.mark.parametrize(
-    ("signer", "version", "decided", "is_returned"),
+    ("signer", "changes", "is_returned"),
     [
-        pytest.param("first", 5, 50, False, id="the same"),
-        pytest.param("first", 6, 60, False, id="later"),
-        pytest.param("first", 3, 30, True, id="restored"),
-        pytest.param("first", 5, 90, True, id="restored and changed"),
-        pytest.param("second", 0, 0, False, id="another key"),
+        pytest.param("first", (30, 50), False, id="the same"),
+        pytest.param("first", (30, 50, 60), False, id="later"),
+        pytest.param("first", tuple(range(100, 164)), False, id="much later"),
+        pytest.param("first", (30,), True, id="restored"),
+        pytest.param("first", (30, 70, 80, 90), True, id="restored and changed"),
+        pytest.param("second", (), False, id="another key"),
     ],
 )
 async def test_gateway_returns_its_decisions_to_a_coordinator_that_lacks_them(
-    gateway: GatewayHarness, signer: str, version: int, decided: int, is_returned: bool
+    gateway: GatewayHarness, signer: str, changes: tuple[int, ...], is_returned: bool
 ) -> None:
     fleet = SignedFleet()
     held, new = (
         fleet.signer(name, Role.COORDINATOR, CLOUD_SITE).sign(MessageKind.DECISIONS, body, now=T0).encode()
         for name, body in (
-            ("first", Decisions(version=5, decided=50)),
-            (signer, Decisions(version=version, decided=decided)),
+            ("first", Decisions(changes=(30, 50))),
+            (signer, Decisions(changes=changes)),
         )
     )
     topic = CLOUD.broadcast(Broadcast.DECISIONS)

@@ -12,10 +12,12 @@ from fleetfed.cloud_coordinator.coordinator.observers.error_rate import ErrorRat
 from fleetfed.cloud_coordinator.coordinator.observers.invalid_sums import Searches
 from fleetfed.cloud_coordinator.coordinator.observers.left_out_sites import Omissions
 from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Account
+from fleetfed.cloud_coordinator.coordinator.recovery.decisions import StoredDecisions
 from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog
 from fleetfed.cloud_coordinator.coordinator.storage.store import decode_stored_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import StatisticsSum
 from fleetfed.cloud_coordinator.coordinator.training.drift import DriftLog
+from fleetfed.cloud_coordinator.coordinator.training.momentum import Exclusions
 from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.system.files import strip_checksum
 from fleetfed.shared.wire import codec
@@ -41,8 +43,10 @@ def decoders(verifier, now):
     """Return the decoder of each kind of document. The kind is the name, up to a slash."""
     return {
         "database_id": lambda value: bytes.fromhex(value.decode()),
+        "decisions": _record(StoredDecisions),
         "drift": _record(DriftLog),
         "error_rates": _record(ErrorRates),
+        "exclusions": _record(Exclusions),
         "expiries": _record(_SavedExpiries),
         "json": lambda value: verifier.certificate(value, now=now),
         "last_settings": json.loads,

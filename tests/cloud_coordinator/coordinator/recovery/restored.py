@@ -28,7 +28,7 @@ async def train(world: World, rounds: int) -> None:
 async def returns(world: World, what: Broadcast, payload: bytes) -> CatchUp:
     """A gateway returns a message to a coordinator."""
     catch_up = world.coordinator.make_catch_up()
-    world.coordinator.lag.behind = ""
+    world.coordinator.lag.behind, world.coordinator.lag.has_read = "", True
     held = codec.encode(Held(topic=world.topics.broadcast(what), payload=payload))
     await catch_up.message(world.topics.up(MemberKind.GATEWAY, "north", Verb.HELD), held)
     return catch_up

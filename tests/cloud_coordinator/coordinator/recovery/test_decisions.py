@@ -1,4 +1,4 @@
-"""An operator's decisions outlast a restart and a restore."""
+"""An operator's decisions outlast a restart, a takeover and a restore."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import T0
 
+from fleetfed.cloud_coordinator.coordinator.config import StorageConfig
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog
+from fleetfed.cloud_coordinator.coordinator.settings.database_url import sqlite_url
 from fleetfed.cloud_coordinator.coordinator.storage.task_names import added_tasks
 from fleetfed.shared.control.states import State
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.version import software_version
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.decisions import Decisions
+from fleetfed.shared.wire.decisions import Decisions, Holds
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Command, MemberState, Presence
 from fleetfed.shared.wire.sites import SiteList, SitePlace
@@ -27,7 +30,8 @@ from tests.cloud_coordinator.coordinator.recovery.restored import Start, returns
 @pytest.fixture
 async def fleet(start: Start, tmp_path: Path) -> World:
     """A coordinator after one round, with a quarantined device, an added task and a backup."""
-    world = start("fleet", rounds=plain_rounds(weight_cap=50, rounds=1))
+    storage = StorageConfig(database=sqlite_url(tmp_path / "shared.db"), blobs=f"file://{tmp_path}/bucket")
+    world = start("fleet", rounds=plain_rounds(weight_cap=50, rounds=1), storage=storage)
     await train(world, 1)
     await decide(world, Command.RELEASE_PROMOTE, version=2)
     await decide(world, Command.FLEET_QUARANTINE, id="pardoned")
@@ -81,7 +85,9 @@ def site_list(world: World) -> bytes:
         (Command.KEYS_SITES, None),
     ],
 )
-async def test_decision_outlasts_a_restart_and_a_restore(fleet: World, command: Command, arguments: dict) -> None:
+async def test_decision_outlasts_a_restart_a_takeover_and_a_restore(
+    start: Start, fleet: World, command: Command, arguments: dict
+) -> None:
     before = facts(fleet)
     record = await decide(fleet, command, **({"sites": site_list(fleet)} if arguments is None else arguments))
     decided = facts(fleet)
@@ -89,6 +95,11 @@ async def test_decision_outlasts_a_restart_and_a_restore(fleet: World, command: 
     await fleet.restart()
     assert not (await returns(fleet, Broadcast.DECISIONS, record)).report
     assert facts(fleet) == decided
+    await fleet.close()
+    standby = start("standby", storage=fleet.config.storage, autostart=False)
+    assert not (await returns(standby, Broadcast.DECISIONS, record)).report
+    assert facts(standby) == decided
+    await standby.close()
     await restore(fleet)
     assert facts(fleet) == before
     assert (await returns(fleet, Broadcast.DECISIONS, record)).report
@@ -110,6 +121,8 @@ async def test_decisions_before_and_after_a_restore_both_last(fleet: World) -> N
     await decide(fleet, Command.RELEASE_HOLD)
     record = await decide(fleet, Command.FLEET_WITHDRAW, id="a")
     await restore(fleet)
+    for _ in range(3):
+        await decide(fleet, Command.RELEASE_HOLD, held=0)
     await decide(fleet, Command.FLEET_QUARANTINE, id="b")
     await returns(fleet, Broadcast.DECISIONS, record)
     assert facts(fleet)["quarantined"] == {"a": True, "b": False, "pardoned": False}
@@ -122,7 +135,7 @@ async def test_replayed_or_forged_record_changes_nothing(fleet: World) -> None:
     old = fleet.sent.retained[fleet.topics.broadcast(Broadcast.DECISIONS)]
     await decide(fleet, Command.FLEET_WITHDRAW, id="a")
     decided = facts(fleet)
-    empty = Decisions(version=99, decided=2 * T0)
+    empty = Decisions(changes=(2 * T0,))
     forged = [
         fleet.fleet.signer(name, role, "_").sign(MessageKind.DECISIONS, empty, now=T0).encode()
         for name, role in (("north", Role.GATEWAY), ("stolen", Role.COORDINATOR))
@@ -142,3 +155,14 @@ async def test_record_goes_once_to_each_of_the_first_gateways_that_can_keep_it(f
     sent = [fleet.sent.on(fleet.topics.down(MemberKind.GATEWAY, name, Verb.DECISIONS)) for name in presences]
     record = fleet.sent.retained[fleet.topics.broadcast(Broadcast.DECISIONS)]
     assert sent == [[], *[[record]] * 8, [], []]
+
+
+async def test_task_that_is_not_running_gets_its_holds_when_it_starts(fleet: World) -> None:
+    own, holds = fleet.coordinator.shared.decisions.current, Holds(held=True, rolled_back=4)
+    later = replace(own, changes=(*own.changes, own.decided + 1), holds={"removed": holds}, sites=b"corrupt")
+    signed = fleet.coordinator.context.signer.sign(MessageKind.DECISIONS, later, now=fleet.clock.now)
+    await returns(fleet, Broadcast.DECISIONS, signed.encode())
+    await fleet.restart()
+    log = fleet.coordinator.shared.decisions
+    log.update("removed", ReleaseLog())
+    assert (log.pending_holds("removed"), log.pending_holds("")) == (holds, None)

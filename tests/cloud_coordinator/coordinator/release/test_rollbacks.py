@@ -1,4 +1,4 @@
-"""A rollback lasts: it holds automatic releases, and every later release carries it."""
+"""Covers that a rollback lasts: it holds automatic releases, and every later release carries it."""
 
 from __future__ import annotations
 
