@@ -19,7 +19,6 @@ from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.envelope import HeaderFields
 from fleetfed.shared.wire.messages import DATA_REASONS, Decline, Need, Presence
-from fleetfed.shared.wire.readiness import NOT_READY_CAUSES
 from fleetfed.shared.wire.telemetry import Telemetry
 from fleetfed.shared.wire.update import UpdateExtension
 
@@ -97,7 +96,5 @@ def _is_harmless(message: object, name: str) -> bool:
         return name == "detail" and message.reason not in DATA_REASONS
     if isinstance(message, Presence):
         without_data = HeldBack.NOT_STORED, HeldBack.CRASHES, HeldBack.NOT_WRITTEN_BACK
-        if name == "problem":
-            return message.problem in NOT_READY_CAUSES
         return name == "held_back" and message.held_back in without_data
     return False

@@ -22,7 +22,6 @@ class NotReadyCause(StrEnum):
     NO_TRUST = "no_trust"
     REVOCATIONS_UNREADABLE = "revocations_unreadable"
     REVOKED = "revoked"
-    NO_TASK = "no_task"
     CATCHING_UP = "catching_up"
 
 
