@@ -1,9 +1,10 @@
-"""Work around four bugs in paho-mqtt 2.2 by patching its internals. See `docs/adr/0014` for measurements.
+"""Work around five bugs in paho-mqtt 2.2 by patching its internals. See `docs/adr/0014` for measurements.
 
 - It treats a legal message property as malformed, and needs quadratic time for many properties.
 - It leaves the socket of a failed handshake to the garbage collector.
 - It answers a WebSocket ping without the mask of RFC 6455, and may do so in the middle of another frame.
 - It disconnects on a reason code that MQTT 5 does not list for the packet, such as Mosquitto's 0x95 in a PUBACK.
+- It disconnects if the answer to its ping is late, even if that answer only waits behind other data on a slow link.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import paho.mqtt
-from paho.mqtt.client import Client
+from paho.mqtt.client import PINGREQ, Client
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties, VariableByteIntegers
 from paho.mqtt.reasoncodes import ReasonCode
@@ -54,6 +55,11 @@ def read(client: Client) -> None:
         client.loop_read()
     finally:
         _skip_properties.reset(token)
+
+
+def ping(client: Client) -> None:
+    """Queue a PINGREQ without starting paho's timer for the answer. The caller must detect a dead connection."""
+    client._send_simple_command(PINGREQ)
 
 
 def _init_or_share(self: Properties, packetType: int) -> None:  # noqa: N803 - paho's name

@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 
 from fleetfed.shared.mqtt.errors import SessionLostError
 
-UNUSED_TOPIC_FILTER: Final = "ff1/probe"
+_UNUSED_TOPIC_FILTER: Final = "ff1/probe"
 _MAX_IDLE_LINK_ROUND_TRIP_SECONDS: Final = 2.5
 """A link that answers a probe within this time is idle."""
 
@@ -32,7 +32,7 @@ async def probe(link: Link) -> None:
     Raises:
         SessionLostError: there is no connection, or it ended first.
     """
-    await link.unsubscribe([UNUSED_TOPIC_FILTER])
+    await link.unsubscribe([_UNUSED_TOPIC_FILTER])
 
 
 async def wait_while_busy(link: Link, futures: Collection[asyncio.Future[Any]], seconds: float) -> bool:

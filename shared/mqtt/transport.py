@@ -34,7 +34,7 @@ class Transport:
 
     Attributes:
         client: the paho client. It only queues packets, and does not acknowledge messages automatically.
-        sent_at, received_at: the loop's time of the last write and read.
+        received_at: the loop's time of the last read.
         paused: whether reading is paused.
         writing: whether paho is writing at this moment.
     """
@@ -57,7 +57,7 @@ class Transport:
         self.client.max_inflight_messages = 0
         # With this callback even CONNECT is only queued, so an attempt that was abandoned never takes over the session.
         self.client.on_socket_register_write = lambda *_: self._write_soon()
-        self.sent_at = self.received_at = 0.0
+        self.received_at = 0.0
         self.paused = self.writing = False
         self._loop = asyncio.get_running_loop()
         self._config = config
@@ -206,7 +206,6 @@ class Transport:
             self.client.loop_write()
         finally:
             self.writing = False
-        self.sent_at = self._loop.time()
         if self._watched_socket is not None and self.client.want_write() != self._is_write_blocked:
             self._is_write_blocked = not self._is_write_blocked
             if self._is_write_blocked:

@@ -40,8 +40,8 @@ def test_state_machines_and_protocol_modules_import_no_io_libraries() -> None:
 
 
 def test_sources_use_no_private_names_of_third_party_libraries() -> None:
-    """They change with any release."""
-    assert not foreign_private_names()
+    """They change with any release. paho has no public way to send only a PINGREQ, and its minor version is pinned."""
+    assert foreign_private_names() == [("shared/mqtt/paho_fixes.py", "_send_simple_command")]
 
 
 def test_version_string_is_defined_in_only_one_source_file() -> None:

@@ -1,16 +1,19 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from fleetfed_testing.managed_broker import SERVICES, Enforced, ManagedBroker
+from fleetfed_testing.mqtt.packets import PacketType
 from fleetfed_testing.mqtt_peer import MakePeer
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.shared.mqtt import quota, reconnect
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
 from fleetfed.shared.mqtt.errors import QUOTA_CODES, MessageTooLargeError, PublishRejectedError
+from fleetfed.shared.mqtt.probe import probe
 from fleetfed.shared.mqtt.profiles import Profile
 
 pytestmark = pytest.mark.needs("mosquitto")
@@ -54,6 +57,19 @@ async def test_a_burst_exceeds_the_rates_unless_the_profile_paces_it(
         *(session.subscribe([f"f/{number}"]) for number in range(8)),
     )
     assert set(broker.rejected) == (set() if paced else exceeded)
+
+
+@pytest.mark.long
+async def test_idle_and_probing_connections_stay_alive_where_unsubscribe_does_not_count(
+    broker: ManagedBroker, peer: MakePeer
+) -> None:
+    broker.enforced = SERVICES["aws-iot"]
+    idle, probing = [await peer(replace(config(broker, name), keepalive=2), "news") for name in ("idle", "probing")]
+    await idle.session.publish("news", bytes(1000))
+    while broker.packets[PacketType.PINGREQ] < 4 and not broker.rejected:
+        await probe(probing.session)
+        await asyncio.sleep(0.2)
+    assert (broker.rejected, idle.losses, probing.losses) == ({}, [], [])
 
 
 async def test_message_above_the_profile_size_limit_is_not_sent(broker: ManagedBroker, peer: MakePeer) -> None:

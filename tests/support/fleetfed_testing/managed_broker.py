@@ -25,13 +25,18 @@ if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
     from fleetfed_testing.local_fleet import LocalFleet
 
-_CONNECT, _PUBLISH, _SUBSCRIBE, _UNSUBSCRIBE = 1, 3, 8, 10
+_CONNECT, _PUBLISH, _PUBACK, _SUBSCRIBE, _UNSUBSCRIBE, _PINGREQ = 1, 3, 4, 8, 10, 12
 _TOO_LARGE, _RATE, _QUOTA = 0x95, 0x96, 0x97
 
 
 @dataclass(frozen=True, kw_only=True)
 class Enforced:
-    """Limits of one session: bytes, counts, and rates per second."""
+    """Limits of one session: bytes, counts, and rates per second.
+
+    Attributes:
+        keeps_alive: the packet types that restart the keep-alive timer, which ends a connection at 1.5 keep-alives.
+            None leaves that timer to the broker behind.
+    """
 
     message: float = math.inf
     retained: float = math.inf
@@ -44,6 +49,7 @@ class Enforced:
     wildcard_retained: bool = True
     wills: bool = True
     sessions: bool = True
+    keeps_alive: frozenset[int] | None = None
 
 
 SERVICES: Final = {
@@ -55,6 +61,7 @@ SERVICES: Final = {
         subscriptions=50,
         filters=8,
         wildcard_retained=False,
+        keeps_alive=frozenset({_PUBLISH, _PUBACK, _SUBSCRIBE, _PINGREQ}),
     ),
     "azure-event-grid": Enforced(
         message=524_288, retained=65_536, publishes=100, bandwidth=1e6, subscriptions=50, subscribes=5, filters=10
@@ -73,6 +80,7 @@ class ManagedBroker:
 
     Attributes:
         rejected: how often each quota was exceeded.
+        packets: how many packets of each type the clients sent after their CONNECT.
         most_subscriptions: the most that each client held at a time.
         subscriptions: the filters of each client's session.
         refuse_connects, reject_publishes: reason codes for the next such packets.
@@ -82,6 +90,7 @@ class ManagedBroker:
         self.port = free_port()
         self.enforced = enforced
         self.rejected: Counter[str] = Counter()
+        self.packets: Counter[int] = Counter()
         self.most_subscriptions: Counter[str] = Counter()
         self.subscriptions: dict[str, set[str]] = defaultdict(set)
         self.refuse_connects: list[int] = []
@@ -142,8 +151,19 @@ class ManagedBroker:
                 return
             self._clients[name] = client
             broker.write(_packet(_CONNECT << 4, body))
+            patience = 1.5 * int.from_bytes(body[8:10])
+            expires = self._loop.time() + patience
             while True:
-                first, body = await _read(reader)
+                keeps_alive = self.enforced.keeps_alive
+                try:
+                    async with asyncio.timeout_at(expires if keeps_alive and patience else None):
+                        first, body = await _read(reader)
+                except TimeoutError:
+                    self.rejected["keep-alive"] += 1
+                    return
+                self.packets[first >> 4] += 1
+                if keeps_alive is None or first >> 4 in keeps_alive:
+                    expires = self._loop.time() + patience
                 answer = b""
                 if first >> 4 == _PUBLISH:
                     answer = self._publish(name, first, body, version5)
