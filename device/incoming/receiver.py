@@ -140,7 +140,9 @@ class DeviceReceiver:
             awaited = (Receipt(message_id=answer.message_id, header=answer.header) for answer in answers)
             if (reply := decode_reply(payload, self._node_header, awaited)) is None:
                 return None
-            payload = reply
+            # The receipt that tells the time answers the presence, so it may overtake the trust metadata.
+            with self._waiting.defer_if_premature(topic, reply):
+                return self._verify(parsed_topic, reply, now, retained=retained)
         return self._verify(parsed_topic, payload, now, retained=retained)
 
     @property

@@ -542,7 +542,11 @@ class GatewayReceiver:
             case BroadcastTopic(what=Broadcast.NODE) if payload:
                 self._on_node_presence(read_presence(payload), live=live)
             case MemberTopic(member=self._gateway, verb=Verb.RECEIPT):
-                self._on_upstream_receipt(payload)
+                # The receipt that tells the time answers the presence, so it may overtake the trust metadata.
+                with self._waiting_broadcasts.defer_if_premature(
+                    self._upstream.down(MemberKind.GATEWAY, self._gateway, Verb.RECEIPT), payload
+                ):
+                    self._on_upstream_receipt(payload)
             case MemberTopic(member=self._gateway, verb=Verb.FETCH):
                 self._held_messages.fetch(codec.decode(Need, payload, limit=limits.MAX_SMALL_MESSAGE_BYTES))
             case MemberTopic(member=self._gateway, verb=Verb.DECISIONS):

@@ -1,4 +1,4 @@
-"""Hold broadcasts until the trust metadata or revocation list that they depend on arrives.
+"""Hold broadcasts and receipts until the trust metadata or revocation list that they depend on arrives.
 
 Brokers deliver different topics in any order. A member that lost its state or slept long may lack what its first
 message depends on. Such a message waits, and is verified again when a prerequisite arrives. A message with a verified

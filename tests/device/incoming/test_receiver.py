@@ -18,6 +18,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED_POLICY
 from fleetfed.shared.trust.signer import Signer
+from fleetfed.shared.trust.verifier import Authority
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import (
@@ -253,6 +254,22 @@ def test_a_plan_waits_for_the_revocation_list_that_the_timestamp_names() -> None
     device.receive(f"{ROOT}/b/revoked-short", short_list(signed_list(2)), NOW)
     ((topic, payload),) = device.take_ready()
     assert device.receive(topic, payload, NOW).verdict.reason is None
+
+
+def test_receipt_that_overtakes_the_trust_metadata_with_its_issuer_still_tells_the_time() -> None:
+    verifier = FLEET.verifier()
+    verifier.trust([Authority(public_key=bytes(32), roles=frozenset(Role))])
+    device = DeviceReceiver(
+        verifier,
+        DEVICE.certificate,
+        on_revocations=lambda _: None,
+        on_trust_bundle=lambda _: verifier.install(FLEET.trust.trust),
+    )
+    with pytest.raises(RemoteProtocolError, match="untrusted authority"):
+        device.receive(f"{ROOT}/d/d-1/dn/receipt", GATEWAY.sign(MessageKind.RECEIPT, RECEIPT, now=NOW).encode(), NOW)
+    device.receive(f"{ROOT}/b/trust", FLEET.trust.bundle, NOW)
+    ((topic, payload),) = device.take_ready()
+    assert device.receive(topic, payload, NOW) == events.ReceiptArrived(RECEIPT, NOW)
 
 
 def revocation_notice(signer: Signer, version: int) -> bytes:

@@ -20,7 +20,7 @@ from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.compression import compress, decompress
 from fleetfed.shared.wire.envelope import Digest, MessageKind
-from fleetfed.shared.wire.messages import MemberState, Plan
+from fleetfed.shared.wire.messages import MemberState, Plan, Receipt
 from fleetfed.shared.wire.revocations import revoked_header, short_list
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 
@@ -594,3 +594,24 @@ async def test_proposal_with_an_excessive_uncompressed_size_is_rejected(scene: S
     assert [answer.reason for answer in scene.gateway.receipts("g-below", MemberKind.GATEWAY)] == [
         RejectReason.TOO_LARGE
     ]
+
+
+async def test_receipt_that_overtakes_the_trust_metadata_with_its_signer_still_tells_the_time(
+    gateway: GatewayHarness, fleet: SignedFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def install_current_trust(_bundle: bytes) -> bool:
+        gateway.verifier.install(current)
+        return True
+
+    current = fleet.trust.trust
+    gateway.verifier.install(replace(current, coordinators=frozenset()))
+    times = []
+    monkeypatch.setattr(gateway.receiver, "_on_receipt", lambda _header, issued_at: times.append(issued_at))
+    monkeypatch.setattr(gateway.receiver, "_on_trust_metadata", install_current_trust)
+    receipt = fleet.coordinator.sign(
+        MessageKind.RECEIPT, Receipt(message_id=bytes(16), header=bytes(32)), now=fleet.now
+    )
+    gateway.receiver.receive(gateway.upstream.down(MemberKind.GATEWAY, gateway.name, Verb.RECEIPT), receipt.encode())
+    assert times == []
+    gateway.receiver.receive(gateway.upstream.broadcast(Broadcast.TRUST), fleet.trust.bundle)
+    assert times == [fleet.now]
