@@ -114,8 +114,12 @@ class RetainedMessages:
         for message in self._messages.values():
             message.acknowledged_at = None
 
-    def connected(self) -> None:
-        """Handle a new connection: publish everything that the broker is not known to hold."""
+    def connected(self, *, will: str | None = None) -> None:
+        """Handle a new connection: publish everything that the broker is not known to hold.
+
+        Args:
+            will: the topic of the client's presence. It never waits for large messages, because reading waits for it.
+        """
         if self._closed:
             return
         self._queue.clear()
@@ -123,7 +127,7 @@ class RetainedMessages:
         for topic, message in self._messages.items():
             if message.acknowledged_at is None:
                 # After a loss, the few small messages go before the many large ones, whose payloads are functions.
-                is_low_priority = message.later or callable(message.payload)
+                is_low_priority = topic != will and (message.later or callable(message.payload))
                 (self._low_priority_queue if is_low_priority else self._queue)[topic] = None
         self._online = True
         self._changed.set()

@@ -1,4 +1,4 @@
-"""Track the filters that a session wants, and those that the broker must still drop."""
+"""Track the filters that a session wants, those whose retained messages it must still read, and those to drop."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fleetfed.shared.mqtt import leftovers
+from fleetfed.shared.wire.topics import Broadcast
 
 
 class Subscriptions:
@@ -25,16 +26,39 @@ class Subscriptions:
         self.unwanted = leftovers.read(state)
         self._permanent: set[str] = set()
         self._state = state
+        # The filters whose retained messages the connection will ask for, in order. None if it asks at once.
+        self._unread: dict[str, None] | None = None
         self.add_permanent(permanent)
-
-    @property
-    def permanent(self) -> list[str]:
-        """The wanted filters that every process subscribes to, in order."""
-        return [topic_filter for topic_filter in self.wanted if topic_filter in self._permanent]
 
     def is_wanted(self, topic_filter: str) -> bool:
         """Return whether the session wants this filter now."""
         return topic_filter in self.wanted
+
+    def is_live(self, topic_filter: str) -> bool:
+        """Return whether a filter has messages that cannot be read later.
+
+        Members' messages, which arrive through wildcards, are mostly not retained. And only a live presence of a node
+        shows that it has just started. For all other filters, the retained message is all that counts.
+        """
+        levels = topic_filter.split("/")
+        return topic_filter in self._permanent and ("+" in levels or levels[-1] in ("#", Broadcast.NODE))
+
+    def postpone_reading(self) -> None:
+        """Begin a connection that asks for no retained message until `take_unread`."""
+        self._unread = {}
+
+    def read_later(self, filters: Sequence[str]) -> bool:
+        """Keep filters for `take_unread`, if reading is postponed; return whether it is."""
+        if self._unread is None:
+            return False
+        self._unread.update(dict.fromkeys(filters))
+        return True
+
+    def take_unread(self) -> list[str]:
+        """Remove and return the filters to read now. Once there is none, reading is no longer postponed."""
+        filters = list(self._unread or ())
+        self._unread = {} if filters else None
+        return filters
 
     def add_permanent(self, filters: Sequence[str]) -> None:
         """Add filters that the next process will want too."""

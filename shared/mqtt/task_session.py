@@ -85,7 +85,6 @@ class TaskSession:
         self.certificates = session.certificates
         self.statistics = session.statistics
         self.wait_connected = session.wait_connected
-        self.wait_listed = session.wait_listed
         self.route = session.route
         self.publish_verbatim = session.publish
 

@@ -276,7 +276,7 @@ async def test_a_coordinator_whose_first_read_of_the_broker_fails_still_continue
 ) -> None:
     has_failed, is_deaf = False, True
 
-    async def fail_until_read_again(self: BrokerConnection, filters: list[str]) -> None:
+    async def fail_until_read_again(self: BrokerConnection, filters: list[str], *, retained: bool) -> None:
         nonlocal has_failed, is_deaf
         if presence_topic in filters and is_deaf:
             has_failed = True
@@ -286,7 +286,7 @@ async def test_a_coordinator_whose_first_read_of_the_broker_fails_still_continue
                 raise SubscribeRejectedError(presence_topic, ReasonCode.QUOTA_EXCEEDED)
         elif has_failed:
             is_deaf = False
-        await subscribe(self, filters)
+        await subscribe(self, filters, retained=retained)
 
     async def receive_unless_deaf(self: Runtime, topic: str, payload: bytes, retained: bool) -> None:
         if not is_deaf:

@@ -172,6 +172,18 @@ async def test_urgent_retained_message_is_published_before_deferred_ones() -> No
         assert broker.heard.index(("plan", b"7")) <= 8
 
 
+async def test_presence_that_is_built_late_is_published_before_the_chunks_after_a_loss() -> None:
+    broker = Broker()
+    async with client(broker) as messages:
+        messages.lost(will="state")
+        for index in range(100):
+            messages.put(f"blob/{index}", lambda: b"x")
+        messages.put("state", lambda: b"ready")
+        messages.connected(will="state")
+        await messages.wait_published()
+        assert broker.heard[0] == ("state", b"ready")
+
+
 async def test_missing_payload_does_not_block_other_retained_messages() -> None:
     def gone() -> bytes:
         raise StorageError("removed")

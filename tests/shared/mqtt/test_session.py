@@ -17,6 +17,7 @@ from fleetfed_testing.waiting import PATIENCE, eventually
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt import session
+from fleetfed.shared.mqtt.config import Protocol
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.reconnect import Backoff
@@ -120,8 +121,7 @@ async def test_client_missing_from_the_acl_recovers_after_it_is_added(
     cloud = "user cloud\ntopic write plan\n"
     broker = mosquitto_broker(acl=cloud)
     await (await peer(broker.config("cloud"))).session.publish("plan", b"7", retain=True)
-    one = await peer(broker.config("g-1"), "plan", will=WILL)
-    one.session.retain("state/g-1", b"ready")
+    one = await peer(broker.config("g-1"), "plan", will=WILL, presence=b"ready", connected=False)
     await one.until(lambda: one.losses)
     assert "does not include g-1. Unless that identity was revoked, run" in one.session.trouble.cause
     broker.acl_file.write_text(cloud + "\nuser g-1\ntopic write state/g-1\ntopic read plan\n")
@@ -129,40 +129,58 @@ async def test_client_missing_from_the_acl_recovers_after_it_is_added(
     await one.until(lambda: one.payloads == [b"7"])
 
 
+@pytest.mark.parametrize("protocol", [Protocol.V5, Protocol.V311])
 async def test_client_added_to_the_acl_between_subscribing_and_announcing_gets_the_retained_messages(
-    mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
+    mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer, protocol: Protocol
 ) -> None:
-    cloud = "pattern write open\nuser cloud\ntopic write plan\ntopic write news\n"
+    cloud = "pattern write open\nuser cloud\ntopic write plan\ntopic write news/+\n"
     broker = mosquitto_broker(acl=cloud)
     publisher = await peer(broker.config("cloud"))
     await publisher.session.publish("plan", b"7", retain=True)
-    one = await peer(broker.config("g-1"), "plan", "news", will=WILL)
+    one = await peer(broker.config("g-1", protocol=protocol), "plan", "news/+", will=WILL)
     # Neither of these shows that the client is listed: one gets no answer, and anybody may write the other.
     await one.session.publish("state/g-1", b"early", qos=0)
     await one.session.publish("open", b"")
     broker.acl_file.write_text(cloud + "\nuser g-1\ntopic write state/g-1\ntopic read #\n")
     broker.reload()
     # A live message does not show that the broker has sent the retained ones.
-    await publisher.session.publish("news", b"live")
+    await publisher.session.publish("news/today", b"live")
     await one.until(lambda: one.payloads == [b"live"])
     one.session.retain("state/g-1", b"ready")
     await one.until(lambda: one.payloads == [b"live", b"7"])
     assert not one.losses
 
 
-@pytest.mark.parametrize(("retained_position", "copies"), [(0, 1), (7, 1), (8, 2)])
-async def test_announcing_repeats_the_subscriptions_once_unless_the_first_packet_got_a_retained_message(
-    any_broker: RunningBroker, peer: MakePeer, retained_position: int, copies: int
+@pytest.mark.parametrize("protocol", [Protocol.V5, Protocol.V311])
+async def test_each_retained_message_arrives_once_after_the_first_presence_in_the_order_of_the_filters(
+    any_broker: RunningBroker, peer: MakePeer, protocol: Protocol
 ) -> None:
-    filters = [f"news/{number}/+" for number in range(9)]
+    # These need two SUBSCRIBE packets.
+    topics = [f"news/{number}" for number in range(10)]
     publisher = await peer(any_broker.config("cloud"))
-    await publisher.session.publish(f"news/{retained_position}/plan", b"7", retain=True)
-    one = await peer(any_broker.config("g-1"), *filters, will=WILL)
-    for presence in (b"ready", b"busy"):
-        await one.session.publish("state/g-1", presence, retain=True)
-    await publisher.session.publish("news/0/end", b"end")
-    await one.until(lambda: b"end" in one.payloads)
-    assert one.payloads == [b"7"] * copies + [b"end"]
+    for topic in [*topics, "early", "late"]:
+        await publisher.session.publish(topic, b"7", retain=True)
+    one = await peer(any_broker.config("g-1", protocol=protocol), *topics, "answers/+", will=WILL)
+    await one.session.subscribe(["early"])
+    await publisher.session.publish("answers/first", b"")
+    await one.until(lambda: one.messages)
+    await one.session.publish("state/g-1", b"ready", retain=True)
+    await one.session.subscribe(["late"])
+    await one.until(lambda: one.messages[-1][0] == "late")
+    await one.session.publish("state/g-1", b"busy", retain=True)
+    await one.session.publish("answers/last", b"")
+    await one.until(lambda: one.messages[-1][0] == "answers/last")
+    assert [topic for topic, _, _ in one.messages] == ["answers/first", *topics, "early", "late", "answers/last"]
+
+
+@pytest.mark.parametrize("protocol", [Protocol.V5, Protocol.V311])
+async def test_node_that_starts_before_the_presence_is_accepted_is_heard_live(
+    any_broker: RunningBroker, peer: MakePeer, protocol: Protocol
+) -> None:
+    one = await peer(any_broker.config("g-1", protocol=protocol), "site/b/node", will=WILL)
+    await (await peer(any_broker.config("cloud"))).session.publish("site/b/node", b"ready", retain=True)
+    await one.until(lambda: one.messages)
+    assert one.messages == [("site/b/node", b"ready", False)]
 
 
 async def test_backlog_that_delays_the_retained_messages_does_not_double_them(
@@ -178,8 +196,9 @@ async def test_backlog_that_delays_the_retained_messages_does_not_double_them(
     one.gate.clear()
     await one.until(lambda: one.connects)
     await one.session.publish("state/g-1", b"ready", retain=True)
-    await publisher.session.publish("news/today", b"end")
     one.gate.set()
+    await one.until(lambda: b"7" in one.payloads)
+    await publisher.session.publish("news/today", b"end")
     await one.until(lambda: b"end" in one.payloads)
     assert one.payloads == [b"queued"] * 10 + [b"7", b"end"]
 

@@ -34,17 +34,17 @@ async def test_failed_subscription_is_repeated_on_a_new_connection(broker: RawBr
     assert broker.accepted == 3
 
 
-async def test_rejected_repeat_of_the_permanent_subscriptions_is_logged_and_keeps_the_connection(
+async def test_connection_that_may_not_read_its_state_ends_and_names_the_filter(
     broker: RawBroker, peer: MakePeer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    one = await peer(config(broker), "plan", will=WillMessage(topic="state", payload=b"lost"))
-    await one.session.subscribe(["chunk"])
-    broker.failures["plan"] = 1
-    await one.session.publish("state", b"ready")
-    await one.session.wait_listed()
-    assert broker.requested == [["plan"], ["chunk"], ["plan"]]
-    assert "rejected a repeated subscription" in caplog.text
-    assert one.session.connected
+    broker.failures["plan"] = 5
+    will = WillMessage(topic="state", payload=b"lost")
+    one = await peer(config(broker), "plan", "down/+", will=will, presence=b"ready", connected=False)
+    await eventually(lambda: len(broker.requested) == 12)
+    assert broker.requested == [["down/+"], ["plan", "down/+"]] * 6
+    assert (len(one.losses), one.session.connected) == (5, True)
+    assert caplog.text.count("rejected the subscription to plan") == 1
+    assert "another process" not in caplog.text
 
 
 @pytest.mark.parametrize("codes", [[1, 0x87], [1, 0x80], [1]])

@@ -14,9 +14,13 @@ from fleetfed_testing.waiting import PATIENCE
 
 
 class Peer:
-    """A session with a record of what happened to it."""
+    """A session with a record of what happened to it. Each connection retains ``presence`` on the will's topic."""
 
-    def __init__(self, config: ConnectionConfig, *subscriptions: str, will: WillMessage | None = None) -> None:
+    def __init__(
+        self, config: ConnectionConfig, *subscriptions: str, will: WillMessage | None = None, presence: bytes = b""
+    ) -> None:
+        self._will = will
+        self._presence = presence
         self.connects: list[bool] = []
         self.losses: list[str] = []
         self.messages: list[tuple[str, bytes, bool]] = []
@@ -56,6 +60,8 @@ class Peer:
 
     async def _connect(self, session_present: bool) -> None:
         self.connects.append(session_present)
+        if self._will is not None and self._presence:
+            self.session.retain(self._will.topic, self._presence)
         await self._note()
 
     async def _loss(self, reason: str) -> None:
