@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import socket
+import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from fleetfed_testing.brokers import free_port
@@ -19,7 +21,7 @@ from fleetfed.broker.service import BrokerService, BrokerServiceConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.identity import KEY_FILE
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire.hub import OTHER_SITES_FILE, SERVED_SITES_FILE, HubReply
+from fleetfed.shared.wire.hub import LOCKED_OUT_FILE, OTHER_SITES_FILE, SERVED_SITES_FILE, HubReply
 
 BUSY_MOSQUITTO = """#!/bin/sh
 trap '' TERM
@@ -125,6 +127,42 @@ def test_mosquitto_restarts_only_if_one_of_its_sites_gets_its_own_broker(
     site.files = files_of(b"hub") | {SERVED_SITES_FILE: b"main north"}
     site.run_until(replace_the_gateway)
     assert site.loading() == (b"replaced" if restarts else b"hub")
+
+
+@pytest.mark.parametrize(
+    ("lockouts", "starts"),
+    [
+        pytest.param([b"", b"d-1", b"d-1 d-2"], [0], id="lockouts begin"),
+        pytest.param([b"", b"d-1 d-2 d-3", b"", b""], [0, 2], id="a batch ends"),
+        pytest.param([b"d-1", b"d-2", b"d-2"], [0, 1], id="one ends and another begins"),
+        pytest.param([None, None, b"d-1"], [0], id="an older hub sends no list until its upgrade"),
+    ],
+)
+def test_mosquitto_restarts_once_for_each_batch_of_ended_lockouts(
+    site: Site, monkeypatch: pytest.MonkeyPatch, lockouts: list[bytes | None], starts: list[int]
+) -> None:
+    def files(step: int) -> dict[str, bytes]:
+        listed = lockouts[step]
+        return files_of(b"hub") | {"acl": b"%d" % step} | ({} if listed is None else {LOCKED_OUT_FILE: listed})
+
+    def take_the_next_step() -> bool:
+        if not started:
+            return False
+        installed = int((site.state / "acl").read_bytes())
+        site.files = files(min(installed + 1, len(lockouts) - 1))
+        return installed == len(lockouts) - 1
+
+    def start(self: BrokerService) -> None:
+        started.append(int((site.state / "acl").read_bytes()))
+        self._mosquitto = mock.create_autospec(subprocess.Popen, instance=True)
+        self._mosquitto.poll.return_value = None
+
+    started: list[int] = []
+    monkeypatch.setattr(BrokerService, "_start_mosquitto", start)
+    monkeypatch.setattr(BrokerService, "_port_is_open", lambda _: True)
+    site.files = files(0)
+    site.run_until(take_the_next_step)
+    assert started == starts
 
 
 def test_status_and_log_repeat_the_error_of_a_real_mosquitto(site: Site, capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,14 +13,18 @@ from fleetfed_testing.pumps import describe
 from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.enrollment.authority import site_inventory_file
 from fleetfed.cloud_coordinator.authority.enrollment.broker_files import broker_files
+from fleetfed.cloud_coordinator.authority.enrollment.commands import execute
 from fleetfed.cloud_coordinator.authority.keys.admissions import read_moves
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
 from fleetfed.device import config as device_config
 from fleetfed.gateway import config as gateway_config
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.enrollment import COMMAND_SEAL
+from fleetfed.shared.trust.identity import KEY_FILE, Identity
+from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.envelope import decode_message
+from fleetfed.shared.wire.hub import LOCKED_OUT_FILE, FetchBrokerFiles, HubCommand
 from fleetfed.shared.wire.sites import SiteList
 
 
@@ -167,8 +171,27 @@ def test_operator_without_the_key_directory_can_lock_out_but_not_invite_move_or_
     assert not Path("away/revocations.bin").exists()
     result = hub.run("revoke --undo d-1", 1)
     assert result["unlocked"] == ["d-1"]
-    assert "restart the devices or their broker" in result["detail"]
+    assert "If it has not joined the fleet, restart it yourself" in result["detail"]
     assert "d-1" not in acl(hub)
+
+
+@pytest.mark.long
+def test_each_broker_learns_the_lockouts_of_its_own_sites(hub: JoinedHub) -> None:
+    def locked_out(machine: str) -> bytes:
+        key = SigningKey.load(Path(machine, "broker/identity", KEY_FILE))
+        command = COMMAND_SEAL.close(HubCommand(operation=FetchBrokerFiles(), addressee=bytes(32)), key)
+        return execute(hub.enroller, COMMAND_SEAL.open(command), now=unix_ms()).files[LOCKED_OUT_FILE]
+
+    hub.run("invite gateway --site north --broker localhost:8883")
+    hub.run("join north.invitation --dir north")
+    for name, site in (("d-1", "main"), ("d-2", "north"), ("d-3", "north")):
+        hub.run(f"join {hub.invite(f'--id {name} --site {site}')} --dir {name}")
+    hub.enroller.lock_out(["d-1", "d-2"], operator_id="bob", now=unix_ms())
+    assert (locked_out("hub"), locked_out("north")) == (b"d-1", b"d-2")
+    hub.enroller.unlock(["d-2"], operator_id="bob", now=unix_ms())
+    # A revocation does not end a lockout, so it restarts no broker.
+    hub.run("revoke d-1", 1)
+    assert (locked_out("hub"), locked_out("north")) == (b"d-1", b"")
 
 
 @pytest.mark.long
