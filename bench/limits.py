@@ -73,6 +73,7 @@ BENCHMARKS: Final = (
     Benchmark("security.secure_aggregation", "--devices 100"),
     Benchmark("traffic.idle", "--keepalive 3 --pings 21"),
     Benchmark("traffic.link_bytes", "--devices 5 --gateways 1 --rounds 8"),
+    Benchmark("traffic.reconnect_bytes"),
     Benchmark("traffic.slow_link", "--kbits 64"),
     Benchmark("training.device_memory", "--rounds 2 --formats npz"),
     Benchmark("training.frozen_base", environment=".venv-tf"),

@@ -57,6 +57,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
+          # A benchmark's baseline is a released commit.
+          fetch-depth: 0
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

@@ -23,15 +23,22 @@ class CountingProxy:
         self.segments = 0
         self.connections = 0
         self.times: list[float] = []
+        self._latest: socket.socket | None = None
         threading.Thread(target=self._accept, name="proxy", daemon=True).start()
 
     def counts(self) -> tuple[int, int, int]:
         """Bytes up, bytes down, segments that carried them."""
         return self.up, self.down, self.segments
 
+    def cut(self) -> None:
+        """End the latest connection, as a broken link would."""
+        if self._latest is not None:
+            self._latest.shutdown(socket.SHUT_RDWR)
+
     def _accept(self) -> None:
         while True:
             client, _ = self._listener.accept()
+            self._latest = client
             self.connections += 1
             threading.Thread(target=self._carry, args=(client,), daemon=True).start()
 

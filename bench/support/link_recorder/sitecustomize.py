@@ -1,4 +1,4 @@
-"""Record what one device sends and receives inside TLS, with the kernel's byte counts, for ``link_bytes.py``."""
+"""Record what one device sends and receives inside TLS, with the kernel's byte counts, for the traffic benchmarks."""
 
 import json
 import os
