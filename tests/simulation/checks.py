@@ -10,6 +10,7 @@ import numpy as np
 
 from fleetfed.device.storage.records import AnswerKind, AnswerOutcome
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring
+from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import open_body, parse_header
 from fleetfed.shared.wire.messages import Commit
@@ -68,6 +69,7 @@ def check(world: World) -> None:
         _check_budgets(world)
     _check_leftovers(world)
     _check_retained(world)
+    _check_current(world)
     held = secrets_on_disk(world)
     assert not held, f"keys of rounds that are over: {held}"
 
@@ -149,7 +151,7 @@ def _check_results(world: World, rounds: dict[int, Any]) -> None:
 
 
 def _check_retained(world: World) -> None:
-    """What the coordinator says to all is at every site, and every device has the latest short revocation list."""
+    """What the coordinator says to all is at every site."""
     for name, gateway in world.gateways.items():
         above, below = gateway.gateway.upstream, gateway.gateway.site
         for what in (Broadcast.REVOKED, Broadcast.MODEL, Broadcast.PLAN):
@@ -159,13 +161,33 @@ def _check_retained(world: World) -> None:
             ]
             payloads = [message and message.payload for message in said]
             assert payloads[0] == payloads[1], f"{name} has not passed on {what}"
+
+
+def _check_current(world: World) -> None:
+    """Every member is connected, and has the coordinator's policy, revocations and release."""
+    coordinator = world.coordinator.coordinator
+    policy = coordinator.shared.trust.store.trust.policy.version
+    release = coordinator.registry.released_version
+    for name in world.members:
+        assert world.network.links(name), f"{name} is not connected"
+    for name, gateway in world.gateways.items():
+        _check_trust(world, name, gateway.gateway._verifier, policy)
+        released = {each.version for each in gateway.gateway.relay.manifest.releases}
+        assert released == {release} - {0}, f"{name} has the releases {released}, and not {release}"
     for name, device in world.devices.items():
         if name not in world.revoked:
             assert device.runtime is not None
             verifier = device.runtime._trust.verifier
-            known = verifier.revocations.version if verifier.has_list else 0
-            assert known == len(world.revoked), f"{name} has revocation list {known}, and not {len(world.revoked)}"
+            _check_trust(world, name, verifier, policy)
             assert not verifier.revocations.serials, f"{name} got the revocations of other devices"
+            received = device.store.received_release
+            assert received == release or not release, f"{name} has release {received}, and not {release}"
+
+
+def _check_trust(world: World, name: str, verifier: Verifier, policy: int) -> None:
+    assert verifier.policy.version == policy, f"{name} has policy {verifier.policy.version}, and not {policy}"
+    known = verifier.revocations.version if verifier.has_list else 0
+    assert known == len(world.revoked), f"{name} has revocation list {known}, and not {len(world.revoked)}"
 
 
 def _check_leftovers(world: World) -> None:

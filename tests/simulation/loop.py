@@ -127,6 +127,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             alarm, self.alarm = self.alarm, None
             raise alarm
 
+    def _write_to_self(self) -> None:
+        """Nothing sleeps, so nothing has to be woken."""
+
     def _make_task(self, loop: Any, work: Any, **options: Any) -> asyncio.Task[Any]:
         task: asyncio.Task[Any] = asyncio.Task(work, loop=loop, **options)
         self.tasks[task] = OWNER.get(None)

@@ -1,13 +1,13 @@
-"""The fleet's processes: the programs' own runtimes, on simulated sessions, threads and disks."""
+"""The fleet's processes: the programs' own runtimes, on simulated connections, threads and disks."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
-import itertools
-import queue
 import threading
-from collections import deque
+from collections.abc import Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,21 +18,19 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
 from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.device.config import DeviceConfig
-from fleetfed.device.link.session import ConnectionLost, ConnectionOpened, LinkProbed, PublishDone, ReceivedMessage
+from fleetfed.device.link.session import DeviceSession
 from fleetfed.device.round.state_machine import DeviceMachine
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.worker import Job, TrainingWorker
 from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.runtime import Gateway
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.diagnosis import CertificateWatch, ConnectionFailureLog
-from fleetfed.shared.mqtt.message import WillMessage
-from fleetfed.shared.mqtt.meter import ByteMeter
-from fleetfed.shared.mqtt.quota import QuotaRejections
+from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
+from fleetfed.shared.mqtt.task_session import SharedConnection
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.messages import MemberState
 from tests.simulation.loop import OWNER, VirtualLoop
-from tests.simulation.network import Link, Message, Network, Request
+from tests.simulation.network import Network
 
 
 class Process:
@@ -70,7 +68,6 @@ class Process:
                 self.loop.perform(job)
         for link in self.network.links(self.name):
             self.network.drop(link)
-        self.network.clients = [each for each in self.network.clients if each.config.client_id != self.name]
         task, self.task = self.task, None
         self.loop.end(self)
         assert task is not None
@@ -123,97 +120,52 @@ class GatewayProcess(Process):
         return self.gateway.machine
 
 
-class SimulatedDeviceSession:
-    """In the place of `DeviceSession`, with its rules. Set `network` before any is made."""
+class _LoopThread:
+    """In the place of `SessionThread`: a device's session runs on the world's loop."""
 
-    network: Network
-
-    def __init__(
-        self,
-        config: ConnectionConfig,
-        *,
-        events: queue.Queue[Any],
-        will: WillMessage | None = None,
-        subscriptions: Any = (),
-        **_: Any,
-    ) -> None:
-        self.config = config
-        self.will = will
-        self.meter = ByteMeter()
-        self.trouble, self.certificates = ConnectionFailureLog(), CertificateWatch(config)
-        self.quota = QuotaRejections(config, None)
-        self._events = events
-        self._filters = dict.fromkeys(subscriptions)
-        self.link: Link | None = None
-        self._tokens = itertools.count(1)
-        self._unconfirmed: deque[tuple[Link, Message]] = deque()
-
-    # --- What the program calls ---------------------------------------------------------------------------------------
+    def __init__(self, loop: VirtualLoop) -> None:
+        self.connection = SharedConnection()
+        self.loop = loop
 
     def start(self) -> None:
-        self.network.clients.append(self)
+        for session in self.connection.tasks.values():
+            self.spawn(session.run())
 
-    def publish(self, topic: str, payload: bytes, *, qos: int = 1, retain: bool = False) -> int:
-        token = next(self._tokens)
-        if self.link is not None:
-            self.link.uplink.append(
-                Request(topic=topic, payload=bytes(payload), retain=retain, done=lambda taken: self._done(token, taken))
-            )
-        return token
+    def spawn(self, call: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self.loop.create_task(call)
+        task.add_done_callback(self._report)
+        return task
 
-    def _done(self, token: int, taken: bool) -> None:
-        if taken:
-            self._events.put(PublishDone(token))
+    def _report(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.loop.errors.append({"exception": error})
 
-    def subscribe(self, *filters: str) -> None:
-        self._filters.update(dict.fromkeys(filters))
-        if self.link is not None:
-            self.link.uplink.append(Request(subscribe=filters))
 
-    def unsubscribe(self, *filters: str) -> None:
-        for each in filters:
-            self._filters.pop(each, None)
-        if self.link is not None:
-            self.link.uplink.append(Request(unsubscribe=filters))
+class SimulatedDeviceSession(DeviceSession):
+    """A `DeviceSession` without its thread."""
 
-    def probe(self, sent: int) -> None:
-        if self.link is not None:
-            self.link.uplink.append(Request(done=lambda taken: self._events.put(LinkProbed(sent)) if taken else None))
+    def __init__(self, loop: VirtualLoop, network: Network, config: ConnectionConfig, **options: Any) -> None:
+        super().__init__(config, **options | {"thread": _LoopThread(loop)})
+        self._network = network
 
-    def ack(self) -> None:
-        link, sent = self._unconfirmed.popleft()
-        if link.alive:
-            link.session.confirm(sent)
+    def _submit(self, call: Coroutine[Any, Any, None]) -> Any:
+        return self._thread.spawn(call)
 
     def close(self, last_message: bytes | None = None, *, timeout: float = 5.0) -> None:
-        link = self.link
-        if link is not None:
-            broker = self.network.broker(self.config.port)
-            if last_message is not None and self.will is not None:
-                broker.publish(Message(self.config.client_id, self.will.topic, last_message), retain=True)
-            broker.close(link, clean=last_message is not None)
-        if self in self.network.clients:
-            self.network.clients.remove(self)
+        """Have the broker take all that waits, up to the last message. The caller ends the session's tasks."""
 
-    # --- What the broker calls ----------------------------------------------------------------------------------------
+        async def say_goodbye(payload: bytes) -> None:
+            with contextlib.suppress(SessionLostError, PublishRejectedError):
+                await self._session.say_goodbye(payload)
 
-    def filters(self) -> list[str]:
-        return list(self._filters)
-
-    def dropped(self) -> list[str]:
-        return []
-
-    def linked(self, link: Link, *, session_present: bool) -> None:
-        self.link = link
-        self._events.put(ConnectionOpened())
-
-    def lost(self, link: Link) -> None:
-        self.link = None
-        self._events.put(ConnectionLost("broke"))
-
-    def receive(self, link: Link, message: Message) -> None:
-        self._unconfirmed.append((link, message))
-        self._events.put(ReceivedMessage(message.topic, message.payload, message.retained))
+        assert last_message is not None
+        goodbye = self._submit(say_goodbye(last_message))
+        config = self._session.config
+        self._thread.loop.settle()
+        while not goodbye.done():
+            (link,) = self._network.links(config.client_id)
+            self._network.broker(config.port).take(link)
+            self._thread.loop.settle()
 
 
 class SimulatedWorker(TrainingWorker):
@@ -291,9 +243,10 @@ class DeviceProcess:
             software="simulated",
             clock=self.loop.clock,
             steady=self.loop.clock,
+            open_session=partial(SimulatedDeviceSession, self.loop, self.network),
         )
         self.runtime._trust.load_revocations()
-        self.runtime._session.start()
+        self._with_power(self.runtime._session.start)
 
     def cut_power(self, step: int, *, lossy: bool) -> None:
         """Die now, or ``step`` steps of the disk later."""
@@ -308,7 +261,7 @@ class DeviceProcess:
         assert self._store is not None
         for link in self.network.links(self.name):
             self.network.drop(link)
-        self.network.clients = [each for each in self.network.clients if each.config.client_id != self.name]
+        self.loop.end(self)
         self.runtime = None
         self._store.close()
         self._store = None
@@ -317,17 +270,22 @@ class DeviceProcess:
         """Stop in good order, as the end of `DeviceRuntime.run` does."""
         runtime = self.runtime
         assert runtime is not None
-        runtime._session.close(runtime._presence.for_state(MemberState.SLEEPING))
+        self._with_power(partial(runtime._session.close, runtime._presence.for_state(MemberState.SLEEPING)))
+        self.loop.end(self)
         runtime._reporter.write_status()
         assert self._store is not None
         self._store.save_messages(runtime._bulletin.cache)
         self._store.close()
         self.runtime, self._store = None, None
 
+    @property
+    def has_events(self) -> bool:
+        # The queue's own deque: there is no other thread, and this is asked more often than anything.
+        return self.runtime is not None and bool(self.runtime._queue.queue)
+
     def turn(self) -> None:
         """Deal with everything that came."""
-        # The queue's own deque: there is no other thread, and this is asked more often than anything.
-        while self.runtime is not None and self.runtime._queue.queue:
+        while self.runtime is not None and self.has_events:
             self._with_power(self.runtime._run_once)
 
     def train(self) -> None:

@@ -198,7 +198,7 @@ class LoseReveals:
 
 @dataclass(frozen=True)
 class Heal:
-    """Every link and every broker works again."""
+    """Every link and every broker works again, for every member."""
 
 
 @dataclass(frozen=True)
@@ -206,6 +206,47 @@ class RevokeDevice:
     """The authority revokes a device; the coordinator is told."""
 
     device: int
+
+
+@dataclass(frozen=True)
+class ChangePolicy:
+    """The owners sign the next version of the policy; the coordinator is told."""
+
+
+@dataclass(frozen=True)
+class Promote:
+    """The operator releases a version."""
+
+    version: int
+
+
+@dataclass(frozen=True)
+class RollBack:
+    """The operator returns to the previous release."""
+
+
+@dataclass(frozen=True)
+class LockOut:
+    """A device's broker denies it everything, and refuses its next connection. The present one stays."""
+
+    device: int
+
+
+@dataclass(frozen=True)
+class EndLockouts:
+    """The brokers learn from the hub that nobody is locked out any more."""
+
+
+@dataclass(frozen=True)
+class Unlist:
+    """A member connects again to brokers whose access lists lack it, as a new member does."""
+
+    member: str
+
+
+@dataclass(frozen=True)
+class ListEverybody:
+    """The brokers load lists with all members, and tell nobody."""
 
 
 Op = (
@@ -232,14 +273,21 @@ Op = (
     | LoseReveals
     | Heal
     | RevokeDevice
+    | ChangePolicy
+    | Promote
+    | RollBack
+    | LockOut
+    | EndLockouts
+    | Unlist
+    | ListEverybody
 )
 
 
 def operations(setting: Setting = PLAIN) -> st.SearchStrategy[list[Op]]:
     """What may happen to such a fleet.
 
-    Half of what happens is the fleet's own work, and half of the runs begin where updates are on their way: else hardly
-    a round would come far enough for a fault to matter.
+    Half of what happens is the fleet's own work, and a third of the runs begin where updates are on their way: else
+    hardly a round would come far enough for a fault to matter.
     """
     devices = st.integers(1, setting.size)
     gateways = st.integers(1, len(setting.gateways))
@@ -255,6 +303,17 @@ def operations(setting: Setting = PLAIN) -> st.SearchStrategy[list[Op]]:
         st.builds(DeliverAll, seeds),
         st.builds(DeviceTrains, devices),
     )
+    decisions = st.one_of(
+        st.builds(ChangePolicy),
+        st.builds(Promote, st.integers(1, 3)),
+        st.builds(RollBack),
+        st.builds(RevokeDevice, devices),
+    )
+    exclusions: list[st.SearchStrategy[Op]] = [st.builds(LockOut, devices)]
+    # An MQTT 3.1.1 client cannot see that it is not listed, which is a documented limit.
+    if setting.mqtt5:
+        exclusions.append(st.builds(Unlist, members))
+    returns = st.sampled_from([EndLockouts(), ListEverybody()])
     faults = st.one_of(
         st.builds(AdvanceTime, st.sampled_from([10, 1_000, 5_000, 30_000, 61_000, 121_000])),
         st.builds(AbortRound),
@@ -274,7 +333,9 @@ def operations(setting: Setting = PLAIN) -> st.SearchStrategy[list[Op]]:
         st.builds(PartitionSite, gateways),
         st.builds(LoseReveals, gateways),
         st.builds(Heal),
-        st.builds(RevokeDevice, devices),
+        decisions,
+        *exclusions,
+        returns,
     )
     deaths = st.one_of(
         *crashes,
@@ -290,7 +351,16 @@ def operations(setting: Setting = PLAIN) -> st.SearchStrategy[list[Op]]:
         deaths,
     )
     on_their_way = [DeliverAll(), *all_train(setting)]
+    # A member misses a decision, and its rights return at some step of its next connection.
+    absences = st.builds(
+        lambda exclusion, decision, steps, back: [exclusion, decision, *steps, back],
+        st.one_of(exclusions),
+        decisions,
+        st.lists(progress, max_size=4),
+        returns,
+    )
     return st.one_of(
+        st.lists(absences, min_size=1, max_size=3).map(lambda each: [*on_their_way, DeliverAll(), *chain(*each)]),
         st.lists(st.one_of(progress, faults), max_size=40),
         st.lists(small_steps, min_size=3, max_size=25).map(lambda steps: [*on_their_way, *steps]),
     )

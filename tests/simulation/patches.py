@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import os
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import numpy.random  # noqa: F401 - it binds a function of `secrets` as it is imported, which must not be a world's
@@ -28,13 +30,15 @@ from fleetfed.gateway.modes.base import Summation
 from fleetfed.gateway.modes.secure import MaskedRules
 from fleetfed.gateway.publishing import relay as gateway_relay
 from fleetfed.shared.machine import Machine
-from fleetfed.shared.mqtt import fetcher, task_session
+from fleetfed.shared.mqtt import fetcher, session
+from fleetfed.shared.mqtt.reconnect import Backoff, VersionChoice
+from fleetfed.shared.mqtt.retained import RetainedMessages
 from fleetfed.shared.node import service
 from fleetfed.shared.trust import keys
 from tests.simulation.checks import Sum
-from tests.simulation.loop import OWNER, VirtualLoop
-from tests.simulation.members import DeviceProcess, Process, SimulatedDeviceSession, SimulatedWorker
-from tests.simulation.network import SimulatedSession
+from tests.simulation.connection import SimulatedConnection
+from tests.simulation.loop import OWNER
+from tests.simulation.members import DeviceProcess, Process, SimulatedWorker
 from tests.simulation.thrift import RememberingVerifyKey, engines
 
 if TYPE_CHECKING:
@@ -44,18 +48,23 @@ Patch = tuple[Any, str, Any]
 """A module or class, a name in it, and what that is to mean."""
 
 
-def outside(loop: VirtualLoop, randomness: Callable[[int], bytes]) -> Iterator[Patch]:
+def outside(world: World) -> Iterator[Patch]:
     """Time, connections, threads and randomness; and what would only be computed again."""
+    loop, randomness = world.loop, world.randomness
 
     def randbits(bits: int) -> int:
         return int.from_bytes(randomness((bits + 7) // 8), "big") % (1 << bits)
 
-    yield task_session, "Session", SimulatedSession
+    yield session, "BrokerConnection", functools.partial(SimulatedConnection, world.network)
+    yield session, "RetainedMessages", functools.partial(RetainedMessages, clock=loop.time)
+    yield session, "time", SimpleNamespace(monotonic=loop.time)
+    # The world chooses when an attempt to connect succeeds, so a pause before it would add no history.
+    yield Backoff, "delay", lambda *_: 0.0
+    yield VersionChoice, "version5", lambda _: world.setting.mqtt5
     for clocked in (coordinator_runtime, gateway_runtime, service):
         yield clocked, "unix_ms", loop.clock
     for steady in (coordinator_runtime, gateway_runtime, gateway_relay, fetcher):
         yield steady, "steady_ms", loop.clock
-    yield device_runtime, "DeviceSession", SimulatedDeviceSession
     yield device_runtime, "TrainingWorker", SimulatedWorker
     yield time, "process_time_ns", lambda: 0
     yield os, "urandom", randomness

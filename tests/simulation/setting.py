@@ -32,10 +32,12 @@ class Setting:
     Attributes:
         size: so many devices, ``d-1`` and so on.
         rounds: keyword arguments of `plain_rounds`, besides the times.
+        mqtt5: whether the members use MQTT 5, or else 3.1.1.
     """
 
     size: int
     rounds: Mapping[str, Any] = field(default_factory=dict)
+    mqtt5: bool = True
 
     @property
     def devices(self) -> dict[str, str]:
@@ -68,6 +70,8 @@ PLAIN = Setting(5)
 """A site of one device among them."""
 SECURE = Setting(7, _SECURE)
 """Two sites fall below the minimum when one of their devices is missing, the third when two are."""
+MQTT311 = Setting(7, _SECURE, mqtt5=False)
+"""Its brokers acknowledge the messages that they deny, and send retained messages for every subscription."""
 _PRIVACY: dict[str, Any] = {"noise_multiplier": 4.0, "participations": 50, "epsilon": 100.0}
 PLAIN_TIERS = Setting(12)
 SECURE_TIERS = Setting(12, _SECURE)

@@ -7,10 +7,10 @@ from hypothesis import HealthCheck, Phase, given, note, settings
 from hypothesis import strategies as st
 
 from tests.simulation.ops import Op, StartRound, child_failures, operations
-from tests.simulation.setting import PLAIN, SECURE, SOAK, TIERS
+from tests.simulation.setting import MQTT311, PLAIN, SECURE, SOAK, TIERS
 from tests.simulation.world import simulate
 
-_SETTINGS = {"plain": PLAIN, "secure": SECURE, **TIERS}
+_SETTINGS = {"plain": PLAIN, "secure": SECURE, "mqtt311": MQTT311, **TIERS}
 _QUIET = [HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.large_base_example]
 
 

@@ -1,15 +1,16 @@
 """A whole fleet (`setting`) in one process and on no clock but its own: coordinator, gateways, devices and brokers.
 
 The roles run as they are, with their databases, journals and files; what is simulated is what lies outside of them:
-time, threads (`loop`), brokers and connections (`network`), power and kill -9 (`members`). The trainer moves one
-coordinate per device by more than any clip, so the integers of a sum say who is in it, and how often.
+time, threads (`loop`), brokers and their access lists (`network`, `access`), sockets (`connection`), power and kill -9
+(`members`). The trainer moves one coordinate per device by more than any clip, so the integers of a sum say who is in
+it, and how often.
 
 A failure is:
 
 - a coordinate of a sum that is neither 0 nor the limit; or one that is not 0 for whom the round's commits do not have,
   or 0 for whom they have;
-- at the end, a site whose broker does not retain the plan, manifest or revocation list of the tier above, or a device
-  that has not heard of a revocation;
+- at the end, a site whose broker does not retain the plan, manifest or revocation list of the tier above;
+- at the end, a member that is not connected, or lacks the coordinator's policy, revocations or release;
 - a device that was told "accepted" by a gateway whose part of the round is in the sum, but is not in it, unless the
   commit names it with a reason;
 - a round that, once everything works again, does not end as committed, or as aborted with a reason; a number of a round
@@ -47,7 +48,7 @@ import itertools
 import random
 import shutil
 import tempfile
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -56,9 +57,9 @@ from unittest import mock
 
 import numpy.random  # noqa: F401 - it binds a function of `secrets` as it is imported, which must not be a world's
 from fleetfed_testing.coordinator_harness import plain_rounds
-from fleetfed_testing.signed_fleet import SignedFleet
+from fleetfed_testing.signed_fleet import T0, YEAR, SignedFleet
 from fleetfed_testing.small_models import write_model
-from fleetfed_testing.trust_repository import save_online_keys
+from fleetfed_testing.trust_repository import Owners, save_online_keys
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint, RunConfig
@@ -73,16 +74,12 @@ from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Command, Mode, Request
 from fleetfed.shared.wire.topics import BlobTopic, BroadcastTopic, MemberKind, MemberTopic, SiteTopics, Verb, parse
 from tests.simulation import checks, ops
+from tests.simulation.access import SimulatedBrokerService
 from tests.simulation.checks import Sum
 from tests.simulation.ledger import Ledger
 from tests.simulation.loop import START, VirtualLoop
-from tests.simulation.members import (
-    CoordinatorProcess,
-    DeviceProcess,
-    GatewayProcess,
-    SimulatedDeviceSession,
-)
-from tests.simulation.network import Message, Move, Network, SimulatedSession
+from tests.simulation.members import CoordinatorProcess, DeviceProcess, GatewayProcess
+from tests.simulation.network import Message, Move, Network
 from tests.simulation.patches import outside, watched
 from tests.simulation.setting import DIRECT, PLAIN, SITES, Setting
 
@@ -115,6 +112,19 @@ class _Fleet(SignedFleet):
         with mock.patch.object(SigningKey, "generate", return_value=_key(name)):
             return super().identity(name, role, site)
 
+    def later_policy(self, changes: int) -> bytes:
+        """The owners' metadata after so many changes of the policy."""
+        owners = Owners(
+            now=T0 - 10 * YEAR,
+            days=defaultdict(lambda: 20 * 366),
+            coordinators=[key.public for key in self._coordinators.values()],
+            authority=self.authority,
+            policy=replace(self.policy, version=self.policy.version + changes),
+        )
+        owners.roots = [self.trust.root]
+        owners.versions["targets"] += changes
+        return owners.bundle()
+
     def forget_signers(self) -> None:
         """They count what they sign, and keep the source of randomness that they began with."""
         self._signers.clear()
@@ -143,6 +153,8 @@ class World:
         self.members: dict[str, Any] = {}
         self.revoked: list[str] = []
         self._revocations = self._revocation_request = b""
+        self._policy_changes = 0
+        self._services: dict[int, SimulatedBrokerService] = {}
         self._random = itertools.count(1)
         self._stack = contextlib.ExitStack()
 
@@ -170,8 +182,7 @@ class World:
 
     def _patch(self) -> None:
         """Put the simulation in the place of what is outside of the roles."""
-        SimulatedSession.network = SimulatedDeviceSession.network = self.network
-        for whose, name, value in (*outside(self.loop, self.randomness), *watched(self)):
+        for whose, name, value in (*outside(self), *watched(self)):
             self._stack.enter_context(mock.patch.object(whose, name, value))
 
     def randomness(self, size: int) -> bytes:
@@ -227,8 +238,10 @@ class World:
     def settle(self) -> None:
         """Let all run that can run now."""
         self.loop.settle()
-        for device in self.devices.values():
-            device.turn()
+        while busy := [device for device in self.devices.values() if device.has_events]:
+            for device in busy:
+                device.turn()
+            self.loop.settle()
         for member in self.members.values():
             member.check()
         for error in self.loop.errors:
@@ -295,6 +308,23 @@ class World:
                 self.ask(Command.ROUND_ABORT)
             case ops.RevokeDevice(device):
                 self._revoke(f"d-{device}")
+            case ops.ChangePolicy():
+                self._policy_changes += 1
+                self.ask(Command.KEYS_PUBLISH, bundle=self.fleet.later_policy(self._policy_changes))
+            case ops.Promote(version):
+                self.ask(Command.RELEASE_PROMOTE, version=version)
+            case ops.RollBack():
+                self.ask(Command.RELEASE_ROLLBACK)
+            case ops.LockOut(device):
+                port = self.devices[f"d-{device}"].config.broker.port
+                self._set_lockouts(port, self.network.broker(port).locked_out | {f"d-{device}"})
+            case ops.EndLockouts():
+                self._end_lockouts()
+            case ops.Unlist(member):
+                self._unlist(member)
+            case ops.ListEverybody():
+                for broker in self.network.brokers.values():
+                    broker.list_everybody()
             case ops.DeviceTrains(device):
                 self.devices[f"d-{device}"].train()
             case ops.Deliver(count, seed):
@@ -340,7 +370,7 @@ class World:
             case ops.LoseReveals(gateway):
                 self.network.broker(_uplink_port(f"g-{gateway}")).loses_reveals_of.add(f"g-{gateway}")
             case ops.Heal():
-                self.network.heal()
+                self._heal()
             case ops.Duplicate(member, which):
                 self._duplicate(member, which)
             case ops.ReplayOld(which):
@@ -356,6 +386,25 @@ class World:
         """Start whoever is not up."""
         if not self.members[member].alive:
             self.members[member].start()
+
+    def _heal(self) -> None:
+        self.network.heal()
+        self._end_lockouts()
+
+    def _set_lockouts(self, port: int, devices: frozenset[str]) -> None:
+        if port not in self._services:
+            self._services[port] = SimulatedBrokerService(self.network.broker(port), self.root / f"broker-{port}")
+        self._services[port].set_lockouts(devices)
+
+    def _end_lockouts(self) -> None:
+        for port in self._services:
+            self._set_lockouts(port, frozenset())
+
+    def _unlist(self, member: str) -> None:
+        for link in self.network.links(member):
+            self.network.drop(link)
+        for broker in self.network.brokers.values():
+            broker.unlisted.add(member)
 
     def _partition(self, gateway: str) -> None:
         port = _uplink_port(gateway)
@@ -433,7 +482,8 @@ class World:
             AssertionError: see the module.
         """
         rng = random.Random(seed)
-        self.network.heal()
+        self._heal()
+        self.settle()
         for member in self.members:
             self.start(member)
             self.settle()
