@@ -132,13 +132,13 @@ def test_mosquitto_restarts_only_if_one_of_its_sites_gets_its_own_broker(
 @pytest.mark.parametrize(
     ("lockouts", "starts"),
     [
-        pytest.param([b"", b"d-1", b"d-1 d-2"], [0], id="lockouts begin"),
-        pytest.param([b"", b"d-1 d-2 d-3", b"", b""], [0, 2], id="a batch ends"),
+        pytest.param([b"", b"d-1 d-2", b"d-2 d-1"], [0, 1], id="a batch begins"),
+        pytest.param([b"d-1 d-2 d-3", b"d-1 d-2 d-3", b"", b""], [0, 2], id="a batch ends"),
         pytest.param([b"d-1", b"d-2", b"d-2"], [0, 1], id="one ends and another begins"),
-        pytest.param([None, None, b"d-1"], [0], id="an older hub sends no list until its upgrade"),
+        pytest.param([None, None, b""], [0], id="an older hub sends no list until its upgrade"),
     ],
 )
-def test_mosquitto_restarts_once_for_each_batch_of_ended_lockouts(
+def test_mosquitto_restarts_once_for_each_batch_of_lockouts(
     site: Site, monkeypatch: pytest.MonkeyPatch, lockouts: list[bytes | None], starts: list[int]
 ) -> None:
     def files(step: int) -> dict[str, bytes]:

@@ -71,6 +71,8 @@ def test_broker_restarts_once_for_two_ended_lockouts_and_the_secure_round_loses_
 
         run(f"fleetfed revoke {' '.join(locked_out)} --config bob/operator.toml")
         wait_until(lambda: "user d-2\ntopic deny" in (tmp_path / "hub/broker/state/acl").read_text())
+        wait_until(lambda: "not connected" in read("d-1/device/state/status.json")["not_ready_reason"])
+        wait_until(lambda: connections("d-3") == 2 and not gateway()["not_ready_reason"])
         ask("release promote 2")
         wait_until(lambda: served([*prompt, late]) == {2})
         assert served(locked_out) == {1}
@@ -90,5 +92,5 @@ def test_broker_restarts_once_for_two_ended_lockouts_and_the_secure_round_loses_
         last = finish_round()
         assert (last["round"], last["outcome"], last["contributors"]) == (2, "committed", 3)
         wait_until(lambda: served(everyone) == {2})
-        assert hub_log.read_text().count("restarting Mosquitto") == 1
+        assert hub_log.read_text().count("restarting Mosquitto") == 2
         assert connections("d-3") == before + 1

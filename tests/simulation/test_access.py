@@ -100,11 +100,9 @@ def test_invariant_fails_if_a_session_reads_before_the_broker_has_accepted_it(me
 
 @pytest.mark.parametrize("step", [0, 10, 25, 45, 70, 100, 130])
 @pytest.mark.parametrize("device", [1, 4], ids=["a site's broker", "the hub's broker"])
-def test_restart_for_ended_lockouts_costs_a_secure_round_no_update(device: int, step: int) -> None:
+def test_restarts_for_lockouts_cost_a_secure_round_no_update(device: int, step: int) -> None:
     with world(SECURE) as fleet:
         fleet.run([StartRound(), *SETTLE, *all_train(SECURE), LockOut(device), LockOut(device + 1)])
-        before = fleet.network.links(f"d-{device}")
         fleet.run([Deliver(step, seed=step), EndLockouts()])
-        assert not any(link.alive for link in before)
         fleet.finish()
         assert {number: total.count for number, total in fleet.sums.items()} == {1: SECURE.size}
