@@ -9,13 +9,13 @@ from functools import partial
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.decision_log import DecisionLog
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import FleetQuarantine
 from fleetfed.cloud_coordinator.coordinator.members.site_list import AuthoritySites
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
-from fleetfed.cloud_coordinator.coordinator.recovery.decisions import DecisionLog
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import open_audit_log
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, decode_stored_message

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from fleetfed.cloud_coordinator.coordinator.decision_log import StoredDecisions
 from fleetfed.cloud_coordinator.coordinator.machine.events import RunRequest
 from fleetfed.cloud_coordinator.coordinator.members.expiries import _SavedExpiries
 from fleetfed.cloud_coordinator.coordinator.members.quarantine import Quarantine
@@ -12,7 +13,6 @@ from fleetfed.cloud_coordinator.coordinator.observers.error_rate import ErrorRat
 from fleetfed.cloud_coordinator.coordinator.observers.invalid_sums import Searches
 from fleetfed.cloud_coordinator.coordinator.observers.left_out_sites import Omissions
 from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Account
-from fleetfed.cloud_coordinator.coordinator.recovery.decisions import StoredDecisions
 from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog
 from fleetfed.cloud_coordinator.coordinator.storage.store import decode_stored_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import StatisticsSum

@@ -1,4 +1,4 @@
-"""An operator's decisions outlast a restart, a takeover and a restore."""
+"""Covers that an operator's decisions outlast a restart, a takeover and a restore."""
 
 from __future__ import annotations
 
