@@ -69,7 +69,7 @@ def wait_until_quiet(proxy: CountingProxy, connections: int) -> None:
     began = time.monotonic()
     wait_until(lambda: time.monotonic() - max([began, *proxy.times[-1:]]) > QUIET_SECONDS)
     if proxy.connections != connections:
-        raise SystemExit("the device lost a connection by itself. Repeat the benchmark on an idle machine")
+        raise SystemExit("the device lost a connection unexpectedly. Repeat the benchmark on an idle machine")
 
 
 def measure(fleet: FleetProcesses, port: int, protocol: Protocol, code: Mapping[str, str]) -> Cost:
