@@ -130,6 +130,7 @@ def test_numbered_columns_in_lexicographic_order_are_rejected(tmp_path: Path) ->
         ),
         ('label,a,b\n1,"2,500",3\n', "line 2, column 'a': '2,500' may have a thousands separator.*`decimal`"),
         ("label;a;b\n1;987;3\n1;1.019;3\n", "line 3, column 'a': '1.019' may have a thousands separator"),
+        ("label,a,b,\n1,987,3,\n1,1,019,3,\n", "line 3: the row has one value too many, as if a number had a comma"),
         ("label,a,b\n1,2_0,3\n", "'2_0' is not a number"),
         ("label,a,b\n1,2 kW,3\n", "'2 kW' is not a number"),
         ("label,a,b\nb,c,label\n1,2,0\n", "line 3: a second header above it has other columns"),

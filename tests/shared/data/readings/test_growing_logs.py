@@ -17,7 +17,7 @@ from fleetfed.shared.data import cache
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.readings import log_progress, log_reader
 from fleetfed.shared.data.readings.logs import read_log
-from fleetfed.shared.data.readings.payloads import Cause, Skipped
+from fleetfed.shared.data.readings.payloads import ANY_CHANNEL, Cause, Skipped
 from fleetfed.shared.data.sensor_config import ChannelSource, SensorConfig
 from fleetfed.shared.errors import DataError
 
@@ -185,3 +185,13 @@ def test_rows_below_a_header_of_other_quantities_are_not_taken_for_the_old_ones(
 def test_channel_that_begins_with_text_shows_its_decimal_mark_later(config) -> None:
     config.path.write_text(HEADER + lines(0, 300, "starting") + lines(300, 1, "1,019") + lines(301, 1, "0,987"))
     assert [value for _, value in read(config)[0].get("flow", ())] == pytest.approx([1.019, 0.987])
+
+
+@pytest.mark.parametrize("value", ["1,019", "1,019.5", "21,5"])
+def test_an_unquoted_comma_does_not_shift_a_row_into_its_empty_last_column(config: DataConfig, value: str) -> None:
+    append(config.path, (HEADER + lines(0, 200)).replace(";", ",").encode())
+    clean = read(config)
+    append(config.path, lines(200, 1, value).replace(";", ",").encode())
+    for readings, stretches, skipped in (read(config), read_afresh(config)):
+        assert (readings, stretches) == clean[:2]
+        assert skipped == {(ANY_CHANNEL, Cause.BAD_LINE): 1}
