@@ -183,11 +183,16 @@ def load(
         validation = examples.take(order[:validation_size])
     else:
         training, validation = _split_off_validation(examples, rng)
-    return replace(
-        _partition(path.stem, training, validation, partitioning, rng, max_examples=partitioning.per_device),
-        notes=tuple(notes),
-        path=None if source == "digits" else path,
-    )
+    try:
+        partition = _partition(path.stem, training, validation, partitioning, rng, max_examples=partitioning.per_device)
+    except ConfigError as error:
+        raise _with_notes(str(error), notes) from error
+    return replace(partition, notes=tuple(notes), path=None if source == "digits" else path)
+
+
+def _with_notes(problem: str, notes: Sequence[str]) -> ConfigError:
+    """Return the error for too few examples. Skipped ones may be the cause, and nothing else would report them."""
+    return ConfigError("\n- ".join([problem, *notes[:_MAX_FILES_PER_ERROR]]))
 
 
 def read_whole(path: Path, card: ModelCard | None, data_config: DataConfig, notes: list[str]) -> Examples:
@@ -303,9 +308,8 @@ def _load_directory(
         return Partition(directory.name, tuple(parts), parts[0].take(np.arange(0)), "one file per device")
     training_parts, held_out = zip(*(_split_off_validation(part, rng) for part in parts), strict=True)
     if not any(map(len, held_out)):
-        raise ConfigError(
-            f"{directory} has too few examples. Each device needs at least {round(1 / VALIDATION_FRACTION)} examples"
-        )
+        minimum = round(1 / VALIDATION_FRACTION)
+        raise _with_notes(f"{directory} has too few examples. Each device needs at least {minimum} examples", notes)
     if len({_target_form(part) for part in parts}) > 1:
         raise ConfigError(
             f"{directory}: the files differ in their targets or sample weights, so they cannot share a validation set. "

@@ -207,3 +207,10 @@ def test_directory_of_plots_does_not_hide_the_files_of_devices(tmp_path: Path) -
     (tmp_path / "data/plots").mkdir()
     write_image(tmp_path / "data/plots/a.png", np.zeros((4, 4), np.uint8))
     assert set(datasets.paths_of(tmp_path / "data")) == {"bath", "kitchen"}
+
+
+@pytest.mark.parametrize("source", ["a.csv", "."])
+def test_an_error_for_too_few_examples_names_the_skipped_ones(tmp_path: Path, source: str) -> None:
+    (tmp_path / "a.csv").write_text("label,x\n0,1\n1,2\n0,3\n1,broken\n1,4\n")
+    with pytest.raises(ConfigError, match=r"examples.*\n- .*a\.csv: skipped 1 unusable of 5 examples.*'broken'"):
+        datasets.load(str(tmp_path / source), PartitionConfig(devices=3))
