@@ -29,7 +29,7 @@ class Header(NamedTuple):
         separator: the cell separator.
         is_comment: whether it begins with ``#``, as NumPy's header does.
         fits: whether most lines below it have as many cells.
-        may_end_empty: whether such a line leaves the last column empty.
+        fits_exactly: whether most have them without a separator at their end.
         rows_above: the numbers of earlier lines that look like its rows.
         first_numbers: the number of the first line that is a row of numbers, or 0 if none is near the header.
     """
@@ -39,7 +39,7 @@ class Header(NamedTuple):
     separator: str
     is_comment: bool
     fits: bool
-    may_end_empty: bool
+    fits_exactly: bool
     rows_above: tuple[int, ...] = ()
     first_numbers: int = 0
 
@@ -148,7 +148,8 @@ def _candidates(sample: list[tuple[int, str]]) -> Iterator[Header]:
         # Split at spaces, a title can look like the header of rows that contain a date and a time.
         is_title = separator == " " and any(mark in sample[-1][1] for mark in ",;\t")
         fits = 2 * fitting > len(below) and 2 * sum(map(bool, names)) >= len(names) > 1 and not is_title
-        header = Header(number, names, separator, text[0] == "#", fits, (len(names), True) in below)
+        fits_exactly = 2 * sum(size == len(names) for size, _ in below) > len(below)
+        header = Header(number, names, separator, text[0] == "#", fits, fits_exactly)
         yield header
         tried += not header.is_comment
         if header.is_row or tried > _MAX_PREAMBLE_LINES:

@@ -64,6 +64,8 @@ READ: dict[str, Any] = {
     "index of pandas, saved twice": "Unnamed: 0,label,a,b\n0,0,0.5,1\n1,1,1.5,0\n2,2,2.5,1\n",
     "separator at the end of lines": TABLE.replace("\n", ",\n"),
     "separator at the end of rows alone": TABLE[:10] + TABLE[10:].replace("\n", ",\n"),
+    "separator at the end of rows, and a torn one": TABLE[:10] + TABLE[10:].replace("\n", ",\n") + "1,0.5,",
+    "separator at the end of one row": TABLE[:-1] + ",\n",
     "no line break at the end": TABLE[:-1],
     "torn last line": TABLE + "1,0.",
     "torn last number": TABLE + "1,0.5,-",
@@ -83,6 +85,12 @@ def test_unambiguous_csv_variants_load_the_same_examples(tmp_path: Path, name: s
     assert data.x.tolist() == ROWS
     assert data.y.tolist() == LABELS
     assert len(data.notes) == ("torn" in name or "power cut" in name)
+
+
+def test_a_short_row_costs_only_itself_among_integer_rows_that_end_with_a_separator(tmp_path: Path) -> None:
+    path = tmp_path / "d.csv"
+    path.write_text("label,a,b\n1,17,\n" + "1,17,532,\n" * 10)
+    assert load(DataConfig(path=path), CARD).x.tolist() == [[17, 532]] * 10
 
 
 def test_class_names_are_accepted_as_csv_labels(tmp_path: Path) -> None:
@@ -130,7 +138,7 @@ def test_numbered_columns_in_lexicographic_order_are_rejected(tmp_path: Path) ->
         ),
         ('label,a,b\n1,"2,500",3\n', "line 2, column 'a': '2,500' may have a thousands separator.*`decimal`"),
         ("label;a;b\n1;987;3\n1;1.019;3\n", "line 3, column 'a': '1.019' may have a thousands separator"),
-        ("label,a,b,\n1,987,3,\n1,1,019,3,\n", "line 3: the row has one value too many, as if a number had a comma"),
+        ("label,a,b\n1,987,3\n1,988,3\n1,1,019,\n", "line 4: the row has one value too many, as if a number had"),
         ("label,a,b\n1,2_0,3\n", "'2_0' is not a number"),
         ("label,a,b\n1,2 kW,3\n", "'2 kW' is not a number"),
         ("label,a,b\nb,c,label\n1,2,0\n", "line 3: a second header above it has other columns"),
