@@ -60,8 +60,9 @@ for threads in ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS"):
 # The programs that tests start: each may keep what it compiled for the next, a quarter of the time that starting takes.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
-# Keep the tests' models out of the developer's own cache. An empty value turns the cache off, as a release requires.
-os.environ.setdefault("FLEETFED_CACHE", str(Path(__file__).parents[1] / "runs" / "model-cache"))
+# All clones share the tests' models, apart from the developer's own. An empty value turns the cache off for a release.
+CACHES = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
+os.environ.setdefault("FLEETFED_CACHE", str(CACHES / "fleetfed" / "test-models"))
 
 # A shell starts background jobs with SIGINT ignored. The programs that tests interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

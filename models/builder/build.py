@@ -156,7 +156,7 @@ def build(
         base, verdict = find_base(programs)
         if verdict:
             on_progress(f"The frozen base {verdict}.")
-        key = fingerprint(programs, clip=clip, base=base)
+        key = cache.code_hash("fingerprint", "convert", "verify") + fingerprint(programs, clip=clip, base=base)
         converted = _cached_conversion(key, programs)
         is_new = converted is None
         if converted is None:
@@ -323,7 +323,8 @@ def _key_of_file(source: str, **options: Any) -> bytes:
     except OSError:
         return b""
     targets = None if y is None else (y.dtype.descr, y.shape, hashlib.sha256(y.tobytes()).digest())
-    return repr((hashlib.sha256(content).digest(), path.stem, targets, sorted(options.items()))).encode()
+    described = repr((hashlib.sha256(content).digest(), path.stem, targets, sorted(options.items())))
+    return cache.code_hash("build") + described.encode()
 
 
 def build_to_directory(source: str, directory: Path, **options: Any) -> BuiltPaths:

@@ -10,6 +10,7 @@ import hashlib
 import importlib.metadata
 import logging
 import os
+import re
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
@@ -34,6 +35,9 @@ _TOOLCHAIN_LIBRARIES: Final = (
     "flatbuffers",
     "numpy",
 )
+_PACKAGE: Final = Path(__file__).parents[2]
+_IMPORT: Final = re.compile(r"^ *from fleetfed\.((?:models|shared\.model)\b[\w.]*) import (\([^)]*\)|.*)", re.MULTILINE)
+"""Matches an import of code that shapes a model file. The other packages only add messages, limits and logs."""
 
 
 def directory() -> Path | None:
@@ -45,7 +49,7 @@ def directory() -> Path | None:
 
 
 def load(key: bytes) -> list[bytes] | None:
-    """Return what `store` has kept for a key with the same builder and libraries, or None."""
+    """Return what `store` has kept for a key with the same versions of FleetFed and its libraries, or None."""
     path = _path(key)
     if path is None:
         return None
@@ -62,7 +66,7 @@ def load(key: bytes) -> list[bytes] | None:
 
 
 def store(key: bytes, parts: Sequence[bytes]) -> None:
-    """Store ``parts`` under a key. The key must cover everything that the parts depend on."""
+    """Store ``parts`` under a key. The key must cover everything that the parts depend on; see `code_hash`."""
     path = _path(key)
     if path is None or sum(map(len, parts)) > MAX_CACHE_BYTES // 2:
         return
@@ -73,6 +77,26 @@ def store(key: bytes, parts: Sequence[bytes]) -> None:
         _trim(path.parent)
     except OSError as error:
         warn_once(_log, f"cannot cache models in {path.parent}: {error.strerror}. Set FLEETFED_CACHE")
+
+
+@cache
+def code_hash(*modules: str) -> bytes:
+    """Return a hash of these modules of the builder and of their imports, because code can change within a version."""
+    sources: dict[Path, str] = {}
+    pending = [_PACKAGE / "models" / "builder" / f"{module}.py" for module in modules]
+    while pending:
+        path = pending.pop()
+        if path in sources or not path.is_file():
+            continue
+        sources[path] = path.read_text(encoding="utf-8")
+        for module, names in _IMPORT.findall(sources[path]):
+            imported = _PACKAGE.joinpath(*module.split("."))
+            for name in re.findall(r"\w+", names):
+                submodule = imported / f"{name}.py"
+                pending += (
+                    [submodule] if submodule.exists() else [imported.with_suffix(".py"), imported / "__init__.py"]
+                )
+    return hashlib.sha256("".join(sources[path] for path in sorted(sources)).encode()).digest()
 
 
 def _path(key: bytes) -> Path | None:
@@ -105,13 +129,9 @@ def _trim(root: Path) -> None:
 
 @cache
 def _toolchain() -> bytes:
-    """Return a hash of the libraries' versions and of the builder's code, which can change within a version."""
+    """Return a hash of the versions of FleetFed and its libraries."""
     digest = hashlib.sha256(VERSION.encode())
     for library in _TOOLCHAIN_LIBRARIES:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
             digest.update(f"{library} {importlib.metadata.version(library)}\n".encode())
-    builder = Path(__file__).parent
-    directories = builder, builder.parent / "assembly", builder.parents[1] / "shared" / "model"
-    for path in sorted(path for package in directories for path in package.rglob("*.py")):
-        digest.update(path.read_bytes())
     return digest.digest()

@@ -1,5 +1,6 @@
 import importlib
 import os
+import shutil
 import sys
 from pathlib import Path
 
@@ -80,3 +81,26 @@ def test_saved_model_is_built_again_if_it_or_the_settings_of_keras_have_changed(
     (tmp_path / "keras.json").write_text('{"epsilon": 0.001}')
     module.build_from_source(str(source))
     assert len(loaded) == 3
+
+
+@pytest.mark.parametrize(
+    ("changed", "is_imported"),
+    [
+        ("models/builder/convert.py", True),
+        ("models/builder/signatures.py", True),
+        ("models/builder/rules/windows.py", True),
+        ("models/assembly/flatfile.py", True),
+        ("shared/model/table.py", True),
+        ("models/builder/torch_module.py", False),
+        ("models/assembly/blends.py", False),
+        ("shared/model/mistakes.py", False),
+    ],
+)
+def test_conversions_hash_changes_only_with_the_code_that_it_imports(tmp_path, monkeypatch, changed, is_imported):
+    for package in ("models/builder", "models/assembly", "shared/model"):
+        shutil.copytree(cache._PACKAGE / package, tmp_path / package, ignore=shutil.ignore_patterns("*.pyc"))
+    original = cache.code_hash("convert")
+    monkeypatch.setattr(cache, "_PACKAGE", tmp_path)
+    assert cache.code_hash.__wrapped__("convert") == original
+    (tmp_path / changed).write_text((tmp_path / changed).read_text() + "# edited\n")
+    assert (cache.code_hash.__wrapped__("convert") != original) == is_imported
