@@ -1,13 +1,28 @@
-"""Which suites of `make test-all` a changed path can reach."""
+"""Which suites of `make test-all` a changed path can reach.
+
+The default and the slow tests run on every change of the product. The other suites run only for the code that is
+particular to them. `make test-smoke` and the nightly run catch what that misses.
+"""
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
-from pathlib import Path
+from functools import cache
 from typing import Final
 
+from tests.suite_files import guides_named_in, imported_by, tests_marked
+
+PRODUCT_DIRECTORIES: Final = (
+    "broker/",
+    "cli/",
+    "cloud_coordinator/",
+    "device/",
+    "gateway/",
+    "models/",
+    "sdk/",
+    "shared/",
+)
 _BUILD: Final = (
     "Makefile",
     "pyproject.toml",
@@ -17,36 +32,71 @@ _BUILD: Final = (
     "deploy/requirements/*",
     ".ci/packages",
 )
-_PACKAGES: Final = (
-    "broker/*",
-    "cli/*",
-    "cloud_coordinator/*",
-    "device/*",
-    "gateway/*",
-    "models/*",
-    "sdk/*",
-    "shared/*",
-)
-# The packages are not told apart, because the command `fleetfed` and the simulation import nearly all of them.
-_PRODUCT: Final = (*_PACKAGES, *_BUILD)
-# The shared helpers read the vectors, the examples' models and the digits of the Compose fleet.
-_ANY_TEST: Final = (
-    *_PRODUCT,
-    "tests/conftest.py",
-    "tests/support/*",
-    "tests/vectors/*",
+_PRODUCT: Final = (*(f"{directory}*" for directory in PRODUCT_DIRECTORIES), *_BUILD)
+_TEST_DATA: Final = (
+    "tests/vectors/keras2.*",
+    "tests/vectors/loops/*",
+    "tests/vectors/model_*",
+    "tests/vectors/pruned/*",
+    "tests/vectors/task_*",
     "examples/*",
     "deploy/compose/*",
 )
-_IMAGES: Final = ("Dockerfile", ".dockerignore", "LICENSE", "tests/containers/*")
-_DEBIAN_PACKAGES: Final = ("deploy/packages/*", "deploy/systemd/*", "LICENSE", "tests/packages/*", "tests/ansible/*")
-_HOSTS: Final = (*_ANY_TEST, *_IMAGES, *_DEBIAN_PACKAGES, "ansible/*", "deploy/monitoring/*")
+_ANY_SUITE: Final = (*_BUILD, *_TEST_DATA)
 _PYTHON: Final = (*_PRODUCT, "tests/*", "bench/*", "deploy/*.py", "docs/*.py", "examples/*")
-# These suites collect all of tests/, and their tests follow the guides and check the deployment files.
-_ALL_TESTS: Final = (*_ANY_TEST, "tests/*", "bench/*", "deploy/*", "docs/*", "README.md")
-_DOCUMENTS: Final = ("mkdocs.yml", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
+
+_MODEL_FILES: Final = ("models/assembly/*", "shared/model/*")
+_IMPORTER: Final = (
+    *_MODEL_FILES,
+    "models/importer/*",
+    "models/autodiff/*",
+    "models/formats.py",
+    "models/tflite_source.py",
+)
+_BUILDER: Final = (
+    *_ANY_SUITE,
+    *_IMPORTER,
+    "models/builder/*",
+    "models/export/*",
+    "models/zoo/*",
+    "models/keras_source.py",
+    "models/loader.py",
+    "cli/model.py",
+    "sdk/comparison/compare.py",
+    "sdk/prepare.py",
+    "sdk/run.py",
+    "sdk/simulation/rounds.py",
+    "shared/data/keras_data.py",
+)
+_PYTORCH: Final = (
+    *_MODEL_FILES,
+    "models/builder/tensors.py",
+    "models/builder/torch_module.py",
+    "device/training/*",
+    "sdk/flower.py",
+    "sdk/pytorch.py",
+    "shared/data/tokens.py",
+    "shared/data/torch_data.py",
+)
+
+_JOINING: Final = (
+    "broker/*",
+    "cli/init/*",
+    "cli/join/*",
+    "cli/invite*.py",
+    "cli/enroller.py",
+    "cloud_coordinator/authority/enrollment/*",
+    "device/enrollment/*",
+    "shared/version.py",
+)
+_IMAGES: Final = ("Dockerfile", ".dockerignore", "LICENSE", "tests/containers/*")
+_DEBIAN_PACKAGES: Final = ("deploy/packages/*", "deploy/systemd/*", "LICENSE", "tests/ansible/*")
+_CONTAINERS: Final = (*_ANY_SUITE, *_JOINING, *_IMAGES)
+_HOSTS: Final = (*_CONTAINERS, *_DEBIAN_PACKAGES, "ansible/*", "deploy/monitoring/*")
+
+_DOCUMENTS: Final = ("docs/*", "mkdocs.yml", "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
 _TOOLING: Final = (".ci/*", ".github/*", ".gitignore", ".pre-commit-config.yaml")
-_WHOLE_SOURCE: Final = (*_ALL_TESTS, *_IMAGES, *_DOCUMENTS, *_TOOLING, "ansible/*", "docker-compose.yml")
+_WHOLE_SOURCE: Final = (*_PYTHON, *_IMAGES, *_DOCUMENTS, *_TOOLING, "deploy/*", "ansible/*", "docker-compose.yml")
 
 REACH: Final = {
     "lint": (*_PYTHON, "ansible/*.py", ".gitignore"),
@@ -55,59 +105,84 @@ REACH: Final = {
     # test-rest reads the report of test-fresh, so they need the same row.
     "test-fresh": _WHOLE_SOURCE,
     "test-rest": _WHOLE_SOURCE,
-    "test-slow": (*_ALL_TESTS, "ansible/*"),
-    # test-tflite-runtime reads the models that test-builder writes, so they need the same row.
-    "test-builder": _ALL_TESTS,
-    "test-tflite-runtime": _ALL_TESTS,
-    "test-arm": (*_ANY_TEST, *_DEBIAN_PACKAGES, "tests/arm/*"),
-    "test-executors": (*_ANY_TEST, "tests/sdk/simulation/*", "tests/cloud_coordinator/*"),
-    "test-torch": (
-        *_ANY_TEST,
-        "tests/pytorch/*",
-        "tests/shared/data/*",
-        "bench/*",
-        "docs/how-to/*",
-        "docs/tutorials/*",
+    "test-slow": (
+        *_PRODUCT,
+        *_TEST_DATA,
+        "tests/vectors/*",
+        "tests/brokers/*",
+        "tests/support/macos/*",
+        "deploy/*",
+        "ansible/*",
+        "docs/images/*.svg",
+        "docs/reference/*.json",
+        "docs/runbooks/*",
+        "README.md",
     ),
-    "test-wheel": (*_ANY_TEST, "tests/packaging/*", "docs/tutorials/*", "README.md", "LICENSE"),
-    "test-containers": (*_ANY_TEST, *_IMAGES, "docker-compose.yml", "deploy/images", "deploy/monitoring/*"),
-    "test-kubernetes": (*_ANY_TEST, *_IMAGES, "tests/kubernetes/*", "deploy/kubernetes/*"),
-    "test-ansible": (*_HOSTS, "docs/how-to/sites.md"),
-    "test-packages": (*_HOSTS, "docs/how-to/packages.md"),
-    "test-acceptance": (*_HOSTS, "tests/acceptance/*", "docs/how-to/*", "docs/tutorials/*"),
-    "test-converters": (*_ANY_TEST, "tests/converters/*", "docs/how-to/convert.md"),
+    # test-tflite-runtime reads the models that test-builder writes, so they need the same rows.
+    "test-builder": _BUILDER,
+    "test-tflite-runtime": _BUILDER,
+    "test-arm": (*_ANY_SUITE, *_IMPORTER, *_DEBIAN_PACKAGES, "device/*", "gateway/*", "shared/*", "tests/arm/*"),
+    "test-executors": (
+        *_ANY_SUITE,
+        "sdk/simulation/*",
+        "cloud_coordinator/coordinator/modes/*",
+        "cloud_coordinator/coordinator/workers.py",
+    ),
+    "test-torch": (*_ANY_SUITE, *_PYTORCH),
+    # Any line can need a newer Python or library than the oldest supported one.
+    "test-wheel": (*_PRODUCT, *_TEST_DATA, "README.md", "LICENSE"),
+    "test-containers": (*_CONTAINERS, "docker-compose.yml", "deploy/images", "deploy/monitoring/*"),
+    "test-kubernetes": (*_CONTAINERS, "tests/kubernetes/*", "deploy/kubernetes/*"),
+    "test-ansible": _HOSTS,
+    "test-packages": _HOSTS,
+    "test-acceptance": _HOSTS,
+    "test-converters": (*_ANY_SUITE, *_IMPORTER),
 }
-"""The paths that each suite imports, runs or reads. A ``*`` also matches slashes."""
+"""The paths that each suite is run for, in addition to its `TESTS`. A ``*`` also matches slashes."""
+
+_BUILDER_TESTS: Final = (
+    ("tensorflow", "tests/**/test_*.py"),
+    ("", "tests/models/test_zoo.py"),
+    ("", *(f"tests/shared/model/test_{name}.py" for name in ("card", "cases", "frozen_base", "interpreter", "table"))),
+)
+TESTS: Final = {
+    "test-slow": (("slow", "tests/**/test_*.py"),),
+    "test-builder": _BUILDER_TESTS,
+    "test-tflite-runtime": _BUILDER_TESTS,
+    "test-arm": (("emulated", "tests/arm/test_*.py"),),
+    "test-executors": (("slow", "tests/*/*/test_worker*.py"),),
+    "test-torch": (("torch", "tests/pytorch/test_*.py"),),
+    "test-wheel": (("wheel", "tests/packaging/test_*.py"),),
+    "test-containers": (("docker", "tests/containers/test_*.py"),),
+    "test-kubernetes": (("docker", "tests/kubernetes/test_*.py"),),
+    "test-ansible": (("docker", "tests/ansible/test_*.py"),),
+    "test-packages": (("docker", "tests/packages/test_*.py"),),
+    "test-acceptance": (("docker", "tests/acceptance/test_*.py"),),
+    "test-converters": (("converters", "tests/converters/test_*.py"),),
+}
+"""The marker and the files of each suite's tests, as in the Makefile. Their helpers and guides reach the suite too."""
+
+
+def tests_of(suite: str) -> set[str]:
+    """Return the test modules of a suite in `TESTS`."""
+    return {test for selection in TESTS[suite] for test in tests_marked(*selection)}
+
+
+@cache
+def _own_files(suite: str) -> set[str]:
+    files = imported_by(tests_of(suite), within=("tests/", "bench/", "deploy/")) if suite in TESTS else set()
+    return files | guides_named_in(files)
 
 
 def suites_of(path: str) -> set[str]:
-    """Return the suites whose rows match a path, which is relative to the repository."""
-    return {suite for suite, patterns in REACH.items() if any(fnmatchcase(path, pattern) for pattern in patterns)}
+    """Return the suites that know a path, which is relative to the repository."""
+    listed = {suite for suite, patterns in REACH.items() if any(fnmatchcase(path, pattern) for pattern in patterns)}
+    return listed | {suite for suite in TESTS if path in _own_files(suite)}
 
 
 def reached_suites(paths: Iterable[str]) -> set[str]:
-    """Return the suites that these paths can reach. A path that no row knows reaches every suite."""
+    """Return the suites that these paths can reach. A path that no suite knows reaches every suite."""
     reached: set[str] = set()
     for path in paths:
         reached |= suites_of(path) or set(REACH)
     return reached
-
-
-def changed_paths(repository: Path, commit: str) -> set[str]:
-    """Return the paths that differ from a commit, including untracked files and both names of a renamed one.
-
-    Raises:
-        ValueError: git does not know the commit, or cannot read the repository.
-    """
-
-    def git(*arguments: str) -> list[str]:
-        done = subprocess.run(["git", *arguments], cwd=repository, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise ValueError(
-                f"cannot list the changes since {commit!r}: {done.stderr.strip()}. Set SINCE to a commit from `git log`"
-            )
-        return done.stdout.split("\0")[:-1]
-
-    tracked = git("diff", "--name-only", "--no-renames", "-z", "--end-of-options", f"{commit}^{{commit}}", "--")
-    untracked = git("ls-files", "--others", "--exclude-standard", "-z")
-    return {*tracked, *untracked}

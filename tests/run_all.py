@@ -3,10 +3,10 @@
 Each suite is a target of the Makefile; its output is in ``runs/test-all/``. The run fails if a test fails, and also if
 a suite passes no test, so that a machine without containers cannot report success.
 
-With suites as arguments, only those run. The table keeps the earlier results of the others, each with its commit.
-With ``--since``, the suites that the changes cannot reach are left out; see `tests.reach`.
-The exit status covers only the suites that ran. The table's last line says PASSED only if every suite has passed or is
-not reached.
+With suites as arguments, only those run. With ``--since``, those run that the changes since a commit reach, unless they
+have passed since then; see `tests.reach`. The table keeps each suite's latest result, with its commit and its time.
+The exit status covers only the suites that ran. The table's last line says PASSED only if no suite has failed, and if
+each one that is needed has passed on files that no later change reaches.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
-from tests.reach import changed_paths, reached_suites
+from tests.changes import changed_paths, describe, snapshot
+from tests.reach import reached_suites
 
 ROOT: Final = Path(__file__).parents[1]
 LOGS: Final = ROOT / "runs" / "test-all"
@@ -35,7 +36,8 @@ CHECKS: Final = ("lint", "types", "docs")
 """Targets that pass or fail as a whole."""
 LANES: Final = (
     (*CHECKS, "test-fresh", "test-rest", "test-slow"),
-    ("test-builder", "test-tflite-runtime", "test-arm", "test-executors", "test-torch", "test-wheel"),
+    ("test-builder", "test-tflite-runtime"),
+    ("test-arm", "test-executors", "test-torch", "test-wheel"),
     ("test-ansible", "test-containers", "test-kubernetes"),
     ("test-acceptance", "test-packages", "test-converters"),
 )
@@ -47,11 +49,12 @@ The acceptance and package tests share a container network, so they must stay in
 
 @dataclass
 class Result:
-    """The outcome of one suite; ``skipped`` counts tests by reason."""
+    """The outcome of one suite; ``skipped`` counts tests by reason, and ``tree`` is the `snapshot` that it ran on."""
 
     suite: str
     commit: str
     minutes: float
+    tree: str = ""
     passed: int = 0
     failed: int = 0
     skipped: Counter[str] = field(default_factory=Counter)
@@ -60,10 +63,21 @@ class Result:
     def is_good(self) -> bool:
         return self.passed > 0 and not self.failed
 
-    def lines(self) -> list[str]:
+    def holds_for(self, tree: str) -> bool:
+        """Return whether the suite has run, and no change from its files to this `snapshot` reaches it."""
+        try:
+            return self.suite not in reached_suites(changed_paths(ROOT, self.tree, tree))
+        except ValueError:
+            return False
+
+    def lines(self, *, is_outdated: bool = False) -> list[str]:
         counts = f"{self.passed:>7} {self.failed:>7} {self.skipped.total():>8} {self.minutes:>8.1f}  {self.commit}"
+        if not self.is_good:
+            counts += f"  see runs/test-all/{self.suite}.log"
+        elif is_outdated:
+            counts += "  outdated: later changes reach it"
         reasons = [f"    {count} skipped: {reason}" for reason, count in self.skipped.most_common()]
-        return [f"{self.suite:<20} {counts}{'' if self.is_good else f'  see runs/test-all/{self.suite}.log'}", *reasons]
+        return [f"{self.suite:<20} {counts}", *reasons]
 
     def save(self) -> None:
         (LOGS / f"{self.suite}.json").write_text(json.dumps(vars(self)))
@@ -80,8 +94,8 @@ class Result:
 
 
 def run(suite: str) -> None:
-    describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
-    commit = subprocess.run(describe, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
+    tree = snapshot(ROOT)
+    commit = describe(ROOT, tree)
     report, began = LOGS / f"{suite}.xml", time.monotonic()
     report.unlink(missing_ok=True)
     options = {"PYTEST_ADDOPTS": shlex.join([f"--junitxml={report}", "--durations=25", "--timeout=1800"])}
@@ -90,7 +104,7 @@ def run(suite: str) -> None:
     with (LOGS / f"{suite}.log").open("w") as log:
         done = subprocess.run(["make", suite], cwd=ROOT, env=os.environ | options, stdout=log, stderr=log, check=False)
     minutes = (time.monotonic() - began) / 60
-    result = Result(suite, commit or "unknown", minutes, passed=int(suite in CHECKS and not done.returncode))
+    result = Result(suite, commit, minutes, tree, passed=int(suite in CHECKS and not done.returncode))
     for case in ElementTree.parse(report).iter("testcase") if report.exists() else ():
         # The report has an entry without a name or an outcome for a test that was interrupted.
         if "name" not in case.attrib or case.find("failure") is not None or case.find("error") is not None:
@@ -119,14 +133,37 @@ def _select(arguments: list[str], suites: list[str]) -> tuple[list[str], set[str
     options = parser.parse_args(arguments)
     if not set(options.suites) <= set(suites):
         sys.exit(f"unknown suite in {' '.join(options.suites)}: expected some of {' '.join(suites)}")
-    required = set(suites)
-    if options.since is not None:
-        try:
-            required = reached_suites(changed_paths(ROOT, options.since))
-        except ValueError as error:
-            sys.exit(str(error))
-    wanted = options.suites or [suite for suite in suites if suite in required]
+    try:
+        tree = snapshot(ROOT)
+    except ValueError as error:
+        sys.exit(f"cannot record which files the suites run on: {error}. Run `make test-all` in a git clone")
+    if options.since is None:
+        return options.suites or suites, set(suites)
+    try:
+        required = reached_suites(changed_paths(ROOT, options.since, tree))
+    except ValueError as error:
+        sys.exit(f"cannot list the changes since {options.since!r}: {error}. Set SINCE to a commit from `git log`")
+    results = [Result.load(suite) for suite in suites]
+    # A failure stays in the table until its suite passes, whatever has changed since.
+    required |= {result.suite for result in results if result.tree and not result.is_good}
+    passed = {result.suite for result in results if result.is_good and result.holds_for(tree)}
+    wanted = options.suites or [suite for suite in suites if suite in required - passed]
     return wanted, required | set(wanted)
+
+
+def _table(suites: list[str], required: set[str]) -> tuple[list[str], bool]:
+    """Return the rows of all suites, and whether each required one has passed on the present files."""
+    tree = snapshot(ROOT)
+    rows = [f"{'suite':<20} {'passed':>7} {'failed':>7} {'skipped':>8} {'minutes':>8}  commit"]
+    is_green = True
+    for result in map(Result.load, suites):
+        if result.suite not in required:
+            rows += result.lines() if result.tree else [f"{result.suite:<20} not reached"]
+            continue
+        is_outdated = not result.holds_for(tree)
+        rows += result.lines(is_outdated=is_outdated)
+        is_green &= result.is_good and not is_outdated
+    return rows, is_green
 
 
 def main(arguments: list[str]) -> int:
@@ -145,20 +182,17 @@ def main(arguments: list[str]) -> int:
     with ThreadPoolExecutor(len(LANES)) as pool:
         list(pool.map(run_lane, LANES))
     minutes = (time.monotonic() - began) / 60
-    results = [Result.load(suite) for suite in suites if suite in required]
-    good = all(result.is_good for result in results)
-    machine = f"Python {platform.python_version()}, {os.cpu_count()} cores ({platform.machine()})"
+    rows, is_green = _table(suites, required)
+    verdict = "PASSED" if is_green else "FAILED"
     table = [
-        machine,
-        f"{'suite':<20} {'passed':>7} {'failed':>7} {'skipped':>8} {'minutes':>8}  commit",
-        *(line for result in results for line in result.lines()),
-        *(f"{suite:<20} not reached" for suite in suites if suite not in required),
-        f"{'PASSED' if good else 'FAILED'}. The latest run had {len(wanted)} suites, and took {minutes:.0f} minutes.",
+        f"Python {platform.python_version()}, {os.cpu_count()} cores ({platform.machine()})",
+        *rows,
+        f"{verdict}. The latest run had {len(wanted)} suites, and took {minutes:.0f} minutes.",
     ]
     text = "\n".join(table) + "\n"
     LOGS.with_suffix(".txt").write_text(text)
     print(f"\n{text}", end="")
-    return 0 if all(result.is_good for result in results if result.suite in wanted) else 1
+    return 0 if all(Result.load(suite).is_good for suite in wanted) else 1
 
 
 if __name__ == "__main__":

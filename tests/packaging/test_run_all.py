@@ -1,4 +1,4 @@
-"""Covers `make test-all`: which suites it selects, and what its table says."""
+"""Covers `make test-all`: which suites it runs, and what its table says."""
 
 from __future__ import annotations
 
@@ -10,23 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests import run_all
-from tests.reach import REACH, changed_paths, reached_suites, suites_of
-from tests.run_all import LANES, ROOT
+from tests.changes import changed_paths, snapshot
+from tests.run_all import LANES
 
 SUITES = {suite for lane in LANES for suite in lane}
-OWN_TESTS = {
-    "test-arm": "tests/arm/*.py",
-    "test-executors": "tests/*/*/test_worker*.py",
-    "test-torch": "tests/pytorch/*.py",
-    "test-wheel": "tests/packaging/test_unlocked.py",
-    "test-containers": "tests/containers/*.py",
-    "test-kubernetes": "tests/kubernetes/*.py",
-    "test-ansible": "tests/ansible/*.py",
-    "test-packages": "tests/packages/*.py",
-    "test-acceptance": "tests/acceptance/*.py",
-    "test-converters": "tests/converters/*.py",
-}
-"""The suites that do not collect all tests."""
 
 pytestmark = pytest.mark.needs("git")
 
@@ -52,39 +39,14 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_table_has_a_row_for_every_suite() -> None:
-    assert set(REACH) == SUITES
-
-
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="the source archive is not a repository")
-def test_table_knows_every_tracked_path() -> None:
-    assert not [path for path in git(ROOT, "ls-files").splitlines() if not suites_of(path)]
-
-
-@pytest.mark.parametrize("suite", OWN_TESTS)
-def test_row_matches_every_module_that_its_tests_import(suite: str) -> None:
-    files = list(ROOT.glob(OWN_TESTS[suite]))
-    assert files
-    for file in files:
-        assert suite in suites_of(str(file.relative_to(ROOT)))
-        modules = re.findall(r"^\s*(?:from|import) ((?:tests|bench|deploy)\.[\w.]+)", file.read_text(), re.MULTILINE)
-        for path in (ROOT / module.replace(".", "/") for module in modules):
-            imported = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
-            if imported.exists() and imported not in files:
-                files.append(imported)
-
-
-@pytest.mark.parametrize("path", ["new/file.py", "shared/errors.py", "uv.lock"])
-def test_unknown_path_or_product_change_reaches_every_suite(path: str) -> None:
-    assert reached_suites(["CHANGELOG.md", path]) == SUITES
-
-
 def test_changes_include_commits_edits_untracked_files_and_both_names_of_a_rename(repository: Path) -> None:
     git(repository, "mv", "README.md", "moved.md")
     git(repository, "commit", "--message=second")
     (repository / "SECURITY.md").write_text("edited")
     (repository / "néw file").touch()
-    assert changed_paths(repository, "HEAD~") == {"README.md", "moved.md", "SECURITY.md", "néw file"}
+    changed = changed_paths(repository, "HEAD~", snapshot(repository))
+    assert changed == {"README.md", "moved.md", "SECURITY.md", "néw file"}
+    assert not git(repository, "diff", "--cached")
 
 
 @pytest.mark.parametrize("commit", ["missing", "README.md", "--cached", ""])
@@ -110,6 +72,66 @@ def test_table_fails_while_a_reached_suite_has_not_run(repository: Path) -> None
     (repository / "mkdocs.yml").write_text("edited")
     assert run_all.main(["--since=HEAD", "docs"]) == 0
     assert (repository / "runs" / "test-all.txt").read_text().splitlines()[-1].startswith("FAILED")
+
+
+def suites_run_by(*arguments):
+    for log in run_all.LOGS.glob("*.log"):
+        log.unlink()
+    run_all.main(list(arguments))
+    return {log.stem for log in run_all.LOGS.glob("*.log")}
+
+
+def commit(repository):
+    git(repository, "commit", "--all", "--message=fix")
+    return git(repository, "rev-parse", "--short", "HEAD").strip()
+
+
+def table_of(repository):
+    """Return each suite's cells from its minutes on, and the verdict."""
+    *rows, last = (repository / "runs" / "test-all.txt").read_text().splitlines()[2:]
+    return {row.split()[0]: row.split()[4:] for row in rows}, last.partition(".")[0]
+
+
+@pytest.mark.needs("make")
+def test_fix_after_a_green_run_repeats_only_its_suites_and_the_table_has_each_commit(repository):
+    green = git(repository, "rev-parse", "--short", "HEAD").strip()
+    assert suites_run_by() == SUITES
+    (repository / "SECURITY.md").write_text("edited")
+    fixed = commit(repository)
+    assert suites_run_by(f"--since={green}") == {"test-fresh", "test-rest"}
+    rows, verdict = table_of(repository)
+    assert rows == {suite: ["0.0", fixed if suite in ("test-fresh", "test-rest") else green] for suite in SUITES}
+    assert verdict == "PASSED"
+
+
+@pytest.mark.needs("make")
+def test_suite_that_passed_on_uncommitted_files_is_repeated_only_if_a_later_change_reaches_it(repository):
+    (repository / "mkdocs.yml").write_text("edited")
+    assert "docs" in suites_run_by("--since=HEAD")
+    (repository / "SECURITY.md").write_text("edited")
+    commit(repository)
+    assert suites_run_by("--since=HEAD~") == {"test-fresh", "test-rest"}
+    assert table_of(repository)[1] == "PASSED"
+
+
+@pytest.mark.needs("make")
+def test_table_fails_while_a_result_is_outdated(repository):
+    suites_run_by()
+    (repository / "mkdocs.yml").write_text("edited")
+    suites_run_by("test-fresh", "test-rest")
+    rows, verdict = table_of(repository)
+    assert ([suite for suite, cells in rows.items() if "outdated:" in cells], verdict) == (["docs"], "FAILED")
+
+
+@pytest.mark.needs("make")
+def test_failed_suite_is_repeated_even_if_no_change_reaches_it(repository):
+    with (repository / "Makefile").open("a") as makefile:
+        makefile.write("test-arm: runs/ready\n")
+    commit(repository)
+    assert run_all.main(["test-arm"]) == 1
+    (repository / "runs" / "ready").touch()
+    assert suites_run_by("--since=HEAD") == {"test-arm"}
+    assert table_of(repository)[1] == "PASSED"
 
 
 @pytest.mark.long
