@@ -16,13 +16,13 @@ x-confined: &confined
 
 x-member: &member
   <<: *confined
-  image: fleetfed/coordinator:${FLEETFED_TAG:-0.5.0}
+  image: fleetfed/coordinator:${FLEETFED_TAG:-0.6.0}
   build: {context: ., target: coordinator, args: &base {BASE_IMAGE: "${BASE_IMAGE:-debian:bookworm-slim}"}}
   entrypoint: [sh, /compose/member.sh]
 
 x-device: &device
   <<: *member
-  image: fleetfed/device:${FLEETFED_TAG:-0.5.0}
+  image: fleetfed/device:${FLEETFED_TAG:-0.6.0}
   build: {context: ., target: device, args: *base}
   profiles: [demo]
 

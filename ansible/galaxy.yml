@@ -1,7 +1,7 @@
 ---
 namespace: fleetfed
 name: fleet
-version: 0.5.0
+version: 0.6.0
 readme: README.md
 authors:
   - FleetFed <fleetfed@example.org>

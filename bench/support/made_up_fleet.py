@@ -19,6 +19,7 @@ from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.signer import Signer
+from fleetfed.shared.version import software_version
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
 from fleetfed.shared.wire.envelope import MessageKind
@@ -43,7 +44,7 @@ def devices_of(site: str, count: int, now: int) -> DeviceList:
                 site=site,
                 state=MemberState.LOST if ill else MemberState.READY,
                 since=now - rng.randrange(10**8),
-                software="fleetfed-device 0.4.0",
+                software=software_version("device"),
                 heard=now - rng.randrange(60_000),
                 labels={"class": rng.choice(("pi4", "pi5")), "line": str(rng.randrange(20))},
                 round=1,
@@ -65,7 +66,7 @@ async def speak(place: GatewaySpec, count: int, identities: Path, port: int) -> 
     device_count = DeviceCount(
         site=place.site, level=0, devices=count, ready=count - lost, sleeping=0, lost=lost, model_version=1
     )
-    presence = Presence(state=MemberState.READY, session=1, since=now, software="fleetfed-gateway 0.4.0")
+    presence = Presence(state=MemberState.READY, session=1, since=now, software=software_version("gateway"))
     said = {
         Verb.STATE: codec.encode(presence),
         Verb.DEVICE_COUNT: signer.sign(MessageKind.DEVICE_COUNT, device_count, now=now).encode(),

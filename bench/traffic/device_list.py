@@ -11,6 +11,7 @@ import random
 
 from fleetfed.gateway.members.device_list import BUDGET_BYTES_PER_SECOND, DeviceListing
 from fleetfed.gateway.members.site import Members
+from fleetfed.shared.version import software_version
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.compression import compress
 from fleetfed.shared.wire.devices import DeviceOutcome
@@ -48,7 +49,7 @@ def measure(devices: int) -> tuple[int, int, int]:
         labels = {"class": rng.choice(("pi4", "pi5")), "line": str(rng.randrange(20))}
         since = START - rng.randrange(10**9)
         said = Presence(
-            state=MemberState.READY, session=1, since=since, software="fleetfed-device 0.4.0", labels=labels
+            state=MemberState.READY, session=1, since=since, software=software_version("device"), labels=labels
         )
         members.take_presence(MemberKind.DEVICE, name, said, now=START)
     listing = DeviceListing("north", members)

@@ -57,7 +57,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
       containers:
         - name: coordinator
-          image: fleetfed/coordinator:0.5.0
+          image: fleetfed/coordinator:0.6.0
           args:
             - join
             - /invitation/invitation

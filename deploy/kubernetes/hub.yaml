@@ -49,7 +49,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: hub
-          image: fleetfed/coordinator:0.5.0
+          image: fleetfed/coordinator:0.6.0
           args:
             - join
             - /invitation/invitation

@@ -49,7 +49,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: gateway
-          image: fleetfed/gateway:0.5.0
+          image: fleetfed/gateway:0.6.0
           args:
             - join
             - /invitation/invitation

@@ -47,7 +47,7 @@ from fleetfed.shared.wire.messages import (
     Revocations,
     RoundEnd,
 )
-from fleetfed.shared.wire.presence import read_presence
+from fleetfed.shared.wire.presence import check_supported, read_presence
 from fleetfed.shared.wire.quarantine import is_quarantine_of, quarantined_by
 from fleetfed.shared.wire.results import Results, parse_result_request
 from fleetfed.shared.wire.selection import narrow, split_fraction
@@ -312,7 +312,10 @@ class GatewayReceiver:
     def _admit_update(self, header: SignedHeader, certificate: Certificate, now: Milliseconds) -> bool:
         if certificate.site != self._site.site:
             raise RemoteProtocolError(RejectReason.WRONG_SITE, f"{certificate.id} belongs to site {certificate.site}")
-        return self._machine.admit(header, certificate.id, now=now)
+        is_new = self._machine.admit(header, certificate.id, now=now)
+        if is_new:
+            check_supported(self._machine.members.presence(MemberKind.DEVICE, certificate.id))
+        return is_new
 
     def _admit_child(self, header: SignedHeader, certificate: Certificate, now: Milliseconds) -> bool:
         fields = header.fields
@@ -326,6 +329,7 @@ class GatewayReceiver:
         if fields.kind is MessageKind.REVEAL:
             limit = round_machine.rules.reveal_limit()
         else:
+            check_supported(self._machine.members.presence(MemberKind.GATEWAY, certificate.id))
             limit = limits.max_proposal(round_machine.record.plan.quorum.cohort_cap)
         if max(fields.body_size, fields.raw_size) > limit:
             raise RemoteProtocolError(

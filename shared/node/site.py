@@ -13,7 +13,7 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import Digest, HeaderFields, MessageId, MessageKind, check_body, parse_header
 from fleetfed.shared.wire.messages import DeviceCount, Need, Presence
-from fleetfed.shared.wire.presence import format_mismatch, read_presence
+from fleetfed.shared.wire.presence import format_mismatch, read_member_presence
 from fleetfed.shared.wire.topics import MemberTopic
 
 
@@ -53,7 +53,7 @@ class SiteServer:
         Only a ``live`` message, not a retained copy, shows whether the member's clock is wrong.
         """
         now = self._clock()
-        presence = read_presence(payload) if payload else None
+        presence = read_member_presence(payload) if payload else None
         if mismatch := format_mismatch(topic.member, presence):
             self._on_other_format(mismatch)
         if presence is not None and presence.is_outdated(now):

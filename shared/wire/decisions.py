@@ -9,8 +9,6 @@ from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Count, Id, Millis
 
-DECISIONS_VERSION: Final = (0, 5)
-"""Gateways from this version on keep a copy."""
 MAX_LISTED_CHANGES: Final = 64
 
 _Devices = Annotated[tuple[Id, ...], Length(0, limits.MAX_QUARANTINED_DEVICES)]

@@ -5,11 +5,19 @@ Every format keeps the entries ``format``, ``software``, ``session`` and ``state
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Final
 
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.schema import Length
-from fleetfed.shared.version import FORMAT_VERSION, OTHER_FORMAT_PROBLEM, format_mismatch_message
+from fleetfed.shared.version import (
+    FORMAT_VERSION,
+    OTHER_FORMAT_PROBLEM,
+    TOO_OLD_PROBLEM,
+    format_mismatch_message,
+    is_unsupported,
+    unsupported_message,
+)
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import MemberState, Presence
@@ -42,6 +50,20 @@ def read_presence(payload: bytes) -> Presence:
         format=stated.format,
         problem=OTHER_FORMAT_PROBLEM,
     )
+
+
+def read_member_presence(payload: bytes) -> Presence:
+    """Like `read_presence`, but an unsupported member is not ready either, so that no round waits for it."""
+    presence = read_presence(payload)
+    if presence.format != FORMAT_VERSION or presence.state in _OFFLINE_STATES or not is_unsupported(presence.software):
+        return presence
+    return replace(presence, state=MemberState.NOT_READY, problem=TOO_OLD_PROBLEM)
+
+
+def check_supported(presence: Presence | None) -> None:
+    """Reject a member's contribution to a round as `UNKNOWN_VERSION`, if its presence names unsupported software."""
+    if presence is not None and is_unsupported(presence.software):
+        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, unsupported_message(presence.software))
 
 
 def format_mismatch(member: str, presence: Presence | None) -> str:

@@ -172,7 +172,7 @@ def test_operator_without_the_key_directory_can_lock_out_but_not_invite_move_or_
     assert not Path("away/revocations.bin").exists()
     result = hub.run("revoke --undo d-1", 1)
     assert result["unlocked"] == ["d-1"]
-    assert "yourself if it has not joined the fleet, or if it or the hub runs version 0.4.0" in result["detail"]
+    assert "yourself if it has not joined the fleet" in result["detail"]
     assert "d-1" not in acl(hub)
 
 

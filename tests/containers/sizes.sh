@@ -3,7 +3,7 @@
 #
 #   tests/containers/sizes.sh [BASE] [TAG]
 set -eu
-base=${1:-debian:bookworm-slim} tag=${2:-0.5.0}
+base=${1:-debian:bookworm-slim} tag=${2:-0.6.0}
 size() { docker image inspect --format '{{.Size}}' "$1"; }
 own=$(size "$base")
 printf '%-12s %8s %8s\n' image all added

@@ -88,16 +88,11 @@ async def untrained_cnn(build, directory):
 
 
 async def default_int8(build, directory):
-    """The same file without options. Today's version gives it blends, which only today's members understand."""
+    """The same file without options, which rehearses blends."""
     return replace(await imported_int8(build, directory, ()), least_accuracy=0.6)
 
 
-async def described_int8(build, directory):
-    """Its card has `has_strict_inputs`, `has_fixed_inputs` and a `sample_rate`, which older members skip."""
-    return await imported_int8(build, directory, ("--examples", "samples", "--rehearse", "--sample-rate", 16_000))
-
-
-MODELS = {"int8": imported_int8, "default_int8": default_int8, "described_int8": described_int8, "cnn": untrained_cnn}
+MODELS = {"int8": imported_int8, "default_int8": default_int8, "cnn": untrained_cnn}
 
 
 @dataclass(frozen=True)
@@ -124,11 +119,11 @@ class Mix:
 BOTH = (OLD, NEW, OLD, NEW, OLD)
 FLEETS = {
     "upgraded_with_old_model": Mix(servers=NEW, devices=(NEW,) * 5, builder=OLD),
-    "old_devices": Mix(servers=NEW, devices=(OLD,) * 5, builder=NEW, model="described_int8"),
+    "old_devices": Mix(servers=NEW, devices=(OLD,) * 5, builder=NEW, model="default_int8"),
     "old_servers": Mix(servers=OLD, devices=(NEW,) * 5, builder=OLD),
     "one_cohort_and_old_model": Mix(servers=NEW, devices=BOTH, builder=OLD),
     "one_cohort_and_new_model": Mix(servers=OLD, devices=BOTH, builder=NEW),
-    "one_cohort_and_old_model_without_blends": Mix(servers=NEW, devices=BOTH, builder=OLD, model="default_int8"),
+    "one_cohort_and_old_model_with_blends": Mix(servers=NEW, devices=BOTH, builder=OLD, model="default_int8"),
     "upgraded_fleet_with_blends": Mix(servers=NEW, devices=(NEW,) * 5, builder=NEW, model="default_int8"),
     "cnn_and_old_gateway": Mix(servers=NEW, gateway=OLD, devices=BOTH, builder=NEW, model="cnn"),
     "cnn_and_new_gateway": Mix(servers=OLD, gateway=NEW, devices=BOTH, builder=OLD, model="cnn"),
@@ -175,8 +170,7 @@ async def test_mixed_fleet_trains_releases_and_rolls_back(mix, job, fleet, build
 
     latest, earlier, *_ = (await fleet.ask(Command.RELEASE_LIST))["releases"]
     assert (latest["comparison"]["held_out"], latest["comparison"]["release_version"]) == (True, earlier["version"])
-    # An older member would decline a round that asks for the original's score.
-    assert ("original" in latest["comparison"]) == (OLD not in (mix.servers, mix.gateway, *mix.devices))
+    assert ("original" in latest["comparison"]) == (mix.model != "cnn")
     newer = await application_file(fleet, latest["version"])
     assert job.accuracy(release_directory(fleet, "d-01")) > job.least_accuracy
 
@@ -217,12 +211,7 @@ async def test_device_that_refuses_a_large_model_is_shown_with_that_reason(build
             while str(await fleet.ask(Command.FLEET_DEVICES)).count("not ready: model_too_large") < 2:  # noqa: ASYNC110
                 await asyncio.sleep(0.5)
         await fleet.begin(1)
-        if gateway == NEW:
-            await fleet.until(lambda status: "not ready: model_too_large (2)" in status.waiting_for)
-        else:
-            # An old gateway counts the devices as ready, so the round opens.
-            row = await fleet.finished(1)
-            assert (row["outcome"], row["declined"]) == ("aborted", {"unknown": 2})
+        await fleet.until(lambda status: "not ready: model_too_large (2)" in status.waiting_for)
 
 
 async def test_upgraded_device_reports_its_mistake_to_old_servers_and_the_others_train(builds, tmp_path):

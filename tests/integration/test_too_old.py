@@ -9,12 +9,10 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from functools import partial
 
 import pytest
-from fleetfed_testing import added_limit, object_detectors
+from fleetfed_testing import added_limit
 from fleetfed_testing.added_limit import LIMITED_EPOCHS
-from fleetfed_testing.deployed import DIGITS_INT8
 from fleetfed_testing.local_fleet import prepared
 from fleetfed_testing.mixed_fleet import GATEWAY, PATIENT, TODAY, application_file, pause, restart, start
 from fleetfed_testing.newer_data import with_limit
@@ -66,18 +64,6 @@ async def limit_card(fleet, newer):
     await newer.operate(fleet, "model", "publish", fleet.model, "--card", card)
 
 
-async def publish_trained_classifier(fleet, newer):
-    """With default settings, it rehearses blends."""
-    directory = fleet.model.parent / "trained"
-    await newer.run("model", "build", DIGITS_INT8, "--out", directory)
-    await newer.operate(fleet, "model", "publish", directory / DIGITS_INT8.name)
-
-
-async def publish_detector(family, fleet, newer):
-    file = object_detectors.model(family).save(fleet.model.parent / family)
-    await newer.operate(fleet, "model", "publish", file)
-
-
 @dataclass(frozen=True)
 class Feature:
     """A must-understand field.
@@ -101,9 +87,6 @@ FEATURES = {
         state="ready",
     ),
     "ModelCard.limit": Feature(turn_on=limit_card),
-    "ModelCard.blends": Feature(turn_on=publish_trained_classifier, lacking=("previous",)),
-    "objects.has_objectness": Feature(turn_on=partial(publish_detector, "yolov5"), lacking=("previous",)),
-    "objects.grid": Feature(turn_on=partial(publish_detector, "fomo"), lacking=("previous",)),
 }
 EXCLUSIONS = [
     (field, old, version)

@@ -59,7 +59,7 @@ class Cluster:
 
     def apply(self, namespace: str, name: str, *, standby: bool = False) -> None:
         """Apply a file of deploy/kubernetes, with the tests' images."""
-        text = (ROOT / "deploy" / "kubernetes" / name).read_text().replace(":0.5.0", f":{TAG}")
+        text = (ROOT / "deploy" / "kubernetes" / name).read_text().replace(":0.6.0", f":{TAG}")
         (self.directory / name).write_text(text.replace("# standby: ", "") if standby else text)
         self.kubectl(namespace, "apply", "-f", str(self.directory / name))
 

@@ -136,7 +136,7 @@ def test_selector_service_volume_and_image_references_resolve(document: Document
     mounted = {mount["name"] for container in containers(document) for mount in container["volumeMounts"]}
     assert mounted == volumes
     targets = re.findall(r"^FROM runtime AS (\w+)$", (ROOT / "Dockerfile").read_text(), re.M)
-    images = {f"fleetfed/{target}:0.5.0" for target in targets}
+    images = {f"fleetfed/{target}:0.6.0" for target in targets}
     assert {container["image"] for container in containers(document)} <= images
 
 

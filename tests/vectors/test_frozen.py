@@ -7,6 +7,7 @@ import shutil
 import pytest
 from fleetfed_testing.releases import FIXTURE_COMMITS, RELEASED_COMMITS
 
+from fleetfed.shared.version import PREVIOUS_VERSION, VERSION, version_of
 from tests.vectors import make_release
 from tests.vectors.stored import archive, catalog
 
@@ -21,6 +22,14 @@ def test_every_released_commit_has_small_fixtures_in_the_order_of_the_releases()
     assert list(releases) == ["0.4.0", *FIXTURE_COMMITS], "run `make fixtures`"
     assert set(RELEASED_COMMITS) <= set(FIXTURE_COMMITS)
     assert all((catalog.RELEASES / file).stat().st_size < archive.MAX_BYTES for file in files)
+
+
+def test_oldest_supported_version_is_that_of_the_previous_release():
+    """Between a release's fixtures and the next version number, the previous release is the one before."""
+    headings = (
+        (catalog.RELEASES / commit / "formats.txt").read_text().partition(",")[0] for commit in RELEASED_COMMITS
+    )
+    assert max(version for version in map(version_of, headings) if version < version_of(VERSION)) == PREVIOUS_VERSION
 
 
 @pytest.fixture

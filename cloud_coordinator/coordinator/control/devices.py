@@ -15,7 +15,7 @@ from fleetfed.shared.clock import Milliseconds, format_duration
 from fleetfed.shared.control.commands import ListDevices
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import DeviceCounts, DevicePage, DeviceRow
-from fleetfed.shared.version import OTHER_FORMAT_PROBLEM, TOO_OLD_PROBLEM, VERSION
+from fleetfed.shared.version import OTHER_FORMAT_PROBLEM, TOO_OLD_PROBLEM, VERSION, is_unsupported, unsupported_message
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
 from fleetfed.shared.wire.messages import READING_DATA, MemberState, MemberStatus, Release
@@ -41,7 +41,7 @@ def _reasons(device: DeviceSummary) -> tuple[str, ...]:
         device.held_back,
         device.failure,
         device.skipped,
-        device.too_old and TOO_OLD_PROBLEM,
+        TOO_OLD_PROBLEM if device.is_too_old else "",
     )
 
 
@@ -76,7 +76,7 @@ def notes(device: DeviceSummary, *, quarantined: Container[str], now: Millisecon
     remarks = member_notes(contested=device.contested, clock_offset=device.clock_offset, now=now)
     if device.problem == OTHER_FORMAT_PROBLEM:
         remarks.append(f"{OTHER_FORMAT_PROBLEM}: runs {device.software}, install {VERSION}")
-    elif device.too_old:
+    elif device.is_too_old:
         remarks.append(too_old_note(device))
     elif device.problem:
         remarks.append(f"{'resting' if device.state is MemberState.RESTING else 'not ready'}: {device.problem}")
@@ -97,7 +97,9 @@ def notes(device: DeviceSummary, *, quarantined: Container[str], now: Millisecon
 
 
 def too_old_note(member: MemberStatus) -> str:
-    """Return the note for a member that does not understand a required field; empty for any other member."""
+    """Return the note for a member that needs an upgrade; empty for any other member."""
+    if is_unsupported(member.software):
+        return f"{TOO_OLD_PROBLEM}: {unsupported_message(member.software)}"
     return (
         member.too_old and f"{TOO_OLD_PROBLEM}: {member.software!a} does not understand {member.too_old!a}, upgrade it"
     )
@@ -124,7 +126,7 @@ def _is_healthy(device: DeviceSummary, now: Milliseconds) -> bool:
         or device.outcome in _PROBLEM_OUTCOMES
         or device.held_back
         or device.failure
-        or device.too_old
+        or device.is_too_old
         or _is_contested(device.contested, now)
         or abs(device.clock_offset) >= _MIN_CLOCK_OFFSET_TO_WARN_MS
     )

@@ -13,9 +13,8 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
-from fleetfed.shared.version import version_of
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.decisions import DECISIONS_VERSION, Decisions
+from fleetfed.shared.wire.decisions import Decisions
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import MemberState
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
@@ -46,7 +45,7 @@ class DecisionPublisher:
         connected = (
             (gateway, presence.since)
             for gateway, presence in self.fleet.presences.items()
-            if self.fleet.state(gateway) is MemberState.READY and version_of(presence.software) >= DECISIONS_VERSION
+            if self.fleet.state(gateway) is MemberState.READY
         )
         chosen = set(heapq.nsmallest(_GATEWAYS_WITH_A_COPY, connected))
         for gateway, _ in sorted(chosen - self._sent):

@@ -256,10 +256,10 @@ def down_since(sites: Iterable[Site], time: Milliseconds) -> list[str]:
 
 
 def too_old_gateways(sites: Iterable[Site]) -> str:
-    """Return a warning if gateways are too old to understand a required field."""
-    names = sorted(site.place.gateway for site in sites if site.presence is not None and site.presence.too_old)
+    """Return a warning if gateways are unsupported, or do not understand a required field."""
+    names = sorted(site.place.gateway for site in sites if site.presence is not None and site.presence.is_too_old)
     listed = ", ".join(names[:_MAX_NAMED_GATEWAYS])
-    return listed and f"gateways are too old for the policy, model or plan: {listed}. See `fleetfed fleet list`"
+    return listed and f"gateways are too old to take part: {listed}. Upgrade them. See `fleetfed fleet list`"
 
 
 def _lineage(name: str, places: Mapping[str, SitePlace]) -> tuple[str, ...]:

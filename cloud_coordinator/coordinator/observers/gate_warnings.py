@@ -7,22 +7,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
-from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.observers.gate import GateObserver, has_many_targets
+from fleetfed.cloud_coordinator.coordinator.observers.gate import GateObserver
 from fleetfed.cloud_coordinator.coordinator.observers.mistakes import MistakeObserver
 from fleetfed.cloud_coordinator.coordinator.release.gate import Decision
 from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
-from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.wire.metric import Metric
 
 _REJECTED_CANDIDATES_TO_WARN: Final = 3
-_PLAIN_ACCURACY_WARNING: Final = (
-    "releases are judged by their plain accuracy, which hides rare classes, because a device or gateway is older than "
-    "version 0.5. Upgrade or revoke it, also if it is switched off. "
-    "See `fleetfed fleet devices` and `fleetfed fleet list`"
-)
 
 
 @dataclass(kw_only=True, eq=False)
@@ -30,7 +23,6 @@ class GateWarnings(Observer):
     """Derives its warnings from the release log, so they survive a restart."""
 
     machine: CoordinatorMachine
-    fleet: KnownFleet
     registry: ModelRegistry
     gate: GateObserver
     mistakes: MistakeObserver
@@ -43,25 +35,10 @@ class GateWarnings(Observer):
         """Warn if releases are not compared, wait for a comparison or a gain, or are blocked."""
         if reason := self._uncompared_reason():
             yield f"releases are not compared, so a new one may be worse than the one before it. {reason}"
-        if self._lacks_balanced_score():
-            yield _PLAIN_ACCURACY_WARNING
         if warning := self.rejection_warning():
             yield warning
         if note := self._no_gain_note():
             yield note
-
-    def _lacks_balanced_score(self) -> bool:
-        """Return whether older members make the gate judge a classifier by its plain accuracy."""
-        versions = self.registry.versions
-        if self.gate.is_upgraded or not self.fleet.device_counts or versions.latest is None:
-            return False
-        if versions.evaluator is not None or self.machine.run.config.monitor:
-            return False
-        try:
-            return has_many_targets(versions.card(versions.latest))
-        # After a software downgrade, the card may be unreadable. That must not break the status.
-        except (ConfigError, StorageError):
-            return False
 
     def _no_gain_note(self) -> str:
         """Explain why a candidate within the tolerance is not released. That is healthy, so it fires no alert."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
@@ -22,6 +23,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.kdf import KEY_BYTES
 from fleetfed.shared.trust.signer import SignedMessage
+from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.devices import DeviceSummary
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Plan
@@ -81,7 +83,9 @@ class RoundPlanner:
         verifier = self.context.verifier
         randomness = self.context.randomness
         secret = SealSecret.from_bytes(randomness(KEY_BYTES))
-        left_out = frozenset(device for observer in self.observers for device in observer.left_out(config))
+        # The plan's list has a limited length. The first observers have priority.
+        excluded = dict.fromkeys(device for observer in self.observers for device in observer.left_out(config))
+        left_out = frozenset(islice(excluded, limits.MAX_QUARANTINED_DEVICES))
         listed, unlisted = self.fleet.available(1000 * config.deadline, now)
         try:
             plan = make_plan(

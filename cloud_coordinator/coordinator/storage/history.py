@@ -12,7 +12,7 @@ from fleetfed.shared.wire import codec, limits
 HISTORY_ROUNDS: Final = 50
 """This many finished rounds are kept in memory, and returned by `Command.ROUND_STATUS`."""
 ORIGINAL_SCORE_KEY: Final = "original_score"
-"""In a round's report, this stands beside the comparison, in which 0.4.0 would reject it after a downgrade."""
+"""The key of the original's score in a stored report. A row of the history shows that score in the comparison."""
 _MAX_REASONS_PER_REFUSAL_KIND: Final = 8
 """Any further reasons in a row of the history are counted together."""
 

@@ -203,10 +203,11 @@ class GatewayHarness:
         kind: MemberKind = MemberKind.DEVICE,
         serial: int = 0,
         until: int = 0,
+        software: str = "",
     ) -> None:
         """Publish the presence of members."""
         for name in names:
-            payload = codec.encode(Presence(state=state, session=1, serial=serial, until=until))
+            payload = codec.encode(Presence(state=state, session=1, serial=serial, until=until, software=software))
             self.receiver.receive(self.site.up(kind, name, Verb.STATE), payload)
 
     def open_round(self, round: int = 1, **changes: Any) -> tuple[Plan, Any]:

@@ -9,11 +9,13 @@ import tarfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-RELEASED_COMMITS = ("9b17bace", "27eb084d")
+RELEASED_COMMITS = ("9b17bace", "27eb084d", "2f5a3c3a")
 """Oldest first."""
 PREVIOUS_RELEASE = RELEASED_COMMITS[-1]
-FIXTURE_COMMITS = ("9b17bace", "27eb084d", "ab995fc5")
-"""The commits with fixtures in ``tests/vectors/releases``, oldest first. The last is of today's version."""
+UNSUPPORTED_RELEASE = RELEASED_COMMITS[-2]
+"""Its members join no round, but still get releases and renewals."""
+FIXTURE_COMMITS = ("9b17bace", "27eb084d", "ab995fc5", "2f5a3c3a")
+"""The commits with fixtures in ``tests/vectors/releases``, oldest first."""
 _PACKAGES = ("broker", "cli", "cloud_coordinator", "device", "gateway", "models", "sdk", "shared")
 
 

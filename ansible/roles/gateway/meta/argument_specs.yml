@@ -15,7 +15,7 @@ argument_specs:
         description: This host's name, as C(HOST[:PORT]), to give the site its own broker. After a change, the gateway gets a new identity.
       gateway_image:
         type: str
-        description: A container image to run in place of the package, such as C(fleetfed/gateway:0.5.0). The host needs Docker.
+        description: A container image to run in place of the package, such as C(fleetfed/gateway:0.6.0). The host needs Docker.
       gateway_settings:
         type: dict
         description: Settings for C(gateway.toml).

@@ -24,8 +24,6 @@ from tests.cloud_coordinator.coordinator.releasing import named
 from tests.cloud_coordinator.coordinator.round.test_guard import judged_by
 from tests.cloud_coordinator.coordinator.training import test_votes
 
-NEW, OLD = (0, 5), (0, 4)
-
 
 @pytest.fixture(scope="module")
 def built():
@@ -39,10 +37,10 @@ async def fleet(tmp_path):
     await made.world.close()
 
 
-async def begin(fleet, path, oldest):
+async def begin(fleet, path):
     world, (site,) = fleet.world, fleet.sites
     await world.hear(site.name, Verb.STATE, site.presence())
-    await world.hear(site.name, Verb.DEVICE_COUNT, site.device_count(now=world.clock.now, oldest_version=oldest))
+    await world.hear(site.name, Verb.DEVICE_COUNT, site.device_count(now=world.clock.now))
     await world.hear(site.name, Verb.DEVICES, site.listed(now=world.clock.now))
     assert (await world.publish(path)).error == ""
     await world.pass_time(1_000)
@@ -71,7 +69,7 @@ def import_path(tmp_path, built, monkeypatch):
 
 
 async def test_a_tagger_gets_its_first_release_only_once_it_beats_silence(fleet, tmp_path):
-    await begin(fleet, write_tagger(tmp_path, has_weights=False), NEW)
+    await begin(fleet, write_tagger(tmp_path, has_weights=False))
     assert fleet.world.plan()[0].analytics == AnalyticsQuery(chance=True)
     await fleet.rounds(3, holdout_score=0.99, comparison=Comparison(examples=10, candidate=0.5, release=0.5))
     assert named(fleet.world) == []
@@ -82,28 +80,25 @@ async def test_a_tagger_gets_its_first_release_only_once_it_beats_silence(fleet,
 
 
 async def test_a_taggers_first_release_waits_if_the_devices_send_no_balanced_score(fleet, tmp_path):
-    await begin(fleet, write_tagger(tmp_path, has_weights=False), NEW)
+    await begin(fleet, write_tagger(tmp_path, has_weights=False))
     await fleet.rounds(3, holdout_score=0.99)
     assert named(fleet.world) == []
     assert "the devices sent no balanced accuracy" in await fleet.warnings()
 
 
-@pytest.mark.parametrize(("oldest", "metric"), [(NEW, Metric.BALANCED_ACCURACY), (OLD, Metric.ACCURACY)])
-async def test_a_taggers_balanced_score_is_asked_only_of_a_fleet_that_knows_it(fleet, tmp_path, oldest, metric):
-    await begin(fleet, write_tagger(tmp_path, has_weights=True), oldest)
-    assert fleet.world.plan()[0].compare.metric is metric
-    assert ("older than version 0.5" in await fleet.warnings()) == (oldest == OLD)
+async def test_a_tagger_is_compared_by_its_balanced_score(fleet, tmp_path):
+    await begin(fleet, write_tagger(tmp_path, has_weights=True))
+    assert fleet.world.plan()[0].compare.metric is Metric.BALANCED_ACCURACY
 
 
-@pytest.mark.parametrize(("oldest", "original"), [(NEW, 0.5), (OLD, None), ((), None)])
-async def test_a_release_of_an_import_is_listed_beside_its_original(fleet, import_path, oldest, original):
-    await begin(fleet, import_path, oldest)
+async def test_a_release_of_an_import_is_listed_beside_its_original(fleet, import_path):
+    await begin(fleet, import_path)
     await fleet.rounds(2, comparison=Comparison(examples=10, candidate=0.875, release=0.75, original=0.5))
     await fleet.world.restart()
     row = (await fleet.world.ask(Command.RELEASE_LIST)).result["releases"][0]
-    assert (row["version"], row["score"], row["comparison"].get("original")) == (2, 0.875, original)
-    assert (await fleet.world.ask(Command.ROUND_LIST)).result["rounds"][0]["comparison"].get("original") == original
-    # After a downgrade, the previous release reads the stored comparison, and takes no other key.
+    assert (row["version"], row["score"], row["comparison"].get("original")) == (2, 0.875, 0.5)
+    assert (await fleet.world.ask(Command.ROUND_LIST)).result["rounds"][0]["comparison"].get("original") == 0.5
+    # After a downgrade, the previous release reads the stored comparison, and expects this score beside it.
     assert "original" not in fleet.world.coordinator.history[-1].report["comparison"]
 
 
@@ -120,7 +115,7 @@ async def test_the_validation_set_scores_the_written_back_file_and_the_original(
     assert original_scores["accuracy"] == pytest.approx(original)
 
     judged_by(fleet.world, evaluator)
-    await begin(fleet, import_path, OLD)
+    await begin(fleet, import_path)
     await fleet.rounds(1)
     listed = (await fleet.world.ask(Command.RELEASE_LIST)).result
     comparison = [*listed["rejected"], *listed["releases"]][0]["comparison"]
