@@ -14,7 +14,7 @@ from contextlib import ExitStack, closing
 
 import numpy as np
 import pytest
-from fleetfed_testing import pumps
+from fleetfed_testing import object_detectors, pumps
 from fleetfed_testing.brokers import free_port
 from fleetfed_testing.deployed import digits
 from fleetfed_testing.local_fleet import SUPPORT
@@ -23,7 +23,7 @@ from fleetfed_testing.programs import require
 
 from fleetfed.device import CurrentModel
 from fleetfed.shared import toml_text
-from tests.vectors.stored import archive, catalog, database, write_joined, write_tiers
+from tests.vectors.stored import archive, catalog, database, write_joined, write_releases, write_tiers
 from tests.vectors.stored.contents import contents
 from tests.vectors.stored.processes import Processes, read_json, task_directory
 from tests.vectors.stored.write_checkpoints import MODEL
@@ -183,6 +183,61 @@ def test_joined_fleet_trains_on_its_stored_readings_and_keeps_its_members_out(di
         # The encrypted keys still sign.
         fleet.run("keys renew-metadata")
         fleet.run("keys publish")
+
+
+def resume(fleet, facts):
+    """Start a fleet of `write_releases`, which must have its releases, and return the list of them."""
+    fleet.start_local()
+    listed = fleet.ask("release list")
+    assert [[row["version"], row["state"]] for row in listed["releases"]] == facts["releases"]
+    return listed
+
+
+@pytest.mark.parametrize("fixture", catalog.stored("rolled_back"))
+def test_rollback_still_holds_releases_until_the_model_is_rolled_back(directory, facts, environment):
+    with Processes(directory, environment) as fleet:
+        assert resume(fleet, facts)["rollback_hold"]
+        assert [row["contributors"] for row in fleet.train(2)] == [5, 5]
+        listed = fleet.ask("release list")
+        assert ([row["version"] for row in listed["releases"] if row["state"] == "active"], listed["rejected"]) == (
+            [2],
+            [],
+        )
+        assert listed["rollback_hold"]
+        assert write_releases.released_versions(directory) == facts["versions"]
+        restored = fleet.ask("model rollback 2")["version"]
+        assert not fleet.ask("release list").get("rollback_hold")
+        fleet.release(fleet.train(1)[0]["version"], write_releases.STATES)
+    assert application(directory / write_releases.STATES[0]).version == restored + 1
+    assert_kept(facts["contents"], contents(directory))
+
+
+@pytest.mark.parametrize("fixture", catalog.stored("canary"))
+def test_canary_stays_with_its_device_through_two_rounds_and_can_be_withdrawn(directory, facts, environment):
+    with Processes(directory, environment) as fleet:
+        assert resume(fleet, facts)["releases"][0]["state"] == "canary"
+        fleet.ask("release hold")
+        assert [row["contributors"] for row in fleet.train(2)] == [5, 5]
+        assert write_releases.released_versions(directory) == facts["versions"]
+        fleet.ask("release rollback")
+        fleet.wait("the rollback", lambda: write_releases.released_versions(directory) == [2] * 5)
+    assert_kept(facts["contents"], contents(directory))
+
+
+@pytest.mark.parametrize("fixture", catalog.stored("detector"))
+def test_detector_learns_from_its_stored_boxes_and_applications_get_the_result(directory, facts, environment):
+    state = directory / write_releases.STATES[0]
+    stored = application(state).path.read_bytes()
+    with Processes(directory, environment) as fleet:
+        resume(fleet, facts)
+        before = fleet.finished_rounds(2)[1]
+        rows = fleet.train(2)
+        assert [row["contributors"] for row in rows] == [5, 5]
+        assert rows[-1]["metrics"]["train_loss"] < before["metrics"]["train_loss"]
+        fleet.release(rows[-1]["version"], write_releases.STATES)
+    assert application(state).classes == object_detectors.NAMES
+    assert application(state).path.read_bytes() != stored
+    assert_kept(facts["contents"], contents(directory))
 
 
 def assert_kept(stored, found):

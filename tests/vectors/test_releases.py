@@ -34,21 +34,17 @@ from tests.vectors.stored import archive, catalog
 from tests.vectors.stored.contents import contents
 
 
-@pytest.fixture(params=sorted(each.name for each in catalog.RELEASES.iterdir() if each.is_dir()))
-def release(request: pytest.FixtureRequest) -> Path:
-    return catalog.RELEASES / request.param
-
-
-@pytest.fixture
-def facts(release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+@pytest.fixture(params=catalog.stored("fleet"))
+def facts(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Unpack the fleet, and set the clock to when it stopped."""
-    found = archive.unpack(release / "fleet.tar.xz", tmp_path)
+    found = archive.unpack(catalog.path_of(request.param), tmp_path)
     monkeypatch.setattr(time, "time_ns", lambda: found["now"] * 10**6)
     return found
 
 
-def test_released_messages_verify_and_encode_to_the_same_bytes(release: Path) -> None:
-    vectors = json.loads((release / "wire.json").read_text())
+@pytest.mark.parametrize("release", sorted(each.name for each in catalog.RELEASES.iterdir() if each.is_dir()))
+def test_released_messages_verify_and_encode_to_the_same_bytes(release: str) -> None:
+    vectors = json.loads((catalog.RELEASES / release / "wire.json").read_text())
     verifier = Verifier("vectors", bytes.fromhex(vectors["authority"]))
     for name, text in vectors["messages"].items():
         (kind, _, example), message = make_wire.EXAMPLES[name], bytes.fromhex(text)

@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.training.optimizer_choice import choose_optimizer
 from fleetfed.cloud_coordinator.coordinator.training.optimizer_step import make_optimizer
 from fleetfed.cloud_coordinator.coordinator.training.server_state import ServerState
-from fleetfed.device import CurrentModel
+from fleetfed.device import CurrentModel, Examples
 from fleetfed.device import config as device_config
 from fleetfed.device.serving.judge import Judge
 from fleetfed.device.storage.store import DeviceStore
@@ -40,7 +40,7 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire.messages import Commit, Plan, Proposal
-from tests.vectors.stored import archive, catalog, database, documents, write_joined, write_tiers
+from tests.vectors.stored import archive, catalog, database, documents, write_joined, write_releases, write_tiers
 from tests.vectors.stored.contents import contents
 from tests.vectors.stored.processes import read_json
 
@@ -195,6 +195,17 @@ def test_labels_readings_ledgers_revocations_and_the_hub_have_the_recorded_conte
         assert found == facts["contents"]
     else:
         assert {path[:4]: each["participations"] for path, each in found["ledgers"].items()} == {"d-01": 2, "d-02": 1}
+
+
+@each_stored("rolled_back")
+def test_classifier_keeps_its_blends_and_its_store_keeps_its_limits(tmp_path):
+    assert ModelCard.decode((tmp_path / "built/model.card").read_bytes()).blends is not None
+    store = Examples(tmp_path / "d-01/examples")
+    most = write_releases.LIMITS["keep_per_class"]
+    counts = store.counts()
+    assert (set(counts), max(counts.values())) == (set(write_releases.CLASSES[1:]), most)
+    store.extend(np.zeros((most + 1, 8, 8, 1)), ["zero"] * (most + 1))
+    assert store.counts() == counts | {"zero": most}
 
 
 @each_stored(*FLEETS)

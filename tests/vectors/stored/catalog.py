@@ -9,9 +9,13 @@ from tests.vectors.stored.archive import SUFFIX
 
 RELEASES = Path(__file__).parents[1] / "releases"
 SUMS = "SHA256SUMS"
-FIXTURES = ("fleet", "deployed", "unrehearsed", "checkpoints", "tiers", "postgresql", "joined")
+FIXTURES = (
+    *("fleet", "deployed", "unrehearsed", "checkpoints", "tiers", "postgresql", "joined"),
+    *("rolled_back", "canary", "detector"),
+)
 """What `make fixtures` writes for a release. `write.py` has the writer of each."""
-_FEWER = {"9b17bace": FIXTURES[:4]}
+_FEWER = {"9b17bace": FIXTURES[:4], "27eb084d": FIXTURES[:7], "ab995fc5": FIXTURES[:7], "2f5a3c3a": FIXTURES[7:]}
+"""The last two are both of version 0.5.0, and complete each other."""
 
 
 def fixtures_of(commit):

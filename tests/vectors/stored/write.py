@@ -22,6 +22,9 @@ WRITERS = {
     "tiers": ("write_tiers", {"postgresql": False}),
     "postgresql": ("write_tiers", {"postgresql": True}),
     "joined": ("write_joined", {}),
+    "rolled_back": ("write_releases", {"story": "rolled_back"}),
+    "canary": ("write_releases", {"story": "canary"}),
+    "detector": ("write_releases", {"story": "detector"}),
 }
 """The module that writes each fixture, and its arguments."""
 
