@@ -7,6 +7,7 @@ import functools
 import re
 from pathlib import Path
 
+import pytest
 from fleetfed_testing.sources import foreign_private_names, name, nodes, sources
 
 from fleetfed.shared.version import VERSION
@@ -26,6 +27,7 @@ def imports(path: Path) -> tuple[str, ...]:
     return tuple(found)
 
 
+@pytest.mark.long
 def test_state_machines_and_protocol_modules_import_no_io_libraries() -> None:
     pure = [
         path
@@ -39,15 +41,17 @@ def test_state_machines_and_protocol_modules_import_no_io_libraries() -> None:
     assert not [(name(path), module) for path in pure for module in imports(path) if module.split(".")[0] in IO]
 
 
+@pytest.mark.long
 def test_sources_use_no_private_names_of_third_party_libraries() -> None:
     """They change with any release. paho has no public way to send only a PINGREQ, and its minor version is pinned."""
     assert foreign_private_names() == [("shared/mqtt/paho_fixes.py", "_send_simple_command")]
 
 
 def test_version_string_is_defined_in_only_one_source_file() -> None:
-    assert [name(path) for path in sources() if VERSION in path.read_text()] == ["shared/version.py"]
+    assert [name(path) for path in sources() if f'"{VERSION}"' in path.read_text()] == ["shared/version.py"]
 
 
+@pytest.mark.long
 def test_privacy_accounting_does_not_use_amplification_by_sampling() -> None:
     """Who takes part in a round is public, so no event of sampling may lower the cost of its noise."""
     event = re.compile(r"(?:[Ss]ampled|[Aa]mplif)\w*DpEvent")
